@@ -9,7 +9,7 @@ mod config;
 mod corruption;
 mod critical_task;
 pub(crate) mod descriptors;
-mod health;
+pub(crate) mod health;
 pub(crate) mod migration;
 mod start;
 
@@ -22,6 +22,7 @@ use esker_client::{KvClient, LocalOracle, PlacementClient, TxnClient};
 use esker_model::StoreId;
 use esker_placement::{MemberId, MemberInfo};
 use esker_raftstore::StoreHandle;
+use esker_rpc::metered::Metered;
 use esker_rpc::service::StoreService;
 use fnv::FnvHasher;
 use futures_util::FutureExt as _;
@@ -30,6 +31,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::Error;
+use crate::monitoring::Monitor;
 use crate::node::health::Health;
 use crate::placement_member::members::Members;
 use crate::store::local_transport::LocalTransport;
@@ -87,6 +89,7 @@ pub struct NodeBuilder {
     advertise: Option<String>,
     listener: Option<TcpListener>,
     max_descriptors: Option<u64>,
+    has_memory_locks: bool,
     /// The nodes of this process that share the machine, this one included.
     nodes_in_process: usize,
     join: Vec<String>,
@@ -133,7 +136,7 @@ impl std::panic::RefUnwindSafe for NodeBuilder {}
 ///   not match its checksums is another matter: it stops serving, the node lives on to report that,
 ///   and other nodes take over.
 /// - It logs by the crate `tracing` and counts by the crate `metrics`. Both go where the program
-///   sends them. The node's `/metrics` has only its region counts unless the program is `esker`.
+///   sends them. The node also keeps metrics of its own: see [`Node::metrics`].
 /// - There is no authentication and no TLS. Whoever reaches the port can read and write everything.
 pub struct Node {
     address: String,
@@ -141,6 +144,9 @@ pub struct Node {
     placement: PlacementClient,
     oracle: Option<Arc<dyn LocalOracle>>,
     store_service: Arc<StoreSlot>,
+    /// The same for requests, which are counted.
+    requests: Arc<Metered<StoreSlot>>,
+    monitor: Arc<Monitor>,
     health: Health,
     ingress: Arc<RaftIngress>,
     shutdown: watch::Sender<bool>,
@@ -165,6 +171,7 @@ impl Node {
             advertise: None,
             listener: None,
             max_descriptors: None,
+            has_memory_locks: false,
             nodes_in_process: 1,
             join: Vec::new(),
             roles: None,
@@ -255,9 +262,24 @@ impl Node {
         self.client().await.map(TxnClient::new)
     }
 
+    /// This node's metrics in Prometheus' text format, as its `/metrics` serves them. They include the
+    /// requests of its own clients, and nothing of other nodes in this process.
+    ///
+    /// ```no_run
+    /// # async fn example(node: &esker::Node) {
+    /// let metrics = node.metrics().await;
+    /// for line in metrics.lines().filter(|line| line.starts_with("esker_requests_total")) {
+    ///     println!("{line}");
+    /// }
+    /// # }
+    /// ```
+    pub async fn metrics(&self) -> String {
+        self.monitor.render().await
+    }
+
     /// The node's store, for clients in this process.
     pub(crate) fn local_store(&self) -> Option<Arc<dyn StoreService>> {
-        self.store_id.map(|_| self.store_service.clone() as Arc<dyn StoreService>)
+        self.store_id.map(|_| self.requests.clone() as Arc<dyn StoreService>)
     }
 
     /// The same of its placement member.
@@ -390,10 +412,11 @@ impl NodeBuilder {
 
     /// All settings, as a configuration file has them. Replaces what [`config`](Self::config) has set.
     pub fn settings(self, settings: NodeSettings) -> Self {
-        let NodeSettings { config, max_descriptors } = settings;
+        let NodeSettings { config, max_descriptors, pessimistic_locks_in_memory } = settings;
+        let has_memory_locks = pessimistic_locks_in_memory.unwrap_or(false);
         let max_descriptors =
             max_descriptors.map(|most| most.min(descriptors::current())).or(self.max_descriptors);
-        NodeBuilder { config, max_descriptors, ..self }
+        NodeBuilder { config, max_descriptors, has_memory_locks, ..self }
     }
 
     /// The settings of [`SETTINGS`]; all at their defaults without this.

@@ -66,6 +66,8 @@ pub enum Feature {
     AbsentLabelConstraints,
     /// A store weight of 0, which an older placement leader rewrites to 1.
     ZeroStoreWeights,
+    /// Raft messages on peer streams, which an older store takes for malformed HTTP.
+    PeerStreams,
 }
 
 impl Feature {
@@ -76,7 +78,8 @@ impl Feature {
             | Feature::RawColumnFamilies
             | Feature::AutomaticGc
             | Feature::AbsentLabelConstraints
-            | Feature::ZeroStoreWeights => ClusterVersion::V0_2,
+            | Feature::ZeroStoreWeights
+            | Feature::PeerStreams => ClusterVersion::V0_2,
         }
     }
 }
@@ -89,6 +92,7 @@ impl fmt::Display for Feature {
             Feature::AutomaticGc => "automatic garbage collection",
             Feature::AbsentLabelConstraints => "a constraint that a label is absent",
             Feature::ZeroStoreWeights => "a store weight of 0",
+            Feature::PeerStreams => "a peer stream",
         })
     }
 }

@@ -51,6 +51,7 @@ use crate::store::shared::Shared;
 use crate::worker::backlog::Backlog;
 use crate::worker::range_index::RangeIndex;
 use crate::worker::routing::WorkerRouting;
+use crate::worker::wakeup::WorkerSender;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_apply_write_seconds"));
@@ -91,7 +92,7 @@ pub struct Applier {
     pub(crate) routing: Arc<WorkerRouting>,
     pub(crate) delegates: Arc<ReadDelegates>,
     pub(crate) tasks: Receiver<Vec<ApplyTask>>,
-    pub(crate) events: Vec<Sender<Event>>,
+    pub(crate) events: Vec<WorkerSender<Event>>,
     /// What is in `tasks`, and what was taken and is not written yet.
     pub(crate) backlog: Arc<Backlog>,
     pub(crate) taken: usize,

@@ -93,8 +93,10 @@ pub use snapshot::{
 pub use split::load::HotRegion;
 pub use split::size_scan::{MAX_PARTS, RegionChecksum, SizeScanError, SizeScanner};
 pub use store::config::{LoadLimits, RegionSizes, StoreConfig};
+pub use store::poller::StreamIngress;
 pub use store::threads::RunningStore;
 pub use store::usage::UsageChecker;
 pub use store::{Parts, Store};
 pub use store::{config, migration, state};
 pub use unsafe_recovery::{LogEnd, RecoverError};
+pub use worker::routing::home_worker;

@@ -5,6 +5,7 @@
 //! reason that is over soon.
 
 pub mod envelope;
+mod ingress;
 pub(crate) mod outbox;
 mod request;
 mod retry;
@@ -17,20 +18,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Sender, TrySendError};
+use crossbeam_channel::TrySendError;
 use esker_engine::{Cf, EngineError, KvEngine, LogEngine};
 use esker_model::{Clock, Epoch, FeatureGate, KeyRange, Peer, RegionId, StoreId};
 use esker_raft::{PeerId, Term};
 use esker_rpc::proto::esker::RaftMessage;
-use esker_rpc::quota::{Permit, Quota};
-use prost::Message as _;
+use esker_rpc::quota::Quota;
 use tokio::sync::SetOnce;
 
 use self::request::{Administer, Check, LEASE_READS, Read, Status, Write};
 use self::retry::RetryPools;
 use crate::command::Mutation;
-use crate::config::{MAX_RECEIVED_SNAPSHOTS, RegionSizes, SMALL_MESSAGE_BYTES};
-use crate::envelope::{Content, Envelope};
+use crate::config::{MAX_RECEIVED_SNAPSHOTS, RegionSizes};
 use crate::error::RequestError;
 use crate::health::disk_full::{Change, DiskFullTracker, DiskSpace};
 use crate::health::slow_disk::SlowDiskDetector;
@@ -38,13 +37,11 @@ use crate::message::{Admin, Event, Input, RequestContext, WriteRequest};
 use crate::quiesce::count::QuiesceCounts;
 use crate::quiesce::liveness::{LivenessMessage, StoreLiveness};
 use crate::read::ReadDelegates;
-use crate::router::validation::{
-    Checked, Claimed, KeySpan, ValidatedMessage, ValidationError, log_refusal,
-};
+use crate::router::validation::{Checked, ValidatedMessage, ValidationError};
 use crate::snapshot::{ReceivedSnapshot, SnapshotReceiver};
-use crate::worker::interest::Quiet as _;
 use crate::worker::range_index::RangeIndex;
 use crate::worker::routing::WorkerRouting;
+use crate::worker::wakeup::WorkerSender;
 
 pub use request::{Call, Request};
 pub(crate) use retry::RetainedWrite;
@@ -54,10 +51,10 @@ pub(crate) use retry::RetainedWrite;
 pub struct StoreHandle {
     pub(crate) store: StoreId,
     /// Where requests go.
-    pub(crate) inboxes: Arc<[Sender<Input>]>,
+    pub(crate) inboxes: Arc<[WorkerSender<Input>]>,
     /// Where other stores' messages go: a flood of requests costs no heartbeat.
-    pub(crate) raft_inboxes: Arc<[Sender<Input>]>,
-    pub(crate) events: Arc<[Sender<Event>]>,
+    pub(crate) raft_inboxes: Arc<[WorkerSender<Input>]>,
+    pub(crate) events: Arc<[WorkerSender<Event>]>,
     pub(crate) ranges: Arc<RangeIndex>,
     pub(crate) routing: Arc<WorkerRouting>,
     pub(crate) delegates: Arc<ReadDelegates>,
@@ -94,6 +91,11 @@ impl StoreHandle {
 
     pub fn engine(&self) -> &KvEngine {
         &self.kv
+    }
+
+    /// The engine of the Raft logs, for its statistics.
+    pub fn log_engine(&self) -> &LogEngine {
+        &self.log
     }
 
     /// What the cluster version allows.
@@ -289,7 +291,7 @@ impl StoreHandle {
 
     fn deliver_to(
         &self,
-        inboxes: &[Sender<Input>],
+        inboxes: &[WorkerSender<Input>],
         region: RegionId,
         input: Input,
     ) -> Result<(), RequestError> {
@@ -364,97 +366,6 @@ impl StoreHandle {
     /// replicas that live have read their data, after 5 minutes at most.
     pub fn check_region(&self, region: RegionId) -> Request<'_, Check> {
         Request::new(self, region, Check)
-    }
-
-    /// Takes a message of another store. It is dropped when no correct store can have sent it, and
-    /// when the worker is too busy: the consensus core sends again what matters. The whole message
-    /// is read and checked on the caller's thread.
-    pub fn raft_message(&self, message: RaftMessage) {
-        // A message without a sender is refused below.
-        let from = message.from.map_or(0, |from| from.store_id);
-        self.raft_messages_from(StoreId(from), vec![message]);
-    }
-
-    /// The same for messages that came together, from a store that is known to have sent them.
-    pub fn raft_messages_from(&self, from: StoreId, messages: Vec<RaftMessage>) {
-        let checked: Vec<_> =
-            messages.into_iter().filter_map(|message| self.check(from, message)).collect();
-        // Only now, so that a worker that is woken finds all of them.
-        for (region, input) in checked {
-            if self.deliver_to(&self.raft_inboxes, region, input).is_err() {
-                metrics::counter!("esker_raft_messages_dropped_total").increment(1);
-            }
-        }
-    }
-
-    /// The same for messages of a store in this process, which need neither be encoded nor read.
-    pub fn local_raft_messages(&self, messages: Vec<Envelope>) {
-        for Envelope { address, content } in messages {
-            let (content, bytes) = match content {
-                Content::Gone => (Checked::Gone, 0),
-                Content::Question => (Checked::Question, 0),
-                Content::MergePrepared(index) => (Checked::MergePrepared(index), 0),
-                Content::Checksum(sum) => (Checked::Checksum(sum), 0),
-                Content::Liveness(heartbeat) => {
-                    self.liveness.take(address.from.store, heartbeat);
-                    continue;
-                }
-                Content::Consensus(consensus) => {
-                    // Another process would refuse it.
-                    debug_assert_eq!(ValidatedMessage::span(&consensus).err(), None, "{address:?}");
-                    let bytes = consensus.appended_bytes();
-                    (Checked::Raft(consensus, KeySpan::default()), bytes)
-                }
-            };
-            let arrived = ValidatedMessage { address, content };
-            let delivered = self.acquire_message_permit(bytes).is_some_and(|taken| {
-                let input = Input::Raft(Box::new(arrived), taken);
-                self.deliver_to(&self.raft_inboxes, address.region, input).is_ok()
-            });
-            if !delivered {
-                metrics::counter!("esker_raft_messages_dropped_total").increment(1);
-            }
-        }
-    }
-
-    /// Heartbeats and votes are bounded by the inbox alone: entries that find no capacity must not
-    /// cost leases.
-    fn acquire_message_permit(&self, bytes: usize) -> Option<Permit> {
-        if bytes <= SMALL_MESSAGE_BYTES {
-            Some(Permit::default())
-        } else {
-            self.messages.try_acquire(bytes)
-        }
-    }
-
-    /// A message as the worker of its region takes it, where there is capacity for it.
-    fn check(&self, from: StoreId, message: RaftMessage) -> Option<(RegionId, Input)> {
-        let said = StoreId(message.from.map_or(0, |from| from.store_id));
-        if said != from {
-            log_refusal(
-                self.store,
-                Claimed::of(&message),
-                &ValidationError::OtherSender { said, from },
-            );
-            return None;
-        }
-        let (sender, bytes) = (Claimed::of(&message), message.encoded_len());
-        let arrived = match ValidatedMessage::check(self.store, message) {
-            Ok(arrived) => arrived,
-            Err(fault) => {
-                log_refusal(self.store, sender, &fault);
-                return None;
-            }
-        };
-        if let Checked::Liveness(heartbeat) = arrived.content {
-            self.liveness.take(from, heartbeat);
-            return None;
-        }
-        let Some(taken) = self.acquire_message_permit(bytes) else {
-            metrics::counter!("esker_raft_messages_dropped_total").increment(1);
-            return None;
-        };
-        Some((arrived.region(), Input::Raft(Box::new(arrived), taken)))
     }
 
     /// Begins to receive a snapshot into `directory`, if its first part is what a correct

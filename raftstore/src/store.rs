@@ -8,6 +8,7 @@ pub mod config;
 pub(crate) mod id_hash;
 pub(crate) mod journal;
 pub mod migration;
+pub(crate) mod poller;
 pub(crate) mod recovery;
 pub(crate) mod shared;
 pub mod state;
@@ -58,6 +59,7 @@ use crate::store::threads::RunningStore;
 use crate::store::usage::UsageChecker;
 use crate::worker::backlog::Backlog;
 use crate::worker::routing::WorkerRouting;
+use crate::worker::wakeup::{Wakeup, WorkerSender};
 use crate::worker::{Queues, Worker, load_tombstones};
 
 /// What a store is made of, before it runs.
@@ -107,6 +109,10 @@ impl Store {
         // At most one for each task: see `message`.
         let (event_senders, events): (Vec<_>, Vec<_>) =
             (0..workers).map(|_| unbounded::<Event>()).unzip();
+        let wakeups: Vec<Arc<Wakeup>> = (0..workers).map(|_| Arc::default()).collect();
+        let inbox_senders = WorkerSender::all(inbox_senders, &wakeups);
+        let raft_senders = WorkerSender::all(raft_senders, &wakeups);
+        let event_senders = WorkerSender::all(event_senders, &wakeups);
         // Not bounded in number: see `backlog`.
         let (log_tasks, log_queue) = unbounded();
         let (apply_tasks, apply_queues): (Vec<_>, Vec<_>) =
@@ -234,10 +240,11 @@ impl Store {
         };
         for corruption in [kv.corruption_latch(), log.corruption_latch()] {
             let (workers, found) = (shared.events.clone(), handle.corruption.clone());
+            let scope = metrics::Scope::current();
             corruption.on_found(move |what| {
                 if found.set(what.to_owned()).is_ok() {
                     tracing::error!(store = %store, "this store stops serving, its data is corrupt: {what}");
-                    metrics::gauge!("esker_store_damaged").set(1.0);
+                    scope.run(|| metrics::gauge!("esker_store_damaged").set(1.0));
                     for worker in &workers {
                         let _ = worker.send(Event::Corruption);
                     }

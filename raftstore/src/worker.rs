@@ -22,6 +22,7 @@ pub(crate) mod rounds;
 pub(crate) mod routing;
 mod tombstones;
 mod touched;
+pub(crate) mod wakeup;
 
 use std::sync::Arc;
 
@@ -110,10 +111,6 @@ impl Worker {
 
     pub fn is_stopping(&self) -> bool {
         self.stopping
-    }
-
-    pub(crate) fn queues(&self) -> &Queues {
-        self.inbox.queues()
     }
 
     /// When the next turn is due even if nothing comes in.

@@ -14,6 +14,7 @@ mod dispatch;
 mod in_flight;
 mod java;
 mod origin;
+mod peer_stream;
 mod preface;
 mod socket;
 mod tikv;
@@ -30,6 +31,8 @@ use tonic::service::Routes;
 
 use connections::Connections;
 use origin::OriginPolicy;
+
+use crate::transport::StreamHandler;
 
 pub use crate::admission::requests::RequestQuota;
 pub use crate::limits::{CONNECTION_WINDOW_BYTES, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
@@ -92,13 +95,15 @@ pub async fn serve(
     http: axum::Router,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    serve_named(listener, Vec::new(), limits, services, http, shutdown).await
+    serve_named(listener, Vec::new(), None, limits, services, http, shutdown).await
 }
 
 /// As [`serve`], for a server that browsers may also reach by the hosts of `names` (`host:port`).
+/// With `peers`, the port also accepts the peer streams of other stores.
 pub async fn serve_named(
     listener: TcpListener,
     names: Vec<String>,
+    peers: Option<Arc<dyn StreamHandler>>,
     limits: ConnectionLimits,
     services: Routes,
     http: axum::Router,
@@ -124,7 +129,7 @@ pub async fn serve_named(
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .add_routes(routes)
         .serve_with_incoming_shutdown(
-            socket::incoming(listener, Arc::clone(&connections.0)),
+            socket::incoming(listener, Arc::clone(&connections.0), peers),
             async move {
                 // An error means that the sender is gone. That happens only when `serve` itself is
                 // dropped.

@@ -1,25 +1,27 @@
 //! Raft traffic between stores.
 //!
-//! Outgoing: [`RaftTransport::send`] takes messages from any thread and never blocks. Messages
-//! wait in a bounded queue for their store. A task for each store drains its queue into batches on
-//! one stream for all regions. If a store cannot be reached, the messages that wait for it are
-//! dropped. The region logic is notified, so that it stops streaming entries there, and Raft
-//! repeats what matters. Snapshots travel on connections of their own, so that they do not delay
-//! heartbeats.
+//! Outgoing: [`RaftTransport::send`] takes messages from any thread and never blocks. Where the
+//! cluster version allows, that thread writes them to a peer stream (see `stream`). Otherwise, and
+//! while there is no connection, they wait in a bounded queue, which a task for each store drains
+//! into one gRPC stream. If a store cannot be reached, the messages that wait for it are dropped.
+//! The region logic is notified, so that it stops streaming entries there, and Raft repeats what
+//! matters. Snapshots travel on connections of their own, so that they do not delay heartbeats.
 //!
-//! Incoming: [`TransportService`] checks that a stream is meant for this cluster and store, checks
-//! the checksums of snapshots, and passes everything on to a [`RaftHandler`].
+//! Incoming: a peer stream or a call is checked to be meant for this cluster and store. A
+//! [`StreamHandler`] reads peer streams itself. [`TransportService`] serves the calls, checks the
+//! checksums of snapshots, and passes everything on to a [`RaftHandler`].
 //!
-//! Messages from one store to another arrive in the order in which they were sent, or not at all.
-//! None arrives twice.
+//! A region's messages from one store to another arrive in the order in which they were sent, or
+//! not at all. None arrives twice.
 
 mod link;
 mod queue;
 mod receive;
 mod snapshot;
+pub(crate) mod stream;
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
@@ -35,6 +37,10 @@ pub use snapshot::{
     MAX_CONCURRENT_SNAPSHOTS_PER_STORE, MAX_WAITING_SNAPSHOTS, MAX_WAITING_SNAPSHOTS_PER_STORE,
     SnapshotPart, SnapshotSource,
 };
+pub use stream::frame::{Frame, FrameBuilder, FrameError, FrameReader, Outgoing, Record};
+pub use stream::hello::Hello;
+pub use stream::inbound::{InboundStream, Received};
+pub use stream::{ByteStream, MAX_LANES, StreamHandler, StreamOptions};
 
 /// Why a snapshot's data could not be read or ingested. The store defines the errors.
 pub type SnapshotError = Box<dyn std::error::Error + Send + Sync>;
@@ -87,6 +93,7 @@ struct Shared {
     cluster_id: u64,
     runtime: Handle,
     snapshots: snapshot::Limits,
+    streams: OnceLock<StreamOptions>,
 }
 
 impl RaftTransport {
@@ -99,8 +106,19 @@ impl RaftTransport {
         events: Arc<dyn TransportEvents>,
     ) -> Self {
         let snapshots = snapshot::Limits::new(DEFAULT_SNAPSHOT_BYTES_PER_SECOND);
-        let shared = Shared { resolver, events, self_store, cluster_id, runtime, snapshots };
+        let streams = OnceLock::new();
+        let shared =
+            Shared { streams, resolver, events, self_store, cluster_id, runtime, snapshots };
         RaftTransport { shared: Arc::new(shared), links: Arc::default() }
+    }
+
+    /// Uses peer streams from when the gate allows them. Otherwise all messages go by gRPC.
+    ///
+    /// # Panics
+    /// If it is called twice, or the number of lanes is out of range.
+    pub fn enable_streams(&self, options: StreamOptions) {
+        assert!((1..=MAX_LANES).contains(&options.lanes), "{} lanes", options.lanes);
+        assert!(self.shared.streams.set(options).is_ok(), "a region's lane never changes");
     }
 
     /// How fast all snapshots together may be sent, from the next block on.
@@ -108,18 +126,22 @@ impl RaftTransport {
         self.shared.snapshots.set_rate(bytes_per_second);
     }
 
-    /// Queues messages for a store, in their order. Returns at once. A full queue means that the
-    /// store receives less than it is sent. The caller must then treat those that did not fit as
-    /// lost on the way.
-    pub fn send(&self, to_store: u64, messages: Vec<RaftMessage>) -> Result<(), Full> {
+    /// Sends messages to a store, in their order, or queues them. Never blocks. A full queue means
+    /// that the store receives less than it is sent. The caller must then treat those that did not
+    /// fit as lost on the way.
+    pub fn send(
+        &self,
+        to_store: u64,
+        messages: impl IntoIterator<Item: Outgoing>,
+    ) -> Result<(), Full> {
         if let Some(link) = self.links.read().get(&to_store) {
-            return link.push(messages);
+            return link.push(messages.into_iter());
         }
         self.links
             .write()
             .entry(to_store)
             .or_insert_with(|| link::Link::start(to_store, Arc::clone(&self.shared)))
-            .push(messages)
+            .push(messages.into_iter())
     }
 
     /// Another store has opened a stream to this one. If it could not be reached, it is tried again at once.

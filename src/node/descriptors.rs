@@ -14,6 +14,9 @@ pub(crate) const MAX_DESCRIPTORS: u64 = 1 << 20;
 /// journals, manifests and logs of the engines, and files that flushes and compactions write.
 const FIXED_DESCRIPTORS: u64 = 96;
 
+/// What each of the store's workers needs in order to sleep: a poller and its waker.
+pub(crate) const WORKER_DESCRIPTORS: u64 = 2;
+
 /// RocksDB instances of a node: `kv` and `log`, of its store and of its placement member.
 const ENGINES: u64 = 4;
 
@@ -39,6 +42,8 @@ pub(crate) struct Share {
     pub engine_files: i32,
     /// Connections that the port may hold.
     pub connections: usize,
+    /// Connections that the store may open to each other store for its messages.
+    pub lanes: usize,
 }
 
 impl Share {
@@ -60,6 +65,7 @@ impl Share {
         Share {
             engine_files: engine_files as i32,
             connections: within(remaining, ACCEPTED_CONNECTIONS) as usize,
+            lanes: (outgoing / *OUTGOING_CONNECTIONS.start()) as usize,
         }
     }
 }
@@ -87,8 +93,8 @@ mod tests {
             );
         }
         let (engine_files, connections) = (2500, 8880);
-        assert_eq!(Share::of(20_000), Share { engine_files, connections });
+        assert_eq!(Share::of(20_000), Share { engine_files, connections, lanes: 64 });
         let (engine_files, connections) = (8192, 16_384);
-        assert_eq!(Share::of(MAX_DESCRIPTORS), Share { engine_files, connections });
+        assert_eq!(Share::of(MAX_DESCRIPTORS), Share { engine_files, connections, lanes: 64 });
     }
 }

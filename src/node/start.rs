@@ -14,6 +14,7 @@ use esker_placement::{
 };
 use esker_raftstore::StoreConfig;
 use esker_rpc::channel::Dialer;
+use esker_rpc::metered::Metered;
 use esker_rpc::proto::esker::GroupMember;
 use esker_rpc::proto::esker::admin_server::AdminServer;
 use esker_rpc::proto::esker::founding_server::FoundingServer;
@@ -21,6 +22,7 @@ use esker_rpc::repeat::Repeated;
 use esker_rpc::server::{self, TikvService};
 use esker_rpc::transport::TransportService;
 use esker_storage::Storage;
+use metrics::Registry;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -36,6 +38,7 @@ use super::{
 };
 use crate::Error;
 use crate::cluster;
+use crate::monitoring::Monitor;
 use crate::node::health::{Health, Part};
 use crate::placement_member::bootstrap::{self as member_bootstrap, MemberIdentity, PendingMember};
 use crate::placement_member::join::{Known, MemberSlot};
@@ -80,6 +83,8 @@ struct Starting {
     address: String,
     ingress: Arc<RaftIngress>,
     store_service: Arc<StoreSlot>,
+    requests: Arc<Metered<StoreSlot>>,
+    monitor: Arc<Monitor>,
     health: Health,
     shutdown: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
@@ -109,7 +114,13 @@ impl Drop for Starting {
     }
 }
 
-pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
+/// Starts a node in a scope of metrics of its own, which its threads and tasks inherit.
+pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Error> {
+    let registry = Registry::new();
+    registry.scope().wrap(Box::pin(start_in_scope(builder, registry))).await
+}
+
+async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<Node, Error> {
     let directory = builder.data_dir.clone().ok_or(Error::NoDataDir)?;
     builder.config.check()?;
     for warning in builder.config.warnings() {
@@ -144,7 +155,9 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
         join: typed_join,
     });
     migration::run(store_folder.into_iter().chain(member_folder).collect()).await?;
-    let share = Share::of(builder.max_descriptors.unwrap_or_else(descriptors::current));
+    let available = builder.max_descriptors.unwrap_or_else(descriptors::current);
+    let of_workers = builder.config.store().workers as u64 * descriptors::WORKER_DESCRIPTORS;
+    let share = Share::of(available.saturating_sub(of_workers));
     // Both directories are locked before anything is made in either.
     let data = runs_store.then(|| DataDir::open(&directory.join(STORE_FOLDER), Kind::Store));
     let member = match &members {
@@ -166,10 +179,14 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
     };
     let (shutdown, _) = watch::channel(false);
     let health = Health::new(runs_store, members.is_some()).await;
+    let store_service = Arc::new(StoreSlot::default());
+    let monitor = Monitor::new(registry, health.clone(), store_service.clone(), directory.clone());
     let mut starting = Starting {
         address: address.clone(),
         ingress: Arc::default(),
-        store_service: Arc::default(),
+        requests: Arc::new(Metered::new(store_service.clone())),
+        monitor: Arc::new(monitor),
+        store_service,
         health,
         shutdown,
         tasks: Vec::new(),
@@ -205,6 +222,8 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
         placement,
         oracle: starting.oracle.take(),
         store_service: starting.store_service.clone(),
+        requests: starting.requests.clone(),
+        monitor: starting.monitor.clone(),
         health: starting.health.clone(),
         ingress: starting.ingress.clone(),
         shutdown: starting.shutdown.clone(),
@@ -356,19 +375,23 @@ fn serve(
 ) {
     let store = starting.store_service.clone();
     let admin = AdminService { store: store.clone(), directory: directory.to_owned() };
-    let service = TikvService::new(store.clone()).with_request_quota(config.requests());
+    let service = TikvService::new(starting.requests.clone()).with_request_quota(config.requests());
     let mut routes = Routes::new(service.into_server())
         .add_service(TransportService::new(starting.ingress.clone()).into_server())
         .add_service(AdminServer::new(admin))
         .add_service(FoundingServer::new(MembershipService(member.clone())))
         .add_service(starting.health.server());
     let mut http =
-        http::router(starting.address.clone(), store, member.clone(), http::collected_metrics());
+        http::router(starting.address.clone(), store, member.clone(), starting.monitor.clone());
+    let mut monitored = None;
     if let Some(state) = member {
         let mut placement = PlacementConfig::new(state.name());
         placement.schedule = config.schedule();
         placement.schedule_interval = config.schedule_interval();
-        starting.tasks.push(tokio::spawn(follow(state.leadership(), starting.health.clone())));
+        starting.tasks.push(tokio::spawn(metrics::scoped(follow(
+            state.leadership(),
+            starting.health.clone(),
+        ))));
         let clock = Arc::new(SystemClock::new());
         let placement = PlacementServer::new(placement, state as Arc<dyn ReplicatedState>, clock);
         routes = routes
@@ -384,6 +407,7 @@ fn serve(
         starting.oracle = Some(Arc::new(OwnOracle(placement.local_timestamps())));
         let collecting = placement.collect_garbage(ClientResolver::new(Dialer::default()));
         starting.tasks.push(critical_task::spawn("garbage collection", collecting));
+        monitored = Some(placement.clone());
         let driver = placement.run();
         starting.tasks.push(critical_task::spawn("placement", async move {
             if let Err(error) = driver.await {
@@ -395,7 +419,9 @@ fn serve(
             }
         }));
     }
+    starting.tasks.push(tokio::spawn(starting.monitor.run(monitored)));
     let mut stopped = starting.shutdown.subscribe();
+    let peers = starting.ingress.clone();
     starting.server = Some(critical_task::spawn("the server of this node", async move {
         let shutdown = async move {
             let _ = stopped.wait_for(|stop| *stop).await;
@@ -404,7 +430,10 @@ fn serve(
             connections: share.connections,
             ..server::ConnectionLimits::default()
         };
-        if let Err(error) = server::serve(listener, limits, routes, http, shutdown).await {
+        if let Err(error) =
+            server::serve_named(listener, Vec::new(), Some(peers), limits, routes, http, shutdown)
+                .await
+        {
             // It is better to start a node again when it cannot be reached.
             tracing::error!("{error}");
             eprintln!("esker: the server of this node stops: {error}");
@@ -491,6 +520,7 @@ async fn open_store(
         cluster: ident.cluster_id,
         config: StoreConfig { features: versions.gate(), ..builder.config.store() },
         snapshot_rate: builder.config.snapshot_rate(),
+        max_lanes: share.lanes,
         addresses: Arc::new(PlacementAddresses(placement.clone())),
         report_sink: ReportSink::Placement(reports, KnownStores::of(placement.clone())),
         local_transport: builder.local_transport.clone(),
@@ -500,7 +530,8 @@ async fn open_store(
     let handle = store.handle().clone();
     let link = Arc::new(ClusterLink::new(placement.clone()));
     let limits = builder.config.reads();
-    let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
+    let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits)
+        .with_memory_locks(builder.has_memory_locks);
     let maintenance = critical_task::spawn(
         "the maintenance of the store's data",
         storage.clone().run_background_tasks(),
@@ -527,7 +558,7 @@ async fn open_store(
     let split_checker = SplitChecker::new(storage, placement.clone());
     let top =
         migration::split_off_top_region(handle.clone(), placement.clone(), split_checker.clone());
-    node.tasks.push(tokio::spawn(top));
+    node.tasks.push(tokio::spawn(metrics::scoped(top)));
     let reports = heartbeats::run(
         handle.clone(),
         placement,

@@ -211,6 +211,7 @@ impl MemberDirectory {
         let (leaders, leader) = watch::channel(RegionLeader::default());
         let last_leader = leaders.clone();
         let store_options = StoreOptions {
+            max_lanes: 1,
             store: me,
             cluster: record.group,
             config: store_config(),

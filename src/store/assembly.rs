@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use esker_engine::{DataDir, Engines};
-use esker_model::{StoreId, SystemClock};
-use esker_raftstore::{Parts, RunningStore, Store, StoreConfig, StoreHandle};
-use esker_rpc::transport::{AddressResolver, RaftTransport};
+use esker_model::{RegionId, StoreId, SystemClock};
+use esker_raftstore::{Parts, RunningStore, Store, StoreConfig, StoreHandle, home_worker};
+use esker_rpc::transport::{AddressResolver, MAX_LANES, RaftTransport, StreamOptions};
 
 use super::local_transport::{Attachment, LocalTransport};
 use super::outbox::{Events, NodeOutbox, ReportSink};
@@ -22,6 +22,8 @@ pub struct StoreOptions {
     pub config: StoreConfig,
     /// Bytes a second of all snapshots that the store sends.
     pub snapshot_rate: u64,
+    /// The most connections that it may open to each other store for its messages.
+    pub max_lanes: usize,
     /// Where other stores are.
     pub addresses: Arc<dyn AddressResolver>,
     /// What the store reports to.
@@ -55,6 +57,7 @@ impl OpenStore {
             cluster,
             config,
             snapshot_rate,
+            max_lanes,
             addresses,
             report_sink,
             local_transport,
@@ -63,6 +66,17 @@ impl OpenStore {
         let runtime = tokio::runtime::Handle::current();
         let transport = RaftTransport::new(addresses, store.0, cluster, runtime, events.clone());
         transport.set_snapshot_rate(snapshot_rate);
+        let workers = config.workers.max(1);
+        let max_lanes =
+            std::env::var("KNOB_LANES").ok().and_then(|it| it.parse().ok()).unwrap_or(max_lanes);
+        if max_lanes > 0 {
+            transport.enable_streams(StreamOptions {
+                gate: config.features.clone(),
+                lanes: workers.min(max_lanes).clamp(1, MAX_LANES),
+                // So a worker has a lane to itself, and one worker of the receiver reads it.
+                lane_key: Box::new(move |region| home_worker(RegionId(region), workers)),
+            });
+        }
         let outbox = NodeOutbox {
             cluster,
             local_transport: local_transport.clone(),
@@ -83,7 +97,7 @@ impl OpenStore {
         let running = opened.start()?;
         let handle = running.handle().clone();
         events.connect(handle.clone());
-        ingress.add(cluster, handle.clone(), transport, data.snap());
+        ingress.add(cluster, &running, transport, data.snap());
         let attachment = local_transport.add(cluster, handle.clone());
         handle.announce_start();
         Ok(OpenStore { attachment, events, running })

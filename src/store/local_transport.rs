@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use esker_model::StoreId;
-use esker_raftstore::{Envelope, StoreHandle};
+use esker_raftstore::StoreHandle;
 use parking_lot::RwLock;
 
 /// The stores that run in this process and know each other. Clones share the list. A process with a
@@ -46,23 +46,10 @@ impl LocalTransport {
         self.0.read().iter().any(|one| one.is(cluster, store))
     }
 
-    /// Gives the messages to a store, if it is one of these; returns them if not. Does not block.
-    pub fn deliver(
-        &self,
-        cluster: u64,
-        to: StoreId,
-        messages: Vec<Envelope>,
-    ) -> Result<(), Vec<Envelope>> {
-        let found =
-            self.0.read().iter().find(|one| one.is(cluster, to)).map(|one| one.handle.clone());
-        match found {
-            Some(handle) => {
-                // Without the lock: it may respond at once, by the same way.
-                handle.local_raft_messages(messages);
-                Ok(())
-            }
-            None => Err(messages),
-        }
+    /// The store, if it is one of these. No lock is held while it takes messages, because it may
+    /// respond at once by the same way.
+    pub fn find(&self, cluster: u64, store: StoreId) -> Option<Arc<StoreHandle>> {
+        self.0.read().iter().find(|one| one.is(cluster, store)).map(|one| one.handle.clone())
     }
 }
 

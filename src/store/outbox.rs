@@ -123,19 +123,14 @@ impl Outbox for NodeOutbox {
         // Stable: the messages of a region stay in their order.
         messages.sort_by_key(to);
         let mut waiting = messages.drain(..).peekable();
-        while let Some(first) = waiting.next() {
-            let store = to(&first);
-            let mut batch = vec![first];
-            while let Some(next) = waiting.next_if(|next| to(next) == store) {
-                batch.push(next);
+        while let Some(store) = waiting.peek().map(to) {
+            let batch = std::iter::from_fn(|| waiting.next_if(|next| to(next) == store));
+            match self.local_transport.find(self.cluster, store) {
+                Some(local) => local.local_raft_messages(batch.collect()),
+                // A full queue means that the other store receives less than it is sent. What does
+                // not fit is dropped.
+                None => _ = self.transport.send(store.0, batch),
             }
-            let Err(batch) = self.local_transport.deliver(self.cluster, store, batch) else {
-                continue;
-            };
-            let batch = batch.into_iter().map(Envelope::into_wire).collect();
-            // A full queue means that the other store receives less than it is sent. What does not
-            // fit is dropped.
-            let _ = self.transport.send(store.0, batch);
         }
     }
 

@@ -13,14 +13,18 @@ use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{RegionId, StoreId};
 use esker_raftstore::validation::{ValidationError, announced_range};
-use esker_raftstore::{SnapshotReceiver, StoreHandle};
+use esker_raftstore::{RunningStore, SnapshotReceiver, StoreHandle, StreamIngress};
 use esker_rpc::proto::esker::{RaftMessage, SnapshotHead, SnapshotTail};
-use esker_rpc::transport::{RaftHandler, RaftTransport, SnapshotBusy, SnapshotError, SnapshotSink};
+use esker_rpc::transport::{
+    InboundStream, RaftHandler, RaftTransport, SnapshotBusy, SnapshotError, SnapshotSink,
+    StreamHandler,
+};
 use parking_lot::RwLock;
 
 struct Destination {
     cluster: u64,
     handle: StoreHandle,
+    streams: StreamIngress,
     transport: RaftTransport,
     snapshots: PathBuf,
 }
@@ -38,14 +42,15 @@ impl RaftIngress {
     pub fn add(
         &self,
         cluster: u64,
-        handle: StoreHandle,
+        store: &RunningStore,
         transport: RaftTransport,
         snapshots: PathBuf,
     ) {
+        let (handle, streams) = (store.handle().clone(), store.streams().clone());
         let id = handle.store_id().0;
         self.stores
             .write()
-            .insert(id, Arc::new(Destination { cluster, handle, transport, snapshots }));
+            .insert(id, Arc::new(Destination { cluster, handle, streams, transport, snapshots }));
     }
 
     /// Stops accepting messages for this store.
@@ -104,6 +109,14 @@ impl RaftHandler for RaftIngress {
             fault => fault.into(),
         })?;
         Ok(Box::new(Incoming { local, message, receiver }))
+    }
+}
+
+impl StreamHandler for RaftIngress {
+    fn take_stream(&self, stream: InboundStream) {
+        if let Some(local) = self.store(stream.hello().to_store) {
+            local.streams.accept(stream);
+        }
     }
 }
 

@@ -55,7 +55,7 @@ async fn writable_family(storage: &Storage, name: &str) -> Result<Cf, StorageErr
             if Instant::now() >= deadline {
                 return Err(StorageError::Refused(unavailable.to_string()));
             }
-            sleep(FEATURE_POLL_INTERVAL).await;
+            Box::pin(sleep(FEATURE_POLL_INTERVAL)).await;
         }
     }
     Ok(cf)
@@ -145,7 +145,7 @@ pub(crate) async fn get(
         }
         // The value holds no quota while its request waits for some.
         drop(response);
-        larger.wait_for(size, size).await?;
+        Box::pin(larger.wait_for(size, size)).await?;
         reservation = Some(larger);
     }
 }

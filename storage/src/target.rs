@@ -94,7 +94,8 @@ impl Storage {
         if let Some(found) = self.shared.store.lease_get(target.region, &target.context, cf, key) {
             return Ok(found?);
         }
-        let view = self.view(target).await?;
+        // Rare, and large: it would make the future of every get as large.
+        let view = Box::pin(self.view(target)).await?;
         check_key(view.descriptor(), key)?;
         Ok(view.get(cf, key)?)
     }

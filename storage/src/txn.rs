@@ -13,6 +13,7 @@
 //! | `commands` | requests that write: a file each, which opens with its cases |
 //! | `reads` | requests that read |
 //! | `lock_table` | the largest timestamp that was read, and locks that are not applied yet |
+//! | `memory_locks` | pessimistic locks that are only in their leader's memory |
 //! | `clock` | what is known of placement's time, and the commit wait |
 //! | `oracle` | what is known of other stores' reads and of the safe point |
 //! | `lock_wait`, `deadlock` | requests that wait for a lock, and cycles among them |
@@ -35,6 +36,8 @@ pub(crate) mod key_mode;
 mod latches;
 mod lock_table;
 mod lock_wait;
+mod memory_locks;
+pub(crate) mod old_locks;
 mod oracle;
 pub(crate) mod raw_writes;
 mod reader;
@@ -45,7 +48,7 @@ mod scheduler;
 mod straddling;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use esker_engine::{Cf, KvSnapshot};
 use esker_model::KeyRange;
@@ -58,6 +61,7 @@ use crate::Storage;
 pub(crate) struct Transactions {
     scheduler: scheduler::Scheduler,
     lock_table: Arc<lock_table::LockTable>,
+    memory_locks: memory_locks::MemoryLocks,
     clock: clock::PlacementClock,
     oracle: oracle::Oracle,
     recent_writes: recent_writes::RecentWrites,
@@ -70,12 +74,12 @@ pub(crate) struct Transactions {
 
 impl Transactions {
     fn is_used(&self) -> bool {
-        self.is_used.load(Relaxed)
+        self.is_used.load(SeqCst)
     }
 
     fn set_used(&self) {
         if !self.is_used() {
-            self.is_used.store(true, Relaxed);
+            self.is_used.store(true, SeqCst);
         }
     }
 }

@@ -14,6 +14,7 @@ use crate::config::MAX_FETCHED_BATCHES;
 use crate::log::reader::Fetch;
 use crate::message::Event;
 use crate::worker::routing::WorkerRouting;
+use crate::worker::wakeup::WorkerSender;
 
 /// Entries that the group of a region wants to have again.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ pub struct FetchTask {
 pub struct Fetcher {
     log: LogEngine,
     routing: Arc<WorkerRouting>,
-    events: Vec<Sender<Event>>,
+    events: Vec<WorkerSender<Event>>,
     asked: Receiver<FetchTask>,
     /// One for each response more that may wait for its worker.
     free: Receiver<()>,
@@ -49,7 +50,7 @@ impl Fetcher {
     pub(crate) fn new(
         log: LogEngine,
         routing: Arc<WorkerRouting>,
-        events: Vec<Sender<Event>>,
+        events: Vec<WorkerSender<Event>>,
         asked: Receiver<FetchTask>,
     ) -> Fetcher {
         let (freed, free) = bounded(MAX_FETCHED_BATCHES);

@@ -20,8 +20,8 @@ use crate::health::slow_disk::SlowDiskDetector;
 use crate::message::{Event, LogTask};
 use crate::router::outbox::Outbox;
 use crate::worker::backlog::Backlog;
-use crate::worker::interest::Quiet as _;
 use crate::worker::routing::WorkerRouting;
+use crate::worker::wakeup::WorkerSender;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_log_write_seconds"));
@@ -36,7 +36,7 @@ pub struct LogWriter {
     pub(crate) tasks: Receiver<LogTask>,
     /// Where written batches go back to the workers.
     pub(crate) spare: Sender<LogBatch>,
-    pub(crate) events: Vec<Sender<Event>>,
+    pub(crate) events: Vec<WorkerSender<Event>>,
     pub(crate) outbox: Arc<dyn Outbox>,
     pub(crate) routing: Arc<WorkerRouting>,
     /// What is in `tasks`, and what is being written.

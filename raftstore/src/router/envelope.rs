@@ -1,9 +1,11 @@
 //! Envelopes: the messages between peers or stores, each an address and one of a few kinds of
 //! content.
 //!
-//! On the wire it is a `RaftMessage`. [`Envelope::from_wire`] is the only way to read one. It refuses
-//! what no correct store can have sent, as far as that shows without the region. Entries and
-//! snapshots are checked in [`crate::router::validation`].
+//! On the wire it is a `RaftMessage`, or has a compact form. [`Envelope::from_wire`] and
+//! [`Envelope::from_compact`] refuse what no correct store can have sent, as far as that shows
+//! without the region. Entries and snapshots are checked in [`crate::router::validation`].
+
+mod compact;
 
 use bytes::Bytes;
 use esker_model::{Epoch, KeyRange, LogIndex, Peer, RegionId, StoreId};
@@ -81,6 +83,14 @@ impl Address {
         Address { from: self.to, to: self.from, epoch, ..*self }
     }
 
+    /// Checks that it is between two peers.
+    fn check(&self) -> Result<(), ValidationError> {
+        if self.from.id == self.to.id {
+            return Err(ValidationError::Contradiction("its sender and its receiver"));
+        }
+        Ok(())
+    }
+
     /// A message to this address.
     #[must_use]
     pub fn with(self, content: Content) -> RaftMessage {
@@ -148,9 +158,7 @@ impl Envelope {
             to: peer(message.to, "receiver")?,
             epoch: convert::epoch(message.epoch)?,
         };
-        if address.from.id == address.to.id {
-            return Err(ValidationError::Contradiction("its sender and its receiver"));
-        }
+        address.check()?;
         let content = match message
             .content
             .ok_or(ValidationError::Missing("content that is known here"))?
@@ -210,13 +218,23 @@ impl Consensus {
         address: &Address,
         consensus: wire::Consensus,
     ) -> Result<Consensus, ValidationError> {
-        let applied = LogIndex(consensus.applied_index);
-        if applied > LogIndex::MAX {
-            return Err(ValidationError::Impossible { what: "applied index", value: applied.0 });
-        }
         let range = |bounds: wire::KeyBounds| convert::key_range(bounds.start_key, bounds.end_key);
         let creates = consensus.creates.map(range).transpose()?;
         let message = Message::decode(consensus.message)?;
+        Consensus::checked(address, message, consensus.applied_index, creates)
+    }
+
+    /// Joins the parts of either form, if they are possible and agree with the address.
+    fn checked(
+        address: &Address,
+        message: Message,
+        applied: u64,
+        creates: Option<KeyRange>,
+    ) -> Result<Consensus, ValidationError> {
+        let applied = LogIndex(applied);
+        if applied > LogIndex::MAX {
+            return Err(ValidationError::Impossible { what: "applied index", value: applied.0 });
+        }
         let is_same = message.group.0 == address.region.0
             && message.from == address.from.id
             && message.to == address.to.id;

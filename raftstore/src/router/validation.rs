@@ -69,7 +69,12 @@ impl ValidatedMessage {
         store: StoreId,
         message: RaftMessage,
     ) -> Result<ValidatedMessage, ValidationError> {
-        let Envelope { address, content } = open(store, message)?;
+        ValidatedMessage::of(open(store, message)?)
+    }
+
+    /// Checks the content of an envelope that is addressed to this store.
+    pub(crate) fn of(envelope: Envelope) -> Result<ValidatedMessage, ValidationError> {
+        let Envelope { address, content } = envelope;
         let content = match content {
             Content::Gone => Checked::Gone,
             Content::Question => Checked::Question,
@@ -194,6 +199,12 @@ impl Claimed {
     pub fn of(message: &RaftMessage) -> Claimed {
         let (peer, store) = message.from.map_or((0, 0), |from| (from.id, from.store_id));
         Claimed { region: message.region_id, store, peer }
+    }
+}
+
+impl From<StoreId> for Claimed {
+    fn from(store: StoreId) -> Claimed {
+        Claimed { store: store.0, ..Claimed::default() }
     }
 }
 

@@ -25,6 +25,8 @@ pub enum ValidationError {
     OtherSender { said: StoreId, from: StoreId },
     #[error("{0}")]
     Decode(#[from] DecodeError),
+    #[error("it cannot be read: {0}")]
+    Encoding(String),
     #[error("entry {index}: {why}")]
     Entry { index: LogIndex, why: String },
     #[error(

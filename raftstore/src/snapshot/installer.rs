@@ -27,6 +27,7 @@ use crate::store::journal::{Journal, JournalRecord};
 use crate::store::shared::Shared;
 use crate::worker::range_index::RangeIndex;
 use crate::worker::routing::WorkerRouting;
+use crate::worker::wakeup::WorkerSender;
 
 /// What an apply worker leaves to the installer.
 #[derive(Debug)]
@@ -80,7 +81,7 @@ pub struct Installer {
     merges: Arc<Mutex<()>>,
     jobs: Receiver<Job>,
     appliers: Vec<Sender<Vec<ApplyTask>>>,
-    events: Vec<Sender<Event>>,
+    events: Vec<WorkerSender<Event>>,
 }
 
 impl Installer {

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::Receiver;
 use esker_engine::{Cf, EngineError, KvEngine};
 use esker_model::{Clock, Epoch, LogIndex, NewRegion, Region, RegionId};
 
@@ -24,6 +24,7 @@ use crate::router::outbox::Outbox;
 use crate::split::load::LoadWatch;
 use crate::state::{applied_in, bounds};
 use crate::worker::routing::WorkerRouting;
+use crate::worker::wakeup::WorkerSender;
 
 /// The most parts that one request may split a region into.
 pub const MAX_PARTS: u32 = 128;
@@ -82,7 +83,7 @@ pub struct SizeScanner {
     pub(crate) loads: LoadWatch,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) routing: Arc<WorkerRouting>,
-    pub(crate) events: Vec<Sender<Event>>,
+    pub(crate) events: Vec<WorkerSender<Event>>,
 }
 
 impl SizeScanner {

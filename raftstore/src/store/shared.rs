@@ -22,6 +22,7 @@ use crate::store::journal::Journal;
 use crate::worker::backlog::Backlog;
 use crate::worker::range_index::RangeIndex;
 use crate::worker::routing::WorkerRouting;
+use crate::worker::wakeup::WorkerSender;
 
 /// What a store's workers have in common.
 pub(crate) struct Shared {
@@ -39,7 +40,7 @@ pub(crate) struct Shared {
     pub size_scans: Sender<Arc<ReadDelegate>>,
     /// Regions whose checksums are to be computed.
     pub checksums: Sender<ChecksumTask>,
-    pub events: Vec<Sender<Event>>,
+    pub events: Vec<WorkerSender<Event>>,
     pub journal: Arc<Journal>,
     /// See [`crate::apply::Applier`].
     pub merges: Arc<Mutex<()>>,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{RecvTimeoutError, Sender, after, never};
+use crossbeam_channel::{RecvTimeoutError, Sender};
 use esker_engine::KvEngine;
 use esker_model::Clock;
 
@@ -18,13 +18,16 @@ use crate::message::Event;
 use crate::router::StoreHandle;
 use crate::snapshot::installer::Job;
 use crate::store::Store;
+use crate::store::poller::{Poller, StreamIngress};
 use crate::store::usage::USAGE_CHECK_INTERVAL;
 use crate::worker::Worker;
+use crate::worker::wakeup::WorkerSender;
 
 /// A store whose parts run. Dropping it stops them.
 pub struct RunningStore {
     handle: StoreHandle,
-    events: Vec<Sender<Event>>,
+    events: Vec<WorkerSender<Event>>,
+    streams: StreamIngress,
     installs: Sender<Job>,
     threads: Vec<JoinHandle<()>>,
     stopped: Arc<AtomicBool>,
@@ -95,10 +98,10 @@ impl RunningStore {
         let mut threads = Vec::new();
         let mut spawn = |role: String, body: Box<dyn FnOnce() + Send>| {
             // Linux shows fifteen characters of a thread's name.
-            let store = name.clone();
+            let (store, scope) = (name.clone(), metrics::Scope::current());
             let guarded = move || {
                 // A part that is gone would leave a store that still leads and serves nobody.
-                if catch_unwind(AssertUnwindSafe(body)).is_err() {
+                if catch_unwind(AssertUnwindSafe(|| scope.run(body))).is_err() {
                     eprintln!("esker: {store} stops: an invariant of its own is broken, see above");
                     std::process::abort();
                 }
@@ -107,11 +110,12 @@ impl RunningStore {
             threads.push(thread);
             Ok::<(), StoreError>(())
         };
-        for (number, worker) in workers.into_iter().enumerate() {
+        let (pollers, streams) = Poller::all(&handle).map_err(StoreError::Thread)?;
+        for (number, (worker, poller)) in workers.into_iter().zip(pollers).enumerate() {
             let (clock, watched) = (clock.clone(), watched.clone());
             spawn(
                 format!("region-{number}"),
-                Box::new(move || run_worker(worker, &*clock, &watched)),
+                Box::new(move || run_worker(worker, poller, &*clock, &watched)),
             )?;
         }
         let writer_watched = watched.clone();
@@ -214,11 +218,16 @@ impl RunningStore {
         )?;
         let (events, installs) = (shared.events.clone(), shared.snapshots.installs().clone());
         let kv = shared.kv.clone();
-        Ok(RunningStore { handle, events, installs, threads, stopped, kv })
+        Ok(RunningStore { handle, events, streams, installs, threads, stopped, kv })
     }
 
     pub fn handle(&self) -> &StoreHandle {
         &self.handle
+    }
+
+    /// Where the peer streams for this store go.
+    pub fn streams(&self) -> &StreamIngress {
+        &self.streams
     }
 
     /// Stops the parts one after another, and makes the data durable so that the next start has
@@ -275,24 +284,18 @@ impl Drop for RunningStore {
     }
 }
 
-fn run_worker(mut worker: Worker, clock: &dyn Clock, watched: &Watched) {
-    let queues = worker.queues().clone();
-    while !worker.is_stopping() {
-        match watched.must_go_on(worker.turn(clock)) {
-            Some(true) => continue,
-            Some(false) => {}
-            None => return,
+fn run_worker(mut worker: Worker, mut poller: Poller, clock: &dyn Clock, watched: &Watched) {
+    loop {
+        let Some(is_busy) = watched.must_go_on(worker.turn(clock)) else { return };
+        if worker.is_stopping() {
+            return;
         }
-        let wake = match worker.next_deadline() {
-            Some(deadline) => after(deadline - clock.now()),
-            None => never(),
+        let timeout = if is_busy {
+            Some(Duration::ZERO)
+        } else {
+            worker.next_deadline().map(|deadline| deadline - clock.now())
         };
-        let mut ready = crossbeam_channel::Select::new();
-        ready.recv(&queues.requests);
-        ready.recv(&queues.raft);
-        ready.recv(&queues.events);
-        ready.recv(&wake);
-        ready.ready();
+        poller.wait(timeout).expect("a worker can wait on its own poller");
     }
 }
 

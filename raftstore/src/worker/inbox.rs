@@ -50,10 +50,6 @@ impl Inbox {
         }
     }
 
-    pub fn queues(&self) -> &Queues {
-        &self.queues
-    }
-
     /// Takes what one turn handles. The buffers come back through [`Inbox::recycle`].
     pub fn take(&mut self) -> (Vec<Input>, Vec<Event>) {
         let mut inputs = std::mem::take(&mut self.inputs);

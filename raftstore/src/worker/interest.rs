@@ -65,22 +65,6 @@ impl Drop for AwaitsSync {
     }
 }
 
-/// Channels that wake their receiver with every item.
-pub trait Quiet<T> {
-    fn send_quietly(&self, item: T) -> Result<(), crossbeam_channel::SendError<T>>;
-    fn try_send_quietly(&self, item: T) -> Result<(), crossbeam_channel::TrySendError<T>>;
-    fn wake(&self) {}
-}
-
-impl<T> Quiet<T> for crossbeam_channel::Sender<T> {
-    fn send_quietly(&self, item: T) -> Result<(), crossbeam_channel::SendError<T>> {
-        self.send(item)
-    }
-    fn try_send_quietly(&self, item: T) -> Result<(), crossbeam_channel::TrySendError<T>> {
-        self.try_send(item)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -21,6 +21,11 @@ pub fn mixed(region: RegionId) -> u32 {
     (mix::scramble(region.0) >> 32) as u32
 }
 
+/// The worker that has a region until the region is moved.
+pub fn home_worker(region: RegionId, workers: usize) -> usize {
+    (mixed(region) >> 16) as usize % workers
+}
+
 /// The workers of a store's regions.
 #[derive(Debug)]
 pub struct WorkerRouting {
@@ -56,7 +61,7 @@ impl WorkerRouting {
         {
             return *worker;
         }
-        (mixed(region) >> 16) as usize % self.workers
+        home_worker(region, self.workers)
     }
 
     /// The apply worker of a region that this worker has.

@@ -2,10 +2,10 @@
 //!
 //! A port holds at most [`ConnectionLimits::connections`]. When it is full, a new connection evicts
 //! the connection that has been idle for longest. So idle clients cannot lock out a
-//! client that works. A connection with an open call over HTTP/2 is never idle. When all
-//! connections are such, the new one is refused. Also, a connection that does not send its preface
-//! or its request in time is closed. All this is decided here, with the time as an argument, and
-//! carried out in `socket`.
+//! client that works. A peer stream, or a connection with an open call over HTTP/2, is never idle.
+//! When all connections are such, the new one is refused. Also, a connection that does not send its
+//! preface or its request in time is closed. All this is decided here, with the time as an argument,
+//! and carried out in `socket`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,6 +35,9 @@ pub const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request over HTTP/1 may take, its body and its response included. Only HTTP endpoints are
 /// served that way.
 pub const HTTP1_CALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How long nothing may arrive on a peer stream. Its sender pings it every few seconds.
+const PEER_STREAM_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Connections that are severed, but still have their descriptor.
 pub const MAX_CLOSING_CONNECTIONS: usize = 256;
@@ -70,6 +73,7 @@ enum Protocol {
     Unknown,
     Http1,
     Http2,
+    PeerStream,
 }
 
 /// What a connection is doing.
@@ -86,7 +90,8 @@ impl Activity {
     /// Since when the connection could be closed without harm; `None` while it could not.
     fn idle_since(&self) -> Option<Instant> {
         match self {
-            Activity { protocol: Protocol::Http2, calls: 1.., .. } => None,
+            Activity { protocol: Protocol::Http2, calls: 1.., .. }
+            | Activity { protocol: Protocol::PeerStream, .. } => None,
             // A client repeats an HTTP/1 request.
             _ => Some(self.since),
         }
@@ -99,6 +104,7 @@ impl Activity {
             (Protocol::Http1, 0) => (limits.http1_idle, "idle"),
             (Protocol::Http1, _) => (limits.http1_call, "idle"),
             (Protocol::Http2, _) => return None,
+            (Protocol::PeerStream, _) => (PEER_STREAM_TIMEOUT, "silent"),
         };
         (now.saturating_duration_since(self.since) >= allowed).then_some(reason)
     }
@@ -119,6 +125,8 @@ pub(super) struct Connection {
     pub(super) requests: Arc<RequestShare>,
     /// For the lookups of regions that come by it.
     pub(super) lookups: Arc<crate::boundaries::LookupHistory>,
+    /// Of the node that has accepted it.
+    pub(super) scope: metrics::Scope,
 }
 
 impl Connection {
@@ -127,6 +135,11 @@ impl Connection {
         let mut activity = self.activity.lock();
         activity.protocol = Protocol::Http2;
         activity.since = now;
+    }
+
+    /// Notes that the connection is a peer stream, and that its sender lives.
+    pub(super) fn on_peer_stream(&self, now: Instant) {
+        *self.activity.lock() = Activity { protocol: Protocol::PeerStream, calls: 0, since: now };
     }
 
     /// Begins a call, which ends when the result is dropped.
@@ -275,6 +288,7 @@ impl Connections {
             responses: Arc::default(),
             requests: Arc::default(),
             lookups: Arc::default(),
+            scope: metrics::Scope::current(),
         });
         registry.open.insert(number, Arc::clone(&connection));
         registry.live += 1;
@@ -347,7 +361,7 @@ impl Drop for Registration {
                 registry.live -= 1;
             }
         }
-        metrics::gauge!("esker_connections_open").decrement(1);
+        self.connection.scope.run(|| metrics::gauge!("esker_connections_open").decrement(1));
         self.connections.freed.notify_one();
     }
 }
@@ -425,6 +439,20 @@ mod tests {
         port.close();
         assert_eq!(severed(&open), [0, 1, 2, 3, 4]);
         assert!(port.admit(start).is_none(), "the port is closed");
+    }
+
+    #[test]
+    fn a_peer_stream_is_never_evicted_and_is_severed_when_its_sender_is_silent() {
+        let port = port(1);
+        let start = Instant::now();
+        let stream = port.admit(start).expect("the port is not full");
+        stream.connection.on_peer_stream(start);
+        assert!(port.admit(start + SECOND).is_none());
+        stream.connection.on_peer_stream(start + SECOND);
+        port.sweep(start + PEER_STREAM_TIMEOUT);
+        assert!(!stream.connection.is_severed());
+        port.sweep(start + PEER_STREAM_TIMEOUT + SECOND);
+        assert!(stream.connection.is_severed());
     }
 
     #[test]

@@ -11,15 +11,19 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use futures_util::{FutureExt, Stream, stream};
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::transport::server::Connected;
 
 use super::connections::{Connection, Connections, Registration};
+use super::peer_stream;
 use super::preface::Preface;
 use crate::repeat::Repeated;
+use crate::transport::StreamHandler;
 
 /// Connections that the system completes before they are accepted. In a burst larger than this,
 /// clients would have to connect again, which takes a second and more. The system may allow less
@@ -57,20 +61,31 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)
 }
 
-/// The sockets that a listener accepts and `connections` admits. The stream never ends.
+/// The sockets that a listener accepts and `connections` admits, except the peer streams that
+/// `peers` takes. The stream never ends.
 pub(super) fn incoming(
     listener: TcpListener,
     connections: Arc<Connections>,
+    peers: Option<Arc<dyn StreamHandler>>,
 ) -> impl Stream<Item = io::Result<Severable>> {
-    let acceptor =
-        Acceptor { listener, connections, reserve: Acceptor::reserve(), refused: Repeated::new() };
+    let acceptor = Acceptor {
+        listener,
+        connections,
+        peers,
+        undecided: FuturesUnordered::new(),
+        reserve: Acceptor::reserve(),
+        refused: Repeated::new(),
+    };
     stream::unfold(acceptor, |mut acceptor| async move {
-        let accepted = acceptor.accept().await;
+        let accepted = acceptor.accept_http().await;
         Some((Ok(accepted), acceptor))
     })
 }
 
 struct Acceptor {
+    peers: Option<Arc<dyn StreamHandler>>,
+    /// Admitted connections whose first bytes have not shown their protocol yet.
+    undecided: FuturesUnordered<BoxFuture<'static, Option<Severable>>>,
     listener: TcpListener,
     connections: Arc<Connections>,
     /// A descriptor that is closed when no other is free, so that a waiting client can be
@@ -82,6 +97,25 @@ struct Acceptor {
 impl Acceptor {
     fn reserve() -> Option<File> {
         File::open("/dev/null").ok()
+    }
+
+    /// The next connection that is no peer stream.
+    async fn accept_http(&mut self) -> Severable {
+        let Some(peers) = self.peers.clone() else { return self.accept().await };
+        let mut undecided = std::mem::take(&mut self.undecided);
+        loop {
+            tokio::select! {
+                // First, so that a flood of new connections does not starve those that have spoken.
+                biased;
+                Some(decided) = undecided.next() => if let Some(socket) = decided {
+                    self.undecided = undecided;
+                    return socket;
+                },
+                socket = self.accept() => {
+                    undecided.push(peer_stream::divert(socket, Arc::clone(&peers)).boxed());
+                }
+            }
+        }
     }
 
     /// The next connection that the connection limit admits.
@@ -157,6 +191,25 @@ pub(super) struct Severable {
     stream: TcpStream,
     registration: Registration,
     preface: Preface,
+}
+
+impl Severable {
+    /// Waits for the first byte, and leaves it to be read.
+    pub(super) async fn peek(&self) -> io::Result<u8> {
+        let mut byte = [0];
+        let count = std::future::poll_fn(|context| {
+            if self.registration.connection.poll_severed_read(context) {
+                return Poll::Ready(Err(ended()));
+            }
+            self.stream.poll_peek(context, &mut ReadBuf::new(&mut byte))
+        })
+        .await?;
+        if count == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(byte[0]) }
+    }
+
+    pub(super) fn into_parts(self) -> (TcpStream, Registration) {
+        (self.stream, self.registration)
+    }
 }
 
 fn ended() -> io::Error {

@@ -1,27 +1,27 @@
-//! The task that sends to one store.
+//! The link to one store: its task connects by peer streams or by gRPC, and again after a failure.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use esker_model::Feature;
 use futures_util::{Stream, stream};
-use metrics::Histogram;
+use parking_lot::RwLock;
 
-use super::Shared;
-use super::queue::{Full, Queue};
+use super::queue::{Full, Overflow, Queue};
+use super::stream::hello::{Hello, Refusal};
+use super::stream::outbound::Lanes;
+use super::{Outgoing, Shared, StreamOptions};
 use crate::backoff::Backoff;
 use crate::channel;
 use crate::limits::MAX_MESSAGE_BYTES;
+use crate::proto::esker::RaftBatch;
 use crate::proto::esker::transport_client::TransportClient;
-use crate::proto::esker::{RaftBatch, RaftMessage};
 use crate::repeat::Repeated;
-
-static BATCH_MESSAGES: LazyLock<Histogram> =
-    LazyLock::new(|| metrics::histogram!("esker_transport_batch_messages"));
 
 /// Messages in one batch on the wire.
 pub const MAX_BATCH_MESSAGES: usize = 1024;
 
-/// Bytes of one batch, unless one message alone is larger.
+/// Bytes of one gRPC batch, unless one message alone is larger.
 pub const MAX_BATCH_BYTES: usize = 4 << 20;
 
 /// The first wait after a failure to reach a store.
@@ -37,121 +37,221 @@ const STABLE_STREAM_AGE: Duration = Duration::from_secs(5);
 /// A stream that lived this long shows that the store is back.
 const RECOVERED_STREAM_AGE: Duration = Duration::from_secs(1);
 
-/// The queue to one store. Dropping it ends the task that drains the queue.
-pub(super) struct Link {
-    queue: Arc<Queue>,
+/// How long gRPC is used for a store that did not speak peer streams, before they are tried again.
+const STREAM_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The way to one store. Dropping it ends its task.
+pub(super) struct Link(Arc<State>);
+
+struct State {
+    store: u64,
+    shared: Arc<Shared>,
+    /// Empty while there are lanes.
+    queue: Queue,
+    /// The peer streams, while they are connected. A sender holds the lock while it uses either
+    /// these or the queue, so no message overtakes another when they change.
+    lanes: RwLock<Option<Arc<Lanes>>>,
 }
 
 impl Link {
     pub(super) fn start(store: u64, shared: Arc<Shared>) -> Self {
-        let queue = Arc::new(Queue::new(store));
-        let runtime = shared.runtime.clone();
-        runtime.spawn(run(store, Arc::clone(&queue), shared));
-        Link { queue }
+        let state = State { store, shared, queue: Queue::default(), lanes: RwLock::default() };
+        let state = Arc::new(state);
+        state.shared.runtime.spawn(metrics::scoped(Arc::clone(&state).run()));
+        Link(state)
     }
 
     pub(super) fn on_store_connected(&self) {
-        self.queue.store_connected.notify_one();
+        self.0.queue.store_connected.notify_one();
     }
 
-    pub(super) fn push(&self, messages: Vec<RaftMessage>) -> Result<(), Full> {
-        self.queue.push(messages).map_err(|(dropped, full)| {
-            metrics::counter!("esker_transport_dropped_messages_total", "reason" => "full")
-                .increment(dropped as u64);
-            full
+    pub(super) fn push(&self, messages: impl Iterator<Item: Outgoing>) -> Result<(), Full> {
+        let State { store, shared, queue, lanes } = &*self.0;
+        let lanes = lanes.read();
+        let pushed = match lanes.as_ref().zip(shared.streams.get()) {
+            Some((lanes, options)) => lanes.send(messages, &*options.lane_key),
+            None => queue.push(messages.map(Outgoing::into_message).collect()),
+        };
+        pushed.inspect_err(count_overflow).map_err(|Overflow { messages, bytes, .. }| Full {
+            store: *store,
+            messages,
+            bytes,
         })
     }
 }
 
 impl Drop for Link {
     fn drop(&mut self) {
-        self.queue.clear();
-        self.queue.close();
+        drop(self.0.queue.drain());
+        self.0.queue.close();
     }
 }
 
-async fn run(store: u64, queue: Arc<Queue>, shared: Arc<Shared>) {
-    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-    let mut breaks = Repeated::new();
-    // Connects only when there is a message to send, because not every pair of stores shares a
-    // region.
-    while queue.ready().await {
-        let started = Instant::now();
-        let broken = send_until_broken(store, &queue, &shared, || {
-            if let Some(over) = breaks.recovered(Instant::now()) {
-                tracing::info!(store, breaks = over.times, after = ?over.lasted, "the stream to a store is back");
+fn count_overflow(overflow: &Overflow) {
+    metrics::counter!("esker_transport_dropped_messages_total", "reason" => "full")
+        .increment(overflow.dropped as u64);
+}
+
+/// Why a connection has ended, and how many messages its lanes had not written.
+struct Broken {
+    reason: String,
+    unsent: usize,
+}
+
+impl From<String> for Broken {
+    fn from(reason: String) -> Self {
+        Broken { reason, unsent: 0 }
+    }
+}
+
+impl State {
+    async fn run(self: Arc<Self>) {
+        let store = self.store;
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        let mut breaks = Repeated::new();
+        // Connects only when there is a message to send, because not every pair of stores shares a
+        // region.
+        while self.queue.ready().await {
+            let started = Instant::now();
+            let on_recovered = || {
+                if let Some(over) = breaks.recovered(Instant::now()) {
+                    tracing::info!(store, breaks = over.times, after = ?over.lasted, "the stream to a store is back");
+                }
+            };
+            let Err(Broken { reason, unsent }) = self.send_until_broken(on_recovered).await else {
+                return;
+            };
+            if self.queue.is_closed() {
+                return;
             }
+            let dropped = unsent + self.queue.drain().len();
+            metrics::counter!("esker_transport_breaks_total").increment(1);
+            if let Some(times) = breaks.failed(Instant::now()) {
+                tracing::info!(store, times, dropped, %reason, "the stream to a store broke");
+            }
+            metrics::counter!("esker_transport_dropped_messages_total", "reason" => "unreachable")
+                .increment(dropped as u64);
+            // Also if nothing was queued, because messages that the socket had taken may be lost.
+            self.shared.events.unreachable(store);
+            if started.elapsed() >= STABLE_STREAM_AGE {
+                backoff.reset();
+                continue;
+            }
+            tokio::select! {
+                () = tokio::time::sleep(backoff.step()) => {}
+                () = self.queue.store_connected.notified() => {}
+            }
+            // Messages that came meanwhile are sent on the next connection, and dropped if that
+            // fails, too.
+        }
+    }
+
+    /// Connects, and sends until the connection breaks or the queue is closed. Calls `on_recovered`
+    /// once a connection has lived for a while.
+    async fn send_until_broken(
+        self: &Arc<Self>,
+        mut on_recovered: impl FnMut(),
+    ) -> Result<(), Broken> {
+        let address = self.shared.resolver.address(self.store).await;
+        let address = address.map_err(|reason| format!("no address: {reason}"))?;
+        let mut streams_from = Instant::now();
+        while !self.queue.is_closed() {
+            if let Some(options) = self.streams_due(streams_from) {
+                match Lanes::connect(&address, self.hello(options)).await {
+                    Ok(lanes) => {
+                        self.count_connections(&address, options.lanes);
+                        let sending = self.send_on_lanes(lanes, options, &address);
+                        return while_connected(sending, &mut on_recovered).await;
+                    }
+                    Err(Refusal::Failed(reason)) => {
+                        return Err(format!("{address}: {reason}").into());
+                    }
+                    Err(Refusal::Unsupported) => {
+                        streams_from = Instant::now() + STREAM_RETRY_INTERVAL
+                    }
+                }
+            }
+            let connection = channel::connect(&address).await?;
+            self.count_connections(&address, 1);
+            let mut client =
+                TransportClient::new(connection).max_encoding_message_size(MAX_MESSAGE_BYTES);
+            // The response shows that the store has taken every batch, so nothing overtakes them.
+            let call = client.raft(Arc::clone(self).batches(streams_from));
+            while_connected(call, &mut on_recovered)
+                .await
+                .map_err(|status| format!("{address}: {}", channel::describe(&status)))?;
+            if self.streams_due(streams_from).is_none() {
+                return Err(format!("{address}: the store ended the stream").into());
+            }
+        }
+        Ok(())
+    }
+
+    /// The options of peer streams, if they are allowed and the time to try them has come.
+    fn streams_due(&self, from: Instant) -> Option<&StreamOptions> {
+        let options = self.shared.streams.get()?;
+        (options.gate.allows(Feature::PeerStreams) && Instant::now() >= from).then_some(options)
+    }
+
+    /// The hello of the first lane.
+    fn hello(&self, options: &StreamOptions) -> Hello {
+        let Shared { cluster_id, self_store: from_store, .. } = *self.shared;
+        Hello { cluster_id, from_store, to_store: self.store, lane: 0, lanes: options.lanes as u8 }
+    }
+
+    fn count_connections(&self, address: &str, count: usize) {
+        metrics::counter!("esker_transport_connections_total").increment(count as u64);
+        tracing::debug!(store = self.store, %address, "connected to a store");
+    }
+
+    /// Lets senders write to the lanes, until one of them breaks or the queue is closed.
+    async fn send_on_lanes(
+        &self,
+        lanes: Lanes,
+        options: &StreamOptions,
+        address: &str,
+    ) -> Result<(), Broken> {
+        let lanes = Arc::new(lanes);
+        {
+            let mut current = self.lanes.write();
+            let _ = lanes.send(self.queue.drain(), &*options.lane_key).inspect_err(count_overflow);
+            *current = Some(Arc::clone(&lanes));
+        }
+        metrics::gauge!("esker_transport_peer_streams").increment(options.lanes as f64);
+        let ended = tokio::select! {
+            broken = lanes.run() => broken,
+            () = self.queue.closed() => Ok(()),
+        };
+        *self.lanes.write() = None;
+        metrics::gauge!("esker_transport_peer_streams").decrement(options.lanes as f64);
+        ended.map_err(|error| Broken {
+            reason: format!("{address}: {error}"),
+            unsent: lanes.unsent(),
         })
-        .await;
-        if queue.is_closed() {
-            return;
-        }
-        let dropped = queue.clear();
-        metrics::counter!("esker_transport_breaks_total").increment(1);
-        if let Some(times) = breaks.failed(Instant::now()) {
-            tracing::info!(store, times, dropped, reason = %broken, "the stream to a store broke");
-        }
-        metrics::counter!("esker_transport_dropped_messages_total", "reason" => "unreachable")
-            .increment(dropped as u64);
-        // Also if nothing was queued, because messages that the socket had taken may be lost.
-        shared.events.unreachable(store);
-        if started.elapsed() >= STABLE_STREAM_AGE {
-            backoff.reset();
-            continue;
-        }
-        tokio::select! {
-            () = tokio::time::sleep(backoff.step()) => {}
-            () = queue.store_connected.notified() => {}
-        }
-        // Messages that came meanwhile are sent on the next connection, and dropped if that fails,
-        // too.
+    }
+
+    /// The queue as a stream of gRPC batches, which ends when peer streams are due.
+    fn batches(self: Arc<Self>, streams_from: Instant) -> impl Stream<Item = RaftBatch> + Send {
+        stream::unfold(self, move |link| async move {
+            if link.streams_due(streams_from).is_some() {
+                return None;
+            }
+            let messages = link.queue.take(MAX_BATCH_MESSAGES, MAX_BATCH_BYTES).await?;
+            metrics::histogram!("esker_transport_batch_messages").record(messages.len() as f64);
+            let Shared { cluster_id, self_store: from_store, .. } = *link.shared;
+            Some((RaftBatch { cluster_id, from_store, to_store: link.store, messages }, link))
+        })
     }
 }
 
-/// Opens a stream and sends what is queued until the stream or the queue ends. Returns the reason.
-/// Calls `on_recovered` once the stream has lived for a while.
-async fn send_until_broken(
-    store: u64,
-    queue: &Arc<Queue>,
-    shared: &Arc<Shared>,
-    on_recovered: impl FnOnce(),
-) -> String {
-    let address = match shared.resolver.address(store).await {
-        Ok(address) => address,
-        Err(reason) => return format!("no address: {reason}"),
-    };
-    let connection = match channel::connect(&address).await {
-        Ok(connection) => connection,
-        Err(reason) => return reason,
-    };
-    metrics::counter!("esker_transport_connections_total").increment(1);
-    tracing::debug!(store, %address, "connected to a store");
-    let mut client = TransportClient::new(connection).max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let batches = batches(store, Arc::clone(queue), shared);
-    let mut call = std::pin::pin!(client.raft(batches));
-    let ended = tokio::select! {
-        ended = &mut call => ended,
+/// Runs a connection to its end, and calls `on_recovered` once it has lived for a while.
+async fn while_connected<T>(connection: impl Future<Output = T>, on_recovered: impl FnOnce()) -> T {
+    let mut connection = std::pin::pin!(connection);
+    tokio::select! {
+        ended = &mut connection => ended,
         () = tokio::time::sleep(RECOVERED_STREAM_AGE) => {
             on_recovered();
-            call.await
+            connection.await
         }
-    };
-    match ended {
-        Ok(_) => "the store ended it".into(),
-        Err(status) => format!("{address}: {}", channel::describe(&status)),
     }
-}
-
-/// The queue as a stream of batches.
-fn batches(
-    to_store: u64,
-    queue: Arc<Queue>,
-    shared: &Shared,
-) -> impl Stream<Item = RaftBatch> + Send + use<> {
-    let (cluster_id, from_store) = (shared.cluster_id, shared.self_store);
-    stream::unfold(queue, move |queue| async move {
-        let messages = queue.take(MAX_BATCH_MESSAGES, MAX_BATCH_BYTES).await?;
-        BATCH_MESSAGES.record(messages.len() as f64);
-        Some((RaftBatch { cluster_id, from_store, to_store, messages }, queue))
-    })
 }

@@ -24,9 +24,29 @@ pub struct Full {
     pub bytes: usize,
 }
 
+/// The messages of one call that were dropped, and how much waited when the last one was.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Overflow {
+    pub dropped: usize,
+    pub messages: usize,
+    pub bytes: usize,
+}
+
+impl Overflow {
+    /// Counts one more dropped message.
+    pub(crate) fn after(earlier: Result<(), Overflow>, messages: usize, bytes: usize) -> Self {
+        Overflow { dropped: earlier.err().map_or(0, |it| it.dropped) + 1, messages, bytes }
+    }
+}
+
+/// Whether a message of this size may join so many messages and bytes that wait for a store.
+pub(crate) fn has_capacity(messages: usize, bytes: usize, size: usize) -> bool {
+    messages == 0 || (messages < MAX_QUEUED_MESSAGES && bytes + size <= MAX_QUEUED_BYTES)
+}
+
 /// Filled from any thread, drained by one task.
+#[derive(Default)]
 pub(super) struct Queue {
-    store: u64,
     waiting: Mutex<Waiting>,
     /// Keeps one permit, so that a push between a check and a wait is not missed.
     pushed: Notify,
@@ -43,32 +63,24 @@ struct Waiting {
 }
 
 impl Queue {
-    pub(super) fn new(store: u64) -> Self {
-        Queue {
-            store,
-            waiting: Mutex::default(),
-            pushed: Notify::new(),
-            store_connected: Notify::new(),
-        }
-    }
-
-    /// Takes the messages that fit, in their order. Returns how many did not, and the last
-    /// reason.
-    pub(super) fn push(&self, messages: Vec<RaftMessage>) -> Result<(), (usize, Full)> {
+    /// Takes the messages that fit, in their order.
+    pub(super) fn push(&self, messages: Vec<RaftMessage>) -> Result<(), Overflow> {
         // Not under the lock: it visits every field.
         let sizes: Vec<usize> = messages.iter().map(Message::encoded_len).collect();
-        let mut dropped = None;
+        let mut outcome = Ok(());
         {
             let mut waiting = self.waiting.lock();
             for (size, message) in sizes.into_iter().zip(messages) {
-                if let Err((messages, bytes)) = waiting.push(size, message) {
-                    let count = dropped.map_or(0, |(count, _)| count);
-                    dropped = Some((count + 1, Full { store: self.store, messages, bytes }));
+                if has_capacity(waiting.messages.len(), waiting.bytes, size) {
+                    waiting.bytes += size;
+                    waiting.messages.push_back((size, message));
+                } else {
+                    outcome = Err(Overflow::after(outcome, waiting.messages.len(), waiting.bytes));
                 }
             }
         }
         self.pushed.notify_one();
-        dropped.map_or(Ok(()), Err)
+        outcome
     }
 
     /// Waits for messages and returns all that are ready, up to the bounds, but at least one.
@@ -108,13 +120,18 @@ impl Queue {
         }
     }
 
-    /// Drops the messages that wait, and returns their number.
-    pub(super) fn clear(&self) -> usize {
+    /// Takes out all messages that wait.
+    pub(super) fn drain(&self) -> impl ExactSizeIterator<Item = RaftMessage> + use<> {
         let mut waiting = self.waiting.lock();
         waiting.bytes = 0;
-        let dropped = std::mem::take(&mut waiting.messages);
-        drop(waiting);
-        dropped.len()
+        std::mem::take(&mut waiting.messages).into_iter().map(|(_, message)| message)
+    }
+
+    /// Completes when the queue is closed.
+    pub(super) async fn closed(&self) {
+        while !self.is_closed() {
+            self.pushed.notified().await;
+        }
     }
 
     pub(super) fn close(&self) {
@@ -128,20 +145,6 @@ impl Queue {
 }
 
 impl Waiting {
-    /// # Errors
-    /// How much waits, where the queue is full.
-    fn push(&mut self, size: usize, message: RaftMessage) -> Result<(), (usize, usize)> {
-        let messages = self.messages.len();
-        let too_many = messages >= MAX_QUEUED_MESSAGES;
-        let too_large = messages > 0 && self.bytes + size > MAX_QUEUED_BYTES;
-        if too_many || too_large {
-            return Err((messages, self.bytes));
-        }
-        self.bytes += size;
-        self.messages.push_back((size, message));
-        Ok(())
-    }
-
     fn take(&mut self, max_messages: usize, max_bytes: usize) -> Vec<RaftMessage> {
         let mut batch = Vec::with_capacity(self.messages.len().min(max_messages));
         let mut bytes = 0;
@@ -175,25 +178,25 @@ mod tests {
 
     #[test]
     fn a_queue_takes_messages_up_to_its_count_and_says_that_it_is_full() {
-        let queue = Queue::new(3);
+        let queue = Queue::default();
         let regions = 1..=MAX_QUEUED_MESSAGES as u64 + 2;
         let pushed = queue.push(regions.map(|region| message(region, 0)).collect());
-        let (dropped, full) = pushed.expect_err("two are beyond the bound");
-        assert_eq!((dropped, full.store, full.messages), (2, 3, MAX_QUEUED_MESSAGES));
+        let full = pushed.expect_err("two are beyond the bound");
+        assert_eq!((full.dropped, full.messages), (2, MAX_QUEUED_MESSAGES));
     }
 
     #[test]
     fn a_queue_takes_messages_up_to_its_bytes_but_always_one() {
-        let queue = Queue::new(3);
+        let queue = Queue::default();
         queue.push(vec![message(1, MAX_QUEUED_BYTES * 2)]).expect("an empty queue takes anything");
         assert!(queue.push(vec![message(2, 1)]).is_err());
-        assert_eq!(queue.clear(), 1);
+        assert_eq!(queue.drain().len(), 1);
         queue.push(vec![message(2, 1)]).expect("it is empty again");
     }
 
     #[tokio::test]
     async fn a_batch_keeps_the_order_and_stops_at_its_bounds() {
-        let queue = Queue::new(3);
+        let queue = Queue::default();
         queue.push((1..=5).map(|region| message(region, 100)).collect()).expect("they fit");
         let regions = |batch: Option<Vec<RaftMessage>>| -> Vec<u64> {
             batch.expect("open").iter().map(|message| message.region_id).collect()

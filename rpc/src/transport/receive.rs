@@ -71,16 +71,24 @@ impl<H: RaftHandler> TransportService<H> {
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    /// Checks that a sender means this store. A store that was rebuilt at another store's address,
-    /// or that belongs to another cluster, must not take part in the votes of others.
     fn check(&self, cluster_id: u64, to_store: u64) -> Result<(), Status> {
-        match self.handler.cluster_id(to_store) {
-            Some(ours) if ours == cluster_id => Ok(()),
-            Some(ours) => Err(Status::failed_precondition(format!(
-                "store {to_store} belongs to cluster {ours}, not to {cluster_id}"
-            ))),
-            None => Err(Status::failed_precondition(format!("store {to_store} is not here"))),
+        check_receiver(&*self.handler, cluster_id, to_store).map_err(Status::failed_precondition)
+    }
+}
+
+/// Checks that a sender means one of the handler's stores. A store that was rebuilt at another
+/// store's address, or that belongs to another cluster, must not take part in the votes of others.
+pub(super) fn check_receiver(
+    handler: &dyn RaftHandler,
+    cluster_id: u64,
+    to_store: u64,
+) -> Result<(), String> {
+    match handler.cluster_id(to_store) {
+        Some(ours) if ours == cluster_id => Ok(()),
+        Some(ours) => {
+            Err(format!("store {to_store} belongs to cluster {ours}, not to {cluster_id}"))
         }
+        None => Err(format!("store {to_store} is not here")),
     }
 }
 

@@ -30,6 +30,9 @@ pub struct NodeSettings {
     /// `max-descriptors`: see [`NodeBuilder::max_descriptors`](crate::NodeBuilder::max_descriptors).
     /// A node takes no more than the limit of its process.
     pub max_descriptors: Option<u64>,
+    /// `pessimistic-locks-in-memory`: whether leaders keep pessimistic locks out of the Raft log. A
+    /// change of leader, a split or a merge then fails the transactions that hold some. Off by default.
+    pub pessimistic_locks_in_memory: Option<bool>,
 }
 
 /// Stores a value of any TOML type, or says in one line why it is refused. The text is the value as
@@ -37,12 +40,28 @@ pub struct NodeSettings {
 type Setter = fn(&mut NodeSettings, &Spanned<DeValue<'_>>, &str) -> Result<(), String>;
 
 /// The settings that [`NodeConfig`] has no field for.
-const ADDED: &[(Spec, Setter)] = &[(DESCRIPTORS_SPEC, |settings, value, typed| {
-    let spec = &DESCRIPTORS_SPEC;
-    let accepted = accept(spec, spec.name, value::from_toml(value, spec.unit), typed);
-    settings.max_descriptors = Some(accepted.map_err(|error| error.to_string())?);
-    Ok(())
-})];
+const ADDED: &[(Spec, Setter)] = &[
+    (DESCRIPTORS_SPEC, |settings, value, typed| {
+        let spec = &DESCRIPTORS_SPEC;
+        let accepted = accept(spec, spec.name, value::from_toml(value, spec.unit), typed);
+        settings.max_descriptors = Some(accepted.map_err(|error| error.to_string())?);
+        Ok(())
+    }),
+    (MEMORY_LOCKS_SPEC, |settings, value, typed| {
+        let spec = &MEMORY_LOCKS_SPEC;
+        let accepted = accept(spec, spec.name, value::from_toml(value, spec.unit), typed);
+        settings.pessimistic_locks_in_memory =
+            Some(accepted.map_err(|error| error.to_string())? == 1);
+        Ok(())
+    }),
+];
+
+const MEMORY_LOCKS_SPEC: Spec = Spec::new(
+    "pessimistic-locks-in-memory",
+    Unit::Bool,
+    0..=1,
+    "`true` or 1: pessimistic locks skip the Raft log, and a leader change, split or merge fails their transactions",
+);
 
 const DESCRIPTORS_SPEC: Spec = Spec::new(
     "max-descriptors",

@@ -27,6 +27,8 @@ pub(super) struct Changes {
     pub holders: Vec<(Bytes, Option<Timestamp>)>,
     /// What readers are to wait for until the changes are applied.
     pub published: Option<Published>,
+    /// Whether all are pessimistic locks on keys that had none, and may stay in memory.
+    pub may_stay_in_memory: bool,
 }
 
 impl Changes {

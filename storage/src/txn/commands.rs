@@ -59,7 +59,7 @@ fn move_to_front(keys: &mut [Key], primary: &Bytes) -> bool {
 }
 
 /// What is done to each key of a request that can be carried out in parts.
-trait KeyAction:
+pub(super) trait KeyAction:
     Fn(&mut CommandContext<'_>, &Key) -> Result<(), StorageError> + Send + Sync + 'static
 {
 }
@@ -93,7 +93,7 @@ impl Storage {
             keys.iter().try_for_each(|key| check_key(view.descriptor(), &key.stored))?;
             for key in &keys {
                 // A pessimistic lock that is left over may name a primary that was abandoned.
-                let lock = Reader(view.uncounted()).own_lock(key, start_ts)?;
+                let lock = Reader::new(view.uncounted()).own_lock(key, start_ts)?;
                 if let Some(lock) = lock.filter(|lock| !lock.is_pessimistic()) {
                     return Ok(Some(lock.primary));
                 }
@@ -107,7 +107,7 @@ impl Storage {
     ///
     /// A region error may come after some parts were applied. The client repeats the request, which is harmless.
     /// The one part that decides a commit is the caller's to report: see `commit`.
-    async fn execute_in_parts(
+    pub(super) async fn execute_in_parts(
         &self,
         target: Target,
         keys: &[Key],

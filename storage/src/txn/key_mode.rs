@@ -10,6 +10,8 @@
 //! Elsewhere a key may come to have a value of each kind. A delete is refused only if it would remove nothing, or such
 //! a key could never be removed.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{Timestamp, memcomparable};
@@ -19,11 +21,11 @@ use esker_raftstore::{RequestContext, RequestError};
 use esker_rpc::display_key;
 use esker_rpc::quota::AsyncPermit;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::key::{Key, raw_key_error};
 use super::latches;
-use super::raw_writes::RawWrite;
+use super::raw_writes::{MAX_KEYS_LOOKED_UP, RawWrite};
 use super::reader::{Outcome, Reader};
 use super::scheduler::Needs;
 use crate::keys::KeyLayout;
@@ -33,8 +35,8 @@ use crate::{Storage, StorageError};
 /// The first byte of transactional keys in API version 2.
 const TRANSACTIONAL_SPACE: u8 = b'x';
 
-/// Of a raw request only so many keys are looked up. A client that is mistaken is so in all of them.
-const MAX_KEYS_LOOKED_UP: usize = 16;
+/// How often a command checks for the end of a raw write from before the store's first transaction.
+const EARLY_WRITE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 fn txn_key_error(key: &[u8]) -> StorageError {
     StorageError::Refused(format!(
@@ -112,11 +114,14 @@ impl Storage {
             return self.check_raw_keys(cf, target.layout, keys.iter().copied()).map(|()| None);
         }
         let keys = &keys[..keys.len().min(MAX_KEYS_LOOKED_UP)];
-        let write = txn.raw_writes.register(keys.iter().copied());
-        // After the registration: a store's first command marks it as used before it looks for raw writes.
         if !txn.is_used() {
-            return Ok(Some(write));
+            let write = txn.raw_writes.register_early(keys.iter().copied());
+            // After the registration: a store's first command marks it as used before it looks for raw writes.
+            if !txn.is_used() {
+                return Ok(Some(write));
+            }
         }
+        let write = txn.raw_writes.register(keys.iter().copied());
         let is_latched = keys
             .iter()
             .any(|key| txn.scheduler.latches.is_held(latches::hash(&memcomparable::encode(key))));
@@ -158,10 +163,21 @@ impl Storage {
 
     /// Waits for the raw writes of these keys that are in flight. The caller holds the keys' latches.
     pub(super) async fn await_raw_writes(&self, keys: &[Key]) -> Result<(), RequestError> {
+        let raw_writes = &self.txn().raw_writes;
         for key in keys {
-            if let Some(drained) = self.txn().raw_writes.drained(&key.plain)
-                && Box::pin(timeout(RETRY_TIMEOUT, drained)).await.is_err()
-            {
+            let drained = raw_writes.drained(&key.plain);
+            if drained.is_none() && !raw_writes.has_early(&key.plain) {
+                continue;
+            }
+            let ended = async {
+                if let Some(drained) = drained {
+                    let _ = drained.await;
+                }
+                while raw_writes.has_early(&key.plain) {
+                    sleep(EARLY_WRITE_POLL_INTERVAL).await;
+                }
+            };
+            if Box::pin(timeout(RETRY_TIMEOUT, ended)).await.is_err() {
                 let reason = format!("a raw write of key {} is in flight", display_key(&key.plain));
                 return Err(RequestError::ServerIsBusy { reason });
             }
@@ -210,8 +226,10 @@ impl Storage {
         }
         let view = self.store().engine().snapshot();
         for plain in keys.take(MAX_KEYS_LOOKED_UP) {
-            let (reader, key) =
-                (Reader(&view), Key { plain: plain.clone(), stored: memcomparable::encode(plain) });
+            let (reader, key) = (
+                Reader::new(&view),
+                Key { plain: plain.clone(), stored: memcomparable::encode(plain) },
+            );
             let is_taken = reader.lock(&key)?.is_some() || has_transactional_value(reader, &key)?;
             if is_taken && !passes(reader, &key)? {
                 return Err(txn_key_error(plain));

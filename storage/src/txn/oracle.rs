@@ -14,7 +14,7 @@ use super::clock::{MAX_AHEAD_MS, with_placement_timeout};
 use crate::{Storage, StorageError};
 
 /// A term, and the version of a region's range.
-type LeaderEpoch = (Term, u64);
+pub(super) type LeaderEpoch = (Term, u64);
 
 #[derive(Default)]
 pub(super) struct Oracle {
@@ -27,7 +27,7 @@ pub(super) struct Oracle {
     fetch_lock: tokio::sync::Mutex<()>,
 }
 
-fn leader_epoch(region: &Region, term: Term) -> LeaderEpoch {
+pub(super) fn leader_epoch(region: &Region, term: Term) -> LeaderEpoch {
     (term, region.epoch.version)
 }
 

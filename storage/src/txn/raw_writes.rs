@@ -10,20 +10,32 @@
 //! Each announces itself before it checks, so at least one sees the other. Raw writes do not wait
 //! for each other.
 //!
+//! Until a store meets its first transaction, a raw write only counts itself in a slot of its key's
+//! hash, and then checks that the store is still unused. A command marks the store as used, and then
+//! waits for the slot, too. Keys share slots, but no later write enters one.
+//!
 //! A registration travels with the proposal, so it outlives a cancelled request. Of a batch, only
 //! the keys that `key_mode` looks up are registered: the first 16.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::hash::Hasher;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
 use bytes::Bytes;
+use fnv::FnvHasher;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::latches::hash;
 
 const SHARDS: usize = 32;
+
+const EARLY_SLOTS: usize = 1 << 12;
+
+/// Of a raw request only so many keys are looked up. A client that is mistaken is so in all of them.
+pub(super) const MAX_KEYS_LOOKED_UP: usize = 16;
 
 #[derive(Default)]
 struct InFlight {
@@ -33,18 +45,36 @@ struct InFlight {
 }
 
 /// By the hash of the key as clients know it. Bounded by the requests that a store admits.
-#[derive(Default)]
-pub(super) struct RawWrites([Mutex<HashMap<u64, InFlight>>; SHARDS]);
+pub(super) struct RawWrites {
+    shards: [Mutex<HashMap<u64, InFlight>>; SHARDS],
+    /// The writes that began before the store's first transaction.
+    early: Box<[AtomicU32]>,
+}
+
+impl Default for RawWrites {
+    fn default() -> Self {
+        let early = (0..EARLY_SLOTS).map(|_| AtomicU32::new(0)).collect();
+        RawWrites { shards: Default::default(), early }
+    }
+}
 
 /// A registered raw write. Dropping it ends the registration.
 pub(crate) struct RawWrite {
     registry: Arc<RawWrites>,
     hashes: Vec<u64>,
+    /// The slots of an early write, which has no hashes.
+    slots: [Option<u16>; MAX_KEYS_LOOKED_UP],
+}
+
+fn early_slot(key: &[u8]) -> u16 {
+    let mut hasher = FnvHasher::default();
+    hasher.write(key);
+    (hasher.finish() % EARLY_SLOTS as u64) as u16
 }
 
 impl RawWrites {
     fn shard(&self, hash: u64) -> &Mutex<HashMap<u64, InFlight>> {
-        &self.0[hash as usize % SHARDS]
+        &self.shards[hash as usize % SHARDS]
     }
 
     pub fn register<'k>(self: &Arc<Self>, keys: impl Iterator<Item = &'k Bytes>) -> RawWrite {
@@ -52,7 +82,25 @@ impl RawWrites {
         for hash in &hashes {
             self.shard(*hash).lock().entry(*hash).or_default().writes += 1;
         }
-        RawWrite { registry: Arc::clone(self), hashes }
+        RawWrite { registry: Arc::clone(self), hashes, slots: Default::default() }
+    }
+
+    /// Registers a write on a store that has met no transaction. The caller checks that afterwards.
+    pub fn register_early<'k>(
+        self: &Arc<Self>,
+        mut keys: impl Iterator<Item = &'k Bytes>,
+    ) -> RawWrite {
+        let slots = std::array::from_fn(|_| keys.next().map(|key| early_slot(key)));
+        let write = RawWrite { registry: Arc::clone(self), hashes: Vec::new(), slots };
+        for slot in write.slots.into_iter().flatten() {
+            self.early[usize::from(slot)].fetch_add(1, SeqCst);
+        }
+        write
+    }
+
+    /// Whether an early write of this key may be in flight. The caller has marked the store as used.
+    pub fn has_early(&self, key: &[u8]) -> bool {
+        self.early[usize::from(early_slot(key))].load(SeqCst) > 0
     }
 
     /// Completes when the registered writes of a key have ended; `None` if there are none. The caller holds the
@@ -69,6 +117,9 @@ impl RawWrites {
 
 impl Drop for RawWrite {
     fn drop(&mut self) {
+        for slot in self.slots.into_iter().flatten() {
+            self.registry.early[usize::from(slot)].fetch_sub(1, SeqCst);
+        }
         for hash in &self.hashes {
             let mut shard = self.registry.shard(*hash).lock();
             let Entry::Occupied(mut key) = shard.entry(*hash) else {

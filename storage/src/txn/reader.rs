@@ -6,12 +6,13 @@ use esker_model::Timestamp;
 use esker_rpc::display_key;
 
 use super::key::{self, Key};
+use super::memory_locks::RegionLocks;
 use super::record::{Lock, Write, WriteKind};
 use crate::StorageError;
 
 /// Reads records of keys that the caller knows to be in the view's region.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'a>(pub &'a KvSnapshot);
+pub(super) struct Reader<'a>(pub &'a KvSnapshot, Option<&'a RegionLocks>);
 
 /// What the records of a key say of one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +44,25 @@ pub(super) struct Versions<'a> {
 }
 
 impl<'a> Reader<'a> {
+    pub fn new(view: &'a KvSnapshot) -> Self {
+        Reader(view, None)
+    }
+
+    /// The same reader, which also sees the pessimistic locks in memory. Only commands need them.
+    pub fn with_memory_locks(self, locks: Option<&'a RegionLocks>) -> Self {
+        Reader(self.0, locks)
+    }
+
+    /// The lock, if it is only in memory.
+    pub fn memory_lock(self, key: &Key) -> Result<Option<Lock>, StorageError> {
+        let record = self.1.and_then(|locks| locks.get(&key.stored));
+        record.map(|record| Lock::decode(&key.stored, &record)).transpose()
+    }
+
     pub fn lock(self, key: &Key) -> Result<Option<Lock>, StorageError> {
+        if let Some(lock) = self.memory_lock(key)? {
+            return Ok(Some(lock));
+        }
         self.0.get_with(Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?.transpose()
     }
 

@@ -63,6 +63,8 @@ pub(super) struct Needs {
     pub space: bool,
     /// It may read much although it has few keys.
     pub time: bool,
+    /// It may take locks that stay in memory.
+    pub memory_locks: bool,
 }
 
 /// What a command decides with.
@@ -102,11 +104,11 @@ impl Storage {
         // The caller may go away, or cease to poll, while the write is in flight. Its latches must
         // neither go nor stay with it.
         let (mut done, output) = oneshot::channel();
-        tokio::spawn(async move {
+        tokio::spawn(metrics::scoped(async move {
             let outcome = storage.under_latches(target, keys, needs, decide, &mut done).await;
             drop((permit, storage));
             let _ = done.send(outcome);
-        });
+        }));
         output.await.unwrap_or_else(|_| Err(RequestError::Undetermined(target.region).into()))
     }
 
@@ -171,12 +173,14 @@ impl Storage {
             if needs.safe_point { self.safe_point(region).await? } else { Timestamp::ZERO };
         let is_short = keys.len() <= MAX_INLINE_KEYS && !needs.time;
         let (shared, now_s) = (self.shared.transactions.clone(), self.now_s());
+        let memory = shared.memory_locks.of(view.descriptor(), term, needs.memory_locks);
+        let in_memory = memory.clone();
         let run = move || {
             let inherited = inherited.unwrap_or(Timestamp::MAX);
             let mut changes = Changes::default();
             let output = decide(CommandContext {
                 keys: &keys,
-                reader: Reader(view.uncounted()),
+                reader: Reader::new(view.uncounted()).with_memory_locks(in_memory.as_deref()),
                 recent: Recent { recent_writes: &shared.recent_writes, inherited },
                 changes: &mut changes,
                 shared: &shared,
@@ -184,20 +188,30 @@ impl Storage {
                 now_s,
             })?;
             if let Some(key) = straddling {
-                fence_rollbacks(Reader(view.uncounted()), &key, &mut changes.mutations)?;
+                fence_rollbacks(Reader::new(view.uncounted()), &key, &mut changes.mutations)?;
             }
             shared.recent_writes.record(&changes.mutations)?;
             Ok((output, changes))
         };
         let (output, changes) =
             if is_short { run()? } else { Box::pin(self.read_long(region, run)).await? };
-        let Changes { mutations, holders, published } = changes;
+        let Changes { mut mutations, holders, published, may_stay_in_memory } = changes;
         let is_latched = |key: &[u8]| self.txn().scheduler.latches.is_held(latches::hash(key));
         debug_assert!(
             holders.iter().all(|(key, _)| is_latched(key)),
             "a command changes only locks whose latches it holds"
         );
+        if let Some(memory) = &memory {
+            if may_stay_in_memory && memory.keep(&mutations) {
+                self.txn().waits.holders_changed(&holders);
+                return Ok(output);
+            }
+            memory.drop_removals(&mut mutations);
+        }
+        let forget = || memory.iter().for_each(|memory| memory.forget(&holders));
         if mutations.is_empty() {
+            forget();
+            self.txn().waits.holders_changed(&holders);
             return Ok(output);
         }
         // In this order: the next command may publish the same keys.
@@ -208,11 +222,18 @@ impl Storage {
         tokio::select! {
             biased;
             written = &mut write => {
+                // A lock in memory must not hide one that the engine may have.
+                if matches!(written, Ok(_) | Err(RequestError::Undetermined(_))) {
+                    forget();
+                }
                 written?;
                 self.txn().waits.holders_changed(&holders);
                 return Ok(output);
             }
-            () = self.deposed(&leader) => drop(held),
+            () = self.deposed(&leader) => {
+                forget();
+                drop(held);
+            }
         }
         // The outcome may be unknown here for long. No later term has a view that lacks this write,
         // if it happens. So the commands and reads behind it can go, and learn that another store

@@ -199,3 +199,19 @@ fn a_secondary_keeps_its_lock_while_its_primary_cannot_be_asked() {
     right.refuses(t.rollback(&["z"]));
     assert_eq!(right.locked(), "z");
 }
+
+#[test]
+fn one_resolution_commits_the_named_keys_of_several_transactions_in_one_entry() {
+    let (c, s) = Stores::one();
+    let [one, two, open] = ["a", "b", "c"].map(|key| {
+        let txn = c.begin(key);
+        s.ok(txn.prewrite(&[put(key, key)]));
+        txn
+    });
+    let (first, second, last) = (c.ts(), c.ts(), s.last());
+    let txn_infos = vec![TxnInfo { txn: two.start, status: second }];
+    s.ok(ResolveLockRequest { txn_infos, keys: keys(&["a", "b", "c"]), ..one.resolve(first) });
+    assert_eq!(s.last().0, last.0 + 1);
+    assert_eq!([s.value("a", first), s.value("b", first), s.value("b", second)], ["a", NONE, "b"]);
+    assert_eq!(s.locks()[0].lock_version, open.start);
+}

@@ -11,6 +11,7 @@ mod gc;
 mod harness;
 mod leader_crash;
 mod lock_wait;
+mod memory_locks;
 mod model;
 mod pessimistic_lock;
 mod prewrites;

@@ -424,7 +424,8 @@ impl Machine {
         let link = Arc::new(ClusterLink::new(placement.clone()));
         let limits = ReadLimits::default();
         let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
-        let storage = storage.on_one_thread();
+        // Some stores keep pessimistic locks in memory, and lose them.
+        let storage = storage.on_one_thread().with_memory_locks(id.0.is_multiple_of(2));
         self.tasks.spawn(storage.clone().run_background_tasks());
         self.store_slot.open(Arc::new(storage.clone()));
         let disk = self.space.clone();
@@ -502,6 +503,10 @@ impl Machine {
         match &mut packet.content {
             PacketContent::Message(message) => {
                 on.store.handle.raft_messages_from(packet.sender, vec![message.clone()]);
+                true
+            }
+            PacketContent::Frame(frame) => {
+                on.store.handle.raft_frame(packet.sender, crate::wire::read_frame(frame));
                 true
             }
             PacketContent::Snapshot(message, source) => {

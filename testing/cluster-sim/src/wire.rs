@@ -1,6 +1,7 @@
 //! The simulated transport between stores: packets in flight, and each store's outbox.
 
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::sync::Arc;
 
 use esker::parts::{RegionLeader, ReportSink};
@@ -11,6 +12,7 @@ use esker_raftstore::envelope::Content;
 use esker_raftstore::state::{RegionState, raft_state, region_state};
 use esker_raftstore::{Envelope, HotRegion, Outbox, RegionSnapshotSource};
 use esker_rpc::proto::esker::RaftMessage;
+use esker_rpc::transport::{Frame, FrameBuilder, FrameReader};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -29,8 +31,23 @@ pub struct Packet {
 }
 
 pub enum PacketContent {
+    /// As gRPC carries it.
     Message(RaftMessage),
+    /// As a peer stream carries it.
+    Frame(FrameBuilder),
     Snapshot(RaftMessage, Box<RegionSnapshotSource>),
+}
+
+/// Reads a frame as the receiver of a peer stream does.
+pub fn read_frame(sent: &FrameBuilder) -> Frame {
+    let (mut reader, mut bytes) = (FrameReader::default(), sent.as_bytes());
+    loop {
+        let count = reader.fill(|space| bytes.read(space)).expect("a slice can be read");
+        assert!(count > 0, "the frame is complete");
+        if let Some(frame) = reader.next_frame().expect("the network corrupts nothing") {
+            return frame;
+        }
+    }
 }
 
 /// All that is on its way, by when it arrives.
@@ -183,8 +200,16 @@ impl Outbox for SimulatedOutbox {
             self.check_durability(message.address.region, &consensus.message);
         }
         let to = message.address.to.store;
-        let wire = message.into_wire();
-        self.put(to, PacketContent::Message(wire));
+        // Every run has both forms, as a cluster has during an upgrade.
+        let content = if (self.store.0 + to.0 + self.life).is_multiple_of(4) {
+            PacketContent::Message(message.into_wire())
+        } else {
+            let mut frame = FrameBuilder::default();
+            frame.push(message);
+            frame.seal();
+            PacketContent::Frame(frame)
+        };
+        self.put(to, content);
     }
 
     fn send_snapshot(&self, message: Envelope, source: RegionSnapshotSource) {

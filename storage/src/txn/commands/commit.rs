@@ -20,6 +20,7 @@ use super::{move_to_front, parts};
 use crate::txn::key::Key;
 use crate::txn::key_error::{abort, aborted};
 use crate::txn::reader::Outcome;
+use crate::txn::record::Lock;
 use crate::txn::scheduler::CommandContext;
 use crate::{Storage, StorageError};
 
@@ -32,7 +33,8 @@ pub(crate) async fn commit(
     let commit_ts = checked(storage, target.region, start_ts, request.commit_version).await?;
     let mut keys = Key::sorted(&target, &request.keys)?;
     let commit = Arc::new(move |cx: &mut CommandContext<'_>, key: &Key| {
-        commit_key(cx, key, start_ts, commit_ts)
+        let own = cx.reader.own_lock(key, start_ts)?;
+        commit_key(cx, key, own, start_ts, commit_ts)
     });
     let first_part = |keys: &[Key]| parts(keys).next().map_or(0, <[Key]>::len);
     let mut has_primary = false;
@@ -66,13 +68,15 @@ pub(super) async fn checked(
     storage.checked(region, commit_ts).await
 }
 
+/// Commits a key on which the transaction has the lock `own`.
 pub(super) fn commit_key(
     cx: &mut CommandContext<'_>,
     key: &Key,
+    own: Option<Lock>,
     start_ts: Timestamp,
     commit_ts: Timestamp,
 ) -> Result<(), StorageError> {
-    match cx.reader.own_lock(key, start_ts)? {
+    match own {
         // Nothing was checked for it: a version might take the place of another's.
         Some(lock) if lock.is_pessimistic() => {}
         Some(lock) if commit_ts < lock.min_commit_ts => {

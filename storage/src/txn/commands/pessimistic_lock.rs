@@ -1,5 +1,5 @@
 //! `KvPessimisticLock`: locks keys before their values are known, all or none. The locks go through Raft like
-//! any write, so no change of leader or of the region loses one.
+//! any write, so no change of leader or of the region loses one, unless `memory_locks` are on.
 //!
 //! | the key has | response |
 //! |---|---|
@@ -61,6 +61,9 @@ struct Locking {
     returns_existence: bool,
     only_if_exists: bool,
     forces: bool,
+    /// Whether its client never locks a key again that it takes to be locked. `tikv-client` and its
+    /// forks do, with a later timestamp. After a lost lock, that would lose an update.
+    tolerates_loss: bool,
 }
 
 /// What came of one key.
@@ -132,7 +135,8 @@ async fn lock_or_wait(
 ) -> Result<(Vec<Got>, ResponsePermit), StorageError> {
     let until = Instant::now() + max_wait;
     let bytes = keys.len() * locking.lock.primary.len();
-    let needs = Needs { bytes, safe_point: true, space: true, ..Needs::default() };
+    let memory_locks = locking.tolerates_loss;
+    let needs = Needs { bytes, safe_point: true, space: true, memory_locks, ..Needs::default() };
     // The leader has changed, or the region has: the next attempt tells the client where to wait.
     let has_moved = || {
         let region = storage.store().delegates().get(target.region);
@@ -221,6 +225,8 @@ impl Locking {
             returns_existence: request.check_existence,
             only_if_exists: request.lock_only_if_exists,
             forces,
+            // They alone never set it.
+            tolerates_loss: request.min_commit_ts != 0,
         };
         Ok((keys.collect::<Result<_, _>>()?, locking))
     }
@@ -260,6 +266,7 @@ impl Locking {
                 lock => own.push(lock),
             }
         }
+        cx.changes.may_stay_in_memory = self.tolerates_loss && own.iter().all(Option::is_none);
         let (mut all, mut bytes) = (Vec::with_capacity(own.len()), 0);
         for ((key, own), must_be_new) in cx.keys.iter().zip(own).zip(&self.must_be_new) {
             let got = self.lock_key(&mut cx, key, own, *must_be_new)?;

@@ -102,7 +102,7 @@ pub(crate) async fn prewrite(
         safe_point: true,
         max_ts: prewrite.is_async || prewrite.tries_one_phase,
         space: prewrite.changes.iter().any(|change| change.kind == Some(LockKind::Put)),
-        time: false,
+        ..Needs::default()
     };
     // The commit wait overlaps with the write, and holds no latch.
     let (computed, commit_ts) = oneshot::channel();
@@ -306,8 +306,8 @@ impl Prewrite {
                     aborted(start_ts, key, "is optimistic, and has a pessimistic lock").into()
                 );
             }
-            // No lock is lost by accident here. Whoever has ended this one may take the transaction for
-            // rolled back, and do that to its other keys (tikv#7980).
+            // Also if the key is unchanged: whoever has ended the lock, or found it missing, may take the
+            // transaction for rolled back, and do that to its other keys (tikv#7980).
             _ if change.check == Check::Locked => {
                 return Err(self.lost_lock(key));
             }

@@ -2,8 +2,8 @@
 //!
 //! | the request has | it is for |
 //! |---|---|
-//! | `keys` | these keys of one transaction |
-//! | `txn_infos` | all locks of these transactions in the region |
+//! | `keys` | the locks on these keys: of one transaction, and of those in `txn_infos` |
+//! | only `txn_infos` | all locks of these transactions in the region |
 //! | neither | all locks of one transaction in the region |
 //! | no transaction at all | nothing: client-go's `GC` sends it where all old locks were pessimistic |
 //!
@@ -78,14 +78,16 @@ fn resolve(
     outcomes: &Outcomes,
 ) -> Result<(), StorageError> {
     let Some(lock) = cx.reader.lock(key)? else { return Ok(()) };
-    match outcomes.get(&lock.start_ts) {
+    let start_ts = lock.start_ts;
+    match outcomes.get(&start_ts) {
         // The primary was committed below what this lock allows. To refuse would keep the lock for ever.
         Some(Some(commit_ts)) if lock.primary != key.plain => {
-            commit_key(cx, key, lock.start_ts, lock.min_commit_ts.max(*commit_ts))
+            let commit_ts = lock.min_commit_ts.max(*commit_ts);
+            commit_key(cx, key, Some(lock), start_ts, commit_ts)
         }
-        Some(Some(commit_ts)) => commit_key(cx, key, lock.start_ts, *commit_ts),
-        Some(None) if lock.is_pessimistic() => roll_back(cx, key, lock.start_ts, false).map(drop),
-        Some(None) => must_roll_back(cx, key, lock.start_ts),
+        Some(Some(commit_ts)) => commit_key(cx, key, Some(lock), start_ts, *commit_ts),
+        Some(None) if lock.is_pessimistic() => roll_back(cx, key, start_ts, false).map(drop),
+        Some(None) => must_roll_back(cx, key, start_ts),
         None => Ok(()),
     }
 }

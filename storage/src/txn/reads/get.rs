@@ -31,7 +31,7 @@ fn find<T>(
     visit: impl FnOnce(&[u8], Timestamp) -> T,
 ) -> Result<Option<T>, StorageError> {
     key.check_in(view.descriptor())?;
-    let reader = Reader(view.uncounted());
+    let reader = Reader::new(view.uncounted());
     // This one is counted, for placement's picture of the load.
     let lock =
         view.get_with(esker_engine::Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?;
@@ -79,7 +79,7 @@ pub(crate) async fn get(
             (Bytes::copy_from_slice(value), reading.reported_commit_ts(ts))
         })?;
         if found.is_none() {
-            key_mode::check_not_raw(Reader(view.uncounted()), &keys[0], storage.now_s())?;
+            key_mode::check_not_raw(Reader::new(view.uncounted()), &keys[0], storage.now_s())?;
         }
         found
     };

@@ -30,7 +30,7 @@ impl Read for KeyInfoRead {
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<MvccInfo>, StorageError> {
         let KeyInfoRead(view, key) = self;
         key.check_in(view.descriptor())?;
-        let reader = Reader(view.uncounted());
+        let reader = Reader::new(view.uncounted());
         let mut info = MvccInfo { lock: reader.lock(key)?.map(shown), ..MvccInfo::default() };
         let mut versions = reader.versions(key, Timestamp::MAX);
         while let Some(Version { ts, write }) =
@@ -97,6 +97,7 @@ pub(crate) async fn by_key(
     caller: Caller,
 ) -> Result<(MvccGetByKeyResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
+    storage.persist_memory_locks(target).await?;
     let (info, permit) =
         read_info(storage, target, caller, &Key::new(&target, &request.key)?).await?;
     Ok((MvccGetByKeyResponse { info: Some(info), ..Default::default() }, permit))
@@ -129,6 +130,7 @@ pub(crate) async fn by_start_ts(
     caller: Caller,
 ) -> Result<(MvccGetByStartTsResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
+    storage.persist_memory_locks(target).await?;
     let view = storage.view(target).await?;
     let found = storage
         .scan_region(target.region, move || first_key(&view, Timestamp(request.start_ts)))

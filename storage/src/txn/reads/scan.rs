@@ -266,7 +266,7 @@ impl Scan {
             return chunk.push_error(slice, plain, Box::new(error)).map(|()| true);
         }
         let short = if *key_only { Some(&[][..]) } else { short };
-        Reader(self.view.uncounted()).with_value(
+        Reader::new(self.view.uncounted()).with_value(
             &self.stored,
             version.write.start_ts,
             short,
@@ -318,12 +318,17 @@ impl Scan {
                 LockCheck::Blocks(error) => merged.push_error(slice, &key.plain, error)?,
                 LockCheck::Committed if lock.kind == LockKind::Put => {
                     let short = if *key_only { Some(&[][..]) } else { lock.short_value.as_deref() };
-                    Reader(view).with_value(&key.stored, lock.start_ts, short, |value| {
-                        slice
-                            .add_pair(key.plain.len(), value.len())
-                            .map(|()| merged.push(&key.plain, value))
-                            .map(drop)
-                    })??;
+                    Reader::new(view).with_value(
+                        &key.stored,
+                        lock.start_ts,
+                        short,
+                        |value| {
+                            slice
+                                .add_pair(key.plain.len(), value.len())
+                                .map(|()| merged.push(&key.plain, value))
+                                .map(drop)
+                        },
+                    )??;
                 }
                 LockCheck::Committed | LockCheck::Passed => {}
             }

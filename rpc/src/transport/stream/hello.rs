@@ -1,0 +1,154 @@
+//! The handshake of a peer stream: the sender's hello, and the receiver's response.
+//!
+//! Both begin with a fixed string. No HTTP request begins with its first byte, so a port can tell a peer
+//! stream by that byte, and a server that does not know peer streams ends the connection at once.
+
+use std::io;
+
+use bytes::{Buf, BufMut};
+use crc32c::crc32c;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::{MAX_LANES, StreamHandler};
+use crate::transport::receive::check_receiver;
+
+const MAGIC: [u8; 7] = *b"\xe5skpeer";
+
+/// The first byte of every peer stream.
+pub(crate) const FIRST_BYTE: u8 = MAGIC[0];
+
+/// The version of the hello and the frames. The hello of every version has the same length.
+const FORMAT: u8 = 1;
+
+/// The magic, the format, three ids, the lane, the number of lanes, and the CRC32C of all that.
+const HELLO_BYTES: usize = MAGIC.len() + 1 + 3 * 8 + 2 + 4;
+
+/// The statuses of a response, which the length of a reason and the reason follow.
+const ACCEPTED: u8 = 0;
+const REFUSED: u8 = 1;
+const UNKNOWN_FORMAT: u8 = 2;
+
+/// What a peer stream connects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hello {
+    pub cluster_id: u64,
+    pub from_store: u64,
+    pub to_store: u64,
+    /// Less than `lanes`.
+    pub lane: u8,
+    /// How many streams the sender opens: 1 to [`MAX_LANES`].
+    pub lanes: u8,
+}
+
+/// Why a hello is not accepted.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// The other end does not speak this protocol, or not this version. It may speak gRPC.
+    Unsupported,
+    Failed(String),
+}
+
+impl Hello {
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = [&MAGIC[..], &[FORMAT]].concat();
+        for id in [self.cluster_id, self.from_store, self.to_store] {
+            bytes.put_u64_le(id);
+        }
+        bytes.put_slice(&[self.lane, self.lanes]);
+        bytes.put_u32_le(crc32c(&bytes));
+        bytes
+    }
+
+    fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, Refusal> {
+        let mut fields = bytes.strip_prefix(&MAGIC).ok_or(Refusal::Unsupported)?;
+        if fields.get_u8() != FORMAT {
+            return Err(Refusal::Unsupported);
+        }
+        let hello = Hello {
+            cluster_id: fields.get_u64_le(),
+            from_store: fields.get_u64_le(),
+            to_store: fields.get_u64_le(),
+            lane: fields.get_u8(),
+            lanes: fields.get_u8(),
+        };
+        if fields.get_u32_le() != crc32c(&bytes[..HELLO_BYTES - 4]) {
+            return Err(Refusal::Failed("the hello has the wrong checksum".into()));
+        }
+        let Hello { from_store, lane, lanes, .. } = hello;
+        if from_store == 0 || lane >= lanes || usize::from(lanes) > MAX_LANES {
+            return Err(Refusal::Failed(format!(
+                "store {from_store} has no lane {lane} of {lanes}"
+            )));
+        }
+        Ok(hello)
+    }
+
+    /// Sends the hello, and reads the response.
+    pub(super) async fn send(
+        &self,
+        socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    ) -> Result<(), Refusal> {
+        let failed = |error: io::Error| Refusal::Failed(error.to_string());
+        socket.write_all(&self.encode()).await.map_err(failed)?;
+        let mut head = [0; MAGIC.len() + 2];
+        // An HTTP server responds with an error of its own, or closes the connection.
+        socket.read_exact(&mut head).await.map_err(|_| Refusal::Unsupported)?;
+        match head.strip_prefix(&MAGIC) {
+            Some(&[ACCEPTED, 0]) => Ok(()),
+            Some(&[REFUSED, length]) => {
+                let mut reason = vec![0; usize::from(length)];
+                socket.read_exact(&mut reason).await.map_err(failed)?;
+                Err(Refusal::Failed(String::from_utf8_lossy(&reason).into_owned()))
+            }
+            _ => Err(Refusal::Unsupported),
+        }
+    }
+
+    /// Reads a hello, and responds. Returns it if it is meant for one of the handler's stores.
+    pub(crate) async fn accept(
+        socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        handler: &dyn StreamHandler,
+    ) -> Option<Hello> {
+        let mut bytes = [0; HELLO_BYTES];
+        socket.read_exact(&mut bytes).await.ok()?;
+        let hello = Hello::decode(&bytes).and_then(|hello| {
+            check_receiver(handler, hello.cluster_id, hello.to_store).map_err(Refusal::Failed)?;
+            Ok(hello)
+        });
+        let (status, reason) = match &hello {
+            Ok(_) => (ACCEPTED, &[][..]),
+            Err(Refusal::Unsupported) => (UNKNOWN_FORMAT, &[][..]),
+            Err(Refusal::Failed(reason)) => (REFUSED, reason.as_bytes()),
+        };
+        let length = u8::try_from(reason.len()).unwrap_or(u8::MAX);
+        let response = [&MAGIC[..], &[status, length], &reason[..usize::from(length)]].concat();
+        socket.write_all(&response).await.ok()?;
+        hello.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HELLO: Hello = Hello { cluster_id: 7, from_store: 1, to_store: 2, lane: 1, lanes: 2 };
+
+    fn decode(bytes: &[u8]) -> Result<Hello, Refusal> {
+        Hello::decode(bytes.try_into().expect("a hello has one length"))
+    }
+
+    #[test]
+    fn a_hello_with_a_flipped_bit_or_an_impossible_lane_is_refused() {
+        assert_eq!(decode(&HELLO.encode()), Ok(HELLO));
+        for bit in 0..HELLO_BYTES * 8 {
+            let mut bytes = HELLO.encode();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            let refusal = decode(&bytes).expect_err("it is corrupt");
+            assert_eq!(refusal == Refusal::Unsupported, bit / 8 <= MAGIC.len(), "bit {bit}");
+        }
+        for (from_store, lane, lanes) in [(0, 0, 1), (1, 0, 0), (1, 2, 2), (1, 0, 9)] {
+            let hello = Hello { from_store, lane, lanes, ..HELLO };
+            assert!(matches!(decode(&hello.encode()), Err(Refusal::Failed(_))), "{hello:?}");
+        }
+    }
+}

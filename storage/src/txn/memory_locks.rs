@@ -1,0 +1,177 @@
+//! Pessimistic locks that exist only in their leader's memory, and so cost no Raft entry. An
+//! operator turns them on.
+//!
+//! A region's table is valid for one term and one version of its range. So its locks are lost with a
+//! change of leader, a split or a merge. That is as safe as a lock that expires: the prewrite of the
+//! key fails, and with it the transaction. Prewritten locks are always in the log.
+//!
+//! Commands see a table through their `Reader`, and change it under their latches. A key never has a
+//! lock both here and in the engine. Any change of a lock but its removal moves it to the log, as
+//! does a request that lists locks. A lock that exceeds the quota goes to the log at once.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use bytes::Bytes;
+use esker_engine::Cf;
+use esker_model::{Region, RegionId, Term, Timestamp};
+use esker_raftstore::Mutation;
+use esker_rpc::quota::{Permit, Quota};
+use parking_lot::{Mutex, RwLock};
+
+use super::key::Key;
+use super::oracle::{LeaderEpoch, leader_epoch};
+use super::scheduler::CommandContext;
+use crate::target::Target;
+use crate::{Storage, StorageError};
+
+/// The quota of a store's locks, and what each counts for besides its key and its record.
+const MAX_MEMORY_LOCK_BYTES: usize = 16 << 20;
+const LOCK_OVERHEAD_BYTES: usize = 192;
+
+/// The tables of a store.
+pub(super) struct MemoryLocks {
+    is_enabled: AtomicBool,
+    regions: RwLock<HashMap<RegionId, Arc<RegionLocks>>>,
+    quota: Arc<Quota>,
+}
+
+/// The table of one region.
+pub(super) struct RegionLocks {
+    epoch: LeaderEpoch,
+    /// Records as the engine would have them, by stored key.
+    locks: Mutex<HashMap<Bytes, (Bytes, Permit)>>,
+    quota: Arc<Quota>,
+}
+
+impl Default for MemoryLocks {
+    fn default() -> Self {
+        MemoryLocks {
+            is_enabled: AtomicBool::new(false),
+            regions: RwLock::default(),
+            quota: Quota::new(MAX_MEMORY_LOCK_BYTES),
+        }
+    }
+}
+
+impl MemoryLocks {
+    /// The table for a view of this region in this term. `creates` says whether one is begun.
+    pub fn of(&self, region: &Region, term: Term, creates: bool) -> Option<Arc<RegionLocks>> {
+        if !self.is_enabled.load(Relaxed) {
+            return None;
+        }
+        let epoch = leader_epoch(region, term);
+        let known = self.regions.read().get(&region.id).filter(|it| it.epoch == epoch).cloned();
+        if known.is_some() || !creates {
+            return known;
+        }
+        let quota = self.quota.clone();
+        let new = Arc::new(RegionLocks { epoch, locks: Mutex::default(), quota });
+        let mut regions = self.regions.write();
+        let table = regions.entry(region.id).or_insert_with(|| new.clone());
+        if table.epoch < epoch {
+            *table = new;
+        }
+        (table.epoch == epoch).then(|| table.clone())
+    }
+}
+
+impl RegionLocks {
+    /// The record of a stored key's lock.
+    pub fn get(&self, stored: &[u8]) -> Option<Bytes> {
+        self.locks.lock().get(stored).map(|(record, _)| record.clone())
+    }
+
+    /// Keeps the locks that a command puts on keys without any, all or none. Returns whether it has.
+    pub fn keep(&self, mutations: &[Mutation]) -> bool {
+        let entry = |mutation: &Mutation| {
+            let Mutation::Put { cf: Cf::Lock, key, value } = mutation else { return None };
+            let permit = self.quota.try_acquire(LOCK_OVERHEAD_BYTES + key.len() + value.len())?;
+            Some((key.clone(), (value.clone(), permit)))
+        };
+        let Some(entries) = mutations.iter().map(entry).collect::<Option<Vec<_>>>() else {
+            return false;
+        };
+        metrics::counter!("esker_txn_memory_locks_total").increment(entries.len() as u64);
+        self.locks.lock().extend(entries);
+        true
+    }
+
+    /// Takes the removals of these locks out of a command: the engine has nothing to remove.
+    pub fn drop_removals(&self, mutations: &mut Vec<Mutation>) {
+        let locks = self.locks.lock();
+        mutations.retain(|mutation| {
+            !matches!(mutation, Mutation::Delete { cf: Cf::Lock, key } if locks.contains_key(key))
+        });
+    }
+
+    /// Forgets the locks that a command has removed, or has written to the log.
+    pub fn forget(&self, changed: &[(Bytes, Option<Timestamp>)]) {
+        let mut locks = self.locks.lock();
+        for (key, _) in changed {
+            locks.remove(key);
+        }
+    }
+}
+
+impl Storage {
+    /// The same store, which keeps pessimistic locks in memory for the clients that tolerate it.
+    #[must_use]
+    pub fn with_memory_locks(self, is_enabled: bool) -> Self {
+        self.txn().memory_locks.is_enabled.store(is_enabled, Relaxed);
+        self
+    }
+
+    /// Whether this store still leads the region as it did when the table was begun.
+    fn is_current(&self, region: RegionId, table: &RegionLocks) -> bool {
+        self.store().delegates().get(region).is_some_and(|replica| {
+            replica.leads()
+                && leader_epoch(&replica.descriptor(), replica.last_lease_term()) <= table.epoch
+        })
+    }
+
+    /// Moves a region's locks to the log, for a request that looks for them in the engine.
+    pub(super) async fn persist_memory_locks(&self, target: Target) -> Result<(), StorageError> {
+        let table = self.txn().memory_locks.regions.read().get(&target.region).cloned();
+        let Some(table) = table.filter(|table| self.is_current(target.region, table)) else {
+            return Ok(());
+        };
+        let mut stored: Vec<Bytes> = table.locks.lock().keys().cloned().collect();
+        stored.sort_unstable();
+        let keys = stored.iter().map(|key| Key::of_stored(key)).collect::<Result<Vec<_>, _>>()?;
+        let persist = |cx: &mut CommandContext<'_>, key: &Key| -> Result<(), StorageError> {
+            if let Some(lock) = cx.reader.memory_lock(key)? {
+                cx.changes.lock(key, lock);
+            }
+            Ok(())
+        };
+        Box::pin(self.execute_in_parts(target, &keys, &Arc::new(persist))).await
+    }
+
+    /// Frees the tables that are no longer valid, and those that nobody uses.
+    pub(super) fn prune_memory_locks(&self) {
+        self.txn().memory_locks.regions.write().retain(|region, table| {
+            let is_unused = Arc::strong_count(table) == 1 && table.locks.lock().is_empty();
+            !is_unused && self.is_current(*region, table)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locks_beyond_the_quota_are_refused_together() {
+        let quota = Quota::new(2 * (LOCK_OVERHEAD_BYTES + 2));
+        let table = RegionLocks { epoch: (Term(1), 1), locks: Mutex::default(), quota };
+        let lock =
+            |key: &'static str| Mutation::Put { cf: Cf::Lock, key: key.into(), value: "l".into() };
+        assert!(table.keep(&[lock("a")]));
+        assert!(!table.keep(&[lock("b"), lock("c")]));
+        assert_eq!(table.get(b"b"), None);
+        table.forget(&[("a".into(), None)]);
+        assert!(table.keep(&[lock("b"), lock("c")]));
+    }
+}
