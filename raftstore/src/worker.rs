@@ -164,10 +164,25 @@ impl Worker {
         self.removal_notices.send_due(now, &mut self.out.messages);
         self.drop_merged_logs();
         self.collect(now)?;
-        let has_output = self.hand_over(now)?;
+        self.hand_over(now)?;
         self.balance(now);
         // Something is to be done at once if there is capacity by now for what was held.
-        Ok(taken > 0 || has_output || self.inbox.has_missed_input() || self.wait_for_capacity())
+        Ok(taken > 0 || self.inbox.has_missed_input() || self.wait_for_capacity())
+    }
+
+    /// Takes a turn if the worker's thread would: it was woken, or its deadline has come. For tests and
+    /// the simulator, where a wake-up that is wrongly withheld then shows.
+    ///
+    /// # Errors
+    /// See [`Worker::turn`].
+    pub fn turn_if_due(&mut self, clock: &dyn Clock) -> Result<bool, StoreError> {
+        let wakeup = self.shared.events[self.number].wakeup().clone();
+        if wakeup.is_asleep() && self.next_deadline().is_none_or(|due| clock.now() < due) {
+            return Ok(false);
+        }
+        wakeup.clear();
+        let is_busy = self.turn(clock)?;
+        Ok(is_busy || !wakeup.try_sleep())
     }
 
     /// Lets the touched regions say what they want, and begins a round if writes need not wait.
@@ -224,8 +239,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Lets the turn's outputs leave. Returns whether there were entries to write or to apply.
-    fn hand_over(&mut self, now: Time) -> Result<bool, StoreError> {
+    /// Lets the turn's outputs leave.
+    fn hand_over(&mut self, now: Time) -> Result<(), StoreError> {
         self.backpressure.end_turn();
         for request in self.out.admin.drain(..) {
             let owner = self.shared.routing.of(request.region);
@@ -245,7 +260,7 @@ impl Worker {
         }
         let due = self.out.apply.take_due(now, &self.shared.config);
         if due.len() == 0 {
-            return Ok(has_appends);
+            return Ok(());
         }
         let queues = self.shared.apply.senders();
         let mut tasks: Vec<Vec<ApplyTask>> = queues.iter().map(|_| Vec::new()).collect();
@@ -260,7 +275,7 @@ impl Worker {
                 let _ = queue.send(left);
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     fn on_event(&mut self, now: Time, event: Event) -> Result<(), StoreError> {

@@ -1,6 +1,9 @@
 //! A worker's inbox: requests for its regions, and messages of other stores, some of them for
 //! regions that are not here, not here yet, or not here any more.
 
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::fence;
+
 use crossbeam_channel::Receiver;
 use esker_model::limits::MAX_EPOCH_JUMP;
 use esker_model::{Epoch, Region, RegionId, may_follow};
@@ -65,8 +68,9 @@ impl Inbox {
     /// Whether something has come since the turn began. Its sender may have seen an earlier
     /// [interest](super::interest), and sent no wake-up.
     pub fn has_missed_input(&self) -> bool {
-        std::sync::atomic::fence(std::sync::atomic::Ordering::SeqCst);
-        !self.queues.requests.is_empty() || !self.queues.events.is_empty()
+        fence(SeqCst);
+        let Queues { requests, raft, events } = &self.queues;
+        !(requests.is_empty() && raft.is_empty() && events.is_empty())
     }
 
     /// Keeps the drained buffers for the next turn.

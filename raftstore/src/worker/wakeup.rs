@@ -41,6 +41,11 @@ impl Wakeup {
         }
     }
 
+    /// Whether nobody has woken the worker since it went to sleep.
+    pub fn is_asleep(&self) -> bool {
+        self.state.load(Acquire) == ASLEEP
+    }
+
     /// Called by the worker before it reads its queues.
     pub fn clear(&self) {
         self.state.swap(RUNNING, AcqRel);

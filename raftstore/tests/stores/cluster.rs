@@ -248,7 +248,7 @@ impl Cluster {
             let Some(store) = &mut machine.store else { continue };
             for (number, worker) in store.workers.iter_mut().enumerate() {
                 if machine.hung_worker != Some(number) {
-                    busy |= worker.turn(&*self.clock).unwrap();
+                    busy |= worker.turn_if_due(&*self.clock).unwrap();
                 }
             }
             if !machine.stuck_disk {

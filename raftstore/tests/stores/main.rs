@@ -17,6 +17,7 @@ mod membership;
 mod merge;
 mod quiesce;
 mod reads;
+mod rounds;
 mod slow_disk;
 mod snapshots;
 mod stall;

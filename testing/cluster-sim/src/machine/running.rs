@@ -98,7 +98,7 @@ impl On {
                 0 | 1 => {}
                 part if part < 2 + workers.len() => {
                     if now >= stalls.workers {
-                        workers[part - 2].turn(clock)?;
+                        workers[part - 2].turn_if_due(clock)?;
                     }
                 }
                 part => {
