@@ -14,6 +14,7 @@ mod cluster;
 mod cluster_version;
 mod completions;
 mod config;
+mod debug;
 mod error;
 mod gc;
 mod interrupt;
@@ -30,6 +31,7 @@ mod region;
 mod rule;
 mod scheduler;
 mod serve;
+mod status;
 mod store;
 mod txn;
 mod view;
@@ -72,6 +74,7 @@ struct Arguments {
 enum Command {
     Playground(serve::PlaygroundArguments),
     Start(serve::StartArguments),
+    Status(status::StatusArguments),
     Region(region::RegionArguments),
     Operator(operator::OperatorArguments),
     Scheduler(scheduler::SchedulerArguments),
@@ -84,6 +87,7 @@ enum Command {
     Txn(txn::TxnArguments),
     Gc(gc::GcArguments),
     Ycsb(ycsb::YcsbArguments),
+    Debug(debug::DebugArguments),
     Completions(completions::CompletionsArguments),
     Manpages(manpages::ManpagesArguments),
 }
@@ -131,6 +135,8 @@ fn execute(arguments: Arguments) -> Result<(), CliError> {
     match arguments.command {
         Command::Playground(arguments) => arguments.execute(),
         Command::Start(arguments) => arguments.execute(),
+        Command::Status(arguments) => wait_for(arguments.execute()),
+        Command::Debug(arguments) => wait_for(arguments.execute()),
         Command::Region(arguments) => wait_for(arguments.execute()),
         Command::Operator(arguments) => wait_for(arguments.execute()),
         Command::Scheduler(arguments) => wait_for(arguments.execute()),

@@ -46,6 +46,7 @@ pub mod cli;
 mod cluster;
 #[cfg(feature = "cli")]
 mod compat;
+mod console;
 pub mod error;
 mod monitoring;
 pub mod node;

@@ -58,6 +58,7 @@ use crate::schedule::ScheduleConfig;
 use crate::state::{CorruptState, MemberInfo, ReplicatedState};
 
 pub use gc::worker::LockResolver;
+pub use gc::{Barrier, GcReport, gc_report};
 pub use grpc::admin::AdminService;
 pub use grpc::etcd::EtcdService;
 pub use grpc::forwarding::Forwarding;
@@ -402,10 +403,15 @@ impl PlacementServer {
         let _ = leads.wait_for(Option::is_some).await;
     }
 
+    /// The leader state while this member leads under a lease, for views that only read.
+    pub fn leader_state(&self) -> Option<Arc<LeaderState>> {
+        let leader_state = self.shared.leader_state.borrow().clone();
+        leader_state.filter(|leader_state| leader_state.is_current())
+    }
+
     /// The member's gauges at this moment. Those of the cluster are among them only while it leads.
     pub async fn sample(&self) -> Samples {
-        let leader_state = self.shared.leader_state.borrow().clone();
-        let leader_state = leader_state.filter(|leader_state| leader_state.is_current());
+        let leader_state = self.leader_state();
         let mut samples = match &leader_state {
             Some(leader_state) => leader_state.sample().await,
             None => Samples::default(),

@@ -7,6 +7,7 @@ use esker_client::placement::CONNECT_DEADLINE;
 use esker_client::{AdminClient, ClientError, KvClient, PlacementClient};
 
 use super::error::CliError;
+use crate::console::peers;
 use crate::node::Address;
 
 /// The heading of these arguments in the help of every command that has them.
@@ -49,13 +50,21 @@ impl ClusterArguments {
     /// Looks for a leader of the placement driver, within `deadline`.
     async fn connect_within(&self, deadline: Duration) -> Result<PlacementClient, CliError> {
         let endpoints = self.placement.iter().map(ToString::to_string).collect();
-        let connected = PlacementClient::connect_within(endpoints, deadline).await;
-        connected.map_err(|error| match (error, self.placement.len()) {
-            (error @ ClientError::PlacementUnreachable { .. }, members @ 2..) => {
-                CliError::ConnectToMembers { error, members }
+        let error = match PlacementClient::connect_within(endpoints, deadline).await {
+            Ok(client) => return Ok(client),
+            Err(error) => error,
+        };
+        let members = self.placement.len();
+        if members > 1 && matches!(error, ClientError::PlacementUnreachable { .. }) {
+            return Err(CliError::ConnectToMembers { error, members });
+        }
+        for address in self.placement.iter().map(ToString::to_string) {
+            let response = peers::get(&address, "/status", peers::PEER_TIMEOUT).await;
+            if response.is_ok_and(|(status, _)| status.is_success()) {
+                return Err(CliError::ConnectToLeader { error, address });
             }
-            (error, _) => CliError::Connect(error),
-        })
+        }
+        Err(CliError::Connect(error))
     }
 }
 

@@ -39,6 +39,28 @@ pub enum CliError {
          placement recover --help`"
     )]
     ConnectToMembers { error: ClientError, members: usize },
+    /// The same, where a node responds at the one address.
+    #[error(
+        "cannot reach the placement driver: {error}; a node responds there, and `esker status \
+         --placement {address}` says what its cluster lacks"
+    )]
+    ConnectToLeader { error: ClientError, address: String },
+    #[error(
+        "no node responds: {0}; start a cluster with `esker playground`, or name one with \
+         --placement HOST:PORT"
+    )]
+    NoNode(String),
+    #[error(
+        "the server at {0} gives no status: upgrade it, or use `esker store list` and `esker \
+         placement members`"
+    )]
+    NoStatus(String),
+    #[error("the cluster is degraded")]
+    Degraded,
+    #[error("the cluster is unavailable")]
+    Unavailable,
+    #[error("cannot write {}: {source}; name another file with --output", .path.display())]
+    Bundle { path: PathBuf, source: io::Error },
     /// An error of a client, which names the request and the key.
     #[error("{error}{advice}", error = .0, advice = advice(.0))]
     Client(ClientError),
@@ -144,12 +166,17 @@ pub enum CliError {
 
 /// The exit status if what was looked for is not there.
 const EXIT_NOT_FOUND: u8 = 3;
+/// The exit statuses of `esker status`.
+const EXIT_DEGRADED: u8 = 4;
+const EXIT_UNAVAILABLE: u8 = 5;
 
 impl CliError {
     /// What the process ends with.
     pub fn exit_code(&self) -> ExitCode {
         match self {
             CliError::NoSuchKey(_) => ExitCode::from(EXIT_NOT_FOUND),
+            CliError::Degraded => ExitCode::from(EXIT_DEGRADED),
+            CliError::Unavailable => ExitCode::from(EXIT_UNAVAILABLE),
             _ => ExitCode::FAILURE,
         }
     }

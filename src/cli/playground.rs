@@ -58,13 +58,16 @@ fn banner(cluster: &Cluster, options: &PlaygroundOptions) -> String {
         Some(directory) => format!("  data       {}\n", directory.display()),
         None => "  data       temporary, gone when this ends\n".to_owned(),
     };
+    if cfg!(feature = "console") {
+        text += &format!("  console    http://{placement}/\n");
+    }
     let flag = if placement == "127.0.0.1:2379" {
         String::new()
     } else {
         format!(" --placement {placement}")
     };
     text += &format!(
-        "\nTry, in another terminal:\n\n  esker kv put hello world{flag}\n  esker region list{flag}\n  \
+        "\nTry, in another terminal:\n\n  esker status{flag}\n  esker kv put hello world{flag}\n  esker region list{flag}\n  \
          esker ycsb all --workload a --records 100000 --operations 200000 --threads 64{flag}\n\n\
          Ctrl-C stops the cluster.\n"
     );

@@ -132,6 +132,12 @@ macro_rules! settings {
                 [$(self.$field,)*]
             }
 
+            /// Every setting by its present name, with the value in effect.
+            pub(crate) fn effective(&self) -> Vec<(&'static str, u64)> {
+                let effective = Effective::from(self);
+                SPECS.iter().map(|spec| spec.name).zip([$(effective.$field,)*]).collect()
+            }
+
             /// The field for the setting of this name or alias.
             fn slot(&mut self, name: &str) -> Option<&mut Option<u64>> {
                 match name {
@@ -142,7 +148,6 @@ macro_rules! settings {
         }
 
         /// The values in effect, with the defaults filled in.
-        #[expect(dead_code, reason = "the parts of memory are found in `memory`")]
         struct Effective {
             $($field: u64,)*
         }

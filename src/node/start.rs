@@ -1,7 +1,7 @@
 //! The startup sequence of a node: socket, directories, placement member, server, store.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use esker_client::LocalOracle;
@@ -38,6 +38,7 @@ use super::{
 };
 use crate::Error;
 use crate::cluster;
+use crate::console::{self, Console};
 use crate::monitoring::Monitor;
 use crate::node::health::{Health, Part};
 use crate::placement_member::bootstrap::{self as member_bootstrap, MemberIdentity, PendingMember};
@@ -91,6 +92,8 @@ struct Starting {
     server: Option<JoinHandle<()>>,
     member: SharedMember,
     oracle: Option<Arc<dyn LocalOracle>>,
+    /// For the console, which serves before placement is found.
+    client: Arc<OnceLock<PlacementClient>>,
 }
 
 /// The timestamps of this node's placement member.
@@ -193,11 +196,12 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         server: None,
         member: SharedMember::default(),
         oracle: None,
+        client: Arc::default(),
     };
     let member_slot = members.clone();
     let member_slot =
         member_slot.map(|members| Arc::new(MemberSlot::new(members, Dialer::default())));
-    serve(&mut starting, &directory, listener, share, member_slot.clone(), &builder.config);
+    serve(&mut starting, &directory, listener, share, member_slot.clone(), &builder);
     let (failed, member_failed) = oneshot::channel();
     if let (Some(members), Some(member), Some(member_slot)) = (members, member, member_slot) {
         // A store that is in use, or that was in use and is corrupt, has belonged to a group. Then
@@ -216,6 +220,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         Ok(error) = member_failed => return Err(error),
         placement = find_placement(&endpoints, belongs_to) => placement?,
     };
+    let _ = starting.client.set(placement.clone());
     let mut node = Node {
         address,
         store_id: None,
@@ -371,8 +376,9 @@ fn serve(
     listener: TcpListener,
     share: Share,
     member: Option<Arc<MemberSlot>>,
-    config: &NodeConfig,
+    builder: &NodeBuilder,
 ) {
+    let config = &builder.config;
     let store = starting.store_service.clone();
     let admin = AdminService { store: store.clone(), directory: directory.to_owned() };
     let service = TikvService::new(starting.requests.clone()).with_request_quota(config.requests());
@@ -384,7 +390,7 @@ fn serve(
     let mut http =
         http::router(starting.address.clone(), store, member.clone(), starting.monitor.clone());
     let mut monitored = None;
-    if let Some(state) = member {
+    if let Some(state) = member.clone() {
         let mut placement = PlacementConfig::new(state.name());
         placement.schedule = config.schedule();
         placement.schedule_interval = config.schedule_interval();
@@ -419,7 +425,20 @@ fn serve(
             }
         }));
     }
+    let console = Console::new(console::Parts {
+        address: starting.address.clone(),
+        directory: directory.to_owned(),
+        join: builder.join.clone(),
+        settings: config.effective(),
+        store: starting.store_service.clone(),
+        member: member.zip(monitored.clone()),
+        client: starting.client.clone(),
+        scope: metrics::Scope::current(),
+    });
+    let http = http.merge(console.router());
+    starting.tasks.push(tokio::spawn(metrics::scoped(console.run())));
     starting.tasks.push(tokio::spawn(starting.monitor.run(monitored)));
+    let names = vec![starting.address.clone(), builder.listen.clone()];
     let mut stopped = starting.shutdown.subscribe();
     let peers = starting.ingress.clone();
     starting.server = Some(critical_task::spawn("the server of this node", async move {
@@ -431,8 +450,7 @@ fn serve(
             ..server::ConnectionLimits::default()
         };
         if let Err(error) =
-            server::serve_named(listener, Vec::new(), Some(peers), limits, routes, http, shutdown)
-                .await
+            server::serve_named(listener, names, Some(peers), limits, routes, http, shutdown).await
         {
             // It is better to start a node again when it cannot be reached.
             tracing::error!("{error}");

@@ -149,13 +149,53 @@ pub async fn gc_status(
     leader_state: Arc<LeaderState>,
     _: wire::GcStatusRequest,
 ) -> Result<wire::GcStatusResponse, Refusal> {
-    let facts = leader_state.facts.lock().await;
-    let obstacle = leader_state.gc.obstacle.lock().clone();
+    let report = gc_report(&leader_state).await;
     Ok(esker_rpc::message!(wire::GcStatusResponse {
-        life_time_ms: worker::life_time_ms(&leader_state),
-        safe_point: facts.gc_safe_point,
-        held_by: obstacle.or_else(|| worker::target(&leader_state, &facts).1).unwrap_or_default(),
+        life_time_ms: report.life_time_ms,
+        safe_point: report.safe_point.0,
+        held_by: report.held_by.unwrap_or_default(),
     }))
+}
+
+/// Where garbage collection stands.
+#[derive(Debug)]
+pub struct GcReport {
+    /// 0 if automatic collection is off.
+    pub life_time_ms: u64,
+    /// The point that stores collect up to.
+    pub safe_point: Timestamp,
+    /// What keeps it from moving on.
+    pub held_by: Option<String>,
+    /// The oldest first.
+    pub barriers: Vec<Barrier>,
+}
+
+/// A point that the safe point does not pass.
+#[derive(Debug)]
+pub struct Barrier {
+    pub name: Vec<u8>,
+    pub point: Timestamp,
+    /// The seconds until it expires; `None` if it never does.
+    pub ttl_s: Option<i64>,
+}
+
+/// Reads where garbage collection stands.
+pub async fn gc_report(leader_state: &LeaderState) -> GcReport {
+    let facts = leader_state.facts.lock().await;
+    let (obstacle, now_s) = (leader_state.gc.obstacle.lock().clone(), leader_state.time_s());
+    let mut holding = barriers(&facts.services, now_s);
+    holding.sort_by_key(|(_, point)| point.safe_point);
+    let barrier = |(name, point): (&[u8], &ServiceSafePoint)| Barrier {
+        name: name.to_vec(),
+        point: Timestamp(point.safe_point),
+        ttl_s: (point.expires_at_s != NEVER_EXPIRES).then(|| point.expires_at_s - now_s),
+    };
+    GcReport {
+        life_time_ms: worker::life_time_ms(leader_state),
+        safe_point: Timestamp(facts.gc_safe_point),
+        held_by: obstacle.or_else(|| worker::target(leader_state, &facts).1),
+        barriers: holding.into_iter().map(barrier).collect(),
+    }
 }
 
 fn barrier_message(id: &[u8], point: &ServiceSafePoint, now_s: i64) -> pdpb::GcBarrierInfo {

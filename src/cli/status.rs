@@ -1,0 +1,141 @@
+//! `esker status`: prints the verdict that a node gives, which is the console's.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use clap::Args;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use indicatif::HumanBytes;
+
+use super::cluster::ClusterArguments;
+use super::error::CliError;
+use super::output::{Align, print, print_json, table};
+use crate::console::peers;
+use crate::console::status::{Member, Problem, Severity, Status, Store, StoreState, Verdict};
+
+/// How long a node may take: it may wait for a leader that is frozen, and then ask the members.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Says whether the cluster is healthy, what is wrong, and how to mend it
+///
+/// Any node responds, also without a quorum. The exit status is 0 for a healthy cluster, 4 for a
+/// degraded one, 5 for an unavailable one, and 1 if no node responds.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  esker status --placement 10.0.0.1:2379")]
+pub struct StatusArguments {
+    #[command(flatten)]
+    cluster: ClusterArguments,
+}
+
+impl StatusArguments {
+    pub async fn execute(self) -> Result<(), CliError> {
+        let (address, status) = fetch(&self.cluster).await?;
+        let printed =
+            if self.cluster.json { print_json(&status) } else { print(&render(&status, &address)) };
+        // A script that reads only the first line still gets the verdict.
+        match status.verdict {
+            Verdict::Healthy => printed,
+            Verdict::Degraded => Err(CliError::Degraded),
+            Verdict::Unavailable => Err(CliError::Unavailable),
+        }
+    }
+}
+
+/// The status, and the node that gave it. That of a node that reaches the leader is preferred.
+pub async fn fetch(cluster: &ClusterArguments) -> Result<(String, Status), CliError> {
+    let requests = cluster.placement.iter().map(|address| fetch_from(address.to_string()));
+    let mut requests: FuturesUnordered<_> = requests.collect();
+    let (mut partial, mut earlier_release, mut reasons) = (None, None, Vec::new());
+    while let Some(outcome) = requests.next().await {
+        match outcome {
+            Ok((address, Some(status))) if status.regions.is_some() => {
+                return Ok((address, status));
+            }
+            Ok((address, Some(status))) => partial = partial.or(Some((address, status))),
+            Ok((address, None)) => earlier_release = Some(address),
+            Err(reason) => reasons.push(reason),
+        }
+    }
+    partial.ok_or_else(|| match earlier_release {
+        Some(address) => CliError::NoStatus(address),
+        None => CliError::NoNode(reasons.join("; ")),
+    })
+}
+
+/// `None` from a server that has no status.
+async fn fetch_from(address: String) -> Result<(String, Option<Status>), String> {
+    let (code, body) = peers::get(&address, "/console/api/status", STATUS_TIMEOUT).await?;
+    Ok((address, serde_json::from_slice(&body).ok().filter(|_| code == StatusCode::OK)))
+}
+
+fn render(status: &Status, address: &str) -> String {
+    let mut parts = vec![status.summary.clone()];
+    parts.extend(status.problems.iter().map(problem));
+    let left = |name| (name, Align::Left);
+    parts.push(table(&["MEMBER", "ADDRESS", "STATE"].map(left), status.members.iter().map(member)));
+    if !status.stores.is_empty() {
+        let mut headers = ["STORE", "ADDRESS", "STATE"].map(left).to_vec();
+        headers.extend(["REPLICAS", "LEADERS", "FREE"].map(|name| (name, Align::Right)));
+        parts.push(table(&headers, status.stores.iter().map(store)));
+    }
+    let regions = match status.regions {
+        Some(regions) => format!(
+            "{}, of which {} unavailable and {} under-replicated; {} of data",
+            regions.total,
+            regions.unavailable,
+            regions.under_replicated,
+            HumanBytes(regions.data_bytes)
+        ),
+        None => format!("unknown without placement's leader; this is what {address} knows"),
+    };
+    parts.push(format!("regions  {regions}"));
+    let mut text = parts.join("\n\n");
+    if cfg!(feature = "console") {
+        text += &format!("\nconsole  http://{address}/");
+    }
+    // A node escapes what it sends, but the terminal is not to depend on that.
+    text.replace(|it: char| it.is_control() && it != '\n', "\u{FFFD}")
+}
+
+fn problem(problem: &Problem) -> String {
+    let severity = match problem.severity {
+        Severity::Critical => "critical",
+        Severity::Warning => "warning",
+        Severity::Notice => "notice",
+    };
+    let command = problem.command.as_ref().map(|command| format!("\n    {command}"));
+    format!("{severity}: {}\n  {}{}", problem.message, problem.remedy, command.unwrap_or_default())
+}
+
+fn member(member: &Member) -> Vec<String> {
+    let state = match member {
+        Member { leads: true, .. } => "leader",
+        Member { responds: true, .. } => "up",
+        Member { .. } => "silent",
+    };
+    let name = if member.name.is_empty() { "-" } else { &member.name };
+    vec![name.to_owned(), member.address.clone(), state.to_owned()]
+}
+
+fn store(store: &Store) -> Vec<String> {
+    let state = match store.state {
+        StoreState::Up if store.is_full => "up (disk full)",
+        StoreState::Up if store.is_slow => "up (slow)",
+        StoreState::Up => "up",
+        StoreState::Unreachable => "unreachable",
+        StoreState::Disconnected => "disconnected",
+        StoreState::Down => "down",
+        StoreState::Draining => "draining",
+        StoreState::Corrupt => "corrupt",
+    };
+    let free = (store.capacity > 0).then(|| HumanBytes(store.available).to_string());
+    vec![
+        store.id.to_string(),
+        store.address.clone(),
+        state.to_owned(),
+        store.replicas.to_string(),
+        store.leaders.to_string(),
+        free.unwrap_or_else(|| "-".to_owned()),
+    ]
+}

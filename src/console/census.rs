@@ -1,0 +1,146 @@
+//! The census: one pass over all regions, which counts the faulty ones and keeps the first of them.
+//! Its result serves all requests for a time that grows with its cost.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use esker_model::{KeyRange, Peer, RegionId, RegionReport, Role, StoreId};
+use esker_placement::cluster::{Availability, Cluster};
+use esker_placement::leader::LeaderState;
+use esker_placement::schedule::View;
+use serde::Serialize;
+
+use super::Leader;
+use super::status::RegionCounts;
+
+/// Regions that are examined while heartbeats wait for the map.
+const BATCH_REGIONS: usize = 256;
+/// Regions that are kept of each fault.
+const MAX_LISTED_REGIONS: usize = 50;
+/// A census is served for so many times its duration, which bounds its share of a thread.
+const REUSE_FACTOR: u32 = 20;
+/// The longest time for which it is served, however long it took.
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+/// What is wrong with a region, the gravest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fault {
+    Unavailable,
+    UnderReplicated,
+    /// A replica is not caught up, which is usual for some seconds.
+    Lagging,
+}
+
+pub struct Census {
+    pub counts: RegionCounts,
+    /// Some faulty regions, the gravest first.
+    pub faulty: Vec<RegionId>,
+    /// How many there are in all.
+    pub faulty_count: usize,
+    pub suspects: Suspects,
+    expires: Instant,
+}
+
+/// What a region's report does not show.
+pub struct Suspects {
+    /// The stores that are dead although placement does not miss them yet.
+    pub unreachable: BTreeSet<StoreId>,
+    leaderless: BTreeSet<RegionId>,
+}
+
+/// Calls `visit` for all regions in key order, a batch at a time. A region that is split or merged
+/// meanwhile may be met twice.
+pub async fn scan(state: &LeaderState, mut visit: impl FnMut(&Cluster, &[Arc<RegionReport>])) {
+    let mut remaining = Some(KeyRange::all());
+    while let Some(range) = remaining {
+        remaining = {
+            let cluster = state.cluster.read();
+            let batch = cluster.regions.scan(&range, BATCH_REGIONS);
+            visit(&cluster, &batch);
+            batch.last().and_then(|last| last.region.range.end().cloned()).map(KeyRange::from)
+        };
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Placement's judgement of a region, made graver by what is suspected.
+pub fn fault(view: &View<'_>, report: &RegionReport, suspects: &Suspects) -> Option<Fault> {
+    let Suspects { unreachable, leaderless } = suspects;
+    let availability = view.availability(report);
+    let is_hit = report.region.peers.iter().any(|peer| unreachable.contains(&peer.store));
+    let has_majority = || {
+        let voters = || report.region.peers.iter().filter(|peer| peer.role != Role::Learner);
+        let is_live =
+            |peer: &&Peer| !unreachable.contains(&peer.store) && !view.is_silent(peer.store);
+        voters().filter(is_live).count() * 2 > voters().count()
+    };
+    let is_leaderless = leaderless.contains(&report.region.id);
+    if availability == Availability::Unavailable || is_leaderless || is_hit && !has_majority() {
+        Some(Fault::Unavailable)
+    } else if availability == Availability::UnderReplicated || is_hit {
+        Some(Fault::UnderReplicated)
+    } else {
+        (!report.pending.is_empty()).then_some(Fault::Lagging)
+    }
+}
+
+/// A recent census. `unreachable` is `None` if the caller has not tried the stores' ports: then the
+/// last result of that holds.
+pub async fn get(leader: &Leader, unreachable: Option<&BTreeSet<StoreId>>) -> Arc<Census> {
+    let mut last = leader.term.census.lock().await;
+    let unreachable = unreachable.or(last.as_ref().map(|last| &last.suspects.unreachable));
+    let unreachable = unreachable.cloned().unwrap_or_default();
+    if let Some(last) = &*last
+        && last.expires > Instant::now()
+        && last.suspects.unreachable == unreachable
+    {
+        return Arc::clone(last);
+    }
+    let census = Arc::new(take(&leader.state, unreachable).await);
+    *last = Some(Arc::clone(&census));
+    census
+}
+
+async fn take(state: &LeaderState, unreachable: BTreeSet<StoreId>) -> Census {
+    let (began, mut counts) = (Instant::now(), RegionCounts::default());
+    let mut faults: [(usize, Vec<RegionId>); 3] = Default::default();
+    let map_faults = state.cluster.read().map_faults(state.clock.awake());
+    let leaderless = map_faults.leaderless.iter().map(|it| it.report.region.id).collect();
+    let suspects = Suspects { unreachable, leaderless };
+    scan(state, |cluster, batch| {
+        let view = cluster.view(state.clock.awake());
+        for report in batch {
+            counts.data_bytes = counts.data_bytes.saturating_add(report.approximate_size);
+            let Some(fault) = fault(&view, report, &suspects) else { continue };
+            let (count, listed) = &mut faults[fault as usize];
+            *count += 1;
+            if listed.len() < MAX_LISTED_REGIONS {
+                listed.push(report.region.id);
+            }
+        }
+    })
+    .await;
+    let cluster = state.cluster.read();
+
+    Census {
+        counts: RegionCounts {
+            total: cluster.regions.len(),
+            unavailable: faults[Fault::Unavailable as usize].0,
+            under_replicated: faults[Fault::UnderReplicated as usize].0,
+            holes: map_faults.holes.len(),
+            conflicts: map_faults.conflicts.len(),
+            operators: cluster.operators.iter().count(),
+            ..counts
+        },
+        faulty_count: faults.iter().map(|(count, _)| count).sum(),
+        faulty: faults
+            .into_iter()
+            .flat_map(|(_, listed)| listed)
+            .take(MAX_LISTED_REGIONS)
+            .collect(),
+        suspects,
+        expires: Instant::now() + MAX_AGE.min(began.elapsed() * REUSE_FACTOR),
+    }
+}

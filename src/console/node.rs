@@ -1,0 +1,83 @@
+//! What a node knows of itself, with or without a quorum.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::Console;
+use crate::store::http::disk_space;
+
+/// The view `node`.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct NodeInfo {
+    pub address: String,
+    pub version: String,
+    pub commit: String,
+    pub uptime_ms: u64,
+    pub is_member: bool,
+    /// The placement members, as far as the node knows them.
+    pub members: Vec<MemberAddress>,
+    pub store: Option<OwnStore>,
+    pub settings: BTreeMap<String, u64>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct MemberAddress {
+    /// Empty where the node knows only the address.
+    pub name: String,
+    pub address: String,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub struct OwnStore {
+    pub id: u64,
+    pub replicas: usize,
+    pub leaders: usize,
+    pub capacity: u64,
+    pub available: u64,
+}
+
+pub(super) fn info(console: &Console) -> NodeInfo {
+    let parts = &console.parts;
+    let store = parts.store.get().map(|storage| {
+        let (mut replicas, mut leaders) = (0, 0);
+        storage.store().delegates().for_each(|region| {
+            replicas += 1;
+            leaders += usize::from(region.leads());
+        });
+        let (id, space) = (storage.store().store_id().0, disk_space(&parts.directory));
+        OwnStore { id, replicas, leaders, capacity: space.total, available: space.available }
+    });
+    NodeInfo {
+        address: parts.address.clone(),
+        version: crate::VERSION.to_owned(),
+        commit: crate::COMMIT.to_owned(),
+        uptime_ms: console.started.elapsed().as_millis() as u64,
+        is_member: parts.member.is_some(),
+        members: known_members(console),
+        store,
+        settings: parts.settings.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect(),
+    }
+}
+
+/// A member knows its group. Another node knows the members of the last status, or else those that
+/// it was started with, and the leader that its client has found.
+pub(super) fn known_members(console: &Console) -> Vec<MemberAddress> {
+    let unnamed = |address: String| MemberAddress { name: String::new(), address };
+    let parts = &console.parts;
+    if let Some((slot, _)) = &parts.member {
+        let members = slot.known_members().into_iter();
+        return members.map(|it| MemberAddress { name: it.name, address: it.address }).collect();
+    }
+    let mut members = console.last_members.lock().clone();
+    if members.is_empty() {
+        members.extend(parts.join.iter().cloned().map(unnamed));
+    }
+    if let Some(leader) = parts.client.get().map(|client| client.leader_address()) {
+        let leader = leader.trim_start_matches("http://");
+        if members.iter().all(|member| member.address != leader) {
+            members.push(unnamed(leader.to_owned()));
+        }
+    }
+    members
+}

@@ -1,0 +1,90 @@
+//! Requests to other nodes, each with a timeout and on a connection of its own, so that a console
+//! that nobody has open costs no traffic.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::http::{Request, StatusCode};
+use bytes::Bytes;
+use esker_rpc::channel::Dialer;
+use esker_rpc::members::{MemberClient, forward_http};
+use esker_rpc::proto::esker::MemberStatusResponse;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt, stream};
+use serde::de::DeserializeOwned;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+/// How long a node may take to say something that it knows.
+pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request to all stores may take.
+const FAN_OUT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Stores that are asked at once.
+const MAX_CONCURRENT_PEERS: usize = 32;
+/// The longest response that is read.
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
+
+/// Sends a request to the node at `address`, and returns the whole response.
+///
+/// # Errors
+/// One line that names the address and says why there is no response.
+pub async fn exchange(
+    address: &str,
+    request: Request<Body>,
+    within: Duration,
+) -> Result<(StatusCode, Bytes), String> {
+    let read = async {
+        let response = forward_http(&Dialer::default(), address, request, within).await?;
+        // An earlier release takes an unknown path for a gRPC method.
+        let is_grpc = response.headers().contains_key("grpc-status");
+        let status = if is_grpc { StatusCode::NOT_FOUND } else { response.status() };
+        let body = to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
+        Ok((status, body.map_err(|error| format!("{address}: {error}"))?))
+    };
+    let late = |_| format!("{address}: no response within {} s", within.as_secs());
+    timeout(within, read).await.map_err(late)?
+}
+
+/// [`exchange`] for a `GET` of `path`.
+pub async fn get(
+    address: &str,
+    path: &str,
+    within: Duration,
+) -> Result<(StatusCode, Bytes), String> {
+    let request = Request::get(path).body(Body::empty()).map_err(|error| error.to_string())?;
+    exchange(address, request, within).await
+}
+
+/// A view of the node at `address`; `None` if it does not come in time.
+pub(super) async fn view<T: DeserializeOwned>(address: &str, view: &str) -> Option<T> {
+    let (status, body) = get(address, &format!("/console/api/{view}"), PEER_TIMEOUT).await.ok()?;
+    serde_json::from_slice(&body).ok().filter(|_| status.is_success())
+}
+
+/// The views that come in time, of those that `requests` names: each is a tag for the response, an
+/// address and a view.
+pub(super) async fn views<K, T>(requests: Vec<(K, String, String)>) -> Vec<(K, T)>
+where
+    K: Send + 'static,
+    T: DeserializeOwned + Send + 'static,
+{
+    let mut calls: Vec<BoxFuture<'static, Option<(K, T)>>> = Vec::new();
+    for (tag, address, name) in requests {
+        calls.push(async move { Some((tag, view(&address, &name).await?)) }.boxed());
+    }
+    let responses = stream::iter(calls).buffer_unordered(MAX_CONCURRENT_PEERS);
+    let responses = responses.take_until(sleep(FAN_OUT_TIMEOUT)).collect::<Vec<_>>().boxed();
+    responses.await.into_iter().flatten().collect()
+}
+
+/// What the placement member at `address` says of itself; `None` if no member responds there.
+pub async fn member_status(address: &str) -> Option<MemberStatusResponse> {
+    MemberClient::new(&Dialer::default(), address).ok()?.status(PEER_TIMEOUT).await.ok()
+}
+
+/// Whether no process listens at `address`. A node that is only slow does not count.
+pub(super) async fn refuses_connections(address: &str) -> bool {
+    let connected = timeout(PEER_TIMEOUT, TcpStream::connect(address)).await;
+    matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+}

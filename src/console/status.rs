@@ -1,0 +1,303 @@
+//! The cluster's status: the facts on members, stores and regions, and the verdict on them. The
+//! console shows it, and `esker status --json` prints it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use esker_model::StoreId;
+use esker_placement::map::{self, Liveness, StoreMap};
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use super::node::{self, MemberAddress, NodeInfo};
+use super::verdict::{self, Context};
+use super::{Console, Leader, census, peers, printable, transactions};
+
+/// Stores whose port is tried for one status: those that have been silent for longest.
+const MAX_PROBED_STORES: usize = 64;
+/// How long a new leader may lack regions' reports before their keys count as unavailable.
+const LEARNING_PERIOD: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Status {
+    pub verdict: Verdict,
+    /// The verdict and its main cause, in one sentence.
+    pub summary: String,
+    /// The gravest first.
+    pub problems: Vec<Problem>,
+    /// The address of the node that made this.
+    pub reported_by: String,
+    /// In decimal, because JavaScript rounds such numbers.
+    pub cluster_id: Option<String>,
+    pub cluster_version: Option<String>,
+    pub members: Vec<Member>,
+    /// Without a leader: only the stores on this node and on the members that respond.
+    pub stores: Vec<Store>,
+    /// `None` without a leader.
+    pub regions: Option<RegionCounts>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    #[default]
+    Healthy,
+    /// All keys are served as far as is known, but something needs an operator.
+    Degraded,
+    /// Some keys, or timestamps, are not served.
+    Unavailable,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    Critical,
+    Warning,
+    /// Worth knowing, and without effect on the verdict.
+    Notice,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Problem {
+    pub severity: Severity,
+    /// A name for programs.
+    pub kind: String,
+    /// What is wrong: a clause in lower case.
+    pub message: String,
+    /// What to do. It leads up to the command, if there is one.
+    pub remedy: String,
+    pub command: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Member {
+    pub name: String,
+    pub address: String,
+    pub responds: bool,
+    pub leads: bool,
+}
+
+impl From<Member> for MemberAddress {
+    fn from(member: Member) -> Self {
+        MemberAddress { name: member.name, address: member.address }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StoreState {
+    #[default]
+    Up,
+    /// Its port refuses connections, and placement has not missed its heartbeats for long yet.
+    Unreachable,
+    Disconnected,
+    Down,
+    Draining,
+    Corrupt,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Store {
+    pub id: u64,
+    pub address: String,
+    pub state: StoreState,
+    pub version: String,
+    pub labels: BTreeMap<String, String>,
+    pub replicas: usize,
+    pub leaders: usize,
+    /// Bytes of its disk; 0 until it has reported.
+    pub capacity: u64,
+    pub available: u64,
+    /// Bytes of its replicas, as their leaders estimate them.
+    pub data_bytes: u64,
+    pub requests_per_second: u64,
+    /// The time since its last heartbeat.
+    pub silent_ms: u64,
+    pub is_full: bool,
+    /// Whether its disk is too full for further replicas.
+    pub is_low_on_space: bool,
+    pub is_slow: bool,
+    /// Whether an operator has evicted its leaders.
+    pub is_evicted: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+pub struct RegionCounts {
+    pub total: usize,
+    /// Without a leader, or without a live majority.
+    pub unavailable: usize,
+    pub under_replicated: usize,
+    /// Key ranges for which no region is known.
+    pub holes: usize,
+    /// Regions that claim keys of others.
+    pub conflicts: usize,
+    /// Bytes of one replica of each.
+    pub data_bytes: u64,
+    /// Operators that run.
+    pub operators: usize,
+}
+
+/// The status as placement's leader knows it.
+pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
+    let stores_and_regions = async {
+        let stores = stores(leader).await;
+        let counts = census::get(leader, Some(&unreachable(&stores))).await.counts;
+        (stores, counts)
+    };
+    let (members, (stores, counts)) =
+        tokio::join!(probe(node::known_members(console)), stores_and_regions);
+    let mut context = Context {
+        is_learning: leader.term.began.elapsed() < LEARNING_PERIOD,
+        gc_delay: transactions::gc_delay(leader).await,
+        ..Context::default()
+    };
+    {
+        let (cluster, now) = (leader.state.cluster.read(), leader.state.clock.awake());
+        context.max_replicas = cluster.config.max_replicas;
+        context.stores_ever = cluster.stores.iter().count();
+        context.down_after_ms = cluster.config.stores.down_after_ms;
+        let paused = cluster.config.tuning.paused.keys();
+        let paused = paused.filter(|it| cluster.config.tuning.is_paused(**it, now));
+        context.paused = paused.map(|scheduler| scheduler.name()).collect();
+        context.paused.sort_unstable();
+    }
+    let status = Status {
+        reported_by: console.parts.address.clone(),
+        cluster_id: Some(leader.state.cluster_id.to_string()),
+        cluster_version: Some(leader.state.features.version().to_string()),
+        members,
+        stores,
+        regions: Some(counts),
+        ..Status::default()
+    };
+    verdict::judge(status, &context)
+}
+
+/// The status as a node knows it that gets none from a leader.
+pub(super) async fn without_leader(console: &Console) -> Status {
+    let own = node::info(console);
+    let others = own.members.iter().filter(|member| member.address != own.address);
+    let others = others.map(|it| ((), it.address.clone(), "node".to_owned())).collect();
+    let (mut members, others) =
+        tokio::join!(probe(own.members.clone()), peers::views::<(), NodeInfo>(others));
+    // A member knows the group better than a node that only joined it.
+    if let Some(((), member)) = others.iter().find(|(_, it)| it.is_member && !own.is_member) {
+        members = probe(member.members.clone()).await;
+    }
+    let nodes = std::iter::once(own).chain(others.into_iter().map(|((), node)| node));
+    let mut stores: Vec<_> = nodes.filter_map(own_store).collect();
+    stores.sort_unstable_by_key(|store| store.id);
+    stores.dedup_by_key(|store| store.id);
+    let parts = &console.parts;
+    let cluster_id = parts.client.get().map(|client| client.cluster_id());
+    let status = Status {
+        reported_by: parts.address.clone(),
+        cluster_id: cluster_id.map(|id| id.to_string()),
+        members,
+        stores,
+        ..Status::default()
+    };
+    verdict::judge(status, &Context::default())
+}
+
+fn own_store(node: NodeInfo) -> Option<Store> {
+    let store = node.store?;
+    Some(Store {
+        id: store.id,
+        address: printable(node.address),
+        version: printable(node.version),
+        replicas: store.replicas,
+        leaders: store.leaders,
+        capacity: store.capacity,
+        available: store.available,
+        ..Store::default()
+    })
+}
+
+async fn probe(members: Vec<MemberAddress>) -> Vec<Member> {
+    let mut probes = Vec::new();
+    for member in members {
+        probes.push(async move {
+            let status = peers::member_status(&member.address).await;
+            Member {
+                name: printable(member.name),
+                address: printable(member.address),
+                responds: status.is_some(),
+                leads: status.is_some_and(|status| status.leads),
+            }
+        });
+    }
+    join_all(probes).await
+}
+
+fn unreachable(stores: &[Store]) -> BTreeSet<StoreId> {
+    let stores = stores.iter().filter(|store| store.state == StoreState::Unreachable);
+    stores.map(|store| StoreId(store.id)).collect()
+}
+
+/// The stores, of which one whose process has died shows at once, and not only when placement
+/// misses its heartbeats.
+async fn stores(leader: &Leader) -> Vec<Store> {
+    let mut stores = reported_stores(leader);
+    let mut live: Vec<&mut Store> = stores.iter_mut().filter(|it| it.state.is_live()).collect();
+    live.sort_unstable_by_key(|store| std::cmp::Reverse(store.silent_ms));
+    live.truncate(MAX_PROBED_STORES);
+    let mut probes = Vec::new();
+    for store in live {
+        probes.push(async move {
+            if peers::refuses_connections(&store.address).await {
+                store.state = StoreState::Unreachable;
+            }
+        });
+    }
+    join_all(probes).await;
+    stores
+}
+
+impl StoreState {
+    pub fn is_live(self) -> bool {
+        matches!(self, StoreState::Up | StoreState::Draining)
+    }
+}
+
+/// The stores that have not left the cluster, as their heartbeats show them.
+pub(super) fn reported_stores(leader: &Leader) -> Vec<Store> {
+    let (cluster, now) = (leader.state.cluster.read(), leader.state.clock.awake());
+    let view = cluster.view(now);
+    let stores = cluster.stores.iter();
+    let stores = stores.filter(|store| store.descriptor.state != map::StoreState::Tombstone);
+    let row = |store: &map::Store| {
+        let (id, stats) = (store.descriptor.id, &store.stats);
+        let state = match StoreMap::liveness(store, &cluster.config.stores, now) {
+            _ if !stats.corruption.is_empty() => StoreState::Corrupt,
+            Liveness::Down => StoreState::Down,
+            Liveness::Disconnected => StoreState::Disconnected,
+            Liveness::Alive if store.descriptor.state == map::StoreState::Up => StoreState::Up,
+            Liveness::Alive => StoreState::Draining,
+        };
+        let labels = store.labels.iter();
+        Store {
+            id: id.0,
+            address: printable(&store.descriptor.address),
+            state,
+            version: printable(&store.descriptor.version),
+            labels: labels.map(|it| (printable(&it.key), printable(&it.value))).collect(),
+            replicas: cluster.regions.replica_count(id),
+            leaders: cluster.regions.leader_count(id),
+            capacity: stats.capacity,
+            available: stats.available,
+            data_bytes: cluster.regions.load(id).map_or(0, |load| load.size),
+            requests_per_second: if state.is_live() {
+                cluster.flows.led_by(id).requests
+            } else {
+                0
+            },
+            silent_ms: store.silent_ms(now),
+            is_full: stats.is_full(),
+            is_low_on_space: !view.has_free_disk(store),
+            is_slow: view.is_slow(store),
+            is_evicted: cluster.config.tuning.store(id).leads_nothing,
+        }
+    };
+    stores.map(row).collect()
+}

@@ -1,0 +1,88 @@
+//! The view of transactions: the safe point, its barriers and the oldest locks. Each store reads its
+//! own locks, so no quiescent region wakes. Keys are shown, and never values.
+
+use axum::http::StatusCode;
+use esker_model::Timestamp;
+use esker_placement::server::gc_report;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::api::ViewResult;
+use super::regions::{MAX_LISTED_KEY_BYTES, key_text};
+use super::{Console, Leader, peers, printable, status};
+
+/// Locks and barriers that are listed.
+const MAX_LISTED: usize = 50;
+/// A safe point that is so much older than its life time gets a notice.
+const MAX_GC_DELAY_MS: u64 = 60 * 60_000;
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+struct Lock {
+    start_ts: u64,
+    key: String,
+    primary: String,
+    ttl_ms: u64,
+}
+
+/// The view `node-locks`: the oldest locks in this store's replicas.
+pub(super) async fn of_node(console: &Console) -> ViewResult {
+    let Some(storage) = console.parts.store.get() else { return Ok(json!([])) };
+    let failed = |why: String| (StatusCode::INTERNAL_SERVER_ERROR, why);
+    let reader = storage.clone();
+    let locks = storage.read_disk(move || reader.oldest_locks(MAX_LISTED)).await;
+    let locks = locks.map_err(|it| failed(it.to_string()))?.map_err(|it| failed(it.to_string()))?;
+    let locks = locks.into_iter().map(|lock| Lock {
+        start_ts: lock.start_ts.0,
+        key: key_text(&lock.key, MAX_LISTED_KEY_BYTES),
+        primary: key_text(&lock.primary, MAX_LISTED_KEY_BYTES),
+        ttl_ms: lock.ttl_ms,
+    });
+    Ok(json!(locks.collect::<Vec<_>>()))
+}
+
+/// By how many milliseconds the safe point is long overdue, and what holds it.
+pub(super) async fn gc_delay(leader: &Leader) -> Option<(u64, String)> {
+    let gc = gc_report(&leader.state).await;
+    let age_ms = leader.state.time_ms().saturating_sub(gc.safe_point.physical());
+    let delay_ms = age_ms.saturating_sub(gc.life_time_ms);
+    let is_overdue = gc.life_time_ms > 0 && gc.safe_point.0 > 0 && delay_ms > MAX_GC_DELAY_MS;
+    gc.held_by.filter(|_| is_overdue).map(|holder| (delay_ms, printable(holder)))
+}
+
+/// The view `transactions`.
+pub(super) async fn view(leader: &Leader) -> Value {
+    let stores = status::reported_stores(leader);
+    let live = stores.iter().filter(|store| store.state.is_live());
+    let requests = live.map(|it| ((), it.address.clone(), "node-locks".to_owned())).collect();
+    let responses = peers::views::<(), Vec<Lock>>(requests).await;
+    let missing = stores.len() - responses.len();
+    let mut locks: Vec<Lock> = responses.into_iter().flat_map(|((), locks)| locks).collect();
+    // Each replica has the lock.
+    locks.sort_unstable();
+    locks.dedup_by(|one, other| one.start_ts == other.start_ts && one.key == other.key);
+    locks.truncate(MAX_LISTED);
+
+    let (gc, now_ms) = (gc_report(&leader.state).await, leader.state.time_ms());
+    let moment = |ts: Timestamp| {
+        let at_ms = ts.physical();
+        json!({ "ts": ts.0.to_string(), "at_ms": at_ms, "age_ms": now_ms.saturating_sub(at_ms) })
+    };
+    let locks = locks.iter().map(|lock| {
+        let start = moment(Timestamp(lock.start_ts));
+        json!({ "start": start, "key": lock.key, "primary": lock.primary, "ttl_ms": lock.ttl_ms })
+    });
+    let barriers = gc.barriers.iter().take(MAX_LISTED).map(|barrier| {
+        let name = key_text(&barrier.name, MAX_LISTED_KEY_BYTES);
+        json!({ "name": name, "point": moment(barrier.point), "ttl_s": barrier.ttl_s })
+    });
+    json!({
+        "safe_point": (gc.safe_point.0 > 0).then(|| moment(gc.safe_point)),
+        "life_time_ms": gc.life_time_ms,
+        "held_by": gc.held_by.as_ref().map(printable),
+        "barrier_count": gc.barriers.len(),
+        "barriers": barriers.collect::<Value>(),
+        "locks": locks.collect::<Value>(),
+        "max_listed": MAX_LISTED,
+        "stores_missing": missing,
+    })
+}

@@ -1,0 +1,382 @@
+//! The verdict: the facts of a status flow in, and what is wrong and how to mend it flows out. It is
+//! the only place that judges a cluster, for the console and for `esker status` alike.
+
+use super::status::{Member, Problem, RegionCounts, Severity, Status, Store, StoreState, Verdict};
+
+/// Stores or members that one message names.
+const MAX_NAMED: usize = 4;
+/// A disk with a smaller free share gets a notice, in hundredths.
+const LOW_SPACE_PERCENT: u64 = 10;
+/// The address that commands take without `--placement`.
+const DEFAULT_PLACEMENT: &str = "127.0.0.1:2379";
+
+/// What the verdict needs beside the status.
+#[derive(Debug, Default)]
+pub struct Context {
+    /// Whether the leader is so new that regions may not have reported yet.
+    pub is_learning: bool,
+    pub max_replicas: usize,
+    /// Stores, with those that have left.
+    pub stores_ever: usize,
+    pub down_after_ms: u64,
+    pub paused: Vec<&'static str>,
+    /// By how many milliseconds the safe point is overdue, and what holds it.
+    pub gc_delay: Option<(u64, String)>,
+}
+
+/// The problems that were found, with commands for one cluster.
+struct Findings {
+    problems: Vec<Problem>,
+    flag: String,
+}
+
+impl Findings {
+    /// `command` follows `esker`, and is empty where none helps.
+    fn add(&mut self, (severity, kind): (Severity, &str), what: String, todo: &str, command: &str) {
+        self.problems.push(Problem {
+            severity,
+            kind: kind.to_owned(),
+            message: what,
+            remedy: todo.to_owned(),
+            command: (!command.is_empty()).then(|| format!("esker {command}{}", self.flag)),
+        });
+    }
+}
+
+/// Fills in the problems, the verdict and the summary.
+pub fn judge(mut status: Status, context: &Context) -> Status {
+    let responding = || status.members.iter().filter(|member| member.responds);
+    let entry = responding().find(|member| member.leads).or_else(|| responding().next());
+    let entry = entry.map(|member| &member.address).filter(|it| *it != DEFAULT_PLACEMENT);
+    let flag = entry.map(|address| format!(" --placement {address}")).unwrap_or_default();
+    let mut found = Findings { problems: Vec::new(), flag };
+    match status.regions {
+        Some(regions) => {
+            store_failures(&mut found, &status.stores, context);
+            silent_members(&mut found, &status.members);
+            disks(&mut found, &status.stores);
+            region_faults(&mut found, regions, &status.stores, context);
+            notices(&mut found, &status.stores, context);
+        }
+        None => missing_leader(&mut found, &status.members),
+    }
+    status.problems = found.problems;
+    status.problems.sort_by_key(|problem| problem.severity);
+    let first = status.problems.first().map(|problem| (problem.severity, &problem.message));
+    (status.verdict, status.summary) = match first {
+        Some((Severity::Critical, why)) => {
+            (Verdict::Unavailable, format!("The cluster is unavailable: {why}."))
+        }
+        Some((Severity::Warning, why)) => {
+            (Verdict::Degraded, format!("The cluster is degraded: {why}."))
+        }
+        Some((Severity::Notice, _)) | None => {
+            let stores = count(status.stores.len(), "store serves", "stores serve");
+            let regions = count(status.regions.map_or(0, |it| it.total), "region", "regions");
+            (Verdict::Healthy, format!("The cluster is healthy: {stores} {regions}."))
+        }
+    };
+    status
+}
+
+fn missing_leader(found: &mut Findings, members: &[Member]) {
+    let responding = members.iter().filter(|member| member.responds).count();
+    let silent = named(members.iter().filter(|it| !it.responds).map(|it| it.address.clone()));
+    if let Some(leader) = members.iter().find(|member| member.leads) {
+        let what = format!("placement's leader at {} gives no status", leader.address);
+        let todo = "It is new, overloaded, or runs an earlier release. Check the stores:";
+        found.add((Severity::Warning, "no_status"), what, todo, "store list");
+    } else if responding * 2 > members.len() {
+        let what = "placement has no leader, although a majority of its members respond".to_owned();
+        let todo = "An election takes seconds. If this lasts, read the members' logs, and check \
+                    that they reach each other.";
+        found.add((Severity::Critical, "no_leader"), what, todo, "");
+    } else {
+        let verb = if responding == 1 { "responds" } else { "respond" };
+        let all = count(members.len(), "member", "members");
+        let what = format!("placement has no quorum, because {responding} of {all} {verb}");
+        let (todo, command) = if responding == 0 {
+            (format!("Start the members at {silent}, or check the network."), "")
+        } else {
+            let lost = "Only if their disks are lost for good, plan an unsafe recovery:";
+            (format!("Start the members at {silent}. {lost}"), "placement recover")
+        };
+        found.add((Severity::Critical, "no_quorum"), what, &todo, command);
+    }
+}
+
+fn silent_members(found: &mut Findings, members: &[Member]) {
+    let silent: Vec<_> = members.iter().filter(|member| !member.responds).collect();
+    let Some(first) = silent.first() else { return };
+    let names = named(silent.iter().map(|member| member.name.clone()));
+    let what = match silent.len() {
+        1 => format!("placement member {names} does not respond"),
+        _ => format!("placement members {names} do not respond"),
+    };
+    let addresses = named(silent.iter().map(|member| member.address.clone()));
+    let todo = format!(
+        "Start the node at {addresses}. If its disk is lost, start it empty and replace the member:"
+    );
+    let command = format!("placement replace {}", quoted(&first.name));
+    found.add((Severity::Warning, "member_silent"), what, &todo, &command);
+}
+
+fn store_failures(found: &mut Findings, stores: &[Store], context: &Context) {
+    if stores.is_empty() {
+        let todo = "Start a node with the role of a store: `esker start --help` shows how.";
+        found.add((Severity::Critical, "no_stores"), "no store has joined".to_owned(), todo, "");
+    }
+    let is_silent = |store: &Store| !store.state.is_live() && store.state != StoreState::Corrupt;
+    if let Some(group) = Group::of(stores, is_silent) {
+        let addresses = named(group.0.iter().map(|store| store.address.clone()));
+        let repair = if group.0.iter().all(|store| store.state == StoreState::Down) {
+            "Placement replaces its replicas where another store can take them.".to_owned()
+        } else {
+            format!("Placement replaces its replicas after {}.", duration(context.down_after_ms))
+        };
+        let todo = format!(
+            "Start the node at {addresses}. {repair} If its disk is lost, remove the store now:"
+        );
+        let (what, id) = (group.says("does not respond", "do not respond"), group.0[0].id);
+        found.add((Severity::Warning, "store_silent"), what, &todo, &format!("store remove {id}"));
+    }
+    if let Some(group) = Group::of(stores, |store| store.state == StoreState::Corrupt) {
+        let what = group.says("has stopped on corrupt data", "have stopped on corrupt data");
+        let todo = "Check the disk, then start the node on an empty directory with --replace. \
+                    This shows what is corrupt:";
+        let command = format!("store show {}", group.0[0].id);
+        found.add((Severity::Warning, "store_corrupt"), what, todo, &command);
+    }
+}
+
+fn disks(found: &mut Findings, stores: &[Store]) {
+    let live = |is_meant: fn(&Store) -> bool| {
+        Group::of(stores, |store| store.state.is_live() && is_meant(store))
+    };
+    let todo = "Free space, enlarge the disk or add a store. Old versions may be held back:";
+    if let Some(group) = live(|store| store.is_full) {
+        let what =
+            group.says("has a full disk and takes no data", "have full disks and take no data");
+        // With half of the stores full, regions lack a majority that can write.
+        let is_most = group.0.len() * 2 >= stores.len();
+        let severity = if is_most { Severity::Critical } else { Severity::Warning };
+        found.add((severity, "disk_full"), what, todo, "gc --show");
+    }
+    let is_low = |store: &Store| {
+        let is_low = store.available < store.capacity / 100 * LOW_SPACE_PERCENT;
+        !store.is_full && (is_low || store.is_low_on_space)
+    };
+    if let Some(group) = live(is_low) {
+        let what = group.says("is running out of disk space", "are running out of disk space");
+        found.add((Severity::Notice, "disk_low"), what, todo, "gc --show");
+    }
+    if let Some(group) = live(|store| store.is_slow) {
+        let what = group.says("has a slow disk and sheds its leaders", "have slow disks");
+        let todo = "Check the disk and what else uses it. To move the data off the store:";
+        let command = format!("store drain {}", group.0[0].id);
+        found.add((Severity::Warning, "disk_slow"), what, todo, &command);
+    }
+}
+
+fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], context: &Context) {
+    let lost = stores.iter().filter(|store| !store.state.is_live());
+    let lost: Vec<_> = lost.map(|store| store.id.to_string()).collect();
+    let (todo, command) = if lost.is_empty() {
+        ("An election takes seconds. If this lasts, inspect the regions:", "region list".to_owned())
+    } else {
+        let todo = "Start the stores that do not respond. Only if their disks are lost for good, \
+                    plan an unsafe recovery:";
+        (todo, format!("region recover --lost-stores {}", lost.join(",")))
+    };
+    if regions.unavailable > 0 {
+        let some = count(regions.unavailable, "region has", "regions have");
+        let what = format!("{some} no leader or no live majority");
+        found.add((Severity::Critical, "regions_unavailable"), what, todo, &command);
+    }
+    if regions.holes > 0 && context.is_learning {
+        let what = "placement's new leader has not heard from all regions yet".to_owned();
+        found.add((Severity::Warning, "learning"), what, "Wait some seconds.", "");
+    } else if regions.holes > 0 && !stores.is_empty() {
+        let what = format!("no leader serves {}", count(regions.holes, "key range", "key ranges"));
+        found.add((Severity::Critical, "ranges_unknown"), what, todo, &command);
+    }
+    if regions.conflicts > 0 {
+        let what = count(regions.conflicts, "region claims", "regions claim") + " keys of others";
+        let todo = "A store runs on an older copy of its data. Find it, and stop it:";
+        found.add((Severity::Critical, "regions_conflict"), what, todo, "region list");
+    }
+    if regions.under_replicated == 0 {
+        return;
+    }
+    let what = count(regions.under_replicated, "region lacks", "regions lack") + " a replica";
+    let kind = (Severity::Warning, "under_replicated");
+    if !lost.is_empty() {
+        found.add(kind, what, "Bring the stores back, or watch the repair:", "operator list");
+    } else if context.stores_ever < context.max_replicas {
+        // It never had more stores, so nothing has failed.
+        let (stores, wanted) = (context.stores_ever, context.max_replicas);
+        let what =
+            format!("with {}, no region has {wanted} replicas", count(stores, "store", "stores"));
+        let todo = "Start more stores to survive a failure, or accept fewer replicas:";
+        let command = format!("config set max-replicas {stores}");
+        found.add((Severity::Notice, "few_stores"), what, todo, &command);
+    } else if regions.operators > 0 {
+        found.add(kind, what, "Placement is adding replicas. Watch it:", "operator list");
+    } else {
+        let todo = "No repair runs. Start another store, or find the rule that cannot be met:";
+        found.add(kind, what, todo, "rule check");
+    }
+}
+
+fn notices(found: &mut Findings, stores: &[Store], context: &Context) {
+    if let Some(group) = Group::of(stores, |store| store.state == StoreState::Draining) {
+        let what = group.says("is being drained", "are being drained");
+        let command = format!("store drain {}", group.0[0].id);
+        found.add((Severity::Notice, "draining"), what, "Follow the progress:", &command);
+    }
+    if let Some(group) = Group::of(stores, |store| store.is_evicted) {
+        let what = group.says("may lead no region", "may lead no region");
+        let command = format!("store allow-leaders {}", group.0[0].id);
+        found.add((Severity::Notice, "evicted"), what, "When maintenance is over:", &command);
+    }
+    if !context.paused.is_empty() {
+        let names = named(context.paused.iter().map(|name| (*name).to_owned()));
+        let what = format!("scheduling is paused for {names}");
+        found.add((Severity::Notice, "paused"), what, "To resume it:", "scheduler resume all");
+    }
+    if let Some((delay_ms, holder)) = &context.gc_delay {
+        let what =
+            format!("garbage collection is {} behind, held by {holder}", duration(*delay_ms));
+        let todo = "Old versions fill the disks meanwhile. End what holds it:";
+        found.add((Severity::Notice, "gc_held"), what, todo, "gc --show");
+    }
+}
+
+/// Some stores, at least one.
+struct Group<'a>(Vec<&'a Store>);
+
+impl<'a> Group<'a> {
+    fn of(stores: &'a [Store], is_meant: impl Fn(&Store) -> bool) -> Option<Self> {
+        let stores: Vec<_> = stores.iter().filter(|store| is_meant(store)).collect();
+        (!stores.is_empty()).then_some(Group(stores))
+    }
+
+    fn says(&self, of_one: &str, of_many: &str) -> String {
+        let ids = named(self.0.iter().map(|store| store.id.to_string()));
+        if self.0.len() == 1 {
+            format!("store {ids} {of_one}")
+        } else {
+            format!("stores {ids} {of_many}")
+        }
+    }
+}
+
+/// `a`, `a and b`, or `a, b, c, d and 7 more`.
+fn named(names: impl Iterator<Item = String>) -> String {
+    let mut names: Vec<_> = names.collect();
+    if names.len() > MAX_NAMED + 1 {
+        let more = names.split_off(MAX_NAMED).len();
+        names.push(format!("{more} more"));
+    }
+    let last = names.pop().unwrap_or_default();
+    if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) }
+}
+
+/// A name as one word of a shell, because operators paste commands.
+fn quoted(name: &str) -> String {
+    if name.chars().all(|it| it.is_ascii_alphanumeric() || "-_.:".contains(it)) {
+        return name.to_owned();
+    }
+    format!("'{}'", name.replace('\'', r"'\''"))
+}
+
+/// A number in groups of three digits, and the words that fit it.
+fn count(number: usize, one: &str, many: &str) -> String {
+    let mut digits = number.to_string();
+    for at in (1..digits.len()).rev().skip(2).step_by(3) {
+        digits.insert(at, ',');
+    }
+    format!("{digits} {}", if number == 1 { one } else { many })
+}
+
+fn duration(ms: u64) -> String {
+    match (ms / 60_000) as usize {
+        minutes @ 0..120 => count(minutes, "minute", "minutes"),
+        minutes @ 120..2_880 => count(minutes / 60, "hour", "hours"),
+        minutes => count(minutes / 1_440, "day", "days"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster(stores: u64) -> (Status, Context) {
+        let member = |id: u64| Member {
+            name: format!("placement-{id}"),
+            address: format!("m{id}:2379"),
+            responds: true,
+            leads: id == 1,
+        };
+        let store = |id| Store { id, address: format!("s{id}:2379"), ..Store::default() };
+        let status = Status {
+            members: (1..=3).map(member).collect(),
+            stores: (1..=stores).map(store).collect(),
+            regions: Some(RegionCounts { total: 100_000, ..RegionCounts::default() }),
+            ..Status::default()
+        };
+        (status, Context { max_replicas: 3, stores_ever: stores as usize, ..Context::default() })
+    }
+
+    #[test]
+    fn a_notice_leaves_the_cluster_healthy() {
+        let (mut status, context) = cluster(1);
+        status.regions.as_mut().expect("it has a leader").under_replicated = 100_000;
+        let status = judge(status, &context);
+        assert_eq!(status.summary, "The cluster is healthy: 1 store serves 100,000 regions.");
+        assert_eq!(status.problems[0].kind, "few_stores");
+    }
+
+    #[test]
+    fn the_gravest_problem_decides_and_its_command_reaches_the_cluster() {
+        let (mut status, context) = cluster(3);
+        status.stores[1].state = StoreState::Unreachable;
+        let degraded = judge(status.clone(), &context);
+        assert_eq!(degraded.summary, "The cluster is degraded: store 2 does not respond.");
+        status.stores[2].state = StoreState::Down;
+        status.regions.as_mut().expect("it has a leader").unavailable = 7;
+        let status = judge(status, &context);
+        assert_eq!(status.verdict, Verdict::Unavailable);
+        let command = "esker region recover --lost-stores 2,3 --placement m1:2379";
+        assert_eq!(status.problems[0].command.as_deref(), Some(command));
+        assert_eq!(status.problems[1].message, "stores 2 and 3 do not respond");
+    }
+
+    #[test]
+    fn an_election_is_told_from_a_lost_quorum() {
+        let (mut status, context) = cluster(3);
+        status.regions = None;
+        (status.members[0].responds, status.members[0].leads) = (false, false);
+        assert_eq!(judge(status.clone(), &context).problems[0].kind, "no_leader");
+        status.members[1].responds = false;
+        let problem = &judge(status, &context).problems[0];
+        assert_eq!(problem.message, "placement has no quorum, because 1 of 3 members responds");
+        assert!(problem.remedy.starts_with("Start the members at m1:2379 and m2:2379."));
+    }
+
+    #[test]
+    fn holes_are_a_failure_only_when_the_leader_has_had_time() {
+        let (mut status, context) = cluster(3);
+        status.regions.as_mut().expect("it has a leader").holes = 1;
+        assert_eq!(judge(status.clone(), &context).verdict, Verdict::Unavailable);
+        let context = Context { is_learning: true, ..context };
+        assert_eq!(judge(status, &context).verdict, Verdict::Degraded);
+    }
+
+    #[test]
+    fn lists_are_bounded_and_names_are_safe_to_paste() {
+        assert_eq!(named((1..=9).map(|it: u8| it.to_string())), "1, 2, 3, 4 and 5 more");
+        assert_eq!(count(1_234_567, "", "keys"), "1,234,567 keys");
+        assert_eq!(quoted("a'; b"), r"'a'\''; b'");
+    }
+}
