@@ -44,6 +44,8 @@ const STEPS: [i64; 4] = [5, -3_600, 3_600, -5];
 async fn start(workloads: &[Workload]) -> (Cluster, Vec<Clock>) {
     let mut nodes = Nodes::new(NODES, NODES);
     let clocks = clock::install(&mut nodes, NODES).await;
+    // Locks on this node are lost with it.
+    nodes[0].add_args(&["--set", "pessimistic-locks-in-memory=true"]);
     let cluster = Cluster::of(nodes).await;
     let keys = workloads.iter().flat_map(|workload| workload.keys()).skip(1).step_by(2);
     let mut bounds: Vec<_> = keys.map(|key| memcomparable::encode(key.as_bytes())).collect();

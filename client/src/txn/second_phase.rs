@@ -112,6 +112,6 @@ fn request(keys: Vec<(Bytes, TxnInfo)>) -> ResolveLockRequest {
         commit_version: status,
         txn_infos,
         keys,
-        context: None,
+        ..Default::default()
     }
 }

@@ -24,7 +24,12 @@ use tokio::time::{Instant, timeout_at};
 
 use super::key::Key;
 use super::key_error::locked;
+use super::latches::hash;
 use super::record::Lock;
+
+const SHARDS: usize = 16;
+
+type Shard = RwLock<BTreeMap<Bytes, Arc<Pending>>>;
 
 #[derive(Default)]
 pub(super) struct LockTable {
@@ -32,12 +37,14 @@ pub(super) struct LockTable {
     /// Commands that have keys in the table, or are about to.
     writers: AtomicUsize,
     /// By stored key. A command holds the latches of its keys for as long as they are here.
-    table: RwLock<BTreeMap<Bytes, Arc<Pending>>>,
+    shards: [Shard; SHARDS],
 }
 
 /// A prewrite that is decided and not applied.
 struct Pending {
     lock: Lock,
+    /// Takes the place of that in `lock`. It is raised once more when all keys are in the table.
+    min_commit_ts: AtomicU64,
     keys: Vec<Key>,
     done: SetOnce<()>,
 }
@@ -55,7 +62,17 @@ pub(super) enum Span<'a> {
     Ranges(&'a [KeyRange]),
 }
 
+impl Pending {
+    fn min_commit_ts(&self) -> Timestamp {
+        Timestamp(self.min_commit_ts.load(SeqCst))
+    }
+}
+
 impl LockTable {
+    fn shard(&self, stored: &[u8]) -> &Shard {
+        &self.shards[hash(stored) as usize % SHARDS]
+    }
+
     /// No commit that is computed from now on is at this timestamp or before it. The caller has checked
     /// that its time has come.
     pub fn raise(&self, ts: Timestamp) {
@@ -65,15 +82,18 @@ impl LockTable {
     }
 
     /// Makes keys known, under a lock whose `min_commit_ts` is raised above every read so far.
-    pub fn publish(self: &Arc<Self>, keys: Vec<Key>, mut lock: Lock) -> Published {
+    pub fn publish(self: &Arc<Self>, keys: Vec<Key>, lock: Lock) -> Published {
         self.writers.fetch_add(1, SeqCst);
-        let mut table = self.table.write();
-        lock.min_commit_ts = lock.min_commit_ts.max(Timestamp(self.max_ts.load(SeqCst)).next());
-        let pending = Arc::new(Pending { lock, keys, done: SetOnce::new() });
+        let above_reads = || Timestamp(self.max_ts.load(SeqCst)).next();
+        let min_commit_ts = AtomicU64::new(lock.min_commit_ts.max(above_reads()).0);
+        let pending = Arc::new(Pending { lock, min_commit_ts, keys, done: SetOnce::new() });
         for key in &pending.keys {
-            let previous = table.insert(key.stored.clone(), pending.clone());
+            let previous =
+                self.shard(&key.stored).write().insert(key.stored.clone(), pending.clone());
             debug_assert!(previous.is_none(), "{key:?} is published by two commands at once");
         }
+        // A reader that has missed a key has raised `max_ts` before.
+        pending.min_commit_ts.fetch_max(above_reads().0, SeqCst);
         Published { locks: self.clone(), pending }
     }
 
@@ -93,7 +113,8 @@ impl LockTable {
             if Box::pin(timeout_at(until, pending.done.wait())).await.is_err() {
                 let key = pending.keys.iter().find(|key| key.stored == stored);
                 let key = key.expect("a writer is in the table under its own keys");
-                return Err(Box::new(locked(&key.plain, &pending.lock)));
+                let lock = Lock { min_commit_ts: pending.min_commit_ts(), ..pending.lock.clone() };
+                return Err(Box::new(locked(&key.plain, &lock)));
             }
         }
         Ok(())
@@ -108,23 +129,34 @@ impl LockTable {
     }
 
     fn blocking(&self, ts: Timestamp, span: Span<'_>) -> Vec<(Bytes, Arc<Pending>)> {
-        let table = self.table.read();
         let mut found: Vec<(Bytes, Arc<Pending>)> = Vec::new();
-        let visit = |(key, pending): (&Bytes, &Arc<Pending>)| {
+        let mut visit = |(key, pending): (&Bytes, &Arc<Pending>)| {
             let is_known = found.last().is_some_and(|(_, last)| Arc::ptr_eq(last, pending));
-            if pending.lock.min_commit_ts <= ts && !is_known {
+            if pending.min_commit_ts() <= ts && !is_known {
                 found.push((key.clone(), pending.clone()));
             }
         };
-        let within = |range: &KeyRange| {
-            let end = range.end().map_or(Bound::Unbounded, Bound::Excluded);
-            table.range::<Bytes, _>((Bound::Included(range.start()), end))
-        };
         match span {
             Span::Keys(keys) => {
-                keys.iter().filter_map(|key| table.get_key_value(&key.stored)).for_each(visit)
+                for key in keys {
+                    self.shard(&key.stored)
+                        .read()
+                        .get_key_value(&key.stored)
+                        .into_iter()
+                        .for_each(&mut visit);
+                }
             }
-            Span::Ranges(ranges) => ranges.iter().flat_map(within).for_each(visit),
+            Span::Ranges(ranges) => {
+                for shard in &self.shards {
+                    let shard = shard.read();
+                    for range in ranges {
+                        let end = range.end().map_or(Bound::Unbounded, Bound::Excluded);
+                        shard
+                            .range::<Bytes, _>((Bound::Included(range.start()), end))
+                            .for_each(&mut visit);
+                    }
+                }
+            }
         }
         found
     }
@@ -132,21 +164,20 @@ impl LockTable {
 
 impl Published {
     pub fn min_commit_ts(&self) -> Timestamp {
-        self.pending.lock.min_commit_ts
+        self.pending.min_commit_ts()
     }
 }
 
 impl Drop for Published {
     fn drop(&mut self) {
-        let mut table = self.locks.table.write();
         for key in &self.pending.keys {
-            let removed = table.remove(&key.stored);
+            let removed = self.locks.shard(&key.stored).write().remove(&key.stored);
             debug_assert!(
                 removed.is_some_and(|removed| Arc::ptr_eq(&removed, &self.pending)),
                 "{key:?} changed owner in the lock table"
             );
         }
-        drop(table);
+
         let writers = self.locks.writers.fetch_sub(1, SeqCst);
         assert!(writers > 0, "every published command is counted");
         let _ = self.pending.done.set(());
