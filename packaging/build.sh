@@ -50,6 +50,7 @@ stage() {
     "$binary" completions fish >"$share/fish/vendor_completions.d/esker.fish"
     "$binary" manpages "$share/man/man1"
     install -D -m 644 -t "$share/doc/esker" README.md CHANGELOG.md SECURITY.md LICENSE
+    install -D -m 644 -t "$share/esker/monitoring" packaging/monitoring/*
     cp -r --no-preserve=mode docs "$share/doc/esker"
     python3 packaging/licenses.py >"$share/doc/esker/THIRD-PARTY-LICENSES"
 }

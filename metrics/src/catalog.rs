@@ -55,7 +55,6 @@ pub static CATALOG: &[Family] = &[
     counter("esker_txn_lock_waits_total", "Requests that waited for a lock."),
     counter("esker_txn_memory_locks_total", "Pessimistic locks that were taken in memory only."),
     counter("esker_txn_deadlocks_total", "Deadlocks that were ended."),
-    counter("esker_txn_memory_locks_total", "Pessimistic locks that were taken in memory only."),
     counter("esker_txn_expired_total", "Transactions rolled back after their locks expired."),
     counter("esker_txn_collected_records_total", "Records removed by garbage collection."),
     counter("esker_raw_expired_removed_total", "Expired raw values removed."),

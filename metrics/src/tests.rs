@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::task::{Context, Waker};
 
 use crate::request::{Failure, Method, Service};
-use crate::{CATALOG, Distribution, Registry, Samples, counter, gauge, histogram};
+use crate::{CATALOG, Distribution, Registry, Samples};
 
 fn value(registry: &Registry, series: &str) -> Option<f64> {
     let text = registry.render(&Samples::default());

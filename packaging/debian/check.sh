@@ -51,6 +51,7 @@ dpkg --install esker_*.deb
 [[ -z $(dpkg --verify esker) ]]
 [[ $(stat -c '%U %a' /var/lib/esker) == "esker 750" ]]
 [[ -s /usr/share/man/man1/esker.1.gz && -s /usr/share/man/man1/esker-start.1.gz ]]
+[[ -s /usr/share/esker/monitoring/alerts.yml && -s /usr/share/esker/monitoring/grafana.json ]]
 [[ -s /usr/share/zsh/vendor-completions/_esker ]]
 [[ -s /usr/share/fish/vendor_completions.d/esker.fish ]]
 bash -ec '. /usr/share/bash-completion/completions/esker; complete -p esker >/dev/null'

@@ -42,6 +42,9 @@ impl Build<'_> {
     async fn collect(&self, baseline: &Facts) -> Facts {
         let mut facts = Facts::default();
         sources::collect(self.sources, &mut facts);
+        if !self.is_release {
+            sources::catalog(&mut facts);
+        }
         help::collect(self.binary, &mut facts).await;
         settings::collect_node(self, baseline, &mut facts).await;
         probes::collect(self, baseline, &mut facts).await;

@@ -25,6 +25,7 @@ mod idle;
 mod large_region;
 mod manual;
 mod memory;
+mod monitoring;
 mod packaging;
 mod placement;
 mod processes;

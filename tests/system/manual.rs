@@ -235,12 +235,16 @@ fn the_reference_has_exactly_the_metrics_of_the_code() {
             emitted.extend(literals.filter(|it| it.starts_with("esker_")).map(str::to_owned));
         }
     }
+    assert!(!emitted.is_empty());
+    let declared = metrics::CATALOG.iter().flat_map(|it| [Some(it.name), it.histogram]).flatten();
+    let declared: BTreeSet<_> = declared.map(str::to_owned).collect();
     let rows = row_names("docs/reference/metrics.md");
     let names = rows.iter().filter_map(|row| row.split('{').next());
-    let documented: BTreeSet<_> =
-        names.filter(|name| name.starts_with("esker_")).map(str::to_owned).collect();
-    assert!(!emitted.is_empty());
-    let undocumented = emitted.difference(&documented).map(|name| format!("{name} has no row"));
-    let unknown = documented.difference(&emitted).map(|name| format!("{name} is no metric"));
-    assert_none(&undocumented.chain(unknown).collect::<Vec<_>>());
+    let is_metric =
+        |name: &&str| ["esker_", "process_", "tikv_"].iter().any(|it| name.starts_with(it));
+    let documented: BTreeSet<_> = names.filter(is_metric).map(str::to_owned).collect();
+    let undeclared = emitted.difference(&declared).map(|name| format!("{name} is in no catalog"));
+    let undocumented = declared.difference(&documented).map(|name| format!("{name} has no row"));
+    let unknown = documented.difference(&declared).map(|name| format!("{name} is no metric"));
+    assert_none(&undeclared.chain(undocumented).chain(unknown).collect::<Vec<_>>());
 }

@@ -24,7 +24,7 @@ const RELEASED: &str = "
     Absorb absorbed Beat ConnectionRoom esker_absorbed esker_rests founders Founding founding_client
     founding_server FoundingClient FoundingServer Halve hand_over HandOverRequest idle_regions_rest
     NoAnswer PlacementAnswer remembered RememberedEntry RESTING_CLAIM_MS resting_count rests
-    retire_store RetireStoreRequest RetireStoreResponse run_upkeep Seat stands_by unread_answers_mib
+    retire_store RetireStoreRequest RetireStoreResponse Seat stands_by unread_answers_mib
 ";
 
 /// Every Rust source with its text, except the tests of the released interface.

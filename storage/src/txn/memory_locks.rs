@@ -149,6 +149,20 @@ impl Storage {
         Box::pin(self.execute_in_parts(target, &keys, &Arc::new(persist))).await
     }
 
+    /// The stored keys and the records of all locks that are valid.
+    pub(super) fn memory_lock_records(&self) -> Vec<(Bytes, Bytes)> {
+        let tables = self.txn().memory_locks.regions.read().clone();
+        let mut records = Vec::new();
+        for (region, table) in tables {
+            if self.is_current(region, &table) {
+                let locks = table.locks.lock();
+                records
+                    .extend(locks.iter().map(|(key, (record, _))| (key.clone(), record.clone())));
+            }
+        }
+        records
+    }
+
     /// Frees the tables that are no longer valid, and those that nobody uses.
     pub(super) fn prune_memory_locks(&self) {
         self.txn().memory_locks.regions.write().retain(|region, table| {

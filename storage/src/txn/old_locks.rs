@@ -1,6 +1,6 @@
 //! The oldest locks on a store, for metrics and operators.
 //!
-//! They are read from the engine, whatever the store's role in their regions. So no region is woken
+//! They are read from the engine and from memory, whatever the store's role in their regions. So no region is woken
 //! and no quorum is needed, but a follower may show a lock that its leader has removed.
 
 use bytes::Bytes;
@@ -30,27 +30,29 @@ impl Storage {
     /// # Errors
     /// When the engine fails, or a lock cannot be decoded.
     pub fn oldest_locks(&self, limit: usize) -> Result<Vec<OldLock>, StorageError> {
+        let mut oldest: Vec<OldLock> = Vec::new();
+        let mut examine = |stored: &[u8], record: &[u8]| {
+            let Lock { primary, start_ts, ttl_ms, .. } = Lock::decode(stored, record)?;
+            let rank = oldest.partition_point(|known| known.start_ts <= start_ts);
+            if rank < limit {
+                let key = Key::of_stored(stored)?.plain;
+                oldest.insert(rank, OldLock { key, primary, start_ts, ttl_ms });
+                oldest.truncate(limit);
+            }
+            Ok::<(), StorageError>(())
+        };
         let view = self.store().engine().snapshot();
         let mut locks = view.iter_uncached(Cf::Lock, b"", None);
         locks.seek_to_first();
-        let mut oldest: Vec<OldLock> = Vec::new();
         for _ in 0..MAX_EXAMINED_LOCKS {
             if !locks.valid()? {
                 break;
             }
-            let lock = Lock::decode(locks.key(), locks.value())?;
-            let rank = oldest.partition_point(|known| known.start_ts <= lock.start_ts);
-            if rank < limit {
-                let found = OldLock {
-                    key: Key::of_stored(locks.key())?.plain,
-                    primary: lock.primary.clone(),
-                    start_ts: lock.start_ts,
-                    ttl_ms: lock.ttl_ms,
-                };
-                oldest.insert(rank, found);
-                oldest.truncate(limit);
-            }
+            examine(locks.key(), locks.value())?;
             locks.next();
+        }
+        for (stored, record) in self.memory_lock_records() {
+            examine(&stored, &record)?;
         }
         Ok(oldest)
     }

@@ -30,6 +30,16 @@ pub fn collect(root: &Path, facts: &mut Facts) {
     }
 }
 
+/// Adds the metrics that this build declares, also those that no macro records.
+pub fn catalog(facts: &mut Facts) {
+    for family in metrics::CATALOG {
+        facts.add(Kind::Metrics, family.name, format!("declared as {}", family.kind.name()));
+        if let Some(name) = family.histogram {
+            facts.add(Kind::Metrics, name, "declared as histogram");
+        }
+    }
+}
+
 /// The files with this extension below a directory, which may be absent.
 fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten();

@@ -27,7 +27,7 @@ pub async fn fetch(address: &str, path: &str) -> String {
     try_fetch(address, path).await.expect("the node responds")
 }
 
-/// The value of a metric without labels; `None` before it is first counted.
+/// The value of a metric without labels; `None` if the node does not export it.
 pub async fn metric(address: &str, name: &str) -> Option<f64> {
     let text = fetch(address, "/metrics").await;
     let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok();
