@@ -563,18 +563,18 @@ fn decode(region: RegionId, at: Applied, command: Bytes) -> Result<Command, Stor
 
 /// The queues of a store's apply workers, by their numbers.
 pub(crate) struct ApplyQueues {
-    senders: Vec<Sender<Vec<ApplyTask>>>,
+    senders: Vec<WorkerSender<Vec<ApplyTask>>>,
     backlogs: Vec<Arc<Backlog>>,
 }
 
 impl ApplyQueues {
-    pub fn new(senders: Vec<Sender<Vec<ApplyTask>>>, limit: usize, workers: usize) -> Self {
+    pub fn new(senders: Vec<WorkerSender<Vec<ApplyTask>>>, limit: usize, workers: usize) -> Self {
         let backlogs = senders.iter().map(|_| Arc::new(Backlog::new(limit, workers))).collect();
         ApplyQueues { senders, backlogs }
     }
 
     /// Where the tasks of each go.
-    pub fn senders(&self) -> &[Sender<Vec<ApplyTask>>] {
+    pub fn senders(&self) -> &[WorkerSender<Vec<ApplyTask>>] {
         &self.senders
     }
 

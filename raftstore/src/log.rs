@@ -22,10 +22,11 @@ use self::quota::LogQuota;
 use crate::config::StoreConfig;
 use crate::message::LogTask;
 use crate::worker::backlog::Backlog;
+use crate::worker::wakeup::{Wakeup, WorkerSender};
 
 /// The workers' handle on the logs of all regions.
 pub(crate) struct RaftLogs {
-    tasks: Sender<LogTask>,
+    tasks: WorkerSender<LogTask>,
     /// Empty batches that the log writer is done with.
     spare: Receiver<LogBatch>,
     fetches: Sender<FetchTask>,
@@ -38,7 +39,7 @@ pub(crate) struct RaftLogs {
 impl RaftLogs {
     pub fn new(
         config: &StoreConfig,
-        tasks: Sender<LogTask>,
+        tasks: WorkerSender<LogTask>,
         spare: Receiver<LogBatch>,
         fetches: Sender<FetchTask>,
         backlog: Arc<Backlog>,
@@ -62,6 +63,11 @@ impl RaftLogs {
     pub fn fetch(&self, task: FetchTask) {
         // The fetcher is gone only when the store ends.
         let _ = self.fetches.send(task);
+    }
+
+    /// What the log writer's thread sleeps on.
+    pub fn writer_wakeup(&self) -> &Arc<Wakeup> {
+        self.tasks.wakeup()
     }
 
     /// The bytes that wait for the log writer.

@@ -115,8 +115,10 @@ impl Store {
         let event_senders = WorkerSender::all(event_senders, &wakeups);
         // Not bounded in number: see `backlog`.
         let (log_tasks, log_queue) = unbounded();
+        let log_tasks = WorkerSender::new(log_tasks);
         let (apply_tasks, apply_queues): (Vec<_>, Vec<_>) =
             (0..config.apply_workers.max(1)).map(|_| unbounded::<Vec<ApplyTask>>()).unzip();
+        let apply_tasks: Vec<_> = apply_tasks.into_iter().map(WorkerSender::new).collect();
         let (size_scans, asked) = bounded(MAX_PENDING_SIZE_SCANS);
         // A few for each region, and each is small.
         let (fetches, wanted) = unbounded();

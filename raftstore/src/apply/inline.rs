@@ -16,6 +16,7 @@ use super::Applier;
 use crate::command::PlainWrite;
 use crate::error::StoreError;
 use crate::message::ApplyTask;
+use crate::worker::wakeup::Wakeup;
 
 /// An apply worker, as its own thread and the store's workers have it.
 #[derive(Clone)]
@@ -41,15 +42,23 @@ impl SharedApplier {
     }
 
     /// The same when there is something. Returns whether more can come.
-    pub(crate) fn wait(&self) -> Result<bool, StoreError> {
-        let mut ready = Select::new();
-        ready.recv(&self.tasks);
-        ready.ready();
+    pub(crate) fn wait(&self, wakeup: &Wakeup, parks: bool) -> Result<bool, StoreError> {
+        if !parks {
+            let mut ready = Select::new();
+            ready.recv(&self.tasks);
+            ready.ready();
+        }
         // What is taken from the queue under the lock is not overtaken by what workers apply.
         let mut applier = self.applier.lock();
         let first = match self.tasks.try_recv() {
             Ok(first) => first,
-            Err(TryRecvError::Empty) => return Ok(true),
+            Err(TryRecvError::Empty) => {
+                drop(applier);
+                if parks {
+                    wakeup.park();
+                }
+                return Ok(true);
+            }
             Err(TryRecvError::Disconnected) => return Ok(false),
         };
         applier.apply_with(first).inspect_err(|_| {

@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::Receiver;
 use esker_engine::KvEngine;
 use esker_model::{KeyRange, Region, RegionId, StoreId};
 use esker_raft::{PeerId, SnapshotMeta};
@@ -80,7 +80,7 @@ pub struct Installer {
     routing: Arc<WorkerRouting>,
     merges: Arc<Mutex<()>>,
     jobs: Receiver<Job>,
-    appliers: Vec<Sender<Vec<ApplyTask>>>,
+    appliers: Vec<WorkerSender<Vec<ApplyTask>>>,
     events: Vec<WorkerSender<Event>>,
 }
 

@@ -223,32 +223,4 @@ impl Poller {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    fn hello(from_store: u64, lane: u8, lanes: u8) -> Hello {
-        Hello { cluster_id: 1, from_store, to_store: 99, lane, lanes }
-    }
-
-    #[test]
-    fn a_lane_is_read_by_a_worker_that_owns_its_regions_and_every_worker_reads() {
-        for (workers, lanes) in [(1, 1), (2, 2), (3, 2), (8, 8), (12, 8), (64, 8)] {
-            let mut readers = BTreeSet::new();
-            for (store, lane) in (1..=8).flat_map(|store| (0..lanes).map(move |lane| (store, lane)))
-            {
-                let reader = reader_of(&hello(store, lane, lanes), workers);
-                assert_eq!(reader % usize::from(lanes), usize::from(lane));
-                readers.insert(reader);
-            }
-            assert!(readers.into_iter().eq(0..workers), "{workers} workers, {lanes} lanes");
-        }
-    }
-
-    #[test]
-    fn a_store_with_fewer_workers_than_lanes_reads_them_all() {
-        let readers = (0..8).map(|lane| reader_of(&hello(5, lane, 8), 3));
-        assert!(readers.eq([0, 1, 2, 0, 1, 2, 0, 1]));
-    }
-}
+mod tests;

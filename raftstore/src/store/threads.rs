@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{RecvTimeoutError, Sender};
+use crossbeam_channel::{RecvTimeoutError, Sender, TryRecvError};
 use esker_engine::KvEngine;
 use esker_model::Clock;
 
@@ -14,6 +14,7 @@ use crate::config::{FLUSH_CHECK_INTERVAL, LOAD_SAMPLE_INTERVAL, RECLAIM_CHECK_IN
 use crate::error::StoreError;
 use crate::log::flusher::Flusher;
 use crate::log::reclaimer::Reclaimer;
+use crate::log::writer::LogWriter;
 use crate::message::Event;
 use crate::router::StoreHandle;
 use crate::snapshot::installer::Job;
@@ -21,7 +22,7 @@ use crate::store::Store;
 use crate::store::poller::{Poller, StreamIngress};
 use crate::store::usage::USAGE_CHECK_INTERVAL;
 use crate::worker::Worker;
-use crate::worker::wakeup::WorkerSender;
+use crate::worker::wakeup::{Wakeup, WorkerSender};
 
 /// A store whose parts run. Dropping it stops them.
 pub struct RunningStore {
@@ -79,7 +80,7 @@ impl RunningStore {
         let Store {
             handle,
             workers,
-            mut log_writer,
+            log_writer,
             appliers,
             installer,
             flusher,
@@ -118,23 +119,20 @@ impl RunningStore {
                 Box::new(move || run_worker(worker, poller, &*clock, &watched)),
             )?;
         }
-        let writer_watched = watched.clone();
+        let parks = esker_mutants::knob("PARK", 1) == 1;
+        let (wakeup, writer_watched) = (shared.logs.writer_wakeup().clone(), watched.clone());
         spawn(
             "log-writer".into(),
-            Box::new(move || {
-                let tasks = log_writer.tasks.clone();
-                while let Ok(first) = tasks.recv() {
-                    if writer_watched.must_go_on(log_writer.write_with(first)).is_none() {
-                        return;
-                    }
-                }
-            }),
+            Box::new(move || run_log_writer(log_writer, &wakeup, &writer_watched, parks)),
         )?;
         for (number, applier) in appliers.into_iter().enumerate() {
-            let watched = watched.clone();
+            let (wakeup, watched) =
+                (shared.apply.senders()[number].wakeup().clone(), watched.clone());
             spawn(
                 format!("apply-{number}"),
-                Box::new(move || while watched.must_go_on(applier.wait()) == Some(true) {}),
+                Box::new(
+                    move || while watched.must_go_on(applier.wait(&wakeup, parks)) == Some(true) {},
+                ),
             )?;
         }
         let stopped = handle.stopped.clone();
@@ -296,6 +294,21 @@ fn run_worker(mut worker: Worker, mut poller: Poller, clock: &dyn Clock, watched
             worker.next_deadline().map(|deadline| deadline - clock.now())
         };
         poller.wait(timeout).expect("a worker can wait on its own poller");
+    }
+}
+
+fn run_log_writer(mut writer: LogWriter, wakeup: &Wakeup, watched: &Watched, parks: bool) {
+    loop {
+        match if parks { writer.tasks.try_recv() } else { writer.tasks.recv().map_err(Into::into) }
+        {
+            Ok(first) => {
+                if watched.must_go_on(writer.write_with(first)).is_none() {
+                    return;
+                }
+            }
+            Err(TryRecvError::Empty) => wakeup.park(),
+            Err(TryRecvError::Disconnected) => return,
+        }
     }
 }
 

@@ -2,11 +2,14 @@
 //!
 //! A worker waits for its sockets as well as its queues, so a queue cannot wake it. A sender sets
 //! the flag after it has queued something, and makes a system call only if the worker is asleep.
+//! The log writer and the apply workers wait in the same way, because a channel's own wait spins and
+//! yields before it sleeps.
 
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::{AcqRel, Acquire};
 use std::sync::{Arc, OnceLock};
-use std::task::Waker;
+use std::task::{Wake, Waker};
+use std::thread::{self, Thread};
 
 use crossbeam_channel::{SendError, Sender, TrySendError};
 
@@ -55,26 +58,62 @@ impl Wakeup {
     pub fn try_sleep(&self) -> bool {
         self.state.compare_exchange(RUNNING, ASLEEP, AcqRel, Acquire).is_ok()
     }
+
+    /// Sleeps unless there was a wake-up since the last call. For a thread without sockets, which
+    /// has found its queue empty and reads it again afterwards.
+    pub fn park(&self) {
+        self.waker.get_or_init(|| Arc::new(Unpark(thread::current())).into());
+        if self.try_sleep() {
+            while self.state.load(Acquire) == ASLEEP {
+                thread::park();
+            }
+        }
+        self.clear();
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Wakes the receiver after a sender is dropped, so that it sees when its queue is closed.
+#[derive(Clone, Debug)]
+struct WakeOnDrop(Arc<Wakeup>);
+
+impl Drop for WakeOnDrop {
+    fn drop(&mut self) {
+        self.0.wake();
+    }
 }
 
 /// The sending end of one of a worker's queues.
 #[derive(Debug)]
 pub(crate) struct WorkerSender<T> {
     queue: Sender<T>,
-    wakeup: Arc<Wakeup>,
+    /// Dropped after the queue.
+    wakeup: WakeOnDrop,
 }
 
 impl<T> Clone for WorkerSender<T> {
     fn clone(&self) -> Self {
-        WorkerSender { queue: self.queue.clone(), wakeup: Arc::clone(&self.wakeup) }
+        WorkerSender { queue: self.queue.clone(), wakeup: self.wakeup.clone() }
     }
 }
 
 impl<T> WorkerSender<T> {
+    /// The sending end of a thread's only queue.
+    pub fn new(queue: Sender<T>) -> Self {
+        WorkerSender { queue, wakeup: WakeOnDrop(Arc::default()) }
+    }
+
     /// Pairs each worker's queue with its wakeup.
     pub fn all(queues: Vec<Sender<T>>, wakeups: &[Arc<Wakeup>]) -> Vec<Self> {
         let pairs = queues.into_iter().zip(wakeups.iter().cloned());
-        pairs.map(|(queue, wakeup)| WorkerSender { queue, wakeup }).collect()
+        pairs.map(|(queue, wakeup)| WorkerSender { queue, wakeup: WakeOnDrop(wakeup) }).collect()
     }
 
     /// Queues an item in an unbounded queue, and wakes the worker.
@@ -100,18 +139,17 @@ impl<T> WorkerSender<T> {
 
     /// See [`Wakeup::wake`].
     pub fn wake(&self) {
-        self.wakeup.wake();
+        self.wakeup().wake();
     }
 
     pub fn wakeup(&self) -> &Arc<Wakeup> {
-        &self.wakeup
+        &self.wakeup.0
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::AtomicUsize;
-    use std::task::Wake;
 
     use super::*;
 
@@ -142,5 +180,28 @@ mod tests {
         sender.try_send(4).expect("it is open");
         assert_eq!(calls.0.load(Acquire), 1);
         assert!(received.try_iter().eq(1..=4));
+    }
+
+    #[test]
+    fn a_parked_thread_misses_no_item_and_ends_with_the_last_sender() {
+        let (queue, received) = crossbeam_channel::unbounded();
+        let sender = WorkerSender::new(queue);
+        let wakeup = sender.wakeup().clone();
+        let (echo, echoed) = crossbeam_channel::unbounded();
+        let receiver = thread::spawn(move || {
+            loop {
+                match received.try_recv() {
+                    Ok(item) => echo.send(item).expect("the test waits"),
+                    Err(error) if error.is_empty() => wakeup.park(),
+                    Err(_) => return,
+                }
+            }
+        });
+        for item in 0..2_000 {
+            sender.send(item).expect("it is open");
+            assert_eq!(echoed.recv(), Ok(item));
+        }
+        drop(sender);
+        receiver.join().expect("it ends");
     }
 }

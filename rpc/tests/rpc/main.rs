@@ -3,6 +3,7 @@
 mod batch_commands;
 mod connections;
 mod gzip;
+mod peer_streams;
 mod resets;
 mod serve;
 mod support;

@@ -8,8 +8,9 @@ use std::time::Duration;
 use esker_model::StoreId;
 use esker_rpc::proto::errorpb::{self, EpochNotMatch};
 use esker_rpc::proto::kvrpcpb::RawGetResponse;
-use esker_rpc::server::{ConnectionLimits, ServeError, TikvService, serve};
+use esker_rpc::server::{ConnectionLimits, ServeError, TikvService, serve, serve_named};
 use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, StoreService, unimplemented};
+use esker_rpc::transport::StreamHandler;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -61,6 +62,20 @@ impl Server {
         };
         let running = tokio::spawn(serve(listener, limits, routes, http, shutdown));
         Server { address, stop, running }
+    }
+
+    /// Starts a server that gives peer streams to `peers`.
+    pub async fn start_with_peers(
+        limits: ConnectionLimits,
+        routes: Routes,
+        peers: Option<Arc<dyn StreamHandler>>,
+    ) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("a bound address");
+        let (stop, stopped) = oneshot::channel();
+        let (http, shutdown) = (axum::Router::new(), async { _ = stopped.await });
+        let serving = serve_named(listener, Vec::new(), peers, limits, routes, http, shutdown);
+        Server { address, stop, running: tokio::spawn(serving) }
     }
 
     pub fn url(&self) -> String {
