@@ -36,7 +36,7 @@ run() {
     "$esker" "$@" --placement "$members" >/dev/null
 }
 
-# The first load also gives the region time to get its replicas.
+# Waits until the cluster serves.
 for _ in {1..20}; do
     "$esker" kv put ready yes --placement "$members" >/dev/null 2>&1 && break
     sleep 0.5
@@ -47,7 +47,7 @@ run ycsb run --workload u --records 20000 --seconds "$seconds" --threads 1
 run ycsb load --workload a --records 20000 --batch 16 --mode txn
 region=$("$esker" region list --json --placement "$members" | python3 -c '
 import json, sys
-print(json.load(sys.stdin)["regions"][0]["id"])')
+print(json.load(sys.stdin)[0]["id"])')
 run region split "$region" --parts 30
 for mode in raw txn; do
     for workload in u a c e; do
