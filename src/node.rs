@@ -89,7 +89,7 @@ pub struct NodeBuilder {
     advertise: Option<String>,
     listener: Option<TcpListener>,
     max_descriptors: Option<u64>,
-    has_memory_locks: bool,
+    has_volatile_locks: bool,
     /// The nodes of this process that share the machine, this one included.
     nodes_in_process: usize,
     join: Vec<String>,
@@ -171,7 +171,7 @@ impl Node {
             advertise: None,
             listener: None,
             max_descriptors: None,
-            has_memory_locks: false,
+            has_volatile_locks: false,
             nodes_in_process: 1,
             join: Vec::new(),
             roles: None,
@@ -413,10 +413,10 @@ impl NodeBuilder {
     /// All settings, as a configuration file has them. Replaces what [`config`](Self::config) has set.
     pub fn settings(self, settings: NodeSettings) -> Self {
         let NodeSettings { config, max_descriptors, pessimistic_locks_in_memory } = settings;
-        let has_memory_locks = pessimistic_locks_in_memory.unwrap_or(false);
+        let has_volatile_locks = pessimistic_locks_in_memory.unwrap_or(false);
         let max_descriptors =
             max_descriptors.map(|most| most.min(descriptors::current())).or(self.max_descriptors);
-        NodeBuilder { config, max_descriptors, has_memory_locks, ..self }
+        NodeBuilder { config, max_descriptors, has_volatile_locks, ..self }
     }
 
     /// The settings of [`SETTINGS`]; all at their defaults without this.

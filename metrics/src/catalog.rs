@@ -53,7 +53,7 @@ pub static CATALOG: &[Family] = &[
     // Transactions.
     counter("esker_txn_conflicts_total", "Write conflicts between transactions."),
     counter("esker_txn_lock_waits_total", "Requests that waited for a lock."),
-    counter("esker_txn_memory_locks_total", "Pessimistic locks that were taken in memory only."),
+    counter("esker_txn_volatile_locks_total", "Pessimistic locks that were taken in memory only."),
     counter("esker_txn_deadlocks_total", "Deadlocks that were ended."),
     counter("esker_txn_expired_total", "Transactions rolled back after their locks expired."),
     counter("esker_txn_collected_records_total", "Records removed by garbage collection."),

@@ -64,12 +64,7 @@ pub fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
-        .max_frame_size(
-            std::env::var("KNOB_FRAME")
-                .ok()
-                .and_then(|it| it.parse().ok())
-                .unwrap_or(MAX_FRAME_BYTES),
-        )
+        .max_frame_size(MAX_FRAME_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)

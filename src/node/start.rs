@@ -549,7 +549,7 @@ async fn open_store(
     let link = Arc::new(ClusterLink::new(placement.clone()));
     let limits = builder.config.reads();
     let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits)
-        .with_memory_locks(builder.has_memory_locks);
+        .with_volatile_locks(builder.has_volatile_locks);
     let maintenance = critical_task::spawn(
         "the maintenance of the store's data",
         storage.clone().run_background_tasks(),

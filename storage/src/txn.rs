@@ -13,7 +13,7 @@
 //! | `commands` | requests that write: a file each, which opens with its cases |
 //! | `reads` | requests that read |
 //! | `lock_table` | the largest timestamp that was read, and locks that are not applied yet |
-//! | `memory_locks` | pessimistic locks that are only in their leader's memory |
+//! | `volatile_locks` | pessimistic locks that are only in their leader's memory |
 //! | `clock` | what is known of placement's time, and the commit wait |
 //! | `oracle` | what is known of other stores' reads and of the safe point |
 //! | `lock_wait`, `deadlock` | requests that wait for a lock, and cycles among them |
@@ -36,7 +36,6 @@ pub(crate) mod key_mode;
 mod latches;
 mod lock_table;
 mod lock_wait;
-mod memory_locks;
 pub(crate) mod old_locks;
 mod oracle;
 pub(crate) mod raw_writes;
@@ -46,6 +45,7 @@ mod recent_writes;
 mod record;
 mod scheduler;
 mod straddling;
+mod volatile_locks;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -61,7 +61,7 @@ use crate::Storage;
 pub(crate) struct Transactions {
     scheduler: scheduler::Scheduler,
     lock_table: Arc<lock_table::LockTable>,
-    memory_locks: memory_locks::MemoryLocks,
+    volatile_locks: volatile_locks::VolatileLocks,
     clock: clock::PlacementClock,
     oracle: oracle::Oracle,
     recent_writes: recent_writes::RecentWrites,

@@ -2,8 +2,8 @@
 //! says whether the store may have seen it.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -17,16 +17,13 @@ use esker_rpc::proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 use fnv::FnvHashMap;
 use futures_util::{StreamExt, stream};
-use metrics::Histogram;
+
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::yield_now;
 use tonic::transport::Channel;
 
 use super::send_error::SendError;
-
-static BATCH_REQUESTS: LazyLock<Histogram> =
-    LazyLock::new(|| metrics::histogram!("esker_client_batch_requests"));
 
 /// Requests sent in one message.
 pub const MAX_REQUESTS_PER_BATCH: usize = 128;
@@ -47,8 +44,6 @@ pub const MAX_IN_FLIGHT: usize = 4096;
 
 /// How long a store may take to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-
-static KNOB_GATHER: LazyLock<u64> = LazyLock::new(|| esker_mutants::knob("GATHER", 1));
 
 /// Hands requests to the stream, which ends when this is dropped.
 pub(super) struct BatchStream(Arc<Pending>);
@@ -238,7 +233,7 @@ impl Pending {
     fn poll_batch(&self, context: &mut Context<'_>) -> Poll<Option<BatchCommandsRequest>> {
         let mut callers = self.callers.lock();
         let count = callers.unsent.size_hint().0.min(MAX_REQUESTS_PER_BATCH);
-        if count > 0 && std::mem::take(&mut callers.expects_more) && *KNOB_GATHER != 0 {
+        if count > 0 && std::mem::take(&mut callers.expects_more) {
             drop(callers);
             // It has this task woken after the others that can run.
             let _ = pin!(yield_now()).poll(context);
@@ -266,7 +261,7 @@ impl Pending {
             return Poll::Pending;
         }
         drop(callers);
-        BATCH_REQUESTS.record(requests.len() as f64);
+        metrics::histogram!("esker_client_batch_requests").record(requests.len() as f64);
         Poll::Ready(Some(BatchCommandsRequest { requests, request_ids, ..Default::default() }))
     }
 

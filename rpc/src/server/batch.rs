@@ -10,7 +10,7 @@
 use std::future::ready;
 use std::iter::Zip;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use std::vec::IntoIter;
@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use futures_util::{FutureExt, Stream, StreamExt};
-use metrics::Histogram;
+
 use parking_lot::Mutex;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
@@ -45,9 +45,6 @@ use crate::service::{
     Caller, Reply, Request, ResponseFuture, StoreResponse, StoreService, is_refusal,
 };
 
-static BATCH_COMMANDS: LazyLock<Histogram> =
-    LazyLock::new(|| metrics::histogram!("esker_rpc_batch_commands_size"));
-
 /// Requests of one stream that may be in flight. At this limit the other requests of the last
 /// message wait, and the stream is not read, so that the client has to wait.
 pub const MAX_IN_FLIGHT_PER_STREAM: usize = 4096;
@@ -69,10 +66,6 @@ pub const MAX_RESPONSE_BATCH_BYTES: usize = 64 << 10;
 /// Fewer responses do not leave before the other requests of their message are begun: a write to the
 /// socket costs as much as several reads.
 const MIN_EARLY_RESPONSES: usize = 32;
-
-static KNOB_EARLY: LazyLock<usize> = LazyLock::new(|| {
-    std::env::var("KNOB_EARLY").ok().and_then(|it| it.parse().ok()).unwrap_or(MIN_EARLY_RESPONSES)
-});
 
 /// A get of more keys has a task of its own.
 const MAX_INLINE_KEYS: usize = 8;
@@ -285,7 +278,7 @@ where
             self.ended = true;
             return;
         }
-        BATCH_COMMANDS.record(batch.requests.len() as f64);
+        metrics::histogram!("esker_rpc_batch_commands_size").record(batch.requests.len() as f64);
         self.admitted = admitted;
         self.waiting = Some(batch.requests.into_iter().zip(batch.request_ids));
     }
@@ -322,12 +315,14 @@ where
                 continue;
             };
             let left = waiting.len();
-            if self.is_unflushed && *KNOB_EARLY < 1000 {
+            if self.is_unflushed {
                 // It has the task woken after the others that can run, and wakes no other thread.
                 let _ = pin!(yield_now()).poll(context);
                 return;
             }
-            if left >= *KNOB_EARLY / 2 && self.outgoing.len() >= left.max(*KNOB_EARLY) {
+            if left >= MIN_EARLY_RESPONSES / 2
+                && self.outgoing.len() >= left.max(MIN_EARLY_RESPONSES)
+            {
                 return;
             }
             if let Some((request, id)) = waiting.next() {

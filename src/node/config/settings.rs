@@ -47,8 +47,8 @@ const ADDED: &[(Spec, Setter)] = &[
         settings.max_descriptors = Some(accepted.map_err(|error| error.to_string())?);
         Ok(())
     }),
-    (MEMORY_LOCKS_SPEC, |settings, value, typed| {
-        let spec = &MEMORY_LOCKS_SPEC;
+    (VOLATILE_LOCKS_SPEC, |settings, value, typed| {
+        let spec = &VOLATILE_LOCKS_SPEC;
         let accepted = accept(spec, spec.name, value::from_toml(value, spec.unit), typed);
         settings.pessimistic_locks_in_memory =
             Some(accepted.map_err(|error| error.to_string())? == 1);
@@ -56,7 +56,7 @@ const ADDED: &[(Spec, Setter)] = &[
     }),
 ];
 
-const MEMORY_LOCKS_SPEC: Spec = Spec::new(
+const VOLATILE_LOCKS_SPEC: Spec = Spec::new(
     "pessimistic-locks-in-memory",
     Unit::Bool,
     0..=1,

@@ -71,7 +71,7 @@ impl Storage {
         let (watch, mut pruned) = (&self.txn().closed.watch, [0; 2]);
         for round in 1u64.. {
             if self.detect_transactions() {
-                self.prune_memory_locks();
+                self.prune_volatile_locks();
                 let mut leaders = watch.lock().leaders(self.store().delegates());
                 let here = self.store().store_id();
                 leaders.retain(|store| *store != here);

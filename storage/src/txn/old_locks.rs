@@ -51,7 +51,7 @@ impl Storage {
             examine(locks.key(), locks.value())?;
             locks.next();
         }
-        for (stored, record) in self.memory_lock_records() {
+        for (stored, record) in self.volatile_lock_records() {
             examine(&stored, &record)?;
         }
         Ok(oldest)

@@ -6,8 +6,8 @@ use esker_model::Timestamp;
 use esker_rpc::display_key;
 
 use super::key::{self, Key};
-use super::memory_locks::RegionLocks;
 use super::record::{Lock, Write, WriteKind};
+use super::volatile_locks::RegionLocks;
 use crate::StorageError;
 
 /// Reads records of keys that the caller knows to be in the view's region.
@@ -49,18 +49,18 @@ impl<'a> Reader<'a> {
     }
 
     /// The same reader, which also sees the pessimistic locks in memory. Only commands need them.
-    pub fn with_memory_locks(self, locks: Option<&'a RegionLocks>) -> Self {
+    pub fn with_volatile_locks(self, locks: Option<&'a RegionLocks>) -> Self {
         Reader(self.0, locks)
     }
 
     /// The lock, if it is only in memory.
-    pub fn memory_lock(self, key: &Key) -> Result<Option<Lock>, StorageError> {
+    pub fn volatile_lock(self, key: &Key) -> Result<Option<Lock>, StorageError> {
         let record = self.1.and_then(|locks| locks.get(&key.stored));
         record.map(|record| Lock::decode(&key.stored, &record)).transpose()
     }
 
     pub fn lock(self, key: &Key) -> Result<Option<Lock>, StorageError> {
-        if let Some(lock) = self.memory_lock(key)? {
+        if let Some(lock) = self.volatile_lock(key)? {
             return Ok(Some(lock));
         }
         self.0.get_with(Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?.transpose()

@@ -64,7 +64,7 @@ pub(super) struct Needs {
     /// It may read much although it has few keys.
     pub time: bool,
     /// It may take locks that stay in memory.
-    pub memory_locks: bool,
+    pub volatile_locks: bool,
 }
 
 /// What a command decides with.
@@ -173,14 +173,14 @@ impl Storage {
             if needs.safe_point { self.safe_point(region).await? } else { Timestamp::ZERO };
         let is_short = keys.len() <= MAX_INLINE_KEYS && !needs.time;
         let (shared, now_s) = (self.shared.transactions.clone(), self.now_s());
-        let memory = shared.memory_locks.of(view.descriptor(), term, needs.memory_locks);
+        let memory = shared.volatile_locks.of(view.descriptor(), term, needs.volatile_locks);
         let in_memory = memory.clone();
         let run = move || {
             let inherited = inherited.unwrap_or(Timestamp::MAX);
             let mut changes = Changes::default();
             let output = decide(CommandContext {
                 keys: &keys,
-                reader: Reader::new(view.uncounted()).with_memory_locks(in_memory.as_deref()),
+                reader: Reader::new(view.uncounted()).with_volatile_locks(in_memory.as_deref()),
                 recent: Recent { recent_writes: &shared.recent_writes, inherited },
                 changes: &mut changes,
                 shared: &shared,

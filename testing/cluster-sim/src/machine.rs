@@ -425,7 +425,7 @@ impl Machine {
         let limits = ReadLimits::default();
         let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
         // Some stores keep pessimistic locks in memory, and lose them.
-        let storage = storage.on_one_thread().with_memory_locks(id.0.is_multiple_of(2));
+        let storage = storage.on_one_thread().with_volatile_locks(id.0.is_multiple_of(2));
         self.tasks.spawn(storage.clone().run_background_tasks());
         self.store_slot.open(Arc::new(storage.clone()));
         let disk = self.space.clone();

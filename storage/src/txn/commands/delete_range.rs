@@ -45,7 +45,7 @@ pub(crate) async fn delete_range(
         requested_range(&request.start_key, &request.end_key)?.filter(|_| !request.notify_only);
     let region = storage.view(target).await?.descriptor().clone();
     if let Some(range) = range.and_then(|range| range.intersection(&region.range)) {
-        storage.persist_memory_locks(target).await?;
+        storage.persist_volatile_locks(target).await?;
         let mutations =
             Cf::TRANSACTIONAL.map(|cf| Mutation::DeleteRange { cf, range: range.clone() });
         let context = esker_raftstore::RequestContext { tag: None, ..target.context };

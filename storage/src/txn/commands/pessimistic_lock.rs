@@ -1,5 +1,5 @@
 //! `KvPessimisticLock`: locks keys before their values are known, all or none. The locks go through Raft like
-//! any write, so no change of leader or of the region loses one, unless `memory_locks` are on.
+//! any write, so no change of leader or of the region loses one, unless `volatile_locks` are on.
 //!
 //! | the key has | response |
 //! |---|---|
@@ -135,8 +135,8 @@ async fn lock_or_wait(
 ) -> Result<(Vec<Got>, ResponsePermit), StorageError> {
     let until = Instant::now() + max_wait;
     let bytes = keys.len() * locking.lock.primary.len();
-    let memory_locks = locking.tolerates_loss;
-    let needs = Needs { bytes, safe_point: true, space: true, memory_locks, ..Needs::default() };
+    let volatile_locks = locking.tolerates_loss;
+    let needs = Needs { bytes, safe_point: true, space: true, volatile_locks, ..Needs::default() };
     // The leader has changed, or the region has: the next attempt tells the client where to wait.
     let has_moved = || {
         let region = storage.store().delegates().get(target.region);

@@ -97,7 +97,7 @@ pub(crate) async fn by_key(
     caller: Caller,
 ) -> Result<(MvccGetByKeyResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    storage.persist_memory_locks(target).await?;
+    storage.persist_volatile_locks(target).await?;
     let (info, permit) =
         read_info(storage, target, caller, &Key::new(&target, &request.key)?).await?;
     Ok((MvccGetByKeyResponse { info: Some(info), ..Default::default() }, permit))
@@ -130,7 +130,7 @@ pub(crate) async fn by_start_ts(
     caller: Caller,
 ) -> Result<(MvccGetByStartTsResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    storage.persist_memory_locks(target).await?;
+    storage.persist_volatile_locks(target).await?;
     let view = storage.view(target).await?;
     let found = storage
         .scan_region(target.region, move || first_key(&view, Timestamp(request.start_ts)))

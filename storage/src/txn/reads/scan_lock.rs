@@ -75,7 +75,7 @@ impl Storage {
         wanted: impl Fn(&Lock) -> bool + Clone + Send + Sync + 'static,
         connection: Option<Arc<ConnectionQuota>>,
     ) -> Result<(Vec<(Key, LockInfo)>, ResponsePermit), StorageError> {
-        self.persist_memory_locks(target).await?;
+        self.persist_volatile_locks(target).await?;
         let begin = |view: RegionSnapshot, _| {
             let remaining = range.intersection(&view.descriptor().range);
             Locks { view, remaining, limit, wanted: wanted.clone(), found: Vec::new() }

@@ -3,7 +3,7 @@
 use crate::harness::*;
 
 fn enable(c: &Stores, stores: u64) {
-    (1..=stores).for_each(|store| drop(c.storage(store).with_memory_locks(true)));
+    (1..=stores).for_each(|store| drop(c.storage(store).with_volatile_locks(true)));
 }
 
 /// The request as client-go and Esker's client send it.

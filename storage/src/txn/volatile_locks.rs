@@ -1,5 +1,5 @@
-//! Pessimistic locks that exist only in their leader's memory, and so cost no Raft entry. An
-//! operator turns them on.
+//! Volatile locks: pessimistic locks that exist only in their leader's memory, and so cost no Raft
+//! entry. An operator turns them on.
 //!
 //! A region's table is valid for one term and one version of its range. So its locks are lost with a
 //! change of leader, a split or a merge. That is as safe as a lock that expires: the prewrite of the
@@ -27,11 +27,11 @@ use crate::target::Target;
 use crate::{Storage, StorageError};
 
 /// The quota of a store's locks, and what each counts for besides its key and its record.
-const MAX_MEMORY_LOCK_BYTES: usize = 16 << 20;
+const MAX_VOLATILE_LOCK_BYTES: usize = 16 << 20;
 const LOCK_OVERHEAD_BYTES: usize = 192;
 
 /// The tables of a store.
-pub(super) struct MemoryLocks {
+pub(super) struct VolatileLocks {
     is_enabled: AtomicBool,
     regions: RwLock<HashMap<RegionId, Arc<RegionLocks>>>,
     quota: Arc<Quota>,
@@ -45,17 +45,17 @@ pub(super) struct RegionLocks {
     quota: Arc<Quota>,
 }
 
-impl Default for MemoryLocks {
+impl Default for VolatileLocks {
     fn default() -> Self {
-        MemoryLocks {
+        VolatileLocks {
             is_enabled: AtomicBool::new(false),
             regions: RwLock::default(),
-            quota: Quota::new(MAX_MEMORY_LOCK_BYTES),
+            quota: Quota::new(MAX_VOLATILE_LOCK_BYTES),
         }
     }
 }
 
-impl MemoryLocks {
+impl VolatileLocks {
     /// The table for a view of this region in this term. `creates` says whether one is begun.
     pub fn of(&self, region: &Region, term: Term, creates: bool) -> Option<Arc<RegionLocks>> {
         if !self.is_enabled.load(Relaxed) {
@@ -93,7 +93,7 @@ impl RegionLocks {
         let Some(entries) = mutations.iter().map(entry).collect::<Option<Vec<_>>>() else {
             return false;
         };
-        metrics::counter!("esker_txn_memory_locks_total").increment(entries.len() as u64);
+        metrics::counter!("esker_txn_volatile_locks_total").increment(entries.len() as u64);
         self.locks.lock().extend(entries);
         true
     }
@@ -118,8 +118,8 @@ impl RegionLocks {
 impl Storage {
     /// The same store, which keeps pessimistic locks in memory for the clients that tolerate it.
     #[must_use]
-    pub fn with_memory_locks(self, is_enabled: bool) -> Self {
-        self.txn().memory_locks.is_enabled.store(is_enabled, Relaxed);
+    pub fn with_volatile_locks(self, is_enabled: bool) -> Self {
+        self.txn().volatile_locks.is_enabled.store(is_enabled, Relaxed);
         self
     }
 
@@ -132,8 +132,8 @@ impl Storage {
     }
 
     /// Moves a region's locks to the log, for a request that looks for them in the engine.
-    pub(super) async fn persist_memory_locks(&self, target: Target) -> Result<(), StorageError> {
-        let table = self.txn().memory_locks.regions.read().get(&target.region).cloned();
+    pub(super) async fn persist_volatile_locks(&self, target: Target) -> Result<(), StorageError> {
+        let table = self.txn().volatile_locks.regions.read().get(&target.region).cloned();
         let Some(table) = table.filter(|table| self.is_current(target.region, table)) else {
             return Ok(());
         };
@@ -141,7 +141,7 @@ impl Storage {
         stored.sort_unstable();
         let keys = stored.iter().map(|key| Key::of_stored(key)).collect::<Result<Vec<_>, _>>()?;
         let persist = |cx: &mut CommandContext<'_>, key: &Key| -> Result<(), StorageError> {
-            if let Some(lock) = cx.reader.memory_lock(key)? {
+            if let Some(lock) = cx.reader.volatile_lock(key)? {
                 cx.changes.lock(key, lock);
             }
             Ok(())
@@ -150,8 +150,8 @@ impl Storage {
     }
 
     /// The stored keys and the records of all locks that are valid.
-    pub(super) fn memory_lock_records(&self) -> Vec<(Bytes, Bytes)> {
-        let tables = self.txn().memory_locks.regions.read().clone();
+    pub(super) fn volatile_lock_records(&self) -> Vec<(Bytes, Bytes)> {
+        let tables = self.txn().volatile_locks.regions.read().clone();
         let mut records = Vec::new();
         for (region, table) in tables {
             if self.is_current(region, &table) {
@@ -164,8 +164,8 @@ impl Storage {
     }
 
     /// Frees the tables that are no longer valid, and those that nobody uses.
-    pub(super) fn prune_memory_locks(&self) {
-        self.txn().memory_locks.regions.write().retain(|region, table| {
+    pub(super) fn prune_volatile_locks(&self) {
+        self.txn().volatile_locks.regions.write().retain(|region, table| {
             let is_unused = Arc::strong_count(table) == 1 && table.locks.lock().is_empty();
             !is_unused && self.is_current(*region, table)
         });
