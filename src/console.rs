@@ -11,6 +11,8 @@
 mod activity;
 mod api;
 
+#[cfg(feature = "console")]
+mod assets;
 mod cache;
 mod census;
 mod heat;
@@ -108,7 +110,10 @@ impl Console {
 
     /// The console's routes.
     pub fn router(self: &Arc<Self>) -> Router {
-        api::router(Arc::clone(self))
+        let router = api::router(Arc::clone(self));
+        #[cfg(feature = "console")]
+        let router = router.merge(assets::router());
+        router
     }
 
     /// Keeps the histories. Never completes.

@@ -134,7 +134,11 @@ macro_rules! settings {
 
             /// Every setting by its present name, with the value in effect.
             pub(crate) fn effective(&self) -> Vec<(&'static str, u64)> {
-                let effective = Effective::from(self);
+                let (mut effective, memory) = (Effective::from(self), self.memory());
+                // These scale with `memory-mib` unless they are set.
+                effective.block_cache_mib = memory.block_cache as u64 >> 20;
+                effective.write_buffer_mib = memory.kv_memtable as u64 >> 20;
+                effective.unread_answers_mib = memory.responses as u64 >> 20;
                 SPECS.iter().map(|spec| spec.name).zip([$(effective.$field,)*]).collect()
             }
 

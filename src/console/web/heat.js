@@ -1,0 +1,168 @@
+// The heat map: time to the right, keys downwards, and colour for traffic.
+
+import { Figure, clamp, h, svg, update } from "./dom.js";
+import { boundText, byteRate, clock, compact, timeTicks } from "./format.js";
+import { bound, card, choice, empty, route, table } from "./widgets.js";
+
+const perSecond = (value) => `${compact(value)}/s`;
+const METRICS = [
+  ["requests", "Requests", perSecond],
+  ["read_bytes", "Bytes read", byteRate],
+  ["written_bytes", "Bytes written", byteRate],
+  ["read_keys", "Keys read", perSecond],
+  ["written_keys", "Keys written", perSecond],
+];
+const PERIODS = [["15", "15 min"], ["60", "1 hour"], ["360", "6 hours"]];
+/** The time that the first column stands for. */
+const SAMPLE_MS = 10_000;
+const AXIS_HEIGHT = 24;
+const LABEL_HEIGHT = 26;
+const CHARACTER_WIDTH = 6.7;
+/** The colours `--heat-0` and so on of the style sheet. */
+const RAMP_STOPS = 6;
+const MAX_HOTTEST = 5;
+
+const selected = (options, value, fallback) => options.find(([it]) => it === value) ?? options[fallback];
+const selection = (parameters) => [selected(METRICS, parameters.get("metric"), 0), selected(PERIODS, parameters.get("minutes"), 1)];
+const endOf = (rows, row) => rows[row + 1] ?? { kind: "max" };
+
+/** Keeps both ends of a text, because neighbouring keys often differ only in the last characters. */
+function shorten(text, length) {
+  const head = Math.floor(length / 3);
+  return text.length <= length ? text : `${text.slice(0, head)}…${text.slice(head + 1 - length)}`;
+}
+
+class HeatMap extends Figure {
+  #canvas = h("canvas");
+  #overlay = h("div");
+  #painted = [];
+
+  #layout() {
+    const { times_ms: times, rows } = this.model;
+    const left = this.clientWidth < 560 ? 88 : 170;
+    const [width, height] = [this.clientWidth - left, this.clientHeight - AXIS_HEIGHT];
+    const [from, to] = [times[0] - SAMPLE_MS, times.at(-1)];
+    const x = (time) => Math.round(((time - from) / (to - from)) * width);
+    return { left, width, height, from, to, x, edge: (column) => x(times[column - 1] ?? from), y: (row) => Math.round((row / rows.length) * height) };
+  }
+
+  cursorAt(pointerX, pointerY) {
+    const { left, height, x } = this.#layout();
+    if (pointerX < left || pointerY < 0 || pointerY >= height) return null;
+    const column = this.model.times_ms.findIndex((time) => x(time) >= pointerX - left);
+    return column < 0 ? null : [column, Math.floor((pointerY / height) * this.model.rows.length)];
+  }
+
+  cursorAfter(right, down) {
+    const { columns } = this.model;
+    const last = columns.at(-1);
+    return this.cursor ? this.#within(this.cursor[0] + right, this.cursor[1] + down) : [columns.length - 1, last.indexOf(Math.max(...last))];
+  }
+
+  #within(column, row) {
+    return [clamp(column, 0, this.model.columns.length - 1), clamp(row, 0, this.model.rows.length - 1)];
+  }
+
+  /** The colour of a share of the highest value. The square root keeps lesser traffic visible. */
+  #ramp() {
+    const stops = Array.from({ length: RAMP_STOPS }, (_, stop) => {
+      this.#canvas.style.color = `var(--heat-${stop})`;
+      return getComputedStyle(this.#canvas).color.match(/[\d.]+/g).map(Number);
+    });
+    return (share) => {
+      const position = Math.sqrt(share) * (RAMP_STOPS - 1);
+      const low = Math.min(Math.floor(position), RAMP_STOPS - 2);
+      return `rgb(${stops[low].map((part, at) => Math.round(part + (stops[low + 1][at] - part) * (position - low)))})`;
+    };
+  }
+
+  #paint({ left, width, height, edge, y }) {
+    const [canvas, colour, scale] = [this.#canvas, this.#ramp(), Math.ceil(devicePixelRatio)];
+    const inputs = [this.model, width, height, colour(0)];
+    if (inputs.every((input, at) => input === this.#painted[at])) return;
+    this.#painted = inputs;
+    Object.assign(canvas, { width: width * scale, height: height * scale });
+    Object.assign(canvas.style, { left: `${left}px`, width: `${width}px`, height: `${height}px` });
+    const context = canvas.getContext("2d");
+    context.scale(scale, scale);
+    this.model.columns.forEach((cells, column) => cells.forEach((value, row) => {
+      context.fillStyle = colour(value / this.model.max);
+      context.fillRect(edge(column), y(row), edge(column + 1) - edge(column), y(row + 1) - y(row));
+    }));
+  }
+
+  draw(fullWidth, fullHeight) {
+    if (!this.firstChild) this.append(this.#canvas, this.#overlay);
+    const { rows, columns, times_ms: times, format } = this.model;
+    const layout = this.#layout();
+    const { left, width, height, from, to, x, y, edge } = layout;
+    this.#paint(layout);
+    const every = Math.ceil(LABEL_HEIGHT / (height / rows.length));
+    const keys = rows.map((row, at) => at % every === 0 && y(at) < height - 12 && [
+      svg("line", { class: "axis", x1: left - 5, x2: left, y1: y(at) + 0.5, y2: y(at) + 0.5 }),
+      svg("text", { class: "mono", x: left - 9, y: y(at) + 4, "text-anchor": "end" },
+        shorten(row.text || boundText(row), Math.floor((left - 12) / CHARACTER_WIDTH))),
+    ]);
+    const axis = timeTicks(from, to, width / 90).filter(([time]) => x(time) < width - 24).map(([time, label]) => [
+      svg("line", { class: "axis", x1: left + x(time), x2: left + x(time), y1: height, y2: height + 4 }),
+      svg("text", { x: left + x(time), y: fullHeight - 5, "text-anchor": "middle" }, label),
+    ]);
+    let [frame, tooltip] = [null, null];
+    if (this.cursor) {
+      const [column, row] = this.#within(...this.cursor);
+      const [cellX, cellWidth] = [left + edge(column), edge(column + 1) - edge(column)];
+      frame = svg("rect", { class: "frame", x: cellX, y: y(row), width: cellWidth, height: y(row + 1) - y(row) });
+      tooltip = this.tooltip(cellX + (cellX > fullWidth / 2 ? 0 : cellWidth), Math.min(y(row), height - 96),
+        h("div.row", null, h("b", null, format(columns[column][row])), h("span.muted", null, clock(times[column]))),
+        h("div.row", null, h("span.muted", null, "From"), bound(rows[row])),
+        h("div.row", null, h("span.muted", null, "Up to"), bound(endOf(rows, row))));
+    }
+    update(this.#overlay, svg("svg", { width: fullWidth, height: fullHeight, "aria-hidden": "true" }, svg("g", null, keys, axis), frame), tooltip);
+  }
+}
+
+customElements.define("esker-heat", HeatMap);
+
+function hottest({ rows, columns }, name, format) {
+  const last = columns.at(-1);
+  const total = last.reduce((sum, value) => sum + value, 0);
+  const top = [...last.keys()].filter((row) => last[row]).sort((one, other) => last[other] - last[one]).slice(0, MAX_HOTTEST);
+  const find = ({ kind, text }) => route("regions", { key: kind === "min" ? "\\x00" : text });
+  return top.length > 0 && card({ title: "Hottest ranges", note: "In the latest column" }, table([
+    ["Keys", (row) => h("span.range", null, bound(rows[row]), h("span.muted", null, "→"), bound(endOf(rows, row))), "grow"],
+    [name, (row) => format(last[row]), "number"],
+    ["Share", (row) => `${Math.round((100 * last[row]) / total)} %`, "number wide fixed"],
+    ["Regions", (row) => h("a", { href: find(rows[row]) }, "Show"), "number"],
+  ], top));
+}
+
+export default {
+  title: "Heat map",
+  request(parameters) {
+    const [[metric], [minutes]] = selection(parameters);
+    return `heat?metric=${metric}&minutes=${minutes}`;
+  },
+  actions(parameters) {
+    const [[metric], [minutes]] = selection(parameters);
+    return [
+      choice("Figure", METRICS, metric, (it) => route("heat", { metric: it, minutes })),
+      choice("Period", PERIODS, minutes, (it) => route("heat", { metric, minutes: it })),
+    ];
+  },
+  render(heat, _, parameters) {
+    const [[, name, format]] = selection(parameters);
+    const max = Math.max(0, ...heat.columns.map((cells) => Math.max(0, ...cells)));
+    const title = `${name} by key range`;
+    const note = "A line is a hot range; a diagonal is access in key order. The history starts anew with each placement leader.";
+    if (!max) {
+      return card({ title, note }, empty("No traffic in this period",
+        "A column is sampled every ten seconds. ", h("code", null, "esker ycsb all --workload a"), " makes some load."));
+    }
+    const scale = h("div.scale", null, h("span.ramp"), h("div", null, [0, max / 4, max].map((it) => h("span", null, format(it)))));
+    const label = `${title}. The arrow keys read the cells.`;
+    return [
+      card({ title, note, actions: scale }, h("esker-heat", { model: { ...heat, max, format }, tabindex: 0, role: "group", "aria-label": label })),
+      hottest(heat, name, format),
+    ];
+  },
+};
