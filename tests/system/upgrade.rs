@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use self::bank::Bank;
 use crate::common::cluster::{Cluster, Nodes, REPLICAS, words};
-use crate::common::http::fetch;
+use crate::common::http::{fetch, metric};
 use crate::common::load::{self, Load};
 use crate::common::process::{ESKER, MAX_WAIT, run};
 use crate::common::{alone, eventually};
@@ -72,11 +72,27 @@ async fn a_new_cluster_shows_its_build_and_starts_at_the_latest_cluster_version(
     let table = nodes.run(&words("store list".to_owned())).await.output;
     let row: Vec<_> = table.lines().nth(1).expect("a store").split_whitespace().collect();
     assert!(row.ends_with(&[VERSION, COMMIT]), "{table}");
+    all_use_peer_streams(&nodes).await;
     for (action, held) in [("hold", true), ("", true), ("release", false)] {
         let expected = json!({
             "version": latest, "latest": latest, "held": held, "advancing_to": null, "waiting_for": [],
         });
         assert_eq!(command(&nodes, &format!("cluster-version {action}")).await, expected);
+    }
+}
+
+/// How many peer streams a node has open to other stores.
+async fn peer_streams(address: &str) -> f64 {
+    metric(address, "esker_transport_peer_streams").await.unwrap_or(0.0)
+}
+
+async fn all_use_peer_streams(nodes: &Nodes) {
+    for node in nodes.iter() {
+        eventually("the node sends on peer streams", MAX_WAIT, async || {
+            let open = peer_streams(&node.address).await;
+            if open > 0.0 { Ok(()) } else { Err(format!("{} has none", node.address)) }
+        })
+        .await;
     }
 }
 
@@ -169,6 +185,7 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
     // The hold keeps the rollback open after the last node.
     loaded.restart(2, new).await;
     assert_eq!(loaded.waits_for(&[]).await["version"], PREVIOUS_VERSION);
+    assert_eq!(peer_streams(&loaded.cluster.nodes[2].address).await, 0.0);
     loaded.restart(1, old).await;
     loaded.restart(0, new).await;
     command(&loaded.cluster.nodes, "cluster-version release").await;
@@ -185,6 +202,8 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
         .await;
     }
     command(&loaded.cluster.nodes, ABSENT_LABEL).await;
+    all_use_peer_streams(&loaded.cluster.nodes).await;
+    loaded.serves().await;
 
     // Neither the store nor the member of a node is opened by the old release.
     let node = &mut loaded.cluster.nodes[2];
