@@ -6,7 +6,8 @@
 //! that need a cluster find it as any client does, through the placement driver.
 //!
 //! Guarantees: exit status 0 means done, 1 refused or failed with one line on standard error that
-//! gives the reason, 2 wrong usage, 3 no such key. Results and nothing else go to standard output.
+//! gives the reason, 2 wrong usage, 3 no such key. With `--json` that line is JSON.
+//! Results and nothing else go to standard output.
 //! Progress is drawn on a terminal only; without one, the wait for a drain prints a line every few
 //! seconds.
 
@@ -20,6 +21,7 @@ mod gc;
 mod interrupt;
 mod key;
 mod kv;
+mod log;
 mod manpages;
 mod number;
 mod operator;
@@ -34,6 +36,8 @@ mod serve;
 mod status;
 mod store;
 mod txn;
+mod value;
+mod version;
 mod view;
 mod ycsb;
 
@@ -47,11 +51,8 @@ use std::process::ExitCode;
 use clap::error::ContextKind;
 use clap::{CommandFactory, Parser, Subcommand};
 use cluster::PLACEMENT_VARIABLE;
-use error::CliError;
+use error::{CliError, EXIT_USAGE};
 use output::one_line;
-
-/// The exit status of a command that makes no sense.
-const EXIT_USAGE: u8 = 2;
 
 /// The release and its commit.
 const BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("ESKER_BUILD_COMMIT"), ")");
@@ -62,8 +63,7 @@ const BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("ESKER_BUILD_C
     name = "esker",
     bin_name = "esker",
     version = BUILD,
-    disable_help_subcommand = true,
-    after_help = "Example:\n  esker playground"
+    after_help = "Examples:\n  esker playground\n  esker --placement 10.0.0.1:2379 --json region list\n  esker help kv scan"
 )]
 struct Arguments {
     #[command(subcommand)]
@@ -90,32 +90,74 @@ enum Command {
     Debug(debug::DebugArguments),
     Completions(completions::CompletionsArguments),
     Manpages(manpages::ManpagesArguments),
+    Version(version::VersionArguments),
 }
 
 /// Reads the process's arguments, carries them out, and reports.
 pub fn main() -> ExitCode {
-    let arguments = match parse_arguments(&std::env::args_os().collect::<Vec<_>>()) {
-        Ok(arguments) => arguments,
+    let words: Vec<_> = std::env::args_os().collect();
+    let (message, status) = match parse_arguments(&words).map(execute) {
+        Ok(Ok(())) => return ExitCode::SUCCESS,
+        // The reader of the output has seen enough of it.
+        Ok(Err(error)) if error.is_broken_pipe() => return ExitCode::SUCCESS,
+        Ok(Err(error)) => (one_line(&error), error.exit_status()),
+        Err(error) if error.use_stderr() && wants_json(&words) => {
+            // The paragraphs after the first are about usage and help.
+            let text = error.to_string();
+            let reason = text.split("\n\n").next().and_then(|first| first.strip_prefix("error: "));
+            (one_line(reason.unwrap_or("a subcommand is missing: see --help")), EXIT_USAGE)
+        }
         Err(error) => return usage(&error),
     };
-    match execute(arguments) {
-        Ok(()) => ExitCode::SUCCESS,
-        // The reader of the output has seen enough of it.
-        Err(error) if error.is_broken_pipe() => ExitCode::SUCCESS,
-        Err(error) => {
-            // If standard error is closed, too, there is no other place for a message.
-            let _ = writeln!(std::io::stderr(), "error: {}", one_line(&error));
-            error.exit_code()
-        }
+    if wants_json(&words) {
+        let error = serde_json::json!({ "error": message, "exit_status": status });
+        // If standard error is closed, too, there is no other place for a message.
+        let _ = writeln!(std::io::stderr(), "{error}");
+    } else {
+        log::error(&message);
     }
+    ExitCode::from(status)
 }
 
 /// Reads a command line. Every command takes `--version`, except where that word is a key or a value.
 fn parse_arguments(words: &[OsString]) -> Result<Arguments, clap::Error> {
-    Arguments::try_parse_from(words).map_err(|error| {
+    let words = command_first(words);
+    Arguments::try_parse_from(&words).map_err(|error| {
         let with_version = Arguments::command().propagate_version(true);
-        with_version.try_get_matches_from(words).err().unwrap_or(error)
+        with_version.try_get_matches_from(&words).err().unwrap_or(error)
     })
+}
+
+/// Moves `--json` and `--placement` from before the command to after it. They are not options of
+/// `esker` itself, because a server must neither accept them nor read `ESKER_PLACEMENT`.
+fn command_first(words: &[OsString]) -> Vec<OsString> {
+    let mut at = 1;
+    loop {
+        at += match words.get(at).and_then(|word| word.to_str()) {
+            Some("--placement") => 2,
+            Some(word) if word == "--json" || word.starts_with("--placement=") => 1,
+            _ => break,
+        };
+    }
+    let mut words = words.to_vec();
+    match words.get(at).and_then(|word| word.to_str()) {
+        // An alias for `esker --placement …` can still ask for help.
+        None | Some("help" | "completions" | "manpages") => {
+            words.drain(words.len().min(1)..words.len().min(at));
+        }
+        Some(_) => words[1..=at].rotate_right(1),
+    }
+    words
+}
+
+/// Whether a command line has the option `--json`, and not only a key or a value of that name.
+fn wants_json(words: &[OsString]) -> bool {
+    match Arguments::command().try_get_matches_from(command_first(words)) {
+        Ok(matches) => matches.subcommand().is_some_and(|(_, command)| {
+            command.try_get_one::<bool>("json").ok().flatten() == Some(&true)
+        }),
+        Err(_) => words.iter().take_while(|word| *word != "--").any(|word| word == "--json"),
+    }
 }
 
 /// Prints help, or what is wrong with the arguments.
@@ -151,6 +193,7 @@ fn execute(arguments: Arguments) -> Result<(), CliError> {
         Command::Ycsb(arguments) => wait_for(arguments.execute()),
         Command::Completions(arguments) => arguments.execute(),
         Command::Manpages(arguments) => arguments.execute(),
+        Command::Version(arguments) => arguments.execute(),
     }
 }
 

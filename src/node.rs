@@ -419,6 +419,13 @@ impl NodeBuilder {
         NodeBuilder { config, max_descriptors, has_volatile_locks, ..self }
     }
 
+    /// As [`settings`](Self::settings), but those of [`SETTINGS`] stay as they are.
+    #[cfg(feature = "cli")]
+    pub(crate) fn added_settings(self, settings: &NodeSettings) -> Self {
+        let config = self.config.clone();
+        self.settings(NodeSettings { config, ..settings.clone() })
+    }
+
     /// The settings of [`SETTINGS`]; all at their defaults without this.
     pub fn config(mut self, config: NodeConfig) -> Self {
         self.config = config;

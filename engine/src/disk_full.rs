@@ -92,7 +92,7 @@ impl DiskFullPolicy {
             self.is_full.store(false, Ordering::Release);
             let (dir, lasted) = (dir.display(), outage.began.elapsed());
             tracing::warn!(
-                "the disk has free space again for the {engine} in {dir}, after {lasted:?}"
+                "the disk has free space again for the {engine} in {dir}, after {lasted:.1?}"
             );
         }
     }

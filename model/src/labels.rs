@@ -1,7 +1,31 @@
 //! Label constraints: the conditions that a placement rule puts on a store's labels, and their text
-//! form, which reads back as it is printed.
+//! form, which reads back as it is printed. Labels themselves are parsed and compared here, too.
 
 use std::fmt;
+
+/// Whether two names of labels, or two values, are the same. ASCII case and the spaces around them
+/// do not count.
+pub fn is_same(one: &str, other: &str) -> bool {
+    one.trim().eq_ignore_ascii_case(other.trim())
+}
+
+/// A label's name as it is shown: in lower case, and without spaces around it.
+pub fn canonical_key(key: &str) -> String {
+    key.trim().to_ascii_lowercase()
+}
+
+/// Reads `KEY=VALUE`, without the spaces and quotes around either. The value may be empty.
+pub fn parse_label(text: &str) -> Option<(&str, &str)> {
+    let (key, value) = text.split_once('=')?;
+    let (key, value) = (unquoted(key), unquoted(value));
+    (!key.is_empty() && !value.contains('=')).then_some((key, value))
+}
+
+fn unquoted(text: &str) -> &str {
+    let text = text.trim();
+    let inside = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
+    inside('"').or_else(|| inside('\'')).unwrap_or(text)
+}
 
 /// What one label of a store must be like.
 ///
@@ -57,8 +81,10 @@ impl Constraint {
     /// Whether a store will do for which the label has this value. `None` if the store does not have the label.
     pub fn is_met(&self, value: Option<&str>) -> bool {
         match &self.test {
-            Test::In(values) => values.iter().any(|one| one == value.unwrap_or_default()),
-            Test::NotIn(values) => !values.iter().any(|one| Some(one.as_str()) == value),
+            Test::In(values) => values.iter().any(|one| is_same(one, value.unwrap_or_default())),
+            Test::NotIn(values) => {
+                !value.is_some_and(|value| values.iter().any(|one| is_same(one, value)))
+            }
             Test::Exists => value.is_some(),
         }
     }
@@ -69,18 +95,21 @@ impl Constraint {
     /// For a part without a name or a value.
     pub fn parse_all(text: &str) -> Result<Vec<Constraint>, MalformedConstraint> {
         let mut all: Vec<Constraint> = Vec::new();
-        for part in text.split(',') {
+        for part in text.split(',').map(str::trim) {
             let is_name = |key: &&str| !key.is_empty() && !key.contains(['=', '!']);
             if let Some(key) = part.strip_prefix('!').filter(is_name) {
-                all.push(Constraint::absent(key));
+                all.push(Constraint::absent(canonical_key(key)));
                 continue;
             }
             let (key, sign, value) = match (part.split_once("!="), part.split_once('=')) {
                 (Some((key, value)), _) => (key, "!=", value),
-                (None, Some((key, value))) => (key, "=", value),
+                (None, Some((key, value))) => (key, "=", value.strip_prefix('=').unwrap_or(value)),
                 (None, None) => (part, "", ""),
             };
-            let is_plain = is_name(&key) && !value.contains('=');
+            let (key, value) = (canonical_key(unquoted(key)), unquoted(value));
+            // Words without a sign, such as `zone in a`, are not the name of a label.
+            let is_phrase = sign.is_empty() && key.contains(char::is_whitespace);
+            let is_plain = is_name(&key.as_str()) && !value.contains('=') && !is_phrase;
             if !is_plain || value.is_empty() != sign.is_empty() {
                 return Err(MalformedConstraint(part.to_owned()));
             }
@@ -100,7 +129,7 @@ impl Constraint {
                 "!=" => Test::NotIn(vec![value.to_owned()]),
                 _ => Test::Exists,
             };
-            all.push(Constraint { key: key.to_owned(), test });
+            all.push(Constraint { key, test });
         }
         Ok(all)
     }
@@ -149,6 +178,16 @@ mod tests {
         for wrong in ["", "=a", "zone=", "zone!=", "zone=a,", "zone=a=b", "!=a", "!", "!a=b"] {
             assert!(Constraint::parse_all(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn spaces_quotes_and_case_are_read_as_meant() {
+        let read = Constraint::parse_all(" Zone != a , rack == \"7\", ! Slow").unwrap();
+        assert_eq!(Constraint::list(&read), "zone!=a,rack=7,!slow");
+        assert!(!read[0].is_met(Some("A")));
+        assert!(Constraint::parse_all("zone in a").is_err());
+        assert_eq!(parse_label(" rack = '7' "), Some(("rack", "7")));
+        assert_eq!(["zone", " =a", "zone=a rack=7"].map(parse_label), [None; 3]);
     }
 
     #[test]

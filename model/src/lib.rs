@@ -8,7 +8,7 @@
 //! | [`region`] | [`Region`], its [`Epoch`] and its [`Peer`]s with their roles |
 //! | [`report`] | the region heartbeat, [`RegionReport`] |
 //! | [`scheduling`] | placement's commands to a region's leader |
-//! | [`labels`] | constraints on the labels of stores |
+//! | [`labels`] | the labels of stores, and constraints on them |
 //! | [`replicas`] | replica kinds, counts and manual changes |
 //! | [`timestamp`] | a point in the cluster's order of transactions |
 //! | [`version`] | the [`ClusterVersion`], and the [`FeatureGate`] for what older nodes would misread |

@@ -274,7 +274,7 @@ impl Cluster {
 
     fn log_end(&self, id: RegionId) {
         if let Some(ended) = self.operators.last_finished(id) {
-            info!(region = %id, status = ?ended.status, operator = %ended.operator, "operator ended");
+            info!(region = %id, status = %ended.status, operator = %ended.operator, "operator ended");
         }
     }
 

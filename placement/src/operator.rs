@@ -125,6 +125,17 @@ pub enum Status {
     Cancelled(String),
 }
 
+impl std::fmt::Display for Status {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Status::Running => f.write_str("running"),
+            Status::Success => f.write_str("success"),
+            Status::Timeout => f.write_str("timeout"),
+            Status::Cancelled(why) => write!(f, "cancelled: {why}"),
+        }
+    }
+}
+
 /// What a user who asked for an operator is to hear of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ManualRequest {

@@ -1,4 +1,5 @@
-//! The settings mechanism that node settings, cluster settings and command-line flags share.
+//! The settings mechanism, and the parsers of numbers, sizes, durations and booleans that files, flags
+//! and HTTP requests share.
 //!
 //! A [`Spec`] is one row of a table of settings. Text flows in as an operator typed it, and a whole
 //! number in the row's [`Unit`] flows out. A bare number always counts in that unit, and no value is
@@ -16,9 +17,11 @@ const MAX_DURATION_DIGITS: usize = 12;
 /// What a setting's value counts, and so what may be typed in place of a bare number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
-    /// Things, or parts of a whole: only a number.
+    /// Things: only a number.
     Count,
-    /// 1 or 0: also `true` and `false`.
+    /// Hundredths: also with `%`.
+    Percent,
+    /// 1 or 0: also `true`, `yes`, `on` and their opposites.
     Bool,
     /// Bytes: also a size such as `64KiB`.
     Bytes,
@@ -26,6 +29,8 @@ pub enum Unit {
     Mib,
     /// Milliseconds: also a duration such as `7d`.
     Millis,
+    /// Seconds: also a duration.
+    Seconds,
 }
 
 impl Unit {
@@ -36,11 +41,25 @@ impl Unit {
         };
         parse_number(text).or_else(|| match self {
             Unit::Count => None,
+            Unit::Percent => parse_number(text.trim_end().strip_suffix('%')?),
             Unit::Bool => parse_bool(text).map(u64::from),
             Unit::Bytes => parse_size(text),
             Unit::Mib => exactly(parse_size(text)?.into(), 1 << 20),
             Unit::Millis => exactly(parse_duration(text)?.as_nanos(), 1_000_000),
+            Unit::Seconds => exactly(parse_duration(text)?.as_nanos(), 1_000_000_000),
         })
+    }
+
+    /// What may be typed in place of a bare number, to follow a range in an error.
+    pub fn other_forms(self) -> &'static str {
+        match self {
+            Unit::Count | Unit::Percent => "",
+            Unit::Bool => ", or true or false",
+            Unit::Bytes => " bytes, or a size such as 4KiB",
+            Unit::Mib => " MiB, or a size in whole MiB such as 2GiB",
+            Unit::Millis => " ms, or a duration such as 10s",
+            Unit::Seconds => " seconds, or a duration such as 1h30m",
+        }
     }
 }
 
@@ -60,13 +79,41 @@ pub struct Spec {
 
 /// A value that a setting does not accept.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{name} = {value} is out of range: it is a whole number from {low} to {high}")]
+#[error(
+    "{name} = {value} is out of range: it is a whole number from {low} to {high}{}",
+    unit_hint(.name, .value)
+)]
 pub struct OutOfRange {
     pub name: &'static str,
     /// As it was typed, but short and on one line.
     pub value: String,
     pub low: u64,
     pub high: u64,
+}
+
+/// The end of an error about a setting whose value was typed with a unit. Its name tells its own.
+pub fn unit_hint(name: &str, typed: &str) -> &'static str {
+    let unit = match name.rsplit('-').next() {
+        Some("mib") => Unit::Mib,
+        Some("ms") => Unit::Millis,
+        _ => Unit::Count,
+    };
+    if typed.contains(char::is_alphabetic) { unit.other_forms() } else { "" }
+}
+
+/// A setting's name as the tables spell it: `block_cache_mib` and `blockCacheMib` are
+/// `block-cache-mib`.
+pub fn canonical_name(typed: &str) -> String {
+    let (mut name, mut previous) = (String::new(), '-');
+    for character in typed.trim().chars() {
+        if character.is_ascii_uppercase() && previous.is_ascii_lowercase() {
+            name.push('-');
+        }
+        name.push(if character == '_' { '-' } else { character.to_ascii_lowercase() });
+        previous = character;
+    }
+    // The capital of the unit `MiB` begins no word.
+    name.replace("-mi-b", "-mib")
 }
 
 impl Spec {
@@ -125,41 +172,58 @@ impl Spec {
     }
 }
 
-/// Parses a whole decimal number.
+/// Parses a whole decimal number, also as `1_000` or `4.0`. `1,000` and `1.000` are refused, because
+/// each is 1 in some countries and 1000 in others.
 pub fn parse_number(text: &str) -> Option<u64> {
-    text.parse().ok()
+    let text = text.trim();
+    let text = text.strip_suffix(".0").unwrap_or(text);
+    text.split('_').all(|group| !group.is_empty()).then(|| text.replace('_', "").parse().ok())?
 }
 
-/// Parses `true` or `false`, in any case.
+/// Parses `true`, `yes`, `on` or `1`, or their opposites, in any case.
 pub fn parse_bool(text: &str) -> Option<bool> {
-    text.trim().to_ascii_lowercase().parse().ok()
+    match text.trim().to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Some(true),
+        "false" | "no" | "off" | "0" => Some(false),
+        _ => None,
+    }
 }
 
-/// Parses a whole number with a unit from `B` to `TiB`, in any case, into bytes. As in TiKV's
-/// configuration, `MB` means `MiB`.
+/// Parses a number with a unit from `B` to `TiB`, in any case, into whole bytes. As in TiKV's
+/// configuration, `MB`, `Mi` and `M` mean `MiB`. A rate may end in `/s`.
 pub fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
-    let shift = match unit.trim_start() {
-        "b" => 0,
-        "kib" | "kb" => 10,
-        "mib" | "mb" => 20,
-        "gib" | "gb" => 30,
-        "tib" | "tb" => 40,
+    let text = text.strip_suffix("/s").unwrap_or(&text);
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
+    let shift = match unit {
+        "b" | "byte" | "bytes" => 0,
+        "kib" | "kb" | "ki" | "k" => 10,
+        "mib" | "mb" | "mi" | "m" => 20,
+        "gib" | "gb" | "gi" | "g" => 30,
+        "tib" | "tb" | "ti" | "t" => 40,
         _ => return None,
     };
-    parse_number(number)?.checked_mul(1 << shift)
+    let (whole, fraction) = number.trim_end().split_once('.').unwrap_or((number, ""));
+    if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let scale = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
+    let scaled = u128::from(parse_number(&format!("{whole}{fraction}"))?) << shift;
+    u64::try_from(scaled / scale).ok().filter(|_| scaled.is_multiple_of(scale))
 }
 
-/// Parses whole numbers with the units `ms`, `s`, `m`, `h` and `d`, in any case, such as `1h30m`.
+/// Parses numbers with units from milliseconds to weeks, in any case, such as `1h30m`, `1.5h` or
+/// `10 minutes`. Months and years have no one length, and are refused.
 pub fn parse_duration(text: &str) -> Option<Duration> {
+    const UNITS: &str = "ms msec millis s sec secs second seconds m min mins minute minutes \
+                         h hr hrs hour hours d day days w week weeks";
     // `humantime` alone would read `10M` as ten months, and `1 2h` as twelve hours.
     let text = text.trim().to_ascii_lowercase();
     let is_number = |part: &str| {
         part.trim_start_matches('0').len() <= MAX_DURATION_DIGITS
-            && part.bytes().all(|byte| byte.is_ascii_digit())
+            && part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
     };
-    let is_unit = |part: &str| matches!(part, "" | "ms" | "s" | "m" | "h" | "d");
+    let is_unit = |part: &str| matches!(part, "" | ".") || UNITS.split(' ').any(|it| it == part);
     let is_well_formed = text.len() <= MAX_DURATION_BYTES
         && text.ends_with(char::is_alphabetic)
         && text.split(char::is_alphabetic).map(str::trim).all(is_number)
@@ -175,6 +239,19 @@ mod tests {
     fn a_value_is_a_bare_number_or_a_form_of_its_unit() {
         for (unit, text, value) in [
             (Unit::Count, "7", 7),
+            (Unit::Count, " 1_000 ", 1_000),
+            (Unit::Count, "4.0", 4),
+            (Unit::Percent, "60 %", 60),
+            (Unit::Bool, "Yes", 1),
+            (Unit::Bool, "off", 0),
+            (Unit::Mib, "1.5GiB", 1_536),
+            (Unit::Mib, "512Mi", 512),
+            (Unit::Mib, "8\u{A0}G", 8_192),
+            (Unit::Mib, "20MiB/s", 20),
+            (Unit::Millis, "1.5h", 5_400_000),
+            (Unit::Millis, "0.25s", 250),
+            (Unit::Millis, "10 minutes", 600_000),
+            (Unit::Seconds, "1w", 604_800),
             (Unit::Bool, "true", 1),
             (Unit::Bool, "False", 0),
             (Unit::Bool, "1", 1),
@@ -195,10 +272,16 @@ mod tests {
     #[test]
     fn malformed_inexact_and_overflowing_values_are_rejected() {
         for (unit, texts) in [
-            (Unit::Count, &["", "-1", "2.5", "true", "1s", "1MiB"][..]),
-            (Unit::Bool, &["yes", "1s"]),
-            (Unit::Mib, &["512KiB", "1.5GiB", "MiB", "1s", "99999999999TiB"]),
-            (Unit::Millis, &["1us", "1.5h", "1y", "1 2h", "1h30", "m", "-1s", "1MiB", "1é"]),
+            (Unit::Count, &["", "-1", "2.5", "1,000", "1.000", "_1", "true", "1s", "1MiB"][..]),
+            (Unit::Bool, &["maybe", "1s"]),
+            (Unit::Mib, &["512KiB", "1.1GiB", "1,5GiB", "1.2.5GiB", "MiB", "1s", "99999999999TiB"]),
+            (
+                Unit::Millis,
+                &[
+                    "1us", "1.0005s", "1,5h", "1month", "1y", "1 2h", "1h30", "m", "-1s", "1MiB",
+                    "1é",
+                ],
+            ),
             (Unit::Millis, &["18446744073709551615s1000ms", "999999999999d"]),
         ] {
             for text in texts {
@@ -215,7 +298,16 @@ mod tests {
         assert_eq!(spec.parse("1s"), Ok(1_000));
         assert_eq!(
             spec.parse("2s\n").map_err(|error| error.to_string()),
-            Err("wait-ms = 2s  is out of range: it is a whole number from 1 to 1000".to_owned())
+            Err("wait-ms = 2s  is out of range: it is a whole number from 1 to 1000 ms, or a \
+                 duration such as 10s"
+                .to_owned())
         );
+    }
+
+    #[test]
+    fn a_name_is_read_in_any_case_and_with_underscores() {
+        for typed in [" log-mib", "log_mib", "LOG_MIB", "logMib", "Log-MiB"] {
+            assert_eq!(canonical_name(typed), "log-mib");
+        }
     }
 }

@@ -3,7 +3,10 @@
 //! Printable text stands for itself, in any language. Unprintable parts are `\xNN` for each of
 //! their bytes: control characters, characters that turn the direction of writing, joiners with
 //! nothing to join, unassigned characters, and bytes that are not UTF-8. A backslash is `\\`.
+//!
+//! [`to_utf8`] goes the other way, from a file or a body as an editor saved it.
 
+use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 /// Bytes, displayed as text.
@@ -41,6 +44,46 @@ impl fmt::Display for Printable<'_> {
         }
         Ok(())
     }
+}
+
+/// A text that cannot act on a terminal or begin a line. Unlike [`Printable`] it leaves backslashes
+/// as they are, so it suits a sentence of which parts are escaped already.
+#[derive(Clone, Copy, Debug)]
+pub struct Inert<'a>(pub &'a str);
+
+impl fmt::Display for Inert<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, part) in self.0.split('\\').enumerate() {
+            write!(f, "{}{}", if at == 0 { "" } else { "\\" }, Printable(part.as_bytes()))?;
+        }
+        Ok(())
+    }
+}
+
+/// Removes a byte order mark, and converts UTF-16, which Windows writes, to UTF-8. Without a mark,
+/// UTF-16 is recognised by the zero byte of a first character that is ASCII. Other bytes stay.
+pub fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
+    let (units, is_little_endian) = match bytes {
+        [0xEF, 0xBB, 0xBF, text @ ..] => return text.into(),
+        [0xFF, 0xFE, units @ ..] => (units, true),
+        [0xFE, 0xFF, units @ ..] => (units, false),
+        [1..=0x7F, 0, ..] => (bytes, true),
+        [0, 1..=0x7F, ..] => (bytes, false),
+        _ => return bytes.into(),
+    };
+    let read = if is_little_endian { u16::from_le_bytes } else { u16::from_be_bytes };
+    let (units, odd) = units.as_chunks::<2>();
+    match char::decode_utf16(units.iter().copied().map(read)).collect::<Result<String, _>>() {
+        Ok(text) if odd.is_empty() => text.into_bytes().into(),
+        _ => bytes.into(),
+    }
+}
+
+/// Whether a character looks like a space or like nothing, and is not ASCII. Text that was copied
+/// from a web page or a document has such characters.
+pub fn is_odd_space(character: char) -> bool {
+    !character.is_ascii() && character.is_whitespace()
+        || matches!(character, '\u{200B}' | '\u{2060}' | '\u{FEFF}')
 }
 
 /// Whether a joiner between these characters is visible by its effect: as in an emoji of several
@@ -156,6 +199,20 @@ mod tests {
             ("\u{301}e\u{301}\n\u{301}".as_bytes(), "\\xCC\\x81e\u{301}\\x0A\\xCC\\x81"),
         ] {
             assert_eq!(printed(bytes), text);
+        }
+    }
+
+    #[test]
+    fn inert_text_has_no_control_characters_and_keeps_its_escapes() {
+        assert_eq!(Inert("a\\x00 \x1B[2J\n<b>").to_string(), "a\\x00 \\x1B[2J\\x0A<b>");
+    }
+
+    #[test]
+    fn text_is_read_with_a_byte_order_mark_and_in_utf16() {
+        for saved in
+            [&b"ab"[..], b"\xEF\xBB\xBFab", b"\xFF\xFEa\0b\0", b"\xFE\xFF\0a\0b", b"a\0b\0"]
+        {
+            assert_eq!(&*to_utf8(saved), b"ab");
         }
     }
 

@@ -5,7 +5,7 @@ use clap_complete::Shell;
 
 use super::Arguments;
 use super::error::CliError;
-use super::output::print;
+use super::output::print_bytes;
 
 /// Prints the completion script for a shell
 ///
@@ -25,6 +25,6 @@ impl CompletionsArguments {
         // The generator panics when a write fails, as it does on a closed pipe.
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut Arguments::command(), "esker", &mut script);
-        print(String::from_utf8_lossy(&script).trim_end())
+        print_bytes(&script)
     }
 }

@@ -1,20 +1,25 @@
-//! `esker config`: the settings of placement, which are changed while it runs.
+//! `esker config`: the settings of placement, which are changed while it runs, and the check of a
+//! node's configuration file.
+
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use esker_client::AdminClient;
 use esker_placement::gc::life_time;
 use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::proto::esker::{self as wire, ChangeSetting};
+use esker_rpc::setting::canonical_name;
 use serde::Serialize;
 
 use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::output::{Align, note, print, print_json, table};
+use crate::node::NodeSettings;
 
 /// How many voters a region has for which there is no rule.
 const MAX_REPLICAS: &str = "max-replicas";
 
-/// Shows and changes placement's settings
+/// Shows and changes placement's settings, and checks a node's configuration file
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker config show")]
 pub struct ConfigArguments {
@@ -46,6 +51,27 @@ enum ConfigCommand {
         #[arg(allow_hyphen_values = true)]
         value: String,
     },
+    /// Checks a node's configuration file, and lists the settings that it gives on this machine
+    ///
+    /// It needs no cluster. The exit status is 1 if `esker start --config` would refuse the file.
+    #[command(after_help = "Example:\n  esker config check /etc/esker/esker.toml")]
+    Check {
+        /// The file
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
+}
+
+fn check(file: &Path, json: bool) -> Result<(), CliError> {
+    let settings = NodeSettings::read(file).map_err(|error| CliError::Server(error.into()))?;
+    let (values, warnings) = (settings.effective(), settings.config.warnings());
+    if json {
+        let values: std::collections::BTreeMap<_, _> = values.into_iter().collect();
+        return print_json(&serde_json::json!({ "settings": values, "warnings": warnings }));
+    }
+    warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
+    let rows = values.iter().map(|(name, value)| vec![(*name).to_owned(), value.to_string()]);
+    print(&table(&[("SETTING", Align::Left), ("VALUE", Align::Right)], rows))
 }
 
 /// A setting of placement.
@@ -93,8 +119,10 @@ impl SettingView {
 impl ConfigArguments {
     pub async fn execute(self) -> Result<(), CliError> {
         let (name, change) = match self.command {
-            ConfigCommand::Show { name } => (name, None),
+            ConfigCommand::Check { file } => return check(&file, self.cluster.json),
+            ConfigCommand::Show { name } => (name.as_deref().map(canonical_name), None),
             ConfigCommand::Set { name, value } => {
+                let name = canonical_name(&name);
                 (Some(name.clone()), Some(Change::Set(ChangeSetting { name, value })))
             }
         };

@@ -2,14 +2,13 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use esker_client::ClientError;
 use esker_model::{RegionId, StoreId};
 
 use super::key::Text;
 
-/// The error of a command that was refused or failed. Wrong usage is reported earlier.
+/// The error of a command that was refused or failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
     #[error("cannot start the runtime: {0}; the system may be out of threads or file handles")]
@@ -156,6 +155,13 @@ pub enum CliError {
         "regions that still have no majority: {regions}{}; run the command again", last(.reason)
     )]
     NotRecovered { regions: usize, reason: Option<ClientError> },
+    /// Wrong usage that depends on several arguments.
+    #[error("{0}")]
+    Usage(String),
+    #[error("cannot read a value from {origin}: {source}")]
+    Input { origin: String, source: io::Error },
+    #[error("the key `{key}` is not as expected, and nothing was written: {found}")]
+    NotSwapped { key: Text, found: String },
     #[error("there is no key `{0}`")]
     NoSuchKey(Text),
     #[error("`{0}` is a raw key, which has no versions: `esker kv get` reads it")]
@@ -164,20 +170,26 @@ pub enum CliError {
     Benchmark { errors: u64, operations: u64, first: String },
 }
 
+/// The exit status of a command that makes no sense.
+pub const EXIT_USAGE: u8 = 2;
 /// The exit status if what was looked for is not there.
 const EXIT_NOT_FOUND: u8 = 3;
 /// The exit statuses of `esker status`.
 const EXIT_DEGRADED: u8 = 4;
 const EXIT_UNAVAILABLE: u8 = 5;
+/// The exit status of `esker kv cas` if the key has another value.
+const EXIT_NOT_SWAPPED: u8 = 6;
 
 impl CliError {
     /// What the process ends with.
-    pub fn exit_code(&self) -> ExitCode {
+    pub fn exit_status(&self) -> u8 {
         match self {
-            CliError::NoSuchKey(_) => ExitCode::from(EXIT_NOT_FOUND),
-            CliError::Degraded => ExitCode::from(EXIT_DEGRADED),
-            CliError::Unavailable => ExitCode::from(EXIT_UNAVAILABLE),
-            _ => ExitCode::FAILURE,
+            CliError::NoSuchKey(_) => EXIT_NOT_FOUND,
+            CliError::Degraded => EXIT_DEGRADED,
+            CliError::Unavailable => EXIT_UNAVAILABLE,
+            CliError::Usage(_) => EXIT_USAGE,
+            CliError::NotSwapped { .. } => EXIT_NOT_SWAPPED,
+            _ => 1,
         }
     }
 

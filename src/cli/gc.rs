@@ -55,8 +55,11 @@ fn keep(typed: &str) -> Result<Duration, String> {
 #[derive(Debug, Serialize)]
 struct GcView {
     asked: u64,
+    asked_text: String,
     previous: u64,
+    previous_text: String,
     safe_point: u64,
+    safe_point_text: String,
     held_by: Option<String>,
     locks: ResolvedView,
 }
@@ -65,8 +68,10 @@ struct GcView {
 #[derive(Debug, Serialize)]
 struct StateView {
     safe_point: u64,
+    safe_point_text: String,
     /// It is ahead while a collection resolves locks, and after one that failed to.
     txn_safe_point: u64,
+    txn_safe_point_text: String,
     barriers: Vec<BarrierView>,
     /// `None` if automatic collection is off.
     life_time_ms: Option<u64>,
@@ -77,6 +82,7 @@ struct StateView {
 struct BarrierView {
     name: Text,
     timestamp: u64,
+    timestamp_text: String,
     /// `None` if it stays until it is removed.
     ttl_ms: Option<u64>,
 }
@@ -87,12 +93,16 @@ impl StateView {
         let barriers = state.gc_barriers.into_iter().map(|barrier| BarrierView {
             name: Text(barrier.barrier_id.into()),
             timestamp: barrier.barrier_ts,
+            timestamp_text: barrier.barrier_ts.to_string(),
             ttl_ms: (barrier.ttl_seconds != i64::MAX)
                 .then(|| u64::try_from(barrier.ttl_seconds).unwrap_or(0).saturating_mul(1_000)),
         });
+        let safe_point = status.as_ref().map_or(state.gc_safe_point, |status| status.safe_point.0);
         StateView {
-            safe_point: status.as_ref().map_or(state.gc_safe_point, |status| status.safe_point.0),
+            safe_point,
+            safe_point_text: safe_point.to_string(),
             txn_safe_point: state.txn_safe_point,
+            txn_safe_point_text: state.txn_safe_point.to_string(),
             barriers: barriers.collect(),
             life_time_ms: status
                 .as_ref()
@@ -159,7 +169,16 @@ impl GcArguments {
         let locks = ResolvedView::from(locks);
         if self.cluster.json {
             let (asked, previous, safe_point) = (asked.0, previous.0, safe_point.0);
-            return print_json(&GcView { asked, previous, safe_point, held_by, locks });
+            return print_json(&GcView {
+                asked,
+                asked_text: asked.to_string(),
+                previous,
+                previous_text: previous.to_string(),
+                safe_point,
+                safe_point_text: safe_point.to_string(),
+                held_by,
+                locks,
+            });
         }
         let mut lines = Vec::new();
         if safe_point > previous {

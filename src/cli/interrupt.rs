@@ -20,11 +20,11 @@ impl Interrupt {
         })
     }
 
-    /// Completes when one of the two signals has come.
-    pub async fn recv(&mut self) {
+    /// Completes when one of the two signals has come. Returns its name.
+    pub async fn recv(&mut self) -> &'static str {
         tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => "SIGINT",
+            _ = self.terminate.recv() => "SIGTERM",
         }
     }
 }

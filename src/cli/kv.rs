@@ -1,18 +1,28 @@
 //! `esker kv`: single keys and ranges, as the raw clients see them.
 
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
 use bytes::Bytes;
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
+use esker_client::kv::KeyTtl;
 use esker_model::limits::MAX_KEY_BYTES;
+use esker_rpc::display_key;
+use esker_rpc::setting::Unit;
 use serde::Serialize;
 
 use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::key::{Text, TextError};
-use super::number::whole;
+use super::number::{amount, whole};
 use super::output::{Align, note, print, print_json, table};
+use super::value::{PrintArguments, ValueArguments, read_file};
 
 /// The most pairs that a command of `esker txn` prints, all of which are in memory at once.
 const MAX_PAIRS: u32 = 1_000_000;
+
+/// The longest time to live: a hundred years.
+const MAX_TTL_S: u64 = 36_500 * 86_400;
 
 /// Reads and writes keys
 ///
@@ -31,21 +41,57 @@ pub struct KvArguments {
 #[derive(Debug, Subcommand)]
 enum KvCommand {
     /// Prints the value of a key; exit status 3 if there is none
-    #[command(after_help = "Example:\n  esker kv get greeting")]
+    #[command(after_help = "Examples:\n  esker kv get greeting\n  esker kv get photo --raw")]
     Get {
         /// The key
         #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
         key: Text,
+        #[command(flatten)]
+        print: PrintArguments,
     },
     /// Stores a value under a key
-    #[command(after_help = "Example:\n  esker kv put greeting 'hello\\x0A'")]
+    #[command(
+        after_help = "Examples:\n  esker kv put greeting 'hello\\x0A'\n  esker kv put session/7 alice --ttl 30m\n  \
+                            esker kv put path --raw 'C:\\temp'\n  esker kv put photo --file photo.jpg"
+    )]
     Put {
         /// The key
         #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
         key: Text,
-        /// The value
-        #[arg(value_name = "VALUE", allow_hyphen_values = true)]
-        value: Text,
+        #[command(flatten)]
+        value: ValueArguments,
+        /// Removes the key after this time, such as 90s or 12h; a bare number is seconds
+        #[arg(long, value_name = "DURATION", allow_negative_numbers = true,
+              value_parser = amount(Unit::Seconds, 1, MAX_TTL_S))]
+        ttl: Option<u64>,
+    },
+    /// Stores a value if the key has the expected one; exit status 6 if it has not
+    #[command(
+        after_help = "Examples:\n  esker kv cas owner alice --absent\n  esker kv cas owner bob --expect alice",
+        group = ArgGroup::new("expected").args(["expect", "expect_file", "absent"]).required(true)
+    )]
+    Cas {
+        /// The key
+        #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
+        key: Text,
+        #[command(flatten)]
+        value: ValueArguments,
+        /// The value that the key must have
+        #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
+        expect: Option<OsString>,
+        /// A file with the value that the key must have
+        #[arg(long, value_name = "FILE")]
+        expect_file: Option<PathBuf>,
+        /// The key must not exist
+        #[arg(long)]
+        absent: bool,
+    },
+    /// Prints the seconds until a key expires, or `never`; exit status 3 if there is no such key
+    #[command(after_help = "Example:\n  esker kv ttl session/7")]
+    Ttl {
+        /// The key
+        #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
+        key: Text,
     },
     /// Removes a key, whether it exists or not
     #[command(after_help = "Example:\n  esker kv delete greeting")]
@@ -54,8 +100,23 @@ enum KvCommand {
         #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
         key: Text,
     },
+    /// Removes all keys of a range
+    ///
+    /// Regions are cleared one after another, so a command that fails may have removed a part.
+    #[command(
+        after_help = "Examples:\n  esker kv delete-range --prefix session/\n  esker kv delete-range --from a --to m"
+    )]
+    DeleteRange {
+        #[command(flatten)]
+        keys: KeyArguments,
+        /// Allows a range without a start or without an end; alone, it removes every key
+        #[arg(long)]
+        unbounded: bool,
+    },
     /// Prints the pairs of a range in the order of their keys
-    #[command(after_help = "Example:\n  esker kv scan --from user --to 'user\\xFF' --limit 10")]
+    #[command(
+        after_help = "Examples:\n  esker kv scan --prefix user/ --limit 10\n  esker kv scan --from a --to m --reverse"
+    )]
     Scan {
         #[command(flatten)]
         keys: KeyArguments,
@@ -63,6 +124,9 @@ enum KvCommand {
         #[arg(long, value_name = "N", default_value_t = 100, allow_negative_numbers = true,
               value_parser = whole(0, u64::MAX))]
         limit: u64,
+        /// Begins at the end of the range, and prints in descending order
+        #[arg(long)]
+        reverse: bool,
     },
 }
 
@@ -86,16 +150,31 @@ struct KeyArguments {
         allow_hyphen_values = true
     )]
     to: Text,
+    /// Only keys that begin with this
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    prefix: Option<Text>,
 }
 
 impl KeyArguments {
+    /// The start and the end of the keys that all options admit. An empty end is none.
     fn bounds(&self) -> Result<(Bytes, Bytes), CliError> {
-        let (from, to) = (self.from.clone(), self.to.clone());
-        if !to.0.is_empty() && from.0 > to.0 {
-            return Err(CliError::EmptyRange { from, to });
+        let prefix = self.prefix.clone().unwrap_or_default().0;
+        let ends = [self.to.0.clone(), prefix_end(&prefix)];
+        let to = ends.into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
+        let from = Ord::max(self.from.0.clone(), prefix);
+        if !to.is_empty() && from > to {
+            return Err(CliError::EmptyRange { from: Text(from), to: Text(to) });
         }
-        Ok((from.0, to.0))
+        Ok((from, to))
     }
+}
+
+/// The first key after all that begin with `prefix`; empty if there is none.
+fn prefix_end(prefix: &[u8]) -> Bytes {
+    let Some(last) = prefix.iter().rposition(|byte| *byte != 0xFF) else { return Bytes::new() };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end.into()
 }
 
 /// The range of a command of `esker txn`.
@@ -145,55 +224,121 @@ struct Done {
 
 impl KvArguments {
     pub async fn execute(self) -> Result<(), CliError> {
-        let json = self.cluster.json;
-        let kv = self.cluster.kv().await?;
+        let (cluster, json) = (&self.cluster, self.cluster.json);
+        // Each command checks its arguments before it looks for the cluster.
         match self.command {
-            KvCommand::Get { key } => print_value(key.clone(), kv.get(key.0).await?, json),
-            KvCommand::Put { key, value } => {
-                kv.put(key.0, value.0).await?;
+            KvCommand::Get { key, print } => {
+                print.print(key.clone(), cluster.kv().await?.get(key.0).await?, json)
+            }
+            KvCommand::Put { key, value, ttl } => {
+                let value = value.read()?;
+                cluster.kv().await?.put_with_ttl(key.0, value, ttl.unwrap_or(0)).await?;
                 print_done(json)
+            }
+            KvCommand::Cas { key, value, expect, expect_file, absent: _ } => {
+                let expected = match (expect, expect_file) {
+                    (Some(typed), _) => Some(value.decode(&typed)?),
+                    (None, Some(file)) if file == Path::new("-") => {
+                        return Err(CliError::Usage("only --file reads standard input".to_owned()));
+                    }
+                    (None, file) => file.as_deref().map(read_file).transpose()?,
+                };
+                compare_and_swap(cluster, key, expected, value.read()?).await
+            }
+            KvCommand::Ttl { key } => {
+                let ttl_s = match cluster.kv().await?.get_ttl(key.0.clone()).await? {
+                    KeyTtl::NotFound => return Err(CliError::NoSuchKey(key)),
+                    KeyTtl::Never => None,
+                    KeyTtl::Left(left) => Some(left.as_secs()),
+                };
+                if json {
+                    print_json(&serde_json::json!({ "key": key, "ttl_s": ttl_s }))
+                } else {
+                    print(&ttl_s.map_or_else(|| "never".to_owned(), |left| left.to_string()))
+                }
             }
             KvCommand::Delete { key } => {
-                kv.delete(key.0).await?;
+                cluster.kv().await?.delete(key.0).await?;
                 print_done(json)
             }
-            KvCommand::Scan { keys, limit } => {
+            KvCommand::DeleteRange { keys, unbounded } => {
+                let (from, to) = keys.bounds()?;
+                // A shell variable that is not set must not cost all keys.
+                if (from.is_empty() || to.is_empty()) && !unbounded {
+                    let why = "the range has no start or no end: give --prefix, or --from and --to, \
+                               or add --unbounded";
+                    return Err(CliError::Usage(why.to_owned()));
+                }
+                cluster.kv().await?.delete_range(from, to).await?;
+                print_done(json)
+            }
+            KvCommand::Scan { keys, limit, reverse } => {
+                let kv = cluster.kv().await?;
                 // No memory holds more pairs than that.
                 let limit = limit.min(u64::from(u32::MAX - 1)) as u32;
                 let pairs = match keys.bounds() {
+                    Ok((from, to)) if reverse => kv.scan_reverse(to, from, limit + 1).await?,
                     Ok((from, to)) => kv.scan(from, to, limit + 1).await?,
-                    Err(reversed) => {
-                        note(&reversed.to_string());
+                    Err(empty) => {
+                        note(&empty.to_string());
                         Vec::new()
                     }
                 };
-                print_pairs(pairs.into_iter().map(Pair::from).collect(), limit, json)
+                print_pairs(pairs, limit, reverse, json)
             }
         }
     }
 }
 
-pub(super) fn print_value(key: Text, value: Option<Bytes>, json: bool) -> Result<(), CliError> {
-    let Some(value) = value.map(Text) else { return Err(CliError::NoSuchKey(key)) };
-    if json { print_json(&Pair { key, value }) } else { print(&value.to_string()) }
+async fn compare_and_swap(
+    cluster: &ClusterArguments,
+    key: Text,
+    expected: Option<Bytes>,
+    value: Bytes,
+) -> Result<(), CliError> {
+    let swap = cluster.kv().await?.compare_and_swap(key.0.clone(), expected, value).await?;
+    if cluster.json {
+        let previous = swap.previous.clone().map(Text);
+        print_json(&serde_json::json!({ "swapped": swap.swapped, "previous": previous }))?;
+    } else if swap.swapped {
+        print("done")?;
+    }
+    if swap.swapped {
+        return Ok(());
+    }
+    let found = match swap.previous {
+        Some(previous) => format!("its value is `{}`", display_key(&previous)),
+        None => "it does not exist".to_owned(),
+    };
+    Err(CliError::NotSwapped { key, found })
 }
 
 /// Prints up to `limit` pairs. One pair more says where to go on.
-pub(super) fn print_pairs(mut pairs: Vec<Pair>, limit: u32, json: bool) -> Result<(), CliError> {
+pub(super) fn print_pairs(
+    pairs: Vec<(Bytes, Bytes)>,
+    limit: u32,
+    is_reverse: bool,
+    json: bool,
+) -> Result<(), CliError> {
+    let mut pairs: Vec<_> = pairs.into_iter().map(Pair::from).collect();
     let next = if pairs.len() > limit as usize { pairs.pop() } else { None };
     if json {
         print_json(&pairs)?;
     } else {
         print(&pair_table(&pairs))?;
     }
-    if let Some(next) = next {
-        note_more("pairs", &next.key);
+    match (next, pairs.last()) {
+        (Some(next), _) if !is_reverse => note_more("pairs", "--from", &next.key),
+        (Some(_), Some(last)) => note_more("pairs", "--to", &last.key),
+        _ => {}
     }
     Ok(())
 }
 
-pub(super) fn note_more(what: &str, next: &Text) {
-    note(&format!("there are more {what}: go on with --from '{next}', or give a larger --limit"));
+pub(super) fn note_more(what: &str, flag: &str, key: &Text) {
+    // In this form the key can be pasted into a shell.
+    let key = key.to_string().replace('\'', "\\x27");
+    note(&format!("there are more {what}: go on with {flag} '{key}', or give a larger --limit"));
 }
 
 fn print_done(json: bool) -> Result<(), CliError> {
@@ -208,6 +353,15 @@ fn pair_table(pairs: &[Pair]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_prefix_ends_after_its_last_byte_that_can_grow() {
+        for (prefix, end) in
+            [(&b"a/"[..], &b"a0"[..]), (b"a\xFF", b"b"), (b"\xFF", b""), (b"", b"")]
+        {
+            assert_eq!(prefix_end(prefix), end);
+        }
+    }
 
     #[test]
     fn pairs_print_one_a_line_with_bytes_escaped() {

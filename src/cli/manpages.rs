@@ -38,7 +38,9 @@ impl ManpagesArguments {
             .source(concat!("Esker ", env!("CARGO_PKG_VERSION")))
             .manual("Esker Manual")
             .generate_to(&self.directory)?;
-        let mut children = command.get_subcommands().filter(|child| !child.is_hide_set());
+        let mut children = command
+            .get_subcommands()
+            .filter(|child| !child.is_hide_set() && child.get_name() != "help");
         children.try_for_each(|child| self.write(child))
     }
 }

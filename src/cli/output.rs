@@ -6,6 +6,7 @@ use std::io::{IsTerminal as _, Write};
 use std::time::Duration;
 
 use comfy_table::{CellAlignment, Table, presets};
+use esker_rpc::text::Inert;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -28,7 +29,8 @@ pub fn table(headers: &[(&str, Align)], rows: impl IntoIterator<Item = Vec<Strin
     let mut table = Table::new();
     table.load_style(presets::NOTHING).force_no_tty();
     table.set_header(headers.iter().map(|(name, _)| *name));
-    table.add_rows(rows);
+    let inert = |cell: &String| Inert(cell).to_string();
+    table.add_rows(rows.into_iter().map(|row| row.iter().map(inert).collect::<Vec<_>>()));
     for (column, (_, align)) in table.column_iter_mut().zip(headers) {
         column.set_padding((0, 2));
         column.set_cell_alignment(match align {
@@ -41,19 +43,29 @@ pub fn table(headers: &[(&str, Align)], rows: impl IntoIterator<Item = Vec<Strin
 
 /// A message on one line, also if its parts contain ends of lines.
 pub fn one_line(message: impl Display) -> String {
-    message.to_string().lines().map(str::trim).collect::<Vec<_>>().join(" ")
+    Inert(&message.to_string().lines().map(str::trim).collect::<Vec<_>>().join(" ")).to_string()
+}
+
+/// The lines of a text, none of which can act on a terminal.
+fn inert_lines(text: &str) -> String {
+    text.split('\n').map(|line| format!("{}\n", Inert(line))).collect()
 }
 
 /// Writes `text` and the end of a line.
 pub fn print(text: &str) -> Result<(), CliError> {
+    print_bytes(inert_lines(text).as_bytes())
+}
+
+/// Writes exactly these bytes.
+pub fn print_bytes(bytes: &[u8]) -> Result<(), CliError> {
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(CliError::Output)
+    out.write_all(bytes).and_then(|()| out.flush()).map_err(CliError::Output)
 }
 
 /// Writes a note for the user to standard error. The result is printed, whether anybody reads the
 /// note or not.
 pub fn note(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = std::io::stderr().write_all(inert_lines(text).as_bytes());
 }
 
 /// A line on standard error that says how far something is. Nothing is drawn if that is no terminal.
@@ -96,7 +108,7 @@ async fn draw(bar: &ProgressBar, status: impl AsyncFn() -> Option<String>) -> In
 pub fn print_json(value: &impl Serialize) -> Result<(), CliError> {
     let json =
         serde_json::to_string_pretty(value).map_err(|error| CliError::Output(error.into()))?;
-    print(&json)
+    print_bytes((json + "\n").as_bytes())
 }
 
 #[cfg(test)]
@@ -108,6 +120,12 @@ mod tests {
         let rows = [["2", "a"], ["10", "bb"]].map(|row| row.map(str::to_owned).to_vec());
         let text = table(&[("ID", Align::Right), ("NAME", Align::Left)], rows);
         assert_eq!(text, "ID  NAME\n 2  a\n10  bb");
+    }
+
+    #[test]
+    fn a_cell_cannot_act_on_a_terminal_or_begin_a_row() {
+        let text = table(&[("NAME", Align::Left)], [vec!["\x1B[2J<b>\n".to_owned()]]);
+        assert_eq!(text, "NAME\n\\x1B[2J<b>\\x0A");
     }
 
     #[test]

@@ -43,7 +43,7 @@ enum PlacementCommand {
     )]
     Recover {
         /// The names of all unreachable members, which must be permanently lost
-        #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+        #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = name)]
         lost: Vec<String>,
         /// Performs the recovery; the named members can never rejoin with their old directories
         #[arg(long, requires = "lost")]
@@ -52,6 +52,10 @@ enum PlacementCommand {
     /// Prints a new timestamp
     #[command(after_help = "Example:\n  esker placement tso")]
     Tso,
+}
+
+fn name(typed: &str) -> Result<String, std::convert::Infallible> {
+    Ok(typed.trim().to_owned())
 }
 
 /// The member that goes on alone, or would.
@@ -66,6 +70,7 @@ struct SurvivorView {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct TimestampView {
     timestamp: u64,
+    timestamp_text: String,
     physical_ms: u64,
     logical: u64,
 }
@@ -74,6 +79,7 @@ impl From<Timestamp> for TimestampView {
     fn from(timestamp: Timestamp) -> Self {
         TimestampView {
             timestamp: timestamp.0,
+            timestamp_text: timestamp.0.to_string(),
             physical_ms: timestamp.physical(),
             logical: timestamp.logical(),
         }

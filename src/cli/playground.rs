@@ -4,17 +4,20 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use super::interrupt::Interrupt;
-use super::process::{block_on, raise_descriptors};
+use super::process::{block_on, raise_descriptors, read_settings};
 use crate::Error;
 use crate::cluster::{Cluster, ClusterOptions};
 
 /// The options of `esker playground`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct PlaygroundOptions {
     pub stores: u32,
     pub placements: u32,
     pub data_dir: Option<PathBuf>,
     pub port: u16,
+    pub config: Option<PathBuf>,
+    /// Settings by name, which win over those of the file.
+    pub set: Vec<(String, String)>,
 }
 
 /// Runs a cluster until Ctrl-C or SIGTERM.
@@ -25,23 +28,32 @@ pub fn run(options: PlaygroundOptions) -> Result<(), Error> {
     raise_descriptors(options.stores.into())?;
     block_on(async {
         let mut stop = Interrupt::listen()?;
+        let settings = read_settings(options.config.as_deref(), &options.set)?;
         let cluster_options = ClusterOptions {
             stores: options.stores,
             placements: options.placements,
             data_dir: options.data_dir.clone(),
             port: options.port,
-            ..ClusterOptions::default()
+            config: settings.config.clone(),
         };
+        let starting =
+            Cluster::start_with(cluster_options, |_, node| node.added_settings(&settings));
         let cluster = tokio::select! {
-            cluster = Cluster::start(cluster_options) => cluster?,
-            () = stop.recv() => return Ok(()),
+            cluster = starting => cluster?,
+            signal = stop.recv() => {
+                tracing::info!("stopped during the start: received {signal}");
+                return Ok(());
+            }
         };
+        tracing::info!(version = super::BUILD, placement = %cluster.placement_address(), "ready");
         // A program may wait for this line on a pipe, or may have stopped reading.
         let mut out = std::io::stdout().lock();
         let _ = out.write_all(banner(&cluster, &options).as_bytes()).and_then(|()| out.flush());
         drop(out);
-        stop.recv().await;
+        let signal = stop.recv().await;
+        tracing::info!("stopping: received {signal}");
         cluster.stop().await;
+        tracing::info!("stopped");
         Ok(())
     })
 }

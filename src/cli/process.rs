@@ -9,6 +9,7 @@ use esker_rpc::repeat::Repeated;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::interrupt::Interrupt;
+use super::log;
 use crate::Error;
 use crate::node::descriptors::{self, MAX_DESCRIPTORS, MIN_DESCRIPTORS, Share};
 use crate::node::{Node, NodeSettings, Roles};
@@ -41,42 +42,46 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
     raise_descriptors(1)?;
     block_on(async {
         let mut stop = Interrupt::listen()?;
-        let mut settings = match &options.config {
-            Some(path) => NodeSettings::read(path)?,
-            None => NodeSettings::default(),
-        };
-        for (name, value) in &options.set {
-            settings.set(name, value)?;
-        }
+        let settings = read_settings(options.config.as_deref(), &options.set)?;
         loop {
             let node = tokio::select! {
                 node = start(&options, &settings) => node?,
-                () = stop.recv() => return Ok(()),
+                signal = stop.recv() => {
+                    tracing::info!("stopped during the start: received {signal}");
+                    return Ok(());
+                }
             };
             let store = node.store_id().map_or_else(String::new, |id| format!(" store {id}"));
             if let Some(error) = node.store_failure() {
-                eprintln!("error: only the placement member of this node runs: {error}");
+                log::error(&format!("only the placement member of this node runs: {error}"));
             }
+            tracing::info!(address = %node.address(), store = node.store_id().map(|id| id.0), "ready");
             // The program that started the node may have stopped reading.
             let _ = writeln!(std::io::stdout(), "ready: node at {}{store}", node.address());
             let is_disk_full = node.store_failure().is_some_and(Error::is_no_space);
             tokio::select! {
-                () = stop.recv() => {
-                    node.stop().await;
-                    return Ok(());
-                }
-                () = node.finished() => {
-                    tracing::info!("this node has nothing left to do");
-                    node.stop().await;
-                    return Ok(());
-                }
+                signal = stop.recv() => tracing::info!("stopping: received {signal}"),
+                () = node.finished() => tracing::info!("stopping: this node has nothing left to do"),
                 () = wait_for_free_space(&options.data_dir), if is_disk_full => {
                     tracing::warn!("the disk has free space again: restarting with the store");
                     node.stop().await;
+                    continue;
                 }
             }
+            node.stop().await;
+            tracing::info!("stopped");
+            return Ok(());
         }
     })
+}
+
+/// The settings of a file, and over them those that were given by name.
+pub fn read_settings(file: Option<&Path>, set: &[(String, String)]) -> Result<NodeSettings, Error> {
+    let mut settings = file.map(NodeSettings::read).transpose()?.unwrap_or_default();
+    for (name, value) in set {
+        settings.set(name, value)?;
+    }
+    Ok(settings)
 }
 
 /// Waits until a store can start in the directory.

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use clap::{Args, Subcommand};
 use esker_client::AdminClient;
-use esker_model::labels::{Constraint, MalformedConstraint};
+use esker_model::labels::{Constraint, MalformedConstraint, canonical_key};
 use esker_model::{ReplicaKind, memcomparable};
 use esker_rpc::proto::esker as wire;
 
@@ -132,7 +132,7 @@ impl FromStr for Replicas {
             None => (text, Vec::new()),
             Some((count, on)) => (count, Constraint::parse_all(on)?),
         };
-        let count = count.parse().map_err(|_| MalformedReplicas::Count(count.to_owned()))?;
+        let count = count.trim().parse().map_err(|_| MalformedReplicas::Count(count.to_owned()))?;
         Ok(Replicas { count, on })
     }
 }
@@ -209,10 +209,10 @@ impl SetArguments {
             name: self.name,
             keys: Some(wire::KeyBounds { start_key: stored(from), end_key: stored(to) }),
             parts: parts.map(part).collect(),
-            isolation: self.isolation.unwrap_or_default(),
+            isolation: canonical_key(&self.isolation.unwrap_or_default()),
             leaders: self.leaders.map_or_else(Vec::new, |on| messages(&on.0)),
         };
-        admin.set_rule(rule, self.location).await?;
+        admin.set_rule(rule, self.location.iter().map(|key| canonical_key(key)).collect()).await?;
         if is_raw_only {
             note("these bounds are raw keys: add --txn if the rule is for keys of transactions");
         }

@@ -77,7 +77,7 @@ impl SchedulerArguments {
         let change = match self.command {
             SchedulerCommand::List => None,
             SchedulerCommand::Pause { name, time } => {
-                let for_ms = time.map_or(0, |time| time.as_secs() * 1_000);
+                let for_ms = time.map_or(0, |time| time.as_millis() as u64);
                 Some(Change::Pause(PauseSchedulers { name, for_ms }))
             }
             SchedulerCommand::Resume { name } => Some(Change::Resume(name)),
@@ -121,7 +121,7 @@ mod tests {
         {
             assert_eq!(time(typed), Ok(Duration::from_secs(seconds)), "{typed}");
         }
-        for typed in ["", "5", "m", "0s", "-5m", "1.5h", "367d", "99999999999999999999d"] {
+        for typed in ["", "5", "m", "0s", "-5m", "1,5h", "367d", "99999999999999999999d"] {
             assert!(time(typed).is_err(), "{typed}");
         }
     }

@@ -2,22 +2,19 @@
 //! then run until a signal ends them.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
-use tracing_subscriber::EnvFilter;
+use esker_model::labels::{canonical_key, parse_label};
 
 use super::error::CliError;
-use super::number::whole;
+use super::log::LogArguments;
+use super::number::{choice, whole};
 use super::playground::{self, PlaygroundOptions};
 use super::process::{self, NodeOptions};
 use crate::cluster::MAX_STORES;
 use crate::node::{Address, AddressError, NodeSettings, Roles};
-
-/// Set to something like `info` or `warn,esker_raft=debug` to choose what is logged.
-const LOG_VARIABLE: &str = "ESKER_LOG";
 
 /// Runs a whole cluster in this process, on loopback
 ///
@@ -40,11 +37,15 @@ pub struct PlaygroundArguments {
     /// Port of the placement driver; 0 takes any that is free
     #[arg(long, default_value_t = 2379, allow_negative_numbers = true)]
     port: u16,
+    #[command(flatten)]
+    settings: SettingArguments,
+    #[command(flatten)]
+    log: LogArguments,
 }
 
 impl PlaygroundArguments {
     pub fn execute(self) -> Result<(), CliError> {
-        log_to_standard_error("warn")?;
+        self.log.start("warn,esker::cli::playground=info")?;
         playground::run(self.into()).map_err(|error| CliError::Server(error.into()))
     }
 }
@@ -60,6 +61,8 @@ impl From<PlaygroundArguments> for PlaygroundOptions {
             },
             data_dir: arguments.data_dir,
             port: arguments.port,
+            config: arguments.settings.config,
+            set: arguments.settings.set,
         }
     }
 }
@@ -90,21 +93,29 @@ pub struct StartArguments {
     join: Vec<String>,
     /// This node's roles; a placement member that --join does not list waits for
     /// `esker placement add`
-    #[arg(long, value_name = "ROLE,...", value_enum, value_delimiter = ',')]
+    #[arg(long, value_name = "ROLE,...", value_delimiter = ',', value_parser = choice::<Role>())]
     roles: Vec<Role>,
     /// The store's labels, by which replicas are placed; `esker store label` overrides them
     #[arg(long, value_name = "KEY=VALUE,...", value_parser = Labels::from_str)]
     labels: Option<Labels>,
-    /// A file with settings
+    #[command(flatten)]
+    settings: SettingArguments,
+    /// Replaces the store that had this address and permanently lost its data; the directory must
+    /// be empty
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    log: LogArguments,
+}
+
+#[derive(Debug, Args)]
+struct SettingArguments {
+    /// A file with node settings; `esker config check` checks one
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// A setting, which overrides the file's; may be given several times
     #[arg(long, value_name = "NAME=VALUE", value_parser = setting)]
     set: Vec<(String, String)>,
-    /// Replaces the store that had this address and permanently lost its data; the directory must
-    /// be empty
-    #[arg(long)]
-    replace: bool,
 }
 
 /// Checks an address and keeps its spelling, by which a directory of format 1 identifies its group.
@@ -114,7 +125,7 @@ fn address_as_typed(typed: &str) -> Result<String, AddressError> {
 
 impl StartArguments {
     pub fn execute(self) -> Result<(), CliError> {
-        log_to_standard_error("info")?;
+        self.log.start("info")?;
         process::run_node(self.into()).map_err(|error| CliError::Server(error.into()))
     }
 }
@@ -130,8 +141,8 @@ impl From<StartArguments> for NodeOptions {
             join: arguments.join,
             roles: (!arguments.roles.is_empty()).then_some(roles),
             labels: arguments.labels.unwrap_or_default().0,
-            config: arguments.config,
-            set: arguments.set,
+            config: arguments.settings.config,
+            set: arguments.settings.set,
             replace: arguments.replace,
         }
     }
@@ -172,32 +183,15 @@ impl FromStr for Labels {
     fn from_str(text: &str) -> Result<Self, LabelsError> {
         let mut labels = BTreeMap::new();
         for label in text.split(',') {
-            let (key, value) = label
-                .split_once('=')
-                .filter(|(key, value)| !key.is_empty() && !value.is_empty() && !value.contains('='))
+            let (key, value) = parse_label(label)
+                .filter(|(_, value)| !value.is_empty())
                 .ok_or_else(|| LabelsError::Malformed(label.to_owned()))?;
-            if labels.insert(key.to_owned(), value.to_owned()).is_some() {
+            if labels.insert(canonical_key(key), (key.to_owned(), value.to_owned())).is_some() {
                 return Err(LabelsError::Twice(key.to_owned()));
             }
         }
-        Ok(Labels(labels.into_iter().collect()))
+        Ok(Labels(labels.into_values().collect()))
     }
-}
-
-/// Sends the log to standard error, because standard output is for results.
-fn log_to_standard_error(default: &str) -> Result<(), CliError> {
-    let directives = std::env::var(LOG_VARIABLE).unwrap_or_else(|_| default.to_owned());
-    let filter = EnvFilter::try_new(directives)
-        .map_err(|error| CliError::Log { variable: LOG_VARIABLE, reason: error.to_string() })?;
-    // Colours are for a terminal, not for a file.
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_ansi(std::io::stderr().is_terminal())
-        .with_writer(std::io::stderr);
-    // A program that embeds the command line may have set up its own log, which is left alone.
-    let _ = log.try_init();
-    tracing::info!("esker {}", super::BUILD);
-    Ok(())
 }
 
 #[cfg(test)]
@@ -228,7 +222,7 @@ mod tests {
 
     #[test]
     fn roles_and_labels_are_taken_apart_at_commas() {
-        let rest = ["--join", "a:1", "--roles", "store", "--labels", "zone=a,host=b"];
+        let rest = ["--join", "a:1", "--roles", " Store", "--labels", "zone = a, host=b"];
         let options = options(&rest).expect("complete");
         let roles = options.roles.expect("given");
         assert!(roles.store && !roles.placement);

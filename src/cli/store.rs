@@ -8,15 +8,17 @@ use std::str::FromStr;
 use clap::{ArgGroup, Args, Subcommand};
 use esker_client::AdminClient;
 use esker_model::StoreId;
+use esker_model::labels::parse_label;
 use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::proto::esker::{ChangeStore, CopyLimits, Retirement};
 use esker_rpc::proto::metapb::StoreLabel;
+use esker_rpc::setting::Unit;
 use esker_rpc::text::Printable;
 use indicatif::HumanBytes;
 
 use super::cluster::ClusterArguments;
 use super::error::CliError;
-use super::number::whole;
+use super::number::{amount, whole};
 use super::output::{print, print_json};
 use super::region::store;
 use super::view::{DEFAULT_WEIGHT, RegionView, StoreView, labels_text, store_table};
@@ -144,10 +146,10 @@ enum StoreCommand {
         #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = whole(1, MAX_CONCURRENT_COPIES))]
         outgoing: Option<u32>,
         /// The average rate of copying to the store, in MiB/s
-        #[arg(long, value_name = "MIB", allow_negative_numbers = true, value_parser = whole(1, MAX_COPY_MIB_PER_SECOND))]
+        #[arg(long, value_name = "MIB", allow_negative_numbers = true, value_parser = amount(Unit::Mib, 1, MAX_COPY_MIB_PER_SECOND))]
         incoming_mib: Option<u32>,
         /// The average rate of copying from the store, in MiB/s
-        #[arg(long, value_name = "MIB", allow_negative_numbers = true, value_parser = whole(1, MAX_COPY_MIB_PER_SECOND))]
+        #[arg(long, value_name = "MIB", allow_negative_numbers = true, value_parser = amount(Unit::Mib, 1, MAX_COPY_MIB_PER_SECOND))]
         outgoing_mib: Option<u32>,
         /// Restores the cluster's default limits
         #[arg(long, conflicts_with_all = ["incoming", "outgoing", "incoming_mib", "outgoing_mib"])]
@@ -166,11 +168,11 @@ enum StoreCommand {
         id: StoreId,
         /// Its share of leaders, in percent of a default store's
         #[arg(long, value_name = "PERCENT", allow_negative_numbers = true,
-              value_parser = whole(MIN_WEIGHT, MAX_WEIGHT))]
+              value_parser = amount(Unit::Percent, MIN_WEIGHT, MAX_WEIGHT))]
         leaders: Option<u32>,
         /// Its share of data, in percent of a default store's with a disk of the same size
         #[arg(long, value_name = "PERCENT", allow_negative_numbers = true,
-              value_parser = whole(MIN_WEIGHT, MAX_WEIGHT))]
+              value_parser = amount(Unit::Percent, MIN_WEIGHT, MAX_WEIGHT))]
         data: Option<u32>,
     },
     /// Evicts all leaders from a store, until `allow-leaders` is run
@@ -213,9 +215,7 @@ impl FromStr for Label {
     type Err = MalformedLabel;
 
     fn from_str(text: &str) -> Result<Self, MalformedLabel> {
-        let parts = text.split_once('=');
-        let parts = parts.filter(|(key, value)| !key.is_empty() && !value.contains('='));
-        let (key, value) = parts.ok_or_else(|| MalformedLabel(text.to_owned()))?;
+        let (key, value) = parse_label(text).ok_or_else(|| MalformedLabel(text.to_owned()))?;
         Ok(Label { key: key.to_owned(), value: value.to_owned() })
     }
 }

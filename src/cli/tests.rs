@@ -30,8 +30,11 @@ fn every_command_shows_an_example_that_parses() {
         assert!(!lines.is_empty(), "`{}` shows no example", command.get_name());
         for line in lines {
             let words = line.split_whitespace().map(|word| word.trim_matches('\''));
-            let parsed = Arguments::try_parse_from(words);
-            assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
+            let error = parse_arguments(&words.map(OsString::from).collect::<Vec<_>>()).err();
+            assert!(
+                error.as_ref().is_none_or(|it| it.kind() == ErrorKind::DisplayHelp),
+                "{line}: {error:?}"
+            );
             examples += 1;
         }
     });
@@ -43,6 +46,8 @@ fn every_command_of_a_cluster_takes_its_address_and_json_at_either_end() {
     for line in [
         "esker region list --placement 10.0.0.1:9 --json",
         "esker region --placement 10.0.0.1:9 --json list",
+        "esker --json --placement http://10.0.0.1:9 region list",
+        "esker --placement=10.0.0.1:9 gc --json",
         "esker store list --placement 10.0.0.1:9 --json",
         "esker scheduler list --placement 10.0.0.1:9 --json",
         "esker config --json show --placement 10.0.0.1:9",
@@ -191,7 +196,7 @@ fn usage_errors_exit_with_status_2() {
         "esker rule set eu",
         "esker rule set eu --voters zone=a",
         "esker rule set eu --voters 3 --leaders zone=",
-        "esker region list --placement http://a:1",
+        "esker region list --placement https://a:1",
         "esker region list --placement nowhere",
         "esker region split 2 --parts 1",
         "esker region split 2 --parts 2 --key k",
@@ -203,7 +208,15 @@ fn usage_errors_exit_with_status_2() {
         "esker placement transfer-leader",
         "esker kv get k\\x0",
         "esker kv put k",
-        "esker kv put k back\\slash",
+        "esker kv put k v --file f",
+        "esker kv put k v --ttl 1500ms",
+        "esker kv cas k v",
+        "esker kv cas k v --absent --expect u",
+        "esker txn get k --at 5s",
+        "esker region scatter 2 --all",
+        "esker --json",
+        "esker --placement",
+        "esker --json playground",
         "esker kv scan --limit -1",
         "esker playground --stores 0",
         "esker playground --placements 2",

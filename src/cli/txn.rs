@@ -2,6 +2,9 @@
 
 mod view;
 
+use std::time::Duration;
+
+use bytes::Bytes;
 use clap::{Args, Subcommand};
 use esker_client::{ClientError, Snapshot, TxnClient};
 use esker_model::Timestamp;
@@ -12,9 +15,13 @@ pub(super) use self::view::{ResolvedView, ago};
 use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::key::Text;
-use super::kv::{Pair, RangeArguments, note_more, print_pairs, print_value, stored_key};
-use super::number::timestamp;
+use super::kv::{RangeArguments, note_more, print_pairs, stored_key};
+use super::number::{Moment, moment};
 use super::output::{note, print, print_json};
+use super::value::{PrintArguments, ValueArguments};
+
+/// The age at which a stale read reads by default, and at which every replica usually serves it.
+const DEFAULT_STALENESS: Duration = Duration::from_secs(5);
 
 /// Reads and writes keys in transactions, and shows their locks and versions
 ///
@@ -33,6 +40,7 @@ pub struct TxnArguments {
 enum TxnCommand {
     /// Prints the value of a key; exit status 3 if there is none
     #[command(after_help = "Examples:\n  esker txn get balance/alice\n  \
+                            esker txn get balance/alice --at -5s --stale\n  \
                             esker txn get balance/alice --at 471398437355126785")]
     Get {
         /// The key
@@ -40,6 +48,8 @@ enum TxnCommand {
         key: Text,
         #[command(flatten)]
         at: AtArgument,
+        #[command(flatten)]
+        print: PrintArguments,
     },
     /// Stores a value under a key, and prints the timestamp of the commit
     ///
@@ -49,9 +59,8 @@ enum TxnCommand {
         /// The key
         #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
         key: Text,
-        /// The value
-        #[arg(value_name = "VALUE", allow_hyphen_values = true)]
-        value: Text,
+        #[command(flatten)]
+        value: ValueArguments,
     },
     /// Removes a key, whether it exists or not, and prints the timestamp of the commit
     #[command(after_help = "Example:\n  esker txn delete balance/alice")]
@@ -61,12 +70,15 @@ enum TxnCommand {
         key: Text,
     },
     /// Prints the pairs of a range in the order of their keys, all as of one moment
-    #[command(after_help = "Example:\n  esker txn scan --from balance/ --to balance0 --limit 10")]
+    #[command(after_help = "Example:\n  esker txn scan --prefix balance/ --limit 10")]
     Scan {
         #[command(flatten)]
         range: RangeArguments,
         #[command(flatten)]
         at: AtArgument,
+        /// Begins at the end of the range, and prints in descending order
+        #[arg(long)]
+        reverse: bool,
     },
     /// Lists the locks of transactions that are in flight, or whose clients have died
     ///
@@ -93,17 +105,34 @@ enum TxnCommand {
 
 #[derive(Debug, Args)]
 struct AtArgument {
-    /// Reads as of this timestamp, such as one that `esker txn show` prints [default: now]
-    #[arg(long, value_name = "TIMESTAMP", allow_negative_numbers = true, value_parser = timestamp)]
-    at: Option<Timestamp>,
+    /// Reads as of a time before now, such as -5s, or of a timestamp that `esker txn show` prints
+    /// [default: now]
+    #[arg(long, value_name = "TIMESTAMP", allow_hyphen_values = true, value_parser = moment)]
+    at: Option<Moment>,
+    /// Reads from any replica without asking the leader, as of --at or of 5 s ago
+    #[arg(long, conflicts_with = "follower")]
+    stale: bool,
+    /// Reads from a follower, which first asks the leader how far it must have applied its log
+    #[arg(long)]
+    follower: bool,
 }
 
 impl AtArgument {
     async fn snapshot(&self, client: &TxnClient) -> Result<Snapshot, ClientError> {
-        Ok(client.snapshot(match self.at {
-            Some(at) => at,
-            None => client.timestamp().await?,
-        }))
+        let at = match self.at.or(self.stale.then_some(Moment::Ago(DEFAULT_STALENESS))) {
+            Some(Moment::At(at)) => at,
+            Some(Moment::Ago(ago)) if !ago.is_zero() => {
+                let ago_ms = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
+                Timestamp::new(client.timestamp().await?.physical().saturating_sub(ago_ms), 1)
+            }
+            _ => client.timestamp().await?,
+        };
+        let snapshot = client.snapshot(at);
+        Ok(match (self.stale, self.follower) {
+            (true, _) => snapshot.stale(),
+            (false, true) => snapshot.on_followers(),
+            (false, false) => snapshot,
+        })
     }
 }
 
@@ -111,30 +140,42 @@ impl AtArgument {
 struct Committed {
     done: bool,
     commit_ts: u64,
+    commit_ts_text: String,
 }
 
 impl TxnArguments {
     pub async fn execute(self) -> Result<(), CliError> {
+        // A value is checked before the cluster is looked for.
+        let value = match &self.command {
+            TxnCommand::Put { value, .. } => value.read()?,
+            _ => Bytes::new(),
+        };
         let client = TxnClient::new(self.cluster.kv().await?);
-        let ended = self.command.execute(&client, self.cluster.json).await;
+        let ended = self.command.execute(&client, value, self.cluster.json).await;
         client.flush().await;
         ended
     }
 }
 
 impl TxnCommand {
-    async fn execute(self, client: &TxnClient, json: bool) -> Result<(), CliError> {
+    /// `value` is the one that `put` writes.
+    async fn execute(self, client: &TxnClient, value: Bytes, json: bool) -> Result<(), CliError> {
         match self {
-            TxnCommand::Get { key, at } => {
+            TxnCommand::Get { key, at, print } => {
                 let value = at.snapshot(client).await?.get(key.0.clone()).await?;
-                print_value(key, value, json)
+                print.print(key, value, json)
             }
-            TxnCommand::Put { key, value } => print_commit(client.put(key.0, value.0).await?, json),
+            TxnCommand::Put { key, .. } => print_commit(client.put(key.0, value).await?, json),
             TxnCommand::Delete { key } => print_commit(client.delete(key.0).await?, json),
-            TxnCommand::Scan { range, at } => {
+            TxnCommand::Scan { range, at, reverse } => {
                 let (from, to) = range.bounds()?;
-                let pairs = at.snapshot(client).await?.scan(from, to, range.limit + 1).await?;
-                print_pairs(pairs.into_iter().map(Pair::from).collect(), range.limit, json)
+                let snapshot = at.snapshot(client).await?;
+                let pairs = if reverse {
+                    snapshot.scan_reverse(to, from, range.limit + 1).await?
+                } else {
+                    snapshot.scan(from, to, range.limit + 1).await?
+                };
+                print_pairs(pairs, range.limit, reverse, json)
             }
             TxnCommand::Locks { range, resolve: true } => {
                 let (from, to) = range.bounds()?;
@@ -178,7 +219,7 @@ async fn list_locks(
         print(&lock_table(&locks))?;
     }
     match next {
-        Some(next) => note_more("locks", &Text(next.key)),
+        Some(next) => note_more("locks", "--from", &Text(next.key)),
         None if locks.is_empty() && !json => note("there are no locks"),
         None => {}
     }
@@ -187,7 +228,11 @@ async fn list_locks(
 
 fn print_commit(commit: Timestamp, json: bool) -> Result<(), CliError> {
     if json {
-        print_json(&Committed { done: true, commit_ts: commit.0 })
+        print_json(&Committed {
+            done: true,
+            commit_ts: commit.0,
+            commit_ts_text: commit.0.to_string(),
+        })
     } else {
         print(&format!("committed at {}", commit.0))
     }

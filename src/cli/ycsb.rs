@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use esker_rpc::setting::Unit;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
 use serde::Serialize;
 
 use self::target::{Mode, Target};
 use super::cluster::ClusterArguments;
 use super::error::CliError;
-use super::number::whole;
+use super::number::{amount, choice, whole};
 use super::output::{Align, one_line, print, print_json, table};
 use crate::ycsb::{
     self, Database, GIVE_UP_AFTER, Length, Options, PhaseReport, Progress, RecordShape, Workload,
@@ -68,10 +69,10 @@ pub struct YcsbArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     /// The system to measure
-    #[arg(long, global = true, value_enum, default_value_t = Target::Esker, value_name = "SYSTEM")]
+    #[arg(long, global = true, value_parser = choice::<Target>(), default_value = "esker", value_name = "SYSTEM")]
     target: Target,
     /// How Esker's client makes the requests
-    #[arg(long, global = true, value_enum, default_value_t = Mode::Raw)]
+    #[arg(long, global = true, value_parser = choice::<Mode>(), default_value = "raw")]
     mode: Mode,
     /// The directory of RocksDB's data, with --target rocksdb
     #[arg(long, global = true, value_name = "DIR")]
@@ -119,7 +120,7 @@ enum YcsbCommand {
 #[derive(Debug, Args)]
 struct DatasetArguments {
     /// One of YCSB's core workloads, or u, which only updates
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = choice::<Workload>())]
     workload: Workload,
     /// How many records are loaded
     #[arg(long, value_name = "N", default_value_t = 100_000, allow_negative_numbers = true,
@@ -131,7 +132,7 @@ struct DatasetArguments {
     threads: u64,
     /// Bytes of one field
     #[arg(long, value_name = "N", default_value_t = 100, allow_negative_numbers = true,
-          value_parser = whole(1, MAX_FIELD_SIZE))]
+          value_parser = amount(Unit::Bytes, 1, MAX_FIELD_SIZE))]
     value_size: u64,
     /// Fields of a record
     #[arg(long, value_name = "N", default_value_t = 10, allow_negative_numbers = true,
@@ -158,11 +159,11 @@ struct RunArguments {
     operations: Option<u64>,
     /// Ends after this many seconds, whatever the number of operations
     #[arg(long, value_name = "N", allow_negative_numbers = true,
-          value_parser = whole(1, MAX_SECONDS))]
+          value_parser = amount(Unit::Seconds, 1, MAX_SECONDS))]
     seconds: Option<u64>,
     /// Runs the workload for this many seconds before it measures
     #[arg(long, value_name = "SECONDS", allow_negative_numbers = true,
-          value_parser = whole(1, MAX_SECONDS))]
+          value_parser = amount(Unit::Seconds, 1, MAX_SECONDS))]
     warmup: Option<u64>,
 }
 

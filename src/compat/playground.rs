@@ -27,5 +27,11 @@ pub struct PlaygroundOptions {
 #[deprecated(since = "0.2.0", note = "use `Cluster::start` and `Cluster::stop`")]
 pub fn run(options: PlaygroundOptions) -> Result<(), Error> {
     let PlaygroundOptions { stores, placements, data_dir, port } = options;
-    playground::run(playground::PlaygroundOptions { stores, placements, data_dir, port })
+    playground::run(playground::PlaygroundOptions {
+        stores,
+        placements,
+        data_dir,
+        port,
+        ..Default::default()
+    })
 }

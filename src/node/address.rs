@@ -55,8 +55,8 @@ pub enum AddressError {
     /// There is no text.
     #[error("an address is missing: write HOST:PORT, such as 127.0.0.1:2379")]
     Empty,
-    /// The text begins with this scheme and `://`.
-    #[error("leave out the scheme `{0}://`: an address is HOST:PORT")]
+    /// The text begins with this scheme and `://`. Only `http://` is accepted.
+    #[error("leave out the scheme `{0}://`: an address is HOST:PORT, and nodes have no TLS")]
     Scheme(String),
     /// There is no colon.
     #[error("the port is missing: an address is HOST:PORT, such as 127.0.0.1:2379")]
@@ -167,9 +167,12 @@ impl Address {
         if text.is_empty() {
             return Err(AddressError::Empty);
         }
-        if let Some((scheme, _)) = text.split_once("://") {
-            return Err(AddressError::Scheme(scheme.to_owned()));
-        }
+        let text = match text.split_once("://") {
+            Some((scheme, address)) if scheme.eq_ignore_ascii_case("http") => address,
+            Some((scheme, _)) => return Err(AddressError::Scheme(scheme.to_owned())),
+            None => text,
+        };
+        let text = text.trim_end_matches('/');
         let (host, port) = text.rsplit_once(':').ok_or(AddressError::NoPort)?;
         let host = Host::from_str(host)?;
         // The parser of numbers accepts a plus sign, which an address does not have.
@@ -484,7 +487,8 @@ mod tests {
     #[test]
     fn each_fault_is_named() {
         let fault = |text: &str| text.parse::<Address>().expect_err("the address is malformed");
-        assert_eq!(fault("http://a:1"), AddressError::Scheme("http".to_owned()));
+        assert_eq!(fault("https://a:1"), AddressError::Scheme("https".to_owned()));
+        assert_eq!(" HTTP://a:1/".parse::<Address>(), "a:1".parse());
         assert_eq!(fault("localhost"), AddressError::NoPort);
         assert_eq!(fault(""), AddressError::Empty);
         assert_eq!(fault(" "), AddressError::Empty);

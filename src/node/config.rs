@@ -7,6 +7,7 @@
 //!
 //! The table is closed, because a new field would break callers. [`NodeSettings`] has later settings.
 
+mod file;
 mod machine;
 mod memory;
 mod settings;
@@ -21,7 +22,7 @@ use esker_engine::EngineOptions;
 use esker_placement::ScheduleConfig;
 use esker_raftstore::{LoadLimits, RegionSizes, StoreConfig};
 use esker_rpc::server::RequestQuota;
-use esker_rpc::setting::{OutOfRange, Spec, Unit};
+use esker_rpc::setting::{OutOfRange, Spec, Unit, canonical_name, unit_hint};
 use esker_storage::ReadLimits;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -208,7 +209,7 @@ settings! {
         "period in which every region gets a consistency check. 0: only on request";
     hot_region_requests, "hot-region-requests": Count = 5_000 in 1..=1_000_000_000,
         "requests per second from which a region may split by load";
-    hot_region_percent, "hot-region-percent": Count = 60 in 1..=100,
+    hot_region_percent, "hot-region-percent": Percent = 60 in 1..=100,
         "share of its store's requests that such a region must also have";
     schedule_interval_ms, "schedule-interval-ms": Millis = 500 in 10..=3_600_000,
         "interval of placement's scheduling rounds";
@@ -220,7 +221,7 @@ settings! {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     /// A value is not in the range of its setting, or is no whole number.
-    #[error("{name} = {value} is out of range: it is a whole number from {low} to {high}")]
+    #[error("{name} = {value} is out of range: it is a whole number from {low} to {high}{}", unit_hint(.name, .value))]
     OutOfRange {
         /// The setting, as in a file.
         name: &'static str,
@@ -369,7 +370,7 @@ impl NodeConfig {
     /// Each error names the file, and the line where there is one.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let path = path.to_owned();
-        match std::fs::read_to_string(&path) {
+        match file::read(&path) {
             Ok(text) => NodeConfig::parse(&text, path),
             Err(source) => Err(ConfigError::Unreadable { path, source }),
         }
@@ -391,20 +392,24 @@ impl NodeConfig {
         let table = DeTable::parse(text).map_err(|error| ConfigError::Malformed {
             path: path.clone(),
             line: line(error.span().map_or(0, |span| span.start)),
-            reason: error.message().to_owned(),
+            reason: format!("{}; a line is NAME = VALUE, such as workers = 4", error.message()),
         })?;
         let mut config = NodeConfig::default();
         for (key, value) in table.get_ref() {
-            let (name, line) = (key.get_ref().as_ref(), line(key.span().start));
+            let (name, line) = (canonical_name(key.get_ref()), line(key.span().start));
+            let name = name.as_str();
             let (Some(spec), Some(slot)) = (find(name), config.slot(name)) else {
                 match other(name, value) {
                     Some(Ok(())) => continue,
                     Some(Err(reason)) => return Err(ConfigError::Malformed { path, line, reason }),
-                    None => return Err(ConfigError::Unknown { path, line, name: name.to_owned() }),
+                    None => {
+                        let name = key.get_ref().to_string();
+                        return Err(ConfigError::Unknown { path, line, name });
+                    }
                 }
             };
             if slot.is_some() {
-                let reason = format!("`{}` is set twice, once under a deprecated name", spec.name);
+                let reason = format!("`{}` is set twice, under two of its names", spec.name);
                 return Err(ConfigError::Malformed { path, line, reason });
             }
             match accept(spec, name, value::from_toml(value, spec.unit), &text[value.span()]) {
@@ -565,7 +570,6 @@ mod tests {
                 "-1".to_owned(),
                 "2.5".to_owned(),
                 "true".to_owned(),
-                "\"2\"".to_owned(),
                 "[2]".to_owned(),
             ] {
                 let is_switch = find(setting.name).is_some_and(|spec| spec.unit == Unit::Bool);
@@ -579,7 +583,7 @@ mod tests {
                     "line 1: {} = {outside} is out of range: it is a whole number from {low} to {high}",
                     setting.name
                 );
-                assert!(refused.ends_with(&expected), "{refused}");
+                assert!(refused.contains(&expected), "{refused}");
             }
         }
     }
@@ -592,6 +596,9 @@ mod tests {
             ("election-timeout-ms", "1s500ms", 1_500),
             ("quiesce-idle-regions", "false", 0),
             ("idle-regions-rest", "true", 1),
+            ("idle-regions-rest", "no", 0),
+            ("election-timeout-ms", "1500", 1_500),
+            ("hot-region-percent", "70%", 70),
         ] {
             let expected = parse(&format!("{name} = {number}")).expect("a bare number");
             let quote = if typed.parse::<bool>().is_ok() { "" } else { "\"" };

@@ -151,6 +151,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     if members.is_none() && !runs_store {
         return Err(Error::NoRole);
     }
+    log_start(&builder, &directory, &address, Roles { placement: is_member, store: runs_store });
     let store_folder = runs_store.then(|| Folder::Store(directory.join(STORE_FOLDER)));
     let member_folder = members.clone().map(|members| Folder::Member {
         path: directory.join(PLACEMENT_FOLDER),
@@ -254,6 +255,31 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         tracing::error!("only the placement member of this node runs, not its store: {error}");
     }
     Ok(node)
+}
+
+/// Logs what a node starts with.
+fn log_start(builder: &NodeBuilder, directory: &Path, address: &str, roles: Roles) {
+    let roles = match roles {
+        Roles { placement: true, store: true } => "placement,store",
+        Roles { placement: true, store: false } => "placement",
+        Roles { placement: false, .. } => "store",
+    };
+    let labels: Vec<_> =
+        builder.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        data_dir = %std::path::absolute(directory).as_deref().unwrap_or(directory).display(),
+        listen = builder.listen,
+        advertise = address,
+        join = builder.join.join(","),
+        roles,
+        labels = (!labels.is_empty()).then(|| labels.join(",")),
+        "starting a node"
+    );
+    let mut settings = builder.config.effective();
+    settings.push(("pessimistic-locks-in-memory", builder.has_memory_locks.into()));
+    let settings: Vec<_> = settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    tracing::info!("effective settings: {}", settings.join(" "));
 }
 
 /// The placement member that is starting.
@@ -478,7 +504,9 @@ async fn find_placement(
 ) -> Result<PlacementClient, Error> {
     let mut waiting = Repeated::new();
     let mut timeout = FIRST_PLACEMENT_SEARCH_TIMEOUT;
+    let started = Instant::now();
     loop {
+        let is_first = timeout == FIRST_PLACEMENT_SEARCH_TIMEOUT;
         let endpoints = endpoints.to_vec();
         let found =
             PlacementClient::connect_with_dialer(Dialer::default(), endpoints, cluster, timeout)
@@ -488,7 +516,11 @@ async fn find_placement(
             Ok(client) => return Ok(client),
             // The other members may not be up yet.
             Err(error @ ClientError::PlacementUnreachable { .. }) => {
-                if let Some(times) = waiting.failed(Instant::now()) {
+                if started.elapsed() < member_bootstrap::USUAL_START_TIME {
+                    if is_first {
+                        tracing::info!("waiting for placement: {error}");
+                    }
+                } else if let Some(times) = waiting.failed(Instant::now()) {
                     tracing::warn!(times, "waiting for placement: {error}");
                 }
             }
@@ -520,8 +552,7 @@ async fn open_store(
     share: Share,
 ) -> Result<(), Error> {
     let placement = node.placement.clone();
-    let NodeConfig { memory_mib, block_cache_mib, workers, apply_workers, .. } = builder.config;
-    tracing::info!(memory_mib, block_cache_mib, workers, apply_workers, "opening the store");
+
     let options = EngineOptions { max_open_files: share.engine_files, ..builder.config.engine() };
     let registration = bootstrap::Registration {
         address: &node.address,

@@ -56,6 +56,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delays between two rounds of probes.
 pub(super) const PROBE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// The nodes of a cluster are started one after another. For so long, a wait for the others is no
+/// cause for a warning.
+pub const USUAL_START_TIME: Duration = Duration::from_secs(60);
+
 /// How long a node with a known address listens for requests for an earlier group before it helps
 /// to bootstrap one: a few times the longest wait between two such requests.
 pub const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(2);
@@ -347,6 +351,7 @@ impl PendingMember<'_> {
         let (name, others) = (self.members.name(), self.members.others());
         let mut backoff = PROBE_BACKOFF;
         let mut logged_at: Option<Instant> = None;
+        let started = Instant::now();
         loop {
             // Checked before the others are asked, because a later request may be for the very
             // group that they have bootstrapped meanwhile.
@@ -361,6 +366,7 @@ impl PendingMember<'_> {
                 }
                 return Err(error);
             }
+            let must_join = matches!(verdict, Verdict::MustJoin { .. });
             let why = match verdict {
                 Verdict::Join(identity) => return Ok(identity),
                 Verdict::Bootstrap(identity)
@@ -393,7 +399,11 @@ impl PendingMember<'_> {
                 && logged_at.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL)
             {
                 logged_at = Some(Instant::now());
-                tracing::warn!("{why}");
+                if !must_join && started.elapsed() < USUAL_START_TIME {
+                    tracing::info!("{why}");
+                } else {
+                    tracing::warn!("{why}");
+                }
             }
             tokio::time::sleep(backoff.step_exact()).await;
         }

@@ -99,7 +99,7 @@ pub async fn recover(
             format!("{name} has not opened its directory within {within} s; look at its log")
         })?;
         force_single_member(&state).await?;
-        tracing::warn!(name, ?silent, "this placement member goes on alone");
+        tracing::warn!(name, lost = silent.join(","), "this placement member goes on alone");
     }
     Ok(Survivor { name, silent })
 }

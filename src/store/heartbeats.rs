@@ -139,7 +139,11 @@ async fn send_store_heartbeat(
     match response {
         Ok(_) => {
             if let Some(over) = heartbeats.recovered(now) {
-                tracing::warn!(times = over.times, after = ?over.lasted, "placement takes the store's heartbeats again");
+                tracing::warn!(
+                    times = over.times,
+                    after_ms = over.lasted.as_millis() as u64,
+                    "placement takes the store's heartbeats again"
+                );
             }
         }
         // An operator had it emptied. It has no replica, and makes no promise to anybody.
@@ -197,6 +201,22 @@ fn micros(latency: Duration) -> u64 {
     u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1)
 }
 
+/// What a scheduling command does, for the log.
+fn describe(action: &Action) -> String {
+    let change = |change: &PeerChange| match change {
+        PeerChange::AddVoter(peer) => format!("make {peer} a voter"),
+        PeerChange::AddLearner(peer) => format!("make {peer} a learner"),
+        PeerChange::AddWitness(peer) => format!("add witness {peer}"),
+        PeerChange::Remove(peer) => format!("remove {peer}"),
+    };
+    match action {
+        Action::ChangePeers(changes) => changes.iter().map(change).collect::<Vec<_>>().join(", "),
+        Action::TransferLeader(to) => format!("transfer leadership to store {}", to.store),
+        Action::Merge(into) => format!("merge into region {into}"),
+        Action::Split(_) | Action::Halve | Action::Divide => "split".to_owned(),
+    }
+}
+
 /// Whether this change of the region is one that placement may command. A voter is made of a
 /// learner, so that an absent peer never counts for a majority. A witness is new, and the region's
 /// leader ensures that the others can decide without it. And a peer stays on its store.
@@ -222,6 +242,7 @@ fn execute_command(
     let Some(known) = store.delegates().get(region).map(|region| region.descriptor()) else {
         return;
     };
+    let command = describe(&action);
     let admin = match action {
         // The store samples it for a split key, and then splits it like any region with much load.
         Action::Divide => return store.request_load_split(region, epoch),
@@ -249,13 +270,13 @@ fn execute_command(
     };
     let (store, failures) = (store.clone(), Arc::clone(failures));
     tokio::spawn(metrics::scoped(async move {
-        match store.admin(region, epoch, admin.clone()).await {
-            Ok(_) => tracing::info!(%region, command = ?admin, "done"),
+        match store.admin(region, epoch, admin).await {
+            Ok(_) => tracing::info!(%region, command, "scheduling command executed"),
             // The command came twice, or too late.
             Err(RequestError::EpochNotMatch { .. } | RequestError::ServerIsBusy { .. }) => {}
             Err(error) => {
                 if let Some(times) = failures.commands.lock().failed(Instant::now()) {
-                    tracing::info!(%region, command = ?admin, times, %error, "scheduling command not executed");
+                    tracing::info!(%region, command, times, %error, "scheduling command not executed");
                 }
             }
         }

@@ -75,7 +75,7 @@ async fn a_malformed_address_is_refused_and_nothing_is_created() {
     let data_dir = root.path().join("data");
     for (address, fault) in [
         ("nonsense", "port is missing"),
-        ("http://127.0.0.1:2379", "leave out the scheme"),
+        ("https://127.0.0.1:2379", "leave out the scheme"),
         ("127.0.0.1:0", "is not a port"),
         ("127.0.0.1:65536", "is not a port"),
         (":2379", "host is missing"),
@@ -150,7 +150,7 @@ async fn a_setting_out_of_its_range_is_refused_and_nothing_is_created() {
         ("region-mib = 1152921504606846976", "from 1 to 1048576"),
         ("read-threads = 10000", "from 1 to 64"),
         ("workers = -1", "from 1 to 64"),
-        ("election-timeout-ms = \"1s\"", "from 100 to 60000"),
+        ("election-timeout-ms = \"1h30\"", "from 100 to 60000"),
     ] {
         std::fs::write(&file, setting).expect("the directory can be written");
         is_refused(&command, 1, &[text(&file), "line 1", setting, range]).await;

@@ -141,7 +141,7 @@ fn refused() -> Vec<(u16, &'static str, &'static str, Value)> {
         delete(400, "/pd/api/v1/store/{store}"),
         delete(400, "/pd/api/v1/store/{store}?force=true"),
         post(400, "/pd/api/v1/store/{store}/state?state=odd", json!({})),
-        post(400, "/pd/api/v1/store/{store}/label", json!({ "zone": 7 })),
+        post(400, "/pd/api/v1/store/{store}/label", json!({ "zone": [7] })),
         post(400, "/pd/api/v1/store/{store}/weight", json!({ "leader": -1, "region": 1 })),
         post(400, "/pd/api/v1/store/{store}/limit", json!({ "rate": "much" })),
         post(400, "/pd/api/v1/store/{store}/limit", json!({ "rate": 1, "type": "odd" })),

@@ -106,7 +106,7 @@ async fn a_check_of_the_rules_tells_of_regions_on_a_dead_store_and_that_no_other
     };
     says("all rules are met").await;
     doomed.kill().await;
-    let checked = says("regions with a replica that does not answer: ").await;
+    let checked = says("regions with a replica that does not respond: ").await;
     assert!(!checked.output.contains("all rules are met"), "{checked:?}");
     eventually("it has been silent for long enough", MAX_WAIT, async || {
         let finished = cluster.nodes.run(&words(format!("store remove {lost} --force"))).await;

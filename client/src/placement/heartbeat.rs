@@ -85,7 +85,7 @@ async fn run(
                 if let Some(over) = breaks.recovered(Instant::now()) {
                     tracing::info!(
                         breaks = over.times,
-                        after = ?over.lasted,
+                        after_ms = over.lasted.as_millis() as u64,
                         "the region heartbeat stream has recovered"
                     );
                 }

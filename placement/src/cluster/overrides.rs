@@ -44,6 +44,31 @@ pub enum Decision {
     },
 }
 
+impl std::fmt::Display for Decision {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Pause { name, for_ms: Some(ms) } => write!(f, "{name} is paused for {ms} ms"),
+            Self::Pause { name, for_ms: None } => write!(f, "{name} is paused"),
+            Self::Resume { name } => write!(f, "{name} is resumed"),
+            Self::Set { name, value } => write!(f, "{name} = {value}"),
+            Self::Override { name, for_ms: 0, .. } => write!(f, "{name} has its own value again"),
+            Self::Override { name, value, for_ms } => write!(f, "{name} = {value} for {for_ms} ms"),
+            Self::Store { store, change } => {
+                let parts = [
+                    change.leader_weight.map(|weight| format!("leader weight {weight} %")),
+                    change.data_weight.map(|weight| format!("data weight {weight} %")),
+                    change.leads_nothing.map(|is_evicted| {
+                        format!("leaders {}", if is_evicted { "evicted" } else { "allowed" })
+                    }),
+                    change.limits.map(|_| "new copy limits".to_owned()),
+                ];
+                let parts: Vec<_> = parts.into_iter().flatten().collect();
+                write!(f, "store {store}: {}", parts.join(", "))
+            }
+        }
+    }
+}
+
 /// What changes of what is wanted of a store. Everything else stays as it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreChange {

@@ -50,7 +50,7 @@ mod tests {
             assert_eq!((parse(typed), text(ms).as_str()), (Some(ms), typed));
         }
         assert_eq!([" OFF", "10m0s", "1d 2 h"].map(parse), [OFF, 600_000, 93_600_000].map(Some));
-        for wrong in ["", "0", "3600", "0s", "999ms", "-1h", "m", "1.5h", "1y", "99999999999999d"] {
+        for wrong in ["", "0", "3600", "0s", "999ms", "-1h", "m", "1,5h", "1y", "99999999999999d"] {
             assert_eq!(parse(wrong), None, "{wrong}");
         }
     }

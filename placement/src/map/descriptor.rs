@@ -2,6 +2,7 @@
 //! durable.
 
 use esker_model::StoreId;
+use esker_model::labels::{canonical_key, is_same};
 
 /// What an operator wants of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,16 +83,21 @@ pub struct StoreSettings {
 impl StoreSettings {
     /// Sets a label.
     pub fn label(&mut self, label: Label) {
-        self.labels.retain(|known| known.key != label.key);
+        self.labels.retain(|known| !is_same(&known.key, &label.key));
         self.labels.push(label);
     }
 
     /// The labels that count for a store that was started with these.
     pub(super) fn over(&self, started: &[Label]) -> Vec<Label> {
-        let is_set = |label: &&Label| self.labels.iter().any(|set| set.key == label.key);
+        let is_set = |label: &&Label| self.labels.iter().any(|set| is_same(&set.key, &label.key));
         let started = started.iter().filter(|label| !is_set(label));
         let set = self.labels.iter().filter(|label| !label.value.is_empty());
-        started.chain(set).cloned().collect()
+        // The descriptor keeps the store's spelling, by which an earlier release matches its rules.
+        let canonical = |label: &Label| Label {
+            key: canonical_key(&label.key),
+            value: label.value.trim().to_owned(),
+        };
+        started.chain(set).map(canonical).collect()
     }
 }
 

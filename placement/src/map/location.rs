@@ -2,6 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use esker_model::labels::is_same;
 use thiserror::Error;
 
 use super::Label;
@@ -74,7 +75,7 @@ impl Site {
 
     /// The number of a label among them.
     pub fn level(&self, label: &str) -> Option<usize> {
-        self.labels.iter().position(|known| known == label)
+        self.labels.iter().position(|known| is_same(known, label))
     }
 
     /// Whether any store says where it is.
@@ -86,8 +87,8 @@ impl Site {
     pub(super) fn place(&self, labels: &[Label]) -> Place {
         let mut place = Place::default();
         for (level, name) in self.labels.iter().enumerate() {
-            let label = labels.iter().find(|label| label.key == *name);
-            place.0[level] = label.map_or(0, |label| number(&label.value));
+            let label = labels.iter().find(|label| is_same(&label.key, name));
+            place.0[level] = label.map_or(0, |label| number(&label.value.to_ascii_lowercase()));
         }
         place
     }

@@ -1,13 +1,13 @@
 //! Label constraints: a rule's conditions on all labels of a store together.
 
-use esker_model::labels::{Constraint, Test};
+use esker_model::labels::{Constraint, Test, is_same};
 
 use crate::map::Label;
 
 /// Whether a store with these labels meets all of some constraints.
 pub fn are_met(constraints: &[Constraint], labels: &[Label]) -> bool {
     constraints.iter().all(|constraint| {
-        let label = labels.iter().find(|label| label.key == constraint.key);
+        let label = labels.iter().find(|label| is_same(&label.key, &constraint.key));
         constraint.is_met(label.map(|label| label.value.as_str()))
     })
 }
@@ -16,7 +16,7 @@ pub fn are_met(constraints: &[Constraint], labels: &[Label]) -> bool {
 pub fn contradiction(constraints: &[Constraint]) -> Option<&str> {
     let is_impossible = |one: &&Constraint| {
         let Test::In(values) = &one.test else { return false };
-        let others = || constraints.iter().filter(|other| other.key == one.key);
+        let others = || constraints.iter().filter(|other| is_same(&other.key, &one.key));
         let mut values =
             values.iter().map(|value| Some(value.as_str()).filter(|of| !of.is_empty()));
         !values.any(|value| others().all(|other| other.is_met(value)))

@@ -39,22 +39,22 @@ pub const SETTINGS: &[Setting] = &[
         write: |config, _, value| config.stores.down_after_ms = value,
     },
     Setting {
-        spec: Spec::new("leader-tolerance-percent", Unit::Count, 1..=100, "difference between stores, relative to their shares, at which leaders move"),
+        spec: Spec::new("leader-tolerance-percent", Unit::Percent, 1..=100, "difference between stores, relative to their shares, at which leaders move"),
         read: |config, _| config.leader_tolerance,
         write: |config, _, value| config.leader_tolerance = value,
     },
     Setting {
-        spec: Spec::new("data-tolerance-percent", Unit::Count, 1..=100, "difference in data at which replicas move"),
+        spec: Spec::new("data-tolerance-percent", Unit::Percent, 1..=100, "difference in data at which replicas move"),
         read: |config, _| config.data_tolerance,
         write: |config, _, value| config.data_tolerance = value,
     },
     Setting {
-        spec: Spec::new("region-tolerance-percent", Unit::Count, 1..=100, "difference in the number of replicas, empty ones included, at which replicas move"),
+        spec: Spec::new("region-tolerance-percent", Unit::Percent, 1..=100, "difference in the number of replicas, empty ones included, at which replicas move"),
         read: |config, _| config.region_tolerance,
         write: |config, _, value| config.region_tolerance = value,
     },
     Setting {
-        spec: Spec::new("hot-tolerance-percent", Unit::Count, 1..=100, "load above the average store's at which a store's hot regions move"),
+        spec: Spec::new("hot-tolerance-percent", Unit::Percent, 1..=100, "load above the average store's at which a store's hot regions move"),
         read: |config, _| config.hot_tolerance,
         write: |config, _, value| config.hot_tolerance = value,
     },
@@ -129,12 +129,12 @@ pub const SETTINGS: &[Setting] = &[
         write: |config, _, value| config.evict_batch = value as usize,
     },
     Setting {
-        spec: Spec::new("hot-target-tolerance-percent", Unit::Count, 0..=100, "load below the average store's that a store needs to receive a hot region. 0: any load below the source's"),
+        spec: Spec::new("hot-target-tolerance-percent", Unit::Percent, 0..=100, "load below the average store's that a store needs to receive a hot region. 0: any load below the source's"),
         read: |config, _| config.hot_target_tolerance,
         write: |config, _, value| config.hot_target_tolerance = value,
     },
     Setting {
-        spec: Spec::new("min-hot-byte-rate", Unit::Count, 0..=MAX_COUNT, "bytes per second below which a region is not moved or split for bytes"),
+        spec: Spec::new("min-hot-byte-rate", Unit::Bytes, 0..=MAX_COUNT, "bytes per second below which a region is not moved or split for bytes"),
         read: |config, _| config.min_hot_bytes,
         write: |config, _, value| config.min_hot_bytes = value,
     },
@@ -220,7 +220,7 @@ impl Setting {
     /// The value that an operator has typed; `None` if the setting is to be taken back. An error repeats `name`,
     /// which may be an alias.
     pub fn parse(&self, name: &str, typed: &str) -> Result<Option<u64>, SettingError> {
-        if typed == DEFAULT {
+        if typed.trim().eq_ignore_ascii_case(DEFAULT) {
             return Ok(None);
         }
         if self.spec.name == life_time::NAME {
@@ -261,8 +261,11 @@ mod tests {
         assert_eq!(setting.parse(setting.spec.name, "default"), Ok(None));
         for typed in ["-1", "2.5", "20 KiB", "1048577", "", "99999999999999999999999", "a\nb"] {
             let refused = setting.parse(setting.spec.name, typed).unwrap_err().to_string();
-            let range = "it is a whole number from 0 to 1048576, or `default`";
-            assert!(refused.ends_with(range) && refused.lines().count() == 1, "{refused}");
+            assert!(refused.contains("it is a whole number from 0 to 1048576"), "{refused}");
+            assert!(
+                refused.ends_with(", or `default`") && refused.lines().count() == 1,
+                "{refused}"
+            );
         }
         let unknown = Setting::named("merge").unwrap_err().to_string();
         assert!(unknown.starts_with("there is no setting `merge`"), "{unknown}");

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use esker_model::StoreId;
+use esker_model::labels::canonical_key;
 use esker_model::limits::MAX_LABEL_BYTES;
 use esker_rpc::proto::{esker as wire, metapb};
 use thiserror::Error;
@@ -78,7 +79,14 @@ pub async fn decommission_store(
     }
     guard
         .commit(facts, move |leader_state, _| {
-            tracing::info!(store = %id, ?how, "an operator has decided over a store");
+            let request = match how {
+                RemovalMode::Drain => "drain",
+                RemovalMode::Remove => "remove",
+                RemovalMode::Replace(_) => "replace",
+                RemovalMode::Force => "remove by force",
+                RemovalMode::Cancel => "cancel",
+            };
+            tracing::info!(store = %id, request, "a store's removal was requested or cancelled");
             let mut cluster = leader_state.cluster.write();
             cluster.stores.set(id, store.settings, now);
             if state == StoreState::Tombstone {
@@ -172,6 +180,7 @@ fn changed(
     }
     let mut seen = Vec::new();
     for metapb::StoreLabel { key, value } in request.labels {
+        let (key, value) = (canonical_key(&key), value.trim().to_owned());
         if key.is_empty() || key.len() > MAX_LABEL_BYTES || value.len() > MAX_LABEL_BYTES {
             return Err(SettingError::Label);
         }

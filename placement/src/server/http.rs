@@ -8,6 +8,7 @@
 //! The modules below only translate. Everything that changes the cluster is done by the functions that
 //! the gRPC methods use, or by those in `server/control.rs`. So it is as durable, and as checked.
 
+mod body;
 mod config;
 mod error;
 mod gc;

@@ -257,7 +257,7 @@ impl Wanted {
         let labels: BTreeSet<_> = changed.flat_map(|layer| &layer.location).collect();
         let has = |label: &String| {
             let mut known = view.stores.iter().flat_map(|store| &store.labels);
-            known.any(|known| known.key == *label)
+            known.any(|known| esker_model::labels::is_same(&known.key, label))
         };
         let mut labels = labels.into_iter().filter(|label| self.site.level(label).is_none());
         if let Some(label) = labels.find(|label| has(label)) {

@@ -54,7 +54,7 @@ pub(super) async fn decide(
     if let Err(error) = decided {
         return Ok(Some(error.to_string()));
     }
-    tracing::info!(?decision, "a user changed the scheduling");
+    tracing::info!("a user changed the scheduling: {decision}");
     leader_state.save_tuning().await?;
     Ok(None)
 }

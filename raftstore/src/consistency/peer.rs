@@ -175,9 +175,9 @@ impl Peer {
         metrics::counter!("esker_region_checks_total", "found" => worst.name()).increment(1);
         if worst == Finding::Differs {
             let differ = result.replicas.iter().filter(|replica| replica.finding == worst);
-            let stores: Vec<u64> = differ.map(|replica| replica.peer.store.0).collect();
+            let stores: Vec<_> = differ.map(|replica| replica.peer.store.to_string()).collect();
             tracing::error!(
-                region = %self.id, ?stores, index = %result.index,
+                region = %self.id, stores = stores.join(","), index = %result.index,
                 "the replicas on these stores differ, and no majority says which is right"
             );
         }

@@ -140,17 +140,17 @@ impl Worker {
         match change {
             Change::Stalled(since) => tracing::warn!(
                 %store,
-                "the disk of the log has not responded for {since:?}, and those of other stores have: \
+                "the disk of the log has not responded for {since:.1?}, and those of other stores have: \
                  this store leads no regions until its disk is healthy"
             ),
             Change::Slow(takes) => tracing::warn!(
                 %store,
-                "a write of the log takes {takes:?} here, and less on other stores: this store leads no \
+                "a write of the log takes {takes:.1?} here, and less on other stores: this store leads no \
                  regions until its disk is healthy"
             ),
             Change::Paused(lasted) => tracing::warn!(
                 %store,
-                "this store was paused for {lasted:?}, and others lead its regions: it leads none until it has \
+                "this store was paused for {lasted:.1?}, and others lead its regions: it leads none until it has \
                  run well for a while"
             ),
             Change::Healthy => tracing::warn!(%store, "the disk of the log is healthy again"),

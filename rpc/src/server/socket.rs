@@ -139,7 +139,11 @@ impl Acceptor {
             match self.connections.admit(now) {
                 Some(registration) => {
                     if let Some(over) = self.refused.recovered(now) {
-                        tracing::info!(refused = over.times, lasted = ?over.lasted, "connections are accepted again");
+                        tracing::info!(
+                            refused = over.times,
+                            lasted_ms = over.lasted.as_millis() as u64,
+                            "connections are accepted again"
+                        );
                     }
                     return Severable { stream, registration, preface: Preface::default() };
                 }

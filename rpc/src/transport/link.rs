@@ -115,7 +115,12 @@ impl State {
             let started = Instant::now();
             let on_recovered = || {
                 if let Some(over) = breaks.recovered(Instant::now()) {
-                    tracing::info!(store, breaks = over.times, after = ?over.lasted, "the stream to a store is back");
+                    tracing::info!(
+                        store,
+                        breaks = over.times,
+                        after_ms = over.lasted.as_millis() as u64,
+                        "the stream to a store is back"
+                    );
                 }
             };
             let Err(Broken { reason, unsent }) = self.send_until_broken(on_recovered).await else {

@@ -204,22 +204,37 @@ pub(super) fn start(
         };
         let outcome = match result {
             Ok(bytes) => {
-                tracing::info!(?snapshot, bytes, "sent a snapshot");
+                tracing::info!(region = snapshot.region, to_store, bytes, "sent a snapshot");
                 if let Some(over) = limits.failures.lock().recovered(Instant::now()) {
-                    tracing::info!(times = over.times, lasted = ?over.lasted, "snapshots arrive again");
+                    tracing::info!(
+                        times = over.times,
+                        lasted_ms = over.lasted.as_millis() as u64,
+                        "snapshots arrive again"
+                    );
                 }
                 metrics::counter!("esker_transport_snapshot_bytes_total").increment(bytes);
                 SnapshotOutcome::Delivered
             }
             Err(Undelivered::Waits(reason)) => {
-                tracing::debug!(?snapshot, reason, "a snapshot waits for its turn");
+                tracing::debug!(
+                    region = snapshot.region,
+                    to_store,
+                    reason,
+                    "a snapshot waits for its turn"
+                );
                 SnapshotOutcome::Failed
             }
             Err(Undelivered::Failed(reason)) => {
                 // Each snapshot is asked for again, and there are as many as the other store lacks
                 // regions.
                 if let Some(times) = limits.failures.lock().failed(Instant::now()) {
-                    tracing::warn!(?snapshot, times, reason, "could not send a snapshot");
+                    tracing::warn!(
+                        region = snapshot.region,
+                        to_store,
+                        times,
+                        reason,
+                        "could not send a snapshot"
+                    );
                 }
                 SnapshotOutcome::Failed
             }

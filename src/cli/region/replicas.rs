@@ -11,6 +11,7 @@ use esker_rpc::proto::esker as wire;
 
 use super::print_regions;
 use crate::cli::error::CliError;
+use crate::cli::number::choice;
 use crate::cli::output;
 
 /// The command waits for as long as placement goes on with a change. Placement gives each change a time by the
@@ -56,7 +57,7 @@ pub struct AddArguments {
           value_parser = super::store)]
     stores: Vec<StoreId>,
     /// The replica's role
-    #[arg(long, value_enum, default_value_t = Role::Voter)]
+    #[arg(long, value_parser = choice::<Role>(), default_value = "voter")]
     role: Role,
 }
 
@@ -110,16 +111,46 @@ pub struct MoveArguments {
 /// Well-placed replicas stay, and no replica moves to a store that fits the rules and labels worse.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  esker region scatter 2 8 10 12\n  esker region scatter 2 --reset"
+    after_help = "Examples:\n  esker region scatter 2 8 10 12\n  esker region scatter --all\n  esker region scatter 2 --reset"
 )]
 pub struct ScatterArguments {
     /// The regions
     #[arg(value_name = "ID", required = true, allow_negative_numbers = true,
           value_parser = super::region)]
     ids: Vec<RegionId>,
+    /// Scatters every region, and prints only how many have moved
+    #[arg(long, conflicts_with = "ids")]
+    all: bool,
     /// Also resets replica counts that were changed manually
     #[arg(long)]
     reset: bool,
+}
+
+/// The outcome of `scatter --all`.
+#[derive(Debug, Default, serde::Serialize)]
+struct ScatteredView {
+    regions: usize,
+    moved: Vec<u64>,
+    failed: usize,
+}
+
+async fn scatter_all(admin: &AdminClient, reset: bool, json: bool) -> Result<(), CliError> {
+    /// Placement plans for so many regions at once.
+    const MAX_GROUP_REGIONS: usize = 16_384;
+    let ids: Vec<_> = admin.regions().await?.into_iter().map(|found| found.region.id).collect();
+    let (mut view, mut first) = (ScatteredView { regions: ids.len(), ..Default::default() }, None);
+    for group in ids.chunks(MAX_GROUP_REGIONS) {
+        let scattered = watch(admin, group, admin.scatter_regions(group, reset, DEADLINE)).await?;
+        view.moved.extend(scattered.moved.iter().map(|region| region.0));
+        view.failed += scattered.failures.len();
+        first = first.or(scattered.failures.into_iter().next());
+    }
+    if json {
+        output::print_json(&view)?;
+    } else {
+        output::print(&format!("{} of {} regions have moved", view.moved.len(), view.regions))?;
+    }
+    first.map_or(Ok(()), |first| Err(CliError::NotScattered { failed: view.failed, first }))
 }
 
 impl AddArguments {
@@ -151,6 +182,9 @@ impl MoveArguments {
 
 impl ScatterArguments {
     pub async fn execute(self, admin: &AdminClient, json: bool) -> Result<(), CliError> {
+        if self.all {
+            return scatter_all(admin, self.reset, json).await;
+        }
         let scattering = admin.scatter_regions(&self.ids, self.reset, DEADLINE);
         let Scattered { regions, moved, failures } = watch(admin, &self.ids, scattering).await?;
         print_regions(admin, regions, json).await?;

@@ -234,7 +234,7 @@ impl RulesView {
         }
         if let count @ 1.. = self.silent_regions {
             text += &format!(
-                "\nregions with a replica that does not answer: {count}; it is replaced after \
+                "\nregions with a replica that does not respond: {count}; it is replaced after \
                  `store-down-after-ms`, or when its store is removed"
             );
         }
@@ -386,7 +386,7 @@ mod tests {
     fn placement_is_not_said_to_change_regions_that_wait_for_a_store() {
         let view = RulesView { stranded_regions: 2, silent_regions: 5, is_partial: true, ..view() };
         let text = view.text();
-        for output in ["no store is free: 2; ", "does not answer: 5; ", "no time to check all"] {
+        for output in ["no store is free: 2; ", "does not respond: 5; ", "no time to check all"] {
             assert!(text.contains(output), "{text}");
         }
         assert!(!text.contains("placement changes"), "{text}");
@@ -425,7 +425,7 @@ mod tests {
         let output = checked(view(), &[4, 7], 0, 3);
         let lines: Vec<_> = output.lines().collect();
         assert!(lines[0].contains("a copy less: 1, such as region 1;"), "{output}");
-        assert!(lines[1].starts_with("stores 4, 7 do not answer") && lines.len() == 2, "{output}");
+        assert!(lines[1].starts_with("stores 4, 7 do not respond") && lines.len() == 2, "{output}");
     }
 
     #[test]

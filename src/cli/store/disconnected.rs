@@ -17,10 +17,10 @@ pub fn silent_stores(stores: &[u64]) -> Option<String> {
     match &ids[..] {
         [] => None,
         [one] => Some(format!(
-            "store {one} does not answer, and replicas that need it wait: start it, or another store"
+            "store {one} does not respond, and replicas that need it wait: start it, or another store"
         )),
         several => Some(format!(
-            "stores {} do not answer, and replicas that need them wait: start them, or other stores",
+            "stores {} do not respond, and replicas that need them wait: start them, or other stores",
             several.join(", ")
         )),
     }

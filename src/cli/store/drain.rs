@@ -154,7 +154,7 @@ mod tests {
         all.push(known(7, Up, Disconnected));
         assert_eq!(
             progress_line(StoreId(4), &all[0], &all),
-            "store 4: 7 replicas are left (0 B); store 7 does not answer, and replicas that need it \
+            "store 4: 7 replicas are left (0 B); store 7 does not respond, and replicas that need it \
              wait: start it, or another store"
         );
     }

@@ -1,4 +1,5 @@
 //! Locks and versions as tables and as JSON. Timestamps are whole numbers, as commands take them.
+//! In JSON each also appears as text, for readers that would round it.
 
 use std::fmt;
 
@@ -35,6 +36,7 @@ pub struct LockView {
     key: Text,
     kind: &'static str,
     start_ts: u64,
+    start_ts_text: String,
     primary: Text,
     age_ms: u64,
     ttl_ms: u64,
@@ -47,6 +49,7 @@ impl LockView {
             key: Text(lock.key),
             kind: kind(lock.change),
             start_ts: lock.start_ts.0,
+            start_ts_text: lock.start_ts.0.to_string(),
             primary: Text(lock.primary),
             age_ms: age_ms(lock.start_ts, now),
             ttl_ms: u64::try_from(lock.ttl.as_millis()).unwrap_or(u64::MAX),
@@ -88,7 +91,9 @@ pub struct HistoryView {
 struct VersionView {
     kind: &'static str,
     commit_ts: u64,
+    commit_ts_text: String,
     start_ts: u64,
+    start_ts_text: String,
     age_ms: u64,
     value: Option<Text>,
 }
@@ -98,7 +103,9 @@ impl HistoryView {
         let versions = history.versions.into_iter().map(|version| VersionView {
             kind: kind(version.change),
             commit_ts: version.commit_ts.0,
+            commit_ts_text: version.commit_ts.0.to_string(),
             start_ts: version.start_ts.0,
+            start_ts_text: version.start_ts.0.to_string(),
             age_ms: age_ms(version.commit_ts, now),
             value: version.value.map(Text),
         });

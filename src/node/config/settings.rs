@@ -4,11 +4,11 @@
 
 use std::path::{Path, PathBuf};
 
-use esker_rpc::setting::{Spec, Unit};
+use esker_rpc::setting::{Spec, Unit, canonical_name};
 use toml::Spanned;
 use toml::de::DeValue;
 
-use super::{ConfigError, NodeConfig, SPECS, accept, find, value};
+use super::{ConfigError, NodeConfig, SPECS, accept, file, find, value};
 use crate::error::{Cause, ErrorKind};
 use crate::node::descriptors;
 
@@ -89,10 +89,21 @@ impl NodeSettings {
     /// Each error names the file, and the line where there is one.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let path = path.to_owned();
-        match std::fs::read_to_string(&path) {
+        match file::read(&path) {
             Ok(text) => NodeSettings::parse(&text, path),
             Err(source) => Err(ConfigError::Unreadable { path, source }),
         }
+    }
+
+    /// Every setting with the value that a node alone on this machine would have.
+    #[cfg(feature = "cli")]
+    pub(crate) fn effective(&self) -> Vec<(&'static str, u64)> {
+        let NodeSettings { config, max_descriptors, pessimistic_locks_in_memory } = self;
+        let mut all = config.clone().sized_for(super::Machine::shared_by(1)).effective();
+        let limit = descriptors::current();
+        all.push((DESCRIPTORS_SPEC.name, max_descriptors.map_or(limit, |most| most.min(limit))));
+        all.push((MEMORY_LOCKS_SPEC.name, pessimistic_locks_in_memory.unwrap_or(false).into()));
+        all
     }
 
     fn parse(text: &str, path: PathBuf) -> Result<Self, ConfigError> {
@@ -109,8 +120,12 @@ impl NodeSettings {
     /// # Errors
     /// When there is no such setting, or the value is refused. Nothing has changed then.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), Cause> {
+        let (name, value) = (canonical_name(name), value.trim());
+        let name = name.as_str();
         let parsed = DeValue::parse(value)
-            .unwrap_or_else(|_| Spanned::new(0..value.len(), DeValue::String(value.into())));
+            .ok()
+            .filter(|_| !value::needs_quotes(value))
+            .unwrap_or_else(|| Spanned::new(0..value.len(), DeValue::String(value.into())));
         let outcome = match (find(name).zip(self.config.slot(name)), setter(name)) {
             (Some((spec, slot)), _) => {
                 accept(spec, name, value::from_toml(&parsed, spec.unit), value)

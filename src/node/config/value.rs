@@ -1,6 +1,6 @@
 //! A setting's value as a file or serde gives it, and its conversion to the setting's unit.
 
-use esker_rpc::setting::{Unit, parse_number};
+use esker_rpc::setting::Unit;
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 use toml::de::DeValue;
@@ -38,13 +38,22 @@ impl Value {
     }
 }
 
+/// Whether this is a word or an amount with its unit, which TOML has only in quotes.
+pub(super) fn needs_quotes(typed: &str) -> bool {
+    let is_toml = matches!(typed, "true" | "false")
+        || ["0x", "0o", "0b"].iter().any(|radix| typed.len() > 2 && typed.starts_with(radix));
+    !is_toml
+        && typed.contains(|it: char| it.is_alphabetic() || it == '%')
+        && typed.chars().all(|it| it.is_alphanumeric() || " ._%/".contains(it))
+}
+
 /// A TOML value as a whole number of `unit`; `None` if it is none.
 pub(super) fn from_toml(value: &Spanned<DeValue<'_>>, unit: Unit) -> Option<u64> {
     let form = match value.get_ref() {
         DeValue::Integer(it) => Form::Number(u64::from_str_radix(it.as_str(), it.radix()).ok()?),
         DeValue::Boolean(is_on) => Form::Bool(*is_on),
-        // Whoever quotes a number has probably forgotten its unit.
-        DeValue::String(text) if parse_number(text).is_none() => Form::Text(text.to_string()),
+        DeValue::Float(number) => Form::Text(number.as_str().to_owned()),
+        DeValue::String(text) => Form::Text(text.to_string()),
         _ => return None,
     };
     Value(form).in_unit(unit)

@@ -40,7 +40,10 @@ fn read_help(command: &str, help: &str, facts: &mut Facts) -> Vec<String> {
             "Example:" | "Examples:" => continue,
             "Commands:" => {
                 add(format!("subcommand {names}"));
-                subcommands.push(format!("{command} {names}"));
+                // `help` has no help of its own.
+                if names != "help" {
+                    subcommands.push(format!("{command} {names}"));
+                }
                 continue;
             }
             "Arguments:" => {

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use esker_model::labels::canonical_key;
+use esker_rpc::setting::{canonical_name, parse_bool};
 use serde_json::{Map, Value, json};
 
 use super::scheduler::{Activity, activity, pause_schedulers};
@@ -208,7 +210,8 @@ pub async fn change_scheduler_settings(
     let known = || OF_SCHEDULERS.iter().filter(|(of, ..)| *of == scheduler);
     let mut changes = Vec::new();
     for (name, value) in sent {
-        let Some((_, _, own, form)) = known().find(|(_, known, ..)| known == name) else {
+        let Some((_, _, own, form)) = known().find(|(_, known, ..)| *known == canonical_name(name))
+        else {
             let names: Vec<_> = known().map(|(_, name, ..)| *name).collect();
             let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
             let why = format!("{scheduler} has no setting `{name}`; it has: {names}");
@@ -232,8 +235,8 @@ pub fn replication_settings(leader_state: &LeaderState) -> Value {
 }
 
 /// The name of a setting without that of its group.
-fn short(name: &str) -> &str {
-    name.rsplit('.').next().unwrap_or_default()
+fn short(name: &str) -> String {
+    canonical_name(name.rsplit('.').next().unwrap_or_default())
 }
 
 /// A value as a user would type it. Tools send every number as a float, so `4.0` is `4`.
@@ -246,7 +249,7 @@ fn text(value: &Value) -> String {
 }
 
 /// The settings that a body names. They may be nested in their groups, as the whole configuration is shown.
-fn flattened(sent: &Map<String, Value>) -> Vec<(&str, &Value)> {
+fn flattened(sent: &Map<String, Value>) -> Vec<(String, &Value)> {
     let mut all = Vec::new();
     for (name, value) in sent {
         match value {
@@ -268,25 +271,32 @@ pub async fn change_settings(
     }
     let (mut labels, mut isolation, mut changes, mut switch) = (None, None, Vec::new(), None);
     for (name, value) in sent {
+        let name = name.as_str();
         if let Some((_, only, instead)) = FIXED.iter().find(|(fixed, ..)| *fixed == name) {
-            if text(value) != *only {
+            let typed = text(value);
+            let is_same_switch = parse_bool(only).is_some_and(|it| parse_bool(&typed) == Some(it));
+            if !is_same_switch && !typed.trim().eq_ignore_ascii_case(only) {
                 return Err(unsupported(&format!("`{name}` is always {only}: {instead}")));
             }
             continue;
         }
         match name {
             LOCATION_LABELS => {
-                let typed = value.as_str().ok_or_else(|| {
+                let listed = |all: &Vec<Value>| {
+                    Some(all.iter().map(Value::as_str).collect::<Option<Vec<_>>>()?.join(","))
+                };
+                let typed = value.as_str().map(str::to_owned).or_else(|| listed(value.as_array()?));
+                let typed = typed.ok_or_else(|| {
                     Refusal::invalid(format!("`{name}` is a text with commas, such as `zone,host`"))
                 })?;
-                let typed = typed.split(',').map(|label| label.trim().to_owned());
+                let typed = typed.split(',').map(canonical_key);
                 // Without any label, no place is told from another.
                 labels = Some(typed.filter(|label| !label.is_empty()).collect());
             }
-            ISOLATION => isolation = Some(text(value)),
+            ISOLATION => isolation = Some(canonical_key(&text(value))),
             LOCATION_REPLACEMENT => {
-                let why = |_| Refusal::invalid(format!("`{name}` is true or false"));
-                let is_wanted: bool = text(value).parse().map_err(why)?;
+                let why = || Refusal::invalid(format!("`{name}` is true or false"));
+                let is_wanted = parse_bool(&text(value)).ok_or_else(why)?;
                 let name = Scheduler::Place.name().to_owned();
                 switch = match (is_wanted, activity(leader_state, Scheduler::Place)) {
                     (true, Activity::Removed) => Some(Decision::Resume { name }),
@@ -315,13 +325,14 @@ pub async fn change_settings_for(
 ) -> Result<(), Refusal> {
     let (mut held_back, mut overrides) = (BTreeSet::new(), Vec::new());
     for (name, value) in flattened(sent) {
+        let name = name.as_str();
         let scheduler = PAUSES.iter().find(|(known, _)| *known == name).map(|(_, of)| *of);
         if scheduler.is_none() && !OVERRIDDEN.contains(&name) {
             return Err(unsupported(&format!(
                 "`{name}` cannot be changed for a while: change it, and change it back"
             )));
         }
-        let is_off = ["0", "false"].contains(&text(value).as_str());
+        let is_off = parse_bool(&text(value)) == Some(false);
         held_back.extend(scheduler.filter(|_| is_off || seconds == 0));
         if name == LOCATION_REPLACEMENT {
             continue;

@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use axum::routing::get;
 use axum::{Extension, Json, Router};
+use esker_rpc::setting::Unit;
 use serde_json::{Value, json};
 
+use super::body::is_remark;
 use super::input::{JsonObject, Query};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::server::{Shared, control};
@@ -21,7 +23,8 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/config/schedule", get(schedule).post(change))
         .route("/pd/api/v1/config/replicate", get(replicate).post(change))
         .route("/pd/api/v1/config/pd-server", get(server))
-        .route("/pd/api/v1/config/replication-mode", get(mode).post(change_mode))
+        // During a rolling update, `tiup` sends schedule limits here, as `{"set": {NAME: VALUE}}`.
+        .route("/pd/api/v1/config/replication-mode", get(mode).post(change))
         .route("/pd/api/v1/config/cluster-version", get(version))
         .route("/pd/api/v1/config/region-label/rules", get(region_labels))
 }
@@ -53,10 +56,12 @@ async fn change(
     query: Query,
     mut sent: JsonObject,
 ) -> JsonResult {
+    query.only(&["ttlSecond"])?;
+    sent.0.retain(|name, _| !is_remark(name));
     // It comes back with a configuration that was fetched and edited.
     let version = leader_state.features.version().to_string();
     sent.0.retain(|name, value| name != "cluster-version" || *value != version);
-    match query.number("ttlSecond", 0..=MAX_CHANGED_S)? {
+    match query.amount("ttlSecond", Unit::Seconds, 0..=MAX_CHANGED_S)? {
         Some(seconds) => control::change_settings_for(&leader_state, &sent.0, seconds).await?,
         None => control::change_settings(&leader_state, &sent.0).await?,
     }
@@ -78,13 +83,6 @@ async fn server() -> Json<Value> {
 
 async fn mode() -> Json<Value> {
     Json(json!({ "replication-mode": "majority" }))
-}
-
-/// During a rolling update, `tiup` sends schedule limits here, as `{"set": {NAME: VALUE}}`.
-async fn change_mode(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
-    let changes = sent.0.get("set").and_then(Value::as_object).unwrap_or(&sent.0);
-    control::change_settings(&leader_state, changes).await?;
-    Ok(DONE)
 }
 
 async fn version(Extension(leader_state): LeaderExtension) -> Json<Value> {

@@ -7,6 +7,7 @@ use axum::{Extension, Json, Router};
 use esker_rpc::proto::pdpb;
 use serde_json::{Value, json};
 
+use super::body::{Kind, NUMBER};
 use super::error::ApiError;
 use super::input::{InPath, JsonObject};
 use super::{DONE, JsonResult, LeaderExtension};
@@ -68,18 +69,16 @@ async fn raise_timestamps(
     Extension(leader_state): LeaderExtension,
     sent: JsonObject,
 ) -> JsonResult {
-    let is_forced = match sent.0.get("force-use-larger") {
-        None => false,
-        Some(Value::Bool(is_forced)) => *is_forced,
-        Some(_) => return Err(ApiError::invalid("`force-use-larger` is neither true nor false")),
-    };
-    let raised = control::raise_timestamps(&leader_state, sent.digits("tso")?, is_forced).await;
+    let sent = sent.only(&[("tso", NUMBER), ("force-use-larger", Kind::Bool)])?;
+    let is_forced = sent.0.get("force-use-larger") == Some(&Value::Bool(true));
+    let raised = control::raise_timestamps(&leader_state, sent.number("tso")?, is_forced).await;
     raised.map_err(|refused| ApiError::from(refused).forbidden())?;
     Ok(DONE)
 }
 
 async fn raise_ids(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
-    let raised = control::raise_ids(&leader_state, sent.digits("id")?).await;
+    let sent = sent.only(&[("id", NUMBER)])?;
+    let raised = control::raise_ids(&leader_state, sent.number("id")?).await;
     raised.map_err(|refused| ApiError::from(refused).forbidden())?;
     Ok(DONE)
 }

@@ -12,10 +12,12 @@ use bytes::Bytes;
 use esker_model::limits::{MAX_BOUND_BYTES, MAX_ID};
 use esker_model::{KeyRange, MemberId, RegionId, StoreId};
 use esker_rpc::convert;
+use esker_rpc::setting::{Unit, parse_bool};
 use percent_encoding::percent_decode;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
+use super::body::{self, Field};
 use super::error::ApiError;
 use crate::keyspaces::MAX_KEYSPACE_ID;
 
@@ -43,7 +45,8 @@ fn checked_key(key: Vec<u8>) -> Result<Bytes, ApiError> {
 
 /// A key in hexadecimal.
 pub fn hex_key(text: &[u8]) -> Result<Bytes, ApiError> {
-    let key = hex::decode(text).map_err(|_| {
+    let digits = text.trim_ascii();
+    let key = hex::decode(digits.strip_prefix(b"0x").unwrap_or(digits)).map_err(|_| {
         let text = esker_rpc::display_key(text);
         ApiError::invalid(format!("{text} is no key in hexadecimal"))
     })?;
@@ -119,8 +122,20 @@ impl Query {
         Self(pairs.collect())
     }
 
+    /// Refuses a parameter that the endpoint does not know, and would otherwise ignore.
+    pub fn only(&self, names: &[&str]) -> Result<(), ApiError> {
+        let is_known = |sent: &str| names.iter().any(|name| body::is_spelling(sent, name));
+        match self.0.iter().find(|(sent, _)| !is_known(sent) && !body::is_remark(sent)) {
+            Some((sent, _)) => Err(body::unknown("parameter", sent, names)),
+            None => Ok(()),
+        }
+    }
+
     fn get(&self, name: &str) -> Option<&[u8]> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_slice())
+        self.0
+            .iter()
+            .find(|(sent, _)| body::is_spelling(sent, name))
+            .map(|(_, value)| value.as_slice())
     }
 
     /// Whether the name is there, with whatever value.
@@ -130,16 +145,14 @@ impl Query {
 
     /// Yes or no. No where the name is missing.
     pub fn flag(&self, name: &str) -> Result<bool, ApiError> {
-        match self.text(name).as_str() {
-            "" | "false" => Ok(false),
-            "true" => Ok(true),
-            other => Err(ApiError::invalid(format!("{name} = {other} is neither true nor false"))),
-        }
+        let text = self.text(name);
+        let flag = if text.is_empty() { Some(false) } else { parse_bool(&text) };
+        flag.ok_or_else(|| ApiError::invalid(format!("{name} = {text} is neither true nor false")))
     }
 
     /// All values under a name.
     pub fn texts(&self, name: &str) -> Vec<String> {
-        let values = self.0.iter().filter(|(known, _)| known == name);
+        let values = self.0.iter().filter(|(sent, _)| body::is_spelling(sent, name));
         values.map(|(_, value)| String::from_utf8_lossy(value).into_owned()).collect()
     }
 
@@ -150,14 +163,25 @@ impl Query {
 
     /// A number, if the name is there.
     pub fn number(&self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, ApiError> {
+        self.amount(name, Unit::Count, range)
+    }
+
+    /// A number of a unit, if the name is there.
+    pub fn amount(
+        &self,
+        name: &str,
+        unit: Unit,
+        range: RangeInclusive<u64>,
+    ) -> Result<Option<u64>, ApiError> {
         let text = self.text(name);
-        match text.parse::<u64>() {
+        match unit.parse(&text) {
             _ if text.is_empty() => Ok(None),
-            Ok(number) if range.contains(&number) => Ok(Some(number)),
+            Some(number) if range.contains(&number) => Ok(Some(number)),
             _ => Err(ApiError::invalid(format!(
-                "{name} = {text} is out of range: it is a whole number from {} to {}",
+                "{name} = {text} is out of range: it is a whole number from {} to {}{}",
                 range.start(),
-                range.end()
+                range.end(),
+                unit.other_forms()
             ))),
         }
     }
@@ -198,17 +222,24 @@ impl Query {
 
 /// A body of JSON, whatever content type it claims to have.
 #[derive(Debug, Default)]
-pub struct JsonBody<T = Value>(pub T);
+pub struct JsonBody(pub Value);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
+impl JsonBody {
+    /// The body as an object with these fields, or as a list of such.
+    pub fn read<T: DeserializeOwned>(mut self, fields: &[Field]) -> Result<T, ApiError> {
+        body::conform_all(&mut self.0, fields)?;
+        serde_json::from_value(self.0)
+            .map_err(|error| ApiError::invalid(format!("the body cannot be read: {error}")))
+    }
+}
+
+impl<S: Send + Sync> FromRequest<S> for JsonBody {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        let body = Bytes::from_request(request, state).await;
-        let body = body.map_err(|error| ApiError::unread(error.status(), error.body_text()))?;
-        let json = serde_json::from_slice(&body);
-        json.map(Self)
-            .map_err(|error| ApiError::invalid(format!("the body cannot be read: {error}")))
+        let sent = Bytes::from_request(request, state).await;
+        let sent = sent.map_err(|error| ApiError::unread(error.status(), error.body_text()))?;
+        body::parse(&sent).map(Self)
     }
 }
 
@@ -220,7 +251,7 @@ impl<S: Send + Sync> FromRequest<S> for JsonObject {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        match JsonBody::<Value>::from_request(request, state).await?.0 {
+        match JsonBody::from_request(request, state).await?.0 {
             Value::Object(object) => Ok(Self(object)),
             _ => Err(ApiError::invalid("the body is JSON, and no object")),
         }
@@ -236,19 +267,23 @@ fn id(value: &Value) -> Option<u64> {
 }
 
 impl JsonObject {
+    /// The object with these fields in their own spellings and types. Any other field is refused.
+    pub fn only(mut self, fields: &[Field]) -> Result<Self, ApiError> {
+        body::conform(&mut self.0, fields)?;
+        Ok(self)
+    }
+
+    /// Whether the field is there with a list that is not empty.
+    pub fn lists(&self, name: &str) -> bool {
+        self.0.get(name).and_then(Value::as_array).is_some_and(|list| !list.is_empty())
+    }
+
     pub fn text(&self, name: &str) -> Result<&str, ApiError> {
         self.0.get(name).and_then(Value::as_str).ok_or_else(|| wrong(name, "text"))
     }
 
     pub fn number(&self, name: &str) -> Result<u64, ApiError> {
         self.0.get(name).and_then(Value::as_u64).ok_or_else(|| wrong(name, "whole number"))
-    }
-
-    /// A number that may have more digits than tools trust a number in JSON with. So it is a text.
-    pub fn digits(&self, name: &str) -> Result<u64, ApiError> {
-        let known = self.0.get(name);
-        let number = known.and_then(|known| known.as_str()?.parse().ok());
-        number.or_else(|| known?.as_u64()).ok_or_else(|| wrong(name, "whole number in quotes"))
     }
 
     /// A number that is not negative, and not infinite.
@@ -294,7 +329,10 @@ impl JsonObject {
         let key = |name: &str| Some(hex_key(self.0.get(name)?.as_str()?.as_bytes()));
         match (key("start_key"), key("end_key")) {
             (Some(start), Some(end)) => range(start?, end?).map(Some),
-            _ => Ok(None),
+            (None, None) => Ok(None),
+            _ => Err(ApiError::invalid(
+                "a range has both `start_key` and `end_key`, which may be empty",
+            )),
         }
     }
 }

@@ -8,6 +8,7 @@ use axum::{Extension, Json, Router};
 use esker_rpc::proto::keyspacepb::KeyspaceState;
 use serde_json::{Value, json};
 
+use super::body::{Kind, scalar};
 use super::error::ApiError;
 use super::input::{InPath, JsonObject, MAX_LIMIT, Query};
 use super::json::keyspace_json;
@@ -39,12 +40,13 @@ fn settings(sent: &JsonObject, name: &str) -> Result<Settings, ApiError> {
     let settings = settings.iter().map(|(name, value)| match value {
         Value::Null => Ok((name.clone(), None)),
         Value::String(text) => Ok((name.clone(), Some(text.clone()))),
-        _ => Err(wrong()),
+        other => Ok((name.clone(), Some(scalar(other).ok_or_else(wrong)?))),
     });
     settings.collect()
 }
 
 async fn create(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
+    let sent = sent.only(&[("name", Kind::Text), ("config", Kind::Any)])?;
     let config = settings(&sent, "config")?.into_iter();
     let config: HashMap<_, _> = config.filter_map(|(name, value)| Some((name, value?))).collect();
     let keyspace = keyspace::create(&leader_state, sent.text("name")?, config).await?;
@@ -53,6 +55,7 @@ async fn create(Extension(leader_state): LeaderExtension, sent: JsonObject) -> J
 
 /// A part of the key spaces. The token for the next part is the id of the first one in it.
 async fn list(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
+    query.only(&["page_token", "limit"])?;
     let from = query.number("page_token", 0..=u64::from(MAX_KEYSPACE_ID))?.unwrap_or_default();
     let limit = query.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT) as usize;
     let from = u32::try_from(from).unwrap_or(MAX_KEYSPACE_ID);
@@ -78,6 +81,7 @@ async fn configure(
     InPath(name): InPath,
     sent: JsonObject,
 ) -> JsonResult {
+    let sent = sent.only(&[("config", Kind::Any), ("preconditions", Kind::Any)])?;
     let (changes, expected) = (settings(&sent, "config")?, settings(&sent, "preconditions")?);
     if changes.is_empty() {
         return Err(ApiError::invalid("`config` names no setting"));
@@ -91,6 +95,7 @@ async fn set_state(
     InPath(name): InPath,
     sent: JsonObject,
 ) -> JsonResult {
+    let sent = sent.only(&[("state", Kind::Text)])?;
     let text = sent.text("state")?;
     let state = KeyspaceState::from_str_name(&text.to_ascii_uppercase())
         .ok_or_else(|| ApiError::invalid(format!("`{text}` is no state of a key space")))?;

@@ -11,6 +11,7 @@ use axum::{Extension, Json, Router};
 use bytes::Bytes;
 use esker_model::limits::MAX_ID;
 use esker_model::{KeyRange, RegionReport, ReplicaCounts, Role, StoreId};
+use esker_rpc::setting::Unit;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
@@ -56,6 +57,7 @@ async fn of_store(
     query: Query,
 ) -> Result<Response, ApiError> {
     let store = id.store()?;
+    query.only(&["type"])?;
     let is_listed: Filter = match query.text("type").as_str() {
         "" | "all" => Box::new(move |report| report.region.peer_on(store).is_some()),
         "leader" => Box::new(move |report| report.leader.store == store),
@@ -148,11 +150,13 @@ async fn histogram(
 }
 
 async fn sizes(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
-    let step = query.number("bound", 1..=MAX_ID)?.unwrap_or(1);
+    query.only(&["bound"])?;
+    let step = query.amount("bound", Unit::Mib, 1..=MAX_ID)?.unwrap_or(1);
     Ok(Json(histogram(&leader_state, step, |report| report.approximate_size.div_ceil(MIB)).await))
 }
 
 async fn key_counts(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
+    query.only(&["bound"])?;
     let step = query.number("bound", 1..=MAX_ID)?.unwrap_or(DEFAULT_HISTOGRAM_STEP_KEYS);
     Ok(Json(histogram(&leader_state, step, |report| report.approximate_keys).await))
 }
@@ -189,6 +193,7 @@ fn is_replicated(view: &View<'_>, report: &RegionReport) -> bool {
 
 /// Whether all regions of a range are replicated as they are to be. Its keys are in hexadecimal.
 async fn replicated(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
+    query.only(&["startKey", "endKey"])?;
     let range = range(query.hex_key("startKey")?, query.hex_key("endKey")?)?;
     let (mut is_known, mut is_done) = (false, true);
     let mut walk = RegionScan::new(&leader_state, range);
@@ -251,6 +256,7 @@ async fn top(
         }
         _ => return Err(ApiError::unknown(format!("there is no list of regions by `{sort_by}`"))),
     };
+    query.only(&["limit"])?;
     let reports = greatest(&leader_state, query.limit()?, measure).await;
     Ok(Json(regions_json(&reports)))
 }
@@ -269,6 +275,7 @@ struct Share {
 
 /// How many regions a range has, how large they are, and which stores have them.
 async fn stats(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
+    query.only(&["start_key", "end_key", "format", "count"])?;
     let range = range(query.key("start_key")?, query.key("end_key")?)?;
     let (mut count, mut empty, mut size, mut keys) = (0u64, 0u64, 0u64, 0u64);
     let mut shares: BTreeMap<u64, Share> = BTreeMap::new();

@@ -6,8 +6,10 @@ use axum::routing::get;
 use axum::{Extension, Json, Router};
 use esker_model::{NewReplica, Region, ReplicaChanges, ReplicaKind, StoreId};
 use esker_rpc::proto::pdpb;
+use esker_rpc::setting::canonical_name;
 use serde_json::Value;
 
+use super::body::{Field, Kind, NUMBER, is_spelling};
 use super::error::ApiError;
 use super::input::{InPath, JsonObject, Query};
 use super::json::time;
@@ -43,6 +45,7 @@ fn kind(operator: &Operator) -> &'static str {
 }
 
 async fn running(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
+    query.only(&["kind", "object"])?;
     let kinds = query.texts("kind");
     if let Some(other) = kinds.iter().find(|kind| !KINDS.contains(&kind.as_str())) {
         let known = KINDS.join(", ");
@@ -72,6 +75,7 @@ async fn of_region(Extension(leader_state): LeaderExtension, id: InPath) -> Json
 
 /// The last operators that ended, or those that ended after a time in seconds.
 async fn records(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
+    query.only(&["from"])?;
     let from_ms = query.number("from", 0..=1 << 40)?.unwrap_or(0) * 1_000;
     let (now, wall_ms) = (leader_state.clock.awake(), leader_state.clock.wall_ms());
     let record = |ended: &Finished| {
@@ -121,11 +125,12 @@ fn onto(region: &Region, stores: &[StoreId]) -> ReplicaChanges {
 /// What a body asks to change of a region's replicas. `None` for an operator of another name.
 fn changes(
     leader_state: &LeaderState,
+    name: &str,
     sent: &JsonObject,
 ) -> Result<Option<ReplicaChanges>, ApiError> {
     let mut changes = ReplicaChanges::default();
     let new = |kind| Ok::<_, ApiError>(vec![NewReplica { store: sent.store("store_id")?, kind }]);
-    match sent.text("name")? {
+    match name {
         "transfer-leader" => changes.leader = Some(sent.store("to_store_id")?),
         "transfer-peer" => {
             changes.moved = vec![(sent.store("from_store_id")?, sent.store("to_store_id")?)];
@@ -151,19 +156,47 @@ fn changes(
     Ok(Some(changes))
 }
 
+/// The fields of a request for an operator, besides its name.
+fn fields(name: &str) -> Option<&'static [Field]> {
+    const REGION: Field = ("region_id", NUMBER);
+    let fields: &[Field] = match name {
+        "transfer-leader" => &[REGION, ("to_store_id", NUMBER)],
+        "transfer-peer" => &[REGION, ("from_store_id", NUMBER), ("to_store_id", NUMBER)],
+        "transfer-region" => &[REGION, ("to_store_ids", Kind::Ids), ("peer_roles", Kind::Any)],
+        "add-peer" | "add-learner" | "remove-peer" => &[REGION, ("store_id", NUMBER)],
+        "merge-region" => &[("source_region_id", NUMBER), ("target_region_id", NUMBER)],
+        "split-region" => &[REGION, ("policy", Kind::Word), ("keys", Kind::Any)],
+        "scatter-region" => &[REGION, ("group", Kind::Any)],
+        _ => return None,
+    };
+    Some(fields)
+}
+
 /// Begins the operator that the body names.
-async fn begin(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
-    if let Some(changes) = changes(&leader_state, &sent)? {
+async fn begin(Extension(leader_state): LeaderExtension, mut sent: JsonObject) -> JsonResult {
+    let field = sent.0.keys().find(|field| is_spelling(field, "name")).cloned();
+    let field = field.as_deref().unwrap_or("name");
+    let name = canonical_name(sent.text(field)?);
+    sent.0.remove(field);
+    if name == "scatter-regions" {
+        return spread(&leader_state, sent, "region_ids").await;
+    }
+    let unknown = || ApiError::invalid(format!("there is no operator `{name}`"));
+    let sent = sent.only(fields(&name).ok_or_else(unknown)?)?;
+    if let Some(changes) = changes(&leader_state, &name, &sent)? {
         control::change_replicas(&leader_state, sent.region("region_id")?, changes).await?;
         return Ok(DONE);
     }
-    match sent.text("name")? {
+    match name.as_str() {
         "merge-region" => {
             let (from, into) = ("source_region_id", "target_region_id");
             control::merge(&leader_state, sent.region(from)?, sent.region(into)?)?;
         }
         "split-region" => {
             let keys = match sent.text("policy")? {
+                "scan" | "approximate" if sent.lists("keys") => {
+                    return Err(ApiError::invalid("`keys` needs the policy usekey"));
+                }
                 "scan" | "approximate" => Vec::new(),
                 "usekey" => sent.keys("keys")?,
                 other => {
@@ -180,8 +213,7 @@ async fn begin(Extension(leader_state): LeaderExtension, sent: JsonObject) -> Js
                 return Err(ApiError::invalid(why.as_str()));
             }
         }
-        "scatter-regions" => return spread(&leader_state, &sent, "region_ids").await,
-        other => return Err(ApiError::invalid(format!("there is no operator `{other}`"))),
+        _ => return Err(unknown()),
     }
     Ok(DONE)
 }

@@ -9,6 +9,7 @@ use axum::{Extension, Json, Router};
 use esker_model::RegionReport;
 use serde_json::{Value, json};
 
+use super::body::Kind;
 use super::error::ApiError;
 use super::input::{InPath, JsonObject, Query, range};
 use super::json::{region_json, regions_json};
@@ -38,6 +39,7 @@ async fn by_id(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResu
 }
 
 async fn by_key(Extension(leader_state): LeaderExtension, uri: Uri, query: Query) -> JsonResult {
+    query.only(&["format"])?;
     let key = query.key_in_path(uri.path())?;
     Ok(one(leader_state.cluster.read().regions.by_key(&key)))
 }
@@ -47,6 +49,7 @@ async fn of_range(
     Extension(leader_state): LeaderExtension,
     query: Query,
 ) -> Result<Response, ApiError> {
+    query.only(&["key", "end_key", "limit", "format"])?;
     let range = range(query.key("key")?, query.key("end_key")?)?;
     if query.text("limit") == "-1" {
         return Ok(listed(&leader_state, range, Box::new(|_| true)).await);
@@ -72,6 +75,7 @@ async fn siblings(Extension(leader_state): LeaderExtension, id: InPath) -> JsonR
 }
 
 async fn split(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
+    let sent = sent.only(&[("split_keys", Kind::Any), ("retry_limit", Kind::Any)])?;
     let outcome = splits::split_at_keys(&leader_state, sent.keys("split_keys")?).await?;
     let regions: Vec<_> = outcome.regions.iter().map(|region| region.0).collect();
     Ok(Json(json!({ "processed-percentage": outcome.percentage, "regions-id": regions })))
@@ -84,6 +88,9 @@ async fn named(
     list: &str,
 ) -> Result<Vec<u64>, ApiError> {
     let Some(range) = sent.range()? else { return sent.ids(list) };
+    if sent.lists(list) {
+        return Err(ApiError::invalid(format!("give either `{list}` or a range, and not both")));
+    }
     let mut ids = Vec::new();
     let mut walk = RegionScan::new(leader_state, range);
     // More are refused by the caller.
@@ -96,7 +103,19 @@ async fn named(
 }
 
 /// Begins to spread the regions that a body names, or those of its range.
-pub async fn spread(leader_state: &Arc<LeaderState>, sent: &JsonObject, list: &str) -> JsonResult {
+pub async fn spread(
+    leader_state: &Arc<LeaderState>,
+    sent: JsonObject,
+    list: &'static str,
+) -> JsonResult {
+    let sent = &sent.only(&[
+        (list, Kind::Ids),
+        ("start_key", Kind::Text),
+        ("end_key", Kind::Text),
+        // The regions of one request are a group, and nothing is tried twice.
+        ("group", Kind::Any),
+        ("retry_limit", Kind::Any),
+    ])?;
     regions::bootstrapped(leader_state)?;
     let regions = regions::to_scatter(named(leader_state, sent, list).await?)?;
     let percentage = regions::scatter(leader_state, &regions).percentage;
@@ -104,5 +123,5 @@ pub async fn spread(leader_state: &Arc<LeaderState>, sent: &JsonObject, list: &s
 }
 
 async fn scatter(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
-    spread(&leader_state, &sent, "regions_id").await
+    spread(&leader_state, sent, "regions_id").await
 }

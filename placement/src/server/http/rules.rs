@@ -5,11 +5,12 @@ use std::sync::Arc;
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use esker_model::KeyRange;
-use esker_model::labels::{Constraint, Test};
+use esker_model::labels::{Constraint, Test, canonical_key};
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::esker as wire;
 use serde::{Deserialize, Serialize};
 
+use super::body::{self, Field, Kind, NUMBER};
 use super::error::ApiError;
 use super::input::{self, InPath, JsonBody, Query};
 use super::json::hex;
@@ -33,6 +34,39 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/config/placement-rule", get(bundles).post(set_bundles))
         .route("/pd/api/v1/config/placement-rule/{group}", bundle)
 }
+
+/// The fields of a [`ChangeJson`]: two of its own, and those of a [`RuleJson`].
+const CHANGE_FIELDS: &[Field] = &[
+    ("action", Kind::Word),
+    ("delete_by_id_prefix", Kind::Bool),
+    ("group_id", Kind::Text),
+    ("id", Kind::Text),
+    ("index", Kind::Real),
+    ("override", Kind::Bool),
+    ("start_key", Kind::Text),
+    ("end_key", Kind::Text),
+    ("role", Kind::Word),
+    ("is_witness", Kind::Bool),
+    ("count", NUMBER),
+    ("label_constraints", Kind::Objects(CONSTRAINT_FIELDS)),
+    ("location_labels", Kind::Texts),
+    ("isolation_level", Kind::Word),
+    ("leader_constraints", Kind::Objects(CONSTRAINT_FIELDS)),
+    // PD adds these to the rules that it exports.
+    ("version", Kind::Any),
+    ("create_timestamp", Kind::Any),
+];
+const RULE_FIELDS: &[Field] = CHANGE_FIELDS.split_at(2).1;
+const CONSTRAINT_FIELDS: &[Field] =
+    &[("key", Kind::Word), ("op", Kind::Text), ("values", Kind::Texts)];
+const GROUP_FIELDS: &[Field] =
+    &[("id", Kind::Text), ("index", Kind::Real), ("override", Kind::Bool)];
+const BUNDLE_FIELDS: &[Field] = &[
+    ("group_id", Kind::Text),
+    ("group_index", Kind::Real),
+    ("group_override", Kind::Bool),
+    ("rules", Kind::Objects(RULE_FIELDS)),
+];
 
 /// A rule. What its value usually is may be left out.
 #[derive(Debug, Deserialize, Serialize)]
@@ -153,7 +187,13 @@ impl TryFrom<ConstraintJson> for Constraint {
     fn try_from(json: ConstraintJson) -> Result<Constraint, ApiError> {
         let ConstraintJson { key, op, values } = json;
         let mut values = values.unwrap_or_default();
-        let test = match op.as_str() {
+        let mut ops = ["in", "notIn", "exists", "notExists"].into_iter();
+        let known = ops.find(|known| body::is_spelling(&op.replace(' ', ""), known));
+        if !values.is_empty() && matches!(known, Some("exists" | "notExists")) {
+            let why = format!("`{op}` takes no `values`: test the label `{key}` by in or notIn");
+            return Err(ApiError::invalid(why));
+        }
+        let test = match known.unwrap_or(&op) {
             "notExists" => {
                 values = wire::LabelConstraint::from(&Constraint::absent(&key)).values;
                 wire::LabelTest::In
@@ -207,7 +247,7 @@ impl TryFrom<RuleJson> for Layer {
             count: json.count as usize,
             on: constraints(json.label_constraints)?,
             leaders: constraints(json.leader_constraints)?,
-            location: json.location_labels.unwrap_or_default(),
+            location: json.location_labels.iter().flatten().map(|key| canonical_key(key)).collect(),
             isolation: Some(json.isolation_level).filter(|label| !label.is_empty()),
             group,
             id,
@@ -258,19 +298,15 @@ async fn one(
     known.ok_or_else(|| ApiError::unknown(format!("there is no rule {group}/{id}")))
 }
 
-async fn set(
-    Extension(leader_state): LeaderExtension,
-    JsonBody(rule): JsonBody<RuleJson>,
-) -> JsonResult {
+async fn set(Extension(leader_state): LeaderExtension, sent: JsonBody) -> JsonResult {
+    let rule: RuleJson = sent.read(RULE_FIELDS)?;
     let layer = Layer::try_from(rule)?;
     rules::change_layers(&leader_state, |layers| layers.set(layer)).await?;
     Ok(DONE)
 }
 
-async fn set_several(
-    Extension(leader_state): LeaderExtension,
-    JsonBody(sent): JsonBody<Vec<RuleJson>>,
-) -> JsonResult {
+async fn set_several(Extension(leader_state): LeaderExtension, sent: JsonBody) -> JsonResult {
+    let sent: Vec<RuleJson> = sent.read(RULE_FIELDS)?;
     let new = sent.into_iter().map(Layer::try_from).collect::<Result<Vec<_>, _>>()?;
     let set = |layers: &mut Layers| new.into_iter().try_for_each(|layer| layers.set(layer));
     rules::change_layers(&leader_state, set).await?;
@@ -325,10 +361,8 @@ impl Change {
     }
 }
 
-async fn change_several(
-    Extension(leader_state): LeaderExtension,
-    JsonBody(sent): JsonBody<Vec<ChangeJson>>,
-) -> JsonResult {
+async fn change_several(Extension(leader_state): LeaderExtension, sent: JsonBody) -> JsonResult {
+    let sent: Vec<ChangeJson> = sent.read(CHANGE_FIELDS)?;
     let changes = sent.into_iter().map(Change::try_from).collect::<Result<Vec<_>, _>>()?;
     let make = |layers: &mut Layers| changes.into_iter().try_for_each(|change| change.make(layers));
     rules::change_layers(&leader_state, make).await?;
@@ -353,10 +387,8 @@ async fn group(
     known.ok_or_else(|| ApiError::unknown(format!("there is no group {group} of rules")))
 }
 
-async fn set_group(
-    Extension(leader_state): LeaderExtension,
-    JsonBody(sent): JsonBody<GroupJson>,
-) -> JsonResult {
+async fn set_group(Extension(leader_state): LeaderExtension, sent: JsonBody) -> JsonResult {
+    let sent: GroupJson = sent.read(GROUP_FIELDS)?;
     let rank = Rank { index: sent.index, overrides: sent.overrides };
     rules::change_layers(&leader_state, |layers| layers.set_rank(&sent.id, rank)).await?;
     Ok(DONE)
@@ -440,8 +472,10 @@ async fn bundle(
 async fn set_bundles(
     Extension(leader_state): LeaderExtension,
     query: Query,
-    JsonBody(sent): JsonBody<Vec<BundleJson>>,
+    sent: JsonBody,
 ) -> JsonResult {
+    query.only(&["partial"])?;
+    let sent: Vec<BundleJson> = sent.read(BUNDLE_FIELDS)?;
     let bundles = sent.into_iter().map(Bundle::try_from).collect::<Result<Vec<_>, _>>()?;
     let others_stay = query.has("partial");
     rules::change_layers(&leader_state, |layers| {
@@ -457,8 +491,9 @@ async fn set_bundles(
 async fn set_bundle(
     Extension(leader_state): LeaderExtension,
     InPath(group): InPath,
-    JsonBody(mut sent): JsonBody<BundleJson>,
+    sent: JsonBody,
 ) -> JsonResult {
+    let mut sent: BundleJson = sent.read(BUNDLE_FIELDS)?;
     if sent.group_id.is_empty() {
         sent.group_id.clone_from(&group);
     }
@@ -476,6 +511,7 @@ async fn remove_bundle(
     InPath(group): InPath,
     query: Query,
 ) -> JsonResult {
+    query.only(&["regexp"])?;
     if query.has("regexp") {
         return Err(ApiError::unsupported(
             "groups of rules are removed one by one, by their names",

@@ -8,8 +8,10 @@ use std::sync::Arc;
 
 use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
+use esker_rpc::setting::Unit;
 use serde_json::{Value, json};
 
+use super::body::{Field, Kind, NUMBER, is_spelling};
 use super::error::ApiError;
 use super::input::{InPath, JsonObject, Query};
 use super::{DONE, JsonResult, LeaderExtension};
@@ -20,6 +22,8 @@ use crate::server::control::{self, Activity};
 
 /// The longest time for which schedulers are held back, in seconds: a day.
 const MAX_PAUSE_S: u64 = 24 * 60 * 60;
+
+const ADD_FIELDS: &[Field] = &[("name", Kind::Text), ("store_id", NUMBER)];
 
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()
@@ -32,6 +36,7 @@ pub fn routes() -> Router<Arc<Shared>> {
 }
 
 async fn schedulers(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
+    query.only(&["status", "timestamp"])?;
     let is_meant: fn(Activity) -> bool = match query.text("status").as_str() {
         "" => |activity| activity != Activity::Removed,
         "paused" => |activity| activity == Activity::Paused,
@@ -47,6 +52,9 @@ async fn schedulers(Extension(leader_state): LeaderExtension, query: Query) -> J
 }
 
 async fn add(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
+    // Of a scheduler that does not exist, that is said, whatever its fields are.
+    let is_unknown = sent.text("name").is_ok_and(|name| Scheduler::named(name).is_none());
+    let sent = if is_unknown { sent } else { sent.only(ADD_FIELDS)? };
     let store = if sent.0.contains_key("store_id") { Some(sent.store("store_id")?) } else { None };
     control::add_scheduler(&leader_state, sent.text("name")?, store).await?;
     Ok(DONE)
@@ -63,7 +71,7 @@ async fn pause(
     InPath(name): InPath,
     sent: JsonObject,
 ) -> JsonResult {
-    let seconds = sent.number("delay")?;
+    let seconds = sent.only(&[("delay", Kind::Whole(Unit::Seconds))])?.number("delay")?;
     if seconds > MAX_PAUSE_S {
         return Err(ApiError::invalid(format!(
             "schedulers are held back for at most {MAX_PAUSE_S} seconds, and not for {seconds}"
@@ -122,7 +130,9 @@ async fn configure(
     InPath(name): InPath,
     mut sent: JsonObject,
 ) -> JsonResult {
-    if Scheduler::named(&name) == Some(Scheduler::EvictLeader) && sent.0.contains_key("store_id") {
+    let has_store = sent.0.keys().any(|field| is_spelling(field, "store_id"));
+    if Scheduler::named(&name) == Some(Scheduler::EvictLeader) && has_store {
+        let sent = sent.only(ADD_FIELDS)?;
         control::lead_nothing(&leader_state, sent.store("store_id")?).await?;
         return Ok(DONE);
     }

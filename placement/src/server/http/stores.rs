@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
+use esker_model::labels::is_same;
 use serde_json::{Value, json};
 
+use super::body::{Kind, scalar};
 use super::error::ApiError;
 use super::input::{InPath, JsonBody, JsonObject, Query};
 use super::json::{store_json, store_state};
@@ -48,6 +50,7 @@ fn listed(leader_state: &LeaderState, is_listed: impl Fn(&Store, &str) -> bool) 
 
 /// The stores in the states that the request names. If it names none, all that have not left permanently.
 async fn all(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
+    query.only(&["state"])?;
     let wanted = query.texts("state");
     let is_state = |text: &&String| STATES.iter().any(|state| state.eq_ignore_ascii_case(text));
     if let Some(odd) = wanted.iter().find(|text| !is_state(text)) {
@@ -83,6 +86,7 @@ async fn one(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult
 /// Begins to take a store out. With `force`, its disk is gone, and it leaves at once.
 async fn remove(Extension(leader_state): LeaderExtension, id: InPath, query: Query) -> JsonResult {
     let id = id.store()?;
+    query.only(&["force"])?;
     if query.flag("force")? {
         control::force_remove_store(&leader_state, id).await?;
     } else {
@@ -96,6 +100,7 @@ async fn set_state(
     id: InPath,
     query: Query,
 ) -> JsonResult {
+    query.only(&["state"])?;
     let (id, state) = (id.store()?, query.text("state"));
     match state.to_ascii_lowercase().as_str() {
         "up" => control::keep_store(&leader_state, id).await?,
@@ -116,10 +121,10 @@ async fn label(
     sent: JsonObject,
 ) -> JsonResult {
     let id = id.store()?;
-    let names = sent.0.keys();
-    let labels = names.map(|name| {
-        let value = sent.text(name)?;
-        Ok(Label { key: name.clone(), value: value.to_owned() })
+    query.only(&["force"])?;
+    let labels = sent.0.iter().map(|(name, value)| {
+        let wrong = || ApiError::invalid(format!("the value of the label `{name}` is no text"));
+        Ok(Label { key: name.clone(), value: scalar(value).ok_or_else(wrong)? })
     });
     let labels = labels.collect::<Result<Vec<_>, ApiError>>()?;
     control::label_store(&leader_state, id, labels, query.flag("force")?).await?;
@@ -146,6 +151,7 @@ async fn weigh(
     sent: JsonObject,
 ) -> JsonResult {
     let id = id.store()?;
+    let sent = sent.only(&[("leader", Kind::Real), ("region", Kind::Real)])?;
     control::weigh_store(&leader_state, id, sent.real("leader")?, sent.real("region")?).await?;
     Ok(DONE)
 }
@@ -166,14 +172,24 @@ fn copies(sent: &JsonObject) -> Result<Copies, ApiError> {
 async fn limit(
     Extension(leader_state): LeaderExtension,
     id: InPath,
+    query: Query,
     sent: JsonObject,
 ) -> JsonResult {
     let id = id.store()?;
+    // A limit with `ttlSecond` would stay for ever.
+    query.only(&[])?;
+    let sent = sent.only(&[("rate", Kind::Real), ("type", Kind::Word)])?;
     control::limit_store(&leader_state, id, copies(&sent)?, sent.real("rate")?).await?;
     Ok(DONE)
 }
 
-async fn limit_all(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
+async fn limit_all(
+    Extension(leader_state): LeaderExtension,
+    query: Query,
+    sent: JsonObject,
+) -> JsonResult {
+    query.only(&[])?;
+    let sent = sent.only(&[("rate", Kind::Real), ("type", Kind::Word), ("labels", Kind::Any)])?;
     let (copies, rate) = (copies(&sent)?, sent.real("rate")?);
     let Some(labels) = sent.0.get("labels") else {
         control::limit_stores(&leader_state, copies, rate).await?;
@@ -183,7 +199,11 @@ async fn limit_all(Extension(leader_state): LeaderExtension, sent: JsonObject) -
     let labels = labels.ok_or_else(|| ApiError::invalid("`labels` has a text for each name"))?;
     let is_meant = |store: &&Store| {
         let has = |key: &String, value: &Value| {
-            store.labels.iter().any(|label| label.key == *key && *value == label.value)
+            let value = value.as_str().unwrap_or_default();
+            store
+                .labels
+                .iter()
+                .any(|label| is_same(&label.key, key) && is_same(&label.value, value))
         };
         store.descriptor.state != StoreState::Tombstone
             && labels.iter().all(|(key, value)| has(key, value))
@@ -224,11 +244,12 @@ async fn labels(Extension(leader_state): LeaderExtension) -> Json<Value> {
 }
 
 /// The stores with a label, of which parts of the name and the value may be given.
-async fn labelled(Extension(leader_state): LeaderExtension, query: Query) -> Json<Value> {
+async fn labelled(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
+    query.only(&["name", "value"])?;
     let [name, value] = ["name", "value"].map(|part| query.text(part).to_lowercase());
     let is_meant = |label: &Label| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
     };
     let is_listed = |store: &Store, _: &str| store.labels.iter().any(is_meant);
-    listed(&leader_state, is_listed)
+    Ok(listed(&leader_state, is_listed))
 }
