@@ -27,10 +27,14 @@ struct Lock {
 /// The view `node-locks`: the oldest locks in this store's replicas.
 pub(super) async fn of_node(console: &Console) -> ViewResult {
     let Some(storage) = console.parts.store.get() else { return Ok(json!([])) };
-    let failed = |why: String| (StatusCode::INTERNAL_SERVER_ERROR, why);
+
     let reader = storage.clone();
-    let locks = storage.read_disk(move || reader.oldest_locks(MAX_LISTED)).await;
-    let locks = locks.map_err(|it| failed(it.to_string()))?.map_err(|it| failed(it.to_string()))?;
+    let Ok(Ok(locks)) = storage.read_disk(move || reader.oldest_locks(MAX_LISTED)).await else {
+        return Err((
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "the store cannot read its locks".to_owned(),
+        ));
+    };
     let locks = locks.into_iter().map(|lock| Lock {
         start_ts: lock.start_ts.0,
         key: key_text(&lock.key, MAX_LISTED_KEY_BYTES),

@@ -33,6 +33,7 @@ mod recover;
 mod replicas;
 mod rpc_fuzz;
 mod scale_out;
+mod status;
 mod stores;
 mod tidy;
 mod tikv_client;

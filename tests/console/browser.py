@@ -1,0 +1,289 @@
+"""Drives the console in headless Chromium: under load, during failures and with 100,000 regions.
+
+Throughout, a page may log no error and make no request to another host.
+"""
+
+import argparse
+import concurrent.futures
+import functools
+import http.server
+import multiprocessing
+import pathlib
+import shutil
+import statistics
+import threading
+import time
+from typing import Any
+
+from nodes import MAX_WAIT_S, ManyRegions, Nodes, Placement, eventually, get
+from playwright.sync_api import expect, sync_playwright
+
+MARKUP = "<img src=x onerror=alert(1)>"
+REGIONS = 100_000
+CONSOLES = 100
+DESKTOP = {"width": 1360, "height": 860}
+PHONE = {"width": 375, "height": 760}
+
+
+class Console:
+    """One tab."""
+
+    def __init__(self, browser: Any, address: str, screenshots: pathlib.Path | None) -> None:
+        self.base, self.screenshots = f"http://{address}/", screenshots
+        self.tab = browser.new_page(viewport=DESKTOP)
+        self.main = self.tab.locator("main")
+        self.faults: list[str] = []
+        self.tab.on("console", lambda message: self.faults.append(message.text))
+        self.tab.on("pageerror", lambda error: self.faults.append(str(error)))
+        self.tab.on("request", self.on_request)
+
+    def on_request(self, request: Any) -> None:
+        if not request.url.startswith(self.base) or request.method != "GET":
+            self.faults.append(f"{request.method} {request.url}")
+
+    def show(self, view: str, *texts: str) -> None:
+        self.tab.goto(f"{self.base}#/{view}")
+        self.shows(*texts)
+
+    def shows(self, *texts: str) -> None:
+        for text in texts:
+            expect(self.main).to_contain_text(text)
+        assert self.main.locator("img").count() == 0, "text has become markup"
+        for junk in ["undefined", "NaN", "[object", "\x1b"]:
+            assert junk not in self.main.inner_text(), self.main.inner_text()
+        assert not self.faults, self.faults
+
+    def check_layout(self, name: str) -> None:
+        """Nothing is wider than the window, in light and dark and on a phone."""
+        for size, scheme, suffix in [(PHONE, "dark", "phone"), (DESKTOP, "light", "light")]:
+            self.tab.set_viewport_size(size)
+            self.tab.emulate_media(color_scheme=scheme)
+            self.tab.evaluate("new Promise((r) => requestAnimationFrame(() => setTimeout(r, 50)))")
+            assert self.tab.evaluate("document.documentElement.scrollWidth") <= size["width"], name
+            if self.screenshots:
+                self.tab.screenshot(path=self.screenshots / f"{name}-{suffix}.png", full_page=True)
+
+    def close(self) -> None:
+        assert not self.faults, self.faults
+        self.tab.close()
+
+
+def hold_back_transactions(nodes: Nodes) -> None:
+    """Sets a barrier and leaves a lock, both with markup in their names."""
+    placement, key = Placement(nodes), MARKUP.encode() + b"\x1b[31m"
+    now = int(nodes.run("placement", "tso")["timestamp"])
+    placement.call("SetGCBarrier", barrier_id=MARKUP, barrier_ts=now, ttl_seconds=3_600)
+
+    def lock() -> bool:
+        found = placement.call("GetRegion", region_key=key)
+        address = placement.call("GetStore", store_id=found.leader.store_id).store.address
+        context = {"region_id": found.region.id, "region_epoch": found.region.region_epoch}
+        request = nodes.kv.PrewriteRequest(
+            context={**context, "peer": found.leader},
+            mutations=[{"key": key, "value": b"secret"}],
+            primary_lock=key,
+            start_version=now,
+            lock_ttl=600_000,
+        )
+        prewrite = nodes.channel(address).unary_unary("/tikvpb.Tikv/KvPrewrite")
+        return not nodes.kv.PrewriteResponse.FromString(
+            prewrite(request.SerializeToString())
+        ).HasField("region_error")
+
+    eventually("a key is locked", lock)
+
+
+def post_from_another_site(browser: Any, nodes: Nodes) -> None:
+    files = functools.partial(http.server.SimpleHTTPRequestHandler, directory=nodes.directory)
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), files) as site:
+        threading.Thread(target=site.serve_forever, daemon=True).start()
+        tab, url = browser.new_page(), f"http://{nodes.addresses[0]}/pd/api/v1/config"
+        tab.goto(f"http://127.0.0.1:{site.server_port}/")
+        post = "(url) => fetch(url, {method: 'POST', mode: 'no-cors', body: '{\"max-replicas\":1}'})"
+        with tab.expect_response(url) as response:
+            tab.evaluate(post, url)
+        assert response.value.status == 403
+        tab.close()
+        site.shutdown()
+    assert get(nodes.addresses[0], "/pd/api/v1/config/replicate")["max-replicas"] == 3
+
+
+def use_keyboard(console: Console) -> None:
+    keys = console.tab.keyboard
+    console.show("", "Throughput")
+    console.tab.locator("esker-chart").first.focus()
+    keys.press("ArrowLeft")
+    expect(console.tab.locator(".tooltip")).to_contain_text("Reads")
+    keys.press("4")
+    console.tab.locator("esker-heat").focus()
+    keys.press("ArrowDown")
+    expect(console.tab.locator(".tooltip")).to_contain_text("Up to")
+    keys.press("/")
+    keys.type("user5")
+    keys.press("Enter")
+    console.shows("Matches", "raw key")
+    expect(console.tab.locator("#search")).to_be_focused()
+    keys.press("Tab")
+    expect(console.main.locator("a.id").first).to_be_focused()
+    keys.press("Enter")
+    console.shows("Key range", "Leader")
+
+
+def failures(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
+    """Three members with stores, and a fourth node that has only a store and serves the console."""
+    with Nodes(esker, 4) as nodes:
+        nodes.start(3, lambda index: ["--labels", f"zone={'abcd'[index]}"])
+        entry = nodes.addresses[3]
+
+        def is_whole() -> bool:
+            status = get(entry, "/console/api/status")
+            return not status["problems"] or all(
+                problem["kind"] == "disk_low" for problem in status["problems"]
+            )
+
+        eventually("the cluster is whole", is_whole)
+        console = Console(browser, entry, screenshots)
+        console.show("heat", "Requests by key range")
+        console.show("transactions", "No locks", "No barriers")
+        keys = [MARKUP + "\\x1B[31m", *(f"user{digit}" for digit in range(1, 10))]
+        region = get(entry, "/console/api/regions")["regions"][0]["id"]
+        nodes.run("region", "split", str(region), *(f"--key={key}" for key in keys))
+        hold_back_transactions(nodes)
+        load = ["--workload", "b", "--records", "2000", "--threads", "2", "--seconds", "600"]
+        ycsb = nodes.spawn("ycsb", "all", *load, "--placement", nodes.addresses[0])
+        post_from_another_site(browser, nodes)
+
+        console.show("", "The cluster is healthy: 4 stores serve")
+        expect(console.tab.locator("esker-chart .read .area").first).not_to_have_attribute("d", "")
+        console.show("heat", "Hottest ranges")
+        views = {
+            "overview": ("", "reads,"),
+            "stores": ("stores", "placement-3"),
+            "regions": ("regions", f"{MARKUP}\\x1B[31m"),
+            "region": (f"region?id={region}", "Committed"),
+            "heat": ("heat", "Hottest ranges"),
+            "placement": ("placement", "Success"),
+            "transactions": ("transactions", f"{MARKUP}\\x1B[31m"),
+        }
+        for name, (view, text) in views.items():
+            console.show(view, text)
+            console.check_layout(f"load-{name}")
+        assert "secret" not in str(get(entry, "/console/api/transactions"))
+        console.show(f"regions?key={'k' * 10_000}", "Matches", "raw key")
+        use_keyboard(console)
+        ycsb.kill()
+
+        # A follower dies first, so that the views go on.
+        members = get(entry, "/console/api/status")["members"]
+        followers = [nodes.addresses.index(it["address"]) for it in members if not it["leads"]]
+        nodes.processes[followers[0]].kill()
+        console.show("", "The cluster is degraded", "does not respond", "esker store remove")
+        for name, (view, _) in views.items():
+            console.show(view, "The cluster is degraded")
+            expect(console.main.locator(".loading")).to_have_count(0)
+            console.check_layout(f"degraded-{name}")
+        console.show("regions", "Need attention", "Under-replicated")
+        console.close()
+
+        nodes.processes[followers[1]].kill()
+        eventually("the quorum is lost", lambda: not get(entry, "/console/api/status")["regions"])
+        console = Console(browser, entry, screenshots)
+        for name, (view, _) in views.items():
+            console.show(view, "placement has no quorum, because 1 of 3 members responds")
+            console.check_layout(f"unavailable-{name}")
+        console.show("", "esker placement recover", "of this node alone")
+
+        nodes.processes[3].kill()
+        expect(console.main).to_contain_text("This node does not respond")
+        console.check_layout("offline")
+        console.tab.close()
+
+
+def poll_as_consoles(address: str, seconds: int) -> None:
+    """Each console has a search of its own, so that they share only the status."""
+
+    def poll(number: int) -> None:
+        time.sleep(2.5 * number / CONSOLES)
+        for _ in range(int(seconds / 2.5)):
+            assert get(address, "/console/api/status")["regions"]["total"] == REGIONS
+            assert get(address, f"/console/api/regions?key=user{number * 997:08}")["matches"]
+            time.sleep(2.5)
+
+    with concurrent.futures.ThreadPoolExecutor(CONSOLES) as pool:
+        list(pool.map(poll, range(CONSOLES)))
+
+
+def scale(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
+    with Nodes(esker, 1) as nodes:
+        nodes.start(1, lambda _: ["--roles", "placement"])
+        address = nodes.addresses[0]
+        many = ManyRegions(nodes, REGIONS, MARKUP)
+        for index in range(REGIONS):
+            many.report_region(index)
+
+        def is_reported() -> bool:
+            for store in many.stores:
+                many.report_store(store)
+            return bool(get(address, "/pd/api/v1/regions/count")["count"] == REGIONS)
+
+        eventually("all regions are reported", is_reported)
+        many.report_region(54_321, requests=20_000)
+        for view, text in [("", "100,000"), ("regions", "user00000049")]:
+            console, began = Console(browser, address, screenshots), time.monotonic()
+            console.tab.goto(f"{console.base}#/{view}")
+            console.tab.get_by_text(text).first.wait_for()
+            took = time.monotonic() - began
+            print(f"console: {view or 'overview'} opens in {took * 1e3:.0f} ms with {REGIONS} regions")
+            assert took < 1
+            console.close()
+        assert len(get(address, "/console/api/regions?limit=1000000000")["regions"]) == 500
+
+        def heartbeat_ms() -> float:
+            time.sleep(0.01)
+            began = time.monotonic()
+            many.report_store(many.stores[0])
+            return (time.monotonic() - began) * 1e3
+
+        alone, beside = [heartbeat_ms() for _ in range(200)], []
+        consoles = multiprocessing.get_context("spawn").Process(
+            target=poll_as_consoles, args=(address, 5)
+        )
+        consoles.start()
+        while consoles.is_alive():
+            beside.append(heartbeat_ms())
+        assert consoles.exitcode == 0
+        for name, times in [("no console", alone), (f"{CONSOLES} consoles", beside)]:
+            median, p99 = statistics.median(times), statistics.quantiles(times, n=100)[-1]
+            print(f"console: a heartbeat beside {name}: median {median:.1f} ms, p99 {p99:.1f} ms")
+        assert statistics.median(beside) < statistics.median(alone) + 5
+
+        assert is_reported()
+        console = Console(browser, address, screenshots)
+        for name, view, text in [
+            ("stores", "stores", f"zone={MARKUP}"),
+            ("search", "regions?key=user00077777x", "user00077778"),
+            ("heat", "heat", "user00054321"),
+        ]:
+            console.show(view, text)
+            console.check_layout(f"scale-{name}")
+        console.close()
+
+
+def main() -> None:
+    tests = {"failures": failures, "scale": scale}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("esker")
+    parser.add_argument("--screenshots", type=pathlib.Path, help="saves every view there")
+    parser.add_argument("--only", choices=tests)
+    arguments = parser.parse_args()
+    expect.set_options(timeout=MAX_WAIT_S * 1_000)
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        for name in [arguments.only] if arguments.only else tests:
+            tests[name](browser, arguments.esker, arguments.screenshots)
+            print(f"console: {name} passed")
+        browser.close()
+
+
+if __name__ == "__main__":
+    main()
