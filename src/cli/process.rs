@@ -13,6 +13,7 @@ use super::log;
 use crate::Error;
 use crate::node::descriptors::{self, MAX_DESCRIPTORS, MIN_DESCRIPTORS, Share};
 use crate::node::{Node, NodeSettings, Roles};
+use crate::store::http;
 
 /// With fewer open files a node cannot run even without load. Below [`MIN_DESCRIPTORS`] it gets a warning.
 const MIN_DESCRIPTORS_PER_NODE: u64 = 80;

@@ -33,9 +33,7 @@ use super::address::{self, Address};
 use super::config::Machine;
 use super::descriptors::{self, Share};
 use super::migration::{self, Folder};
-use super::{
-    Node, NodeBuilder, NodeConfig, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption, critical_task,
-};
+use super::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption, critical_task};
 use crate::Error;
 use crate::cluster;
 use crate::console::{self, Console};
@@ -277,7 +275,7 @@ fn log_start(builder: &NodeBuilder, directory: &Path, address: &str, roles: Role
         "starting a node"
     );
     let mut settings = builder.config.effective();
-    settings.push(("pessimistic-locks-in-memory", builder.has_memory_locks.into()));
+    settings.push(("pessimistic-locks-in-memory", builder.has_volatile_locks.into()));
     let settings: Vec<_> = settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
     tracing::info!("effective settings: {}", settings.join(" "));
 }

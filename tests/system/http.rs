@@ -204,7 +204,7 @@ fn refused() -> Vec<(u16, &'static str, &'static str, Value)> {
         get(400, "/pd/api/v2/keyspaces?limit=0"),
         get(400, "/pd/api/v2/keyspaces?page_token=x"),
         post(400, "/pd/api/v2/keyspaces", json!({ "name": "no name" })),
-        (400, "PATCH", "/pd/api/v2/keyspaces/DEFAULT/config", json!({ "config": { "a": 1 } })),
+        (400, "PATCH", "/pd/api/v2/keyspaces/DEFAULT/config", json!({ "config": { "a": [1] } })),
         (400, "PUT", "/pd/api/v2/keyspaces/DEFAULT/state", json!({ "state": "odd" })),
         (400, "PUT", "/pd/api/v2/keyspaces/DEFAULT/state", json!({ "state": "disabled" })),
     ]

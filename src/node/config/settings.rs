@@ -102,7 +102,7 @@ impl NodeSettings {
         let mut all = config.clone().sized_for(super::Machine::shared_by(1)).effective();
         let limit = descriptors::current();
         all.push((DESCRIPTORS_SPEC.name, max_descriptors.map_or(limit, |most| most.min(limit))));
-        all.push((MEMORY_LOCKS_SPEC.name, pessimistic_locks_in_memory.unwrap_or(false).into()));
+        all.push((VOLATILE_LOCKS_SPEC.name, pessimistic_locks_in_memory.unwrap_or(false).into()));
         all
     }
 
