@@ -1,5 +1,8 @@
 // The file system of engines on a disk: RocksDB's own, with cheaper syncs of the WAL. See file_system.rs.
 
+#include <fcntl.h>
+#include <unistd.h>
+
 #include <algorithm>
 #include <atomic>
 #include <chrono>
@@ -28,10 +31,15 @@ constexpr size_t kWalBufferBytes = 1 << 20;
 // The zeros behind a write that extends a WAL.
 const size_t kPaddingBytes = knob("KNOB_PAD", 64) << 10;
 // A larger write is not padded: too few like it would fit.
-const size_t kMaxPaddedWriteBytes = knob("KNOB_PADMAX", 16) << 10;
+const size_t kMaxPaddedWriteBytes = knob("KNOB_PADMAX", 8) << 10;
 
-// Counts the syncs of all WALs of the process, which usually share a disk.
-std::atomic<uint64_t> wal_syncs{0};
+// An SST file pauses only while it grows so many times as fast as the WALs, so it cannot fall behind them.
+constexpr uint64_t kMinLead = 4;
+// A pause lasts as long as the write before it, up to this.
+constexpr std::chrono::milliseconds kMaxPause{5};
+
+// What was written to all WALs of the process, which usually share a disk.
+std::atomic<uint64_t> wal_bytes{0};
 
 size_t RoundUp(size_t bytes, size_t unit) { return (bytes + unit - 1) / unit * unit; }
 
@@ -77,6 +85,7 @@ class Wal final : public FSWritableFileOwnerWrapper {
     std::memset(buffer_.get() + used_, 0, bytes - used_);
     IOStatus status = target()->PositionedAppend({buffer_.get(), bytes}, start_, options, debug);
     if (!status.ok()) return status;
+    wal_bytes.fetch_add(used_ - written_, std::memory_order_relaxed);
     file_bytes_ = std::max<uint64_t>(file_bytes_, start_ + bytes);
     // The last page is written again until it is full.
     const size_t whole = used_ / page_ * page_;
@@ -84,11 +93,6 @@ class Wal final : public FSWritableFileOwnerWrapper {
     start_ += whole;
     written_ = used_ -= whole;
     return status;
-  }
-
-  IOStatus Sync(const IOOptions& options, IODebugContext* debug) override {
-    wal_syncs.fetch_add(1, std::memory_order_relaxed);
-    return target()->Sync(options, debug);
   }
 
   // Nothing waits in the page cache for long: the next sync is near.
@@ -114,27 +118,58 @@ class Wal final : public FSWritableFileOwnerWrapper {
   uint64_t file_bytes_ = 0;
 };
 
-// An SST file that is written past the page cache, and leaves the disk to a busy WAL half of the time.
+// An SST file whose writes to the disk leave gaps for the WAL's.
 class PacedFile final : public FSWritableFileOwnerWrapper {
  public:
-  using FSWritableFileOwnerWrapper::FSWritableFileOwnerWrapper;
+  PacedFile(std::unique_ptr<FSWritableFile> file, std::string path)
+      : FSWritableFileOwnerWrapper(std::move(file)), path_(std::move(path)) {}
+
   using FSWritableFileOwnerWrapper::PositionedAppend;
 
+  // With direct I/O.
   IOStatus PositionedAppend(const Slice& data, uint64_t offset, const IOOptions& options,
                             IODebugContext* debug) override {
-    static const size_t pace = knob("KNOB_PACE", 0);
+    return Pace(data.size(), options, [&] { return target()->PositionedAppend(data, offset, options, debug); });
+  }
+
+  // Without it, this begins to write a range back.
+  IOStatus RangeSync(uint64_t offset, uint64_t bytes, const IOOptions& options,
+                     IODebugContext* debug) override {
+    return Pace(bytes, options, [&] {
+      AwaitWriteback();
+      return target()->RangeSync(offset, bytes, options, debug);
+    });
+  }
+
+ private:
+  // RocksDB's `strict_bytes_per_sync` does the same, but with a full sync where the call is missing. The
+  // file's own sync reports any error.
+  void AwaitWriteback() const {
+#ifdef __linux__
+    const int file = open(path_.c_str(), O_RDONLY | O_CLOEXEC);
+    if (file < 0) return;
+    sync_file_range(file, 0, 0, SYNC_FILE_RANGE_WAIT_BEFORE);
+    close(file);
+#endif
+  }
+
+  template <typename Write>
+  IOStatus Pace(uint64_t bytes, const IOOptions& options, Write write) {
+    static const size_t pace = knob("KNOB_PACE", 100);
     const auto began = std::chrono::steady_clock::now();
-    const IOStatus status = target()->PositionedAppend(data, offset, options, debug);
-    const uint64_t syncs = wal_syncs.load(std::memory_order_relaxed);
-    // RocksDB raises the priority when writes are about to wait for this file.
-    if (pace && std::exchange(seen_syncs_, syncs) != syncs && options.rate_limiter_priority != Env::IO_USER) {
-      std::this_thread::sleep_for(std::min<std::chrono::nanoseconds>((std::chrono::steady_clock::now() - began) * pace / 100, std::chrono::milliseconds(10)));
+    const IOStatus status = write();
+    const auto took = std::chrono::steady_clock::now() - began;
+    const uint64_t logged = wal_bytes.load(std::memory_order_relaxed);
+    const uint64_t advance = logged - std::exchange(logged_, logged);
+    // RocksDB raises the priority when writes already wait for flushes or compactions.
+    if (pace && advance > 0 && advance * kMinLead < bytes && options.rate_limiter_priority != Env::IO_USER) {
+      std::this_thread::sleep_for(std::min<std::chrono::nanoseconds>(took * pace / 100, kMaxPause));
     }
     return status;
   }
 
- private:
-  uint64_t seen_syncs_ = wal_syncs.load(std::memory_order_relaxed);
+  const std::string path_;
+  uint64_t logged_ = wal_bytes.load(std::memory_order_relaxed);
 };
 
 class Files final : public FileSystemWrapper {
@@ -161,8 +196,8 @@ class Files final : public FileSystemWrapper {
     }
     if (status.ok() && is_wal) {
       *file = std::make_unique<Wal>(std::move(*file));
-    } else if (status.ok() && options.use_direct_writes) {
-      *file = std::make_unique<PacedFile>(std::move(*file));
+    } else if (status.ok() && path.ends_with(".sst")) {
+      *file = std::make_unique<PacedFile>(std::move(*file), path);
     }
     return status;
   }

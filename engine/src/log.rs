@@ -34,8 +34,8 @@ use esker_mutants::bug;
 use metrics::{Counter, Histogram};
 use parking_lot::RwLock;
 use rocksdb::{
-    AsRawPtr, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBRawIterator, ReadOptions,
-    WriteBatch, WriteOptions,
+    AsRawPtr, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBRawIterator,
+    FlushOptions, ReadOptions, WriteBatch, WriteOptions,
 };
 
 use crate::corruption::CorruptionLatch;
@@ -484,6 +484,17 @@ impl LogEngine {
         options.set_exclusive_manual_compaction(false);
         let (family, all) = (self.shared.family(), None::<&[u8]>);
         self.shared.db.compact_range_cf_opt(family, all, all, &options);
+    }
+
+    /// Begins to flush the memtables, which frees their memory and their WALs. Does not wait for it.
+    pub fn begin_flush(&self) -> Result<(), EngineError> {
+        let LogShared { db, at, compacts, .. } = &*self.shared;
+        if !compacts {
+            return Ok(());
+        }
+        let mut options = FlushOptions::default();
+        options.set_wait(false);
+        db.flush_cf_opt(self.shared.family(), &options).map_err(at.error("a flush"))
     }
 
     /// As [`KvEngine::trim_memory`](crate::KvEngine::trim_memory).

@@ -41,7 +41,7 @@ const COMPACTION_DELETION_RATIO: f64 = 0.3;
 const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 512;
 /// Flushes and compactions write out this much at a time rather than all at the
 /// end, so that they do not hold up the log's fsync.
-const BYTES_PER_BACKGROUND_SYNC: u64 = MIB as u64;
+const BYTES_PER_BACKGROUND_SYNC: u64 = 128 * KIB as u64;
 /// RocksDB takes disk space for the log this much at a time, before it is written. By default
 /// RocksDB takes 1.1 memtables at once, of which an idle store never uses anything.
 const LOG_PREALLOCATION_BYTES: u64 = 4 * MIB as u64;
@@ -69,7 +69,13 @@ pub struct BlockCache(Arc<OnceLock<Cache>>);
 
 impl BlockCache {
     fn get(&self, bytes: usize) -> &Cache {
-        self.0.get_or_init(|| Cache::new_lru_cache(bytes))
+        self.0.get_or_init(|| {
+            if knob("HCC", 1) == 1 {
+                Cache::new_hyper_clock_cache(bytes, 0)
+            } else {
+                Cache::new_lru_cache(bytes)
+            }
+        })
     }
 }
 
@@ -147,15 +153,15 @@ impl EngineOptions {
         options.set_paranoid_checks(true);
         options.set_max_background_jobs(self.max_background_jobs);
         options.set_max_open_files(self.max_open_files);
-        options.set_bytes_per_sync(BYTES_PER_BACKGROUND_SYNC);
+        options.set_bytes_per_sync(knob("WKIB", BYTES_PER_BACKGROUND_SYNC >> 10) << 10);
         options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
         options.set_keep_log_file_num(INFO_LOG_FILES);
         options.set_max_log_file_size(INFO_LOG_BYTES);
         // Nobody reads the periodic dumps, and they would wake every instance.
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
-        options.set_writable_file_max_buffer_size(knob("WKIB", 256) << 10);
-        options.set_compaction_readahead_size((knob("RKIB", 256) << 10) as usize);
+        options.set_writable_file_max_buffer_size(knob("WKIB", 128) << 10);
+        options.set_compaction_readahead_size((knob("RKIB", 128) << 10) as usize);
         match &self.environment {
             Environment::Disk => {
                 file_system::install(&mut options, self.direct_io && knob("DWAL", 1) == 1)
@@ -201,7 +207,7 @@ impl EngineOptions {
     pub(crate) fn kv_database(&self, memtables: &Memtables) -> Options {
         let mut options = self.database();
         memtables.limit(&mut options);
-        options.set_use_direct_io_for_flush_and_compaction(self.direct_io && knob("DKV", 1) == 1);
+        options.set_use_direct_io_for_flush_and_compaction(self.direct_io && knob("DKV", 0) == 1);
         // Without a WAL, only this option makes a crash leave one prefix of the writes across all
         // families.
         options.set_atomic_flush(true);
@@ -225,7 +231,7 @@ impl EngineOptions {
             }
         };
         let extra =
-            format!("compression_opts={{max_compressed_bytes_per_kb={}}}", knob("RATIO", 896));
+            format!("compression_opts={{max_compressed_bytes_per_kb={}}}", knob("RATIO", 768));
         options = options.get_options_from_string(extra).expect("RocksDB knows the option");
         let mut table = BlockBasedOptions::default();
         table.set_block_size(KV_BLOCK_BYTES);
@@ -285,7 +291,7 @@ impl EngineOptions {
         table.set_block_size(KV_BLOCK_BYTES);
         self.family(&mut options, &mut table);
         memtables.install(&mut options, false);
-        options.set_min_write_buffer_number_to_merge(knob("MERGE", 1) as i32);
+        options.set_min_write_buffer_number_to_merge(knob("MERGE", 2) as i32);
         options.set_max_write_buffer_number(MAX_LOG_MEMTABLES);
         // Most of what is flushed is deleted soon, so the files gather before work is spent on
         // them.

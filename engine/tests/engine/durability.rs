@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use esker_engine::{DataDir, DirError, EngineOptions, Engines, Ident, Kind, LogBatch, WATERMARK};
+use esker_engine::{
+    DataDir, DirError, EngineOptions, Engines, Ident, Kind, LogBatch, WATERMARK, wal_bytes,
+};
 use tempfile::TempDir;
 
 const GROUP: u64 = 1;
@@ -51,8 +53,12 @@ impl Stopped {
         files.filter(|file| file.extension().is_some_and(|it| it == "log")).max().expect("a WAL")
     }
 
+    /// Without its padding.
     fn read_wal(&self) -> Vec<u8> {
-        fs::read(self.wal()).expect("the WAL")
+        let mut data = fs::read(self.wal()).expect("the WAL");
+        let file = fs::File::open(self.wal()).expect("the WAL");
+        data.truncate(wal_bytes(&file, 0).expect("its length") as usize);
+        data
     }
 
     fn write_wal(&self, data: &[u8]) {
@@ -253,6 +259,45 @@ fn without_a_watermark_only_a_last_record_that_looks_torn_is_dropped() {
     data[ends[1] + 100..].fill(0);
     store.write_wal(&data);
     store.last -= 1;
+    store.assert_starts_whole();
+}
+
+#[test]
+fn small_writes_do_not_grow_the_wal_and_its_padding_is_no_flaw() {
+    let mut store = Stopped::new();
+    let (directory, engines) = start(store.folder.path()).expect("a start");
+    let padded_bytes = fs::read(store.wal()).expect("the WAL").len();
+    for index in 1..=40 {
+        let mut batch = LogBatch::new();
+        batch.append(GROUP, index, &[0xe5; 1_000]);
+        engines.log.write(&batch).expect("a write");
+    }
+    store.last = 40;
+    // As a crash leaves it.
+    let mut padded = fs::read(store.wal()).expect("the WAL");
+    assert_eq!(padded.len(), padded_bytes);
+    drop((engines, directory));
+    let closed = fs::read(store.wal()).expect("the WAL");
+    assert!(closed.len() < padded_bytes && padded.starts_with(&closed));
+
+    // Even without a watermark, the padding does not make a corrupt last record look torn.
+    fs::remove_file(store.watermark()).expect("a file");
+    padded[closed.len() - 100] ^= 1;
+    store.write_wal(&padded);
+    store.assert_refused();
+    padded[closed.len() - 100] ^= 1;
+    store.write_wal(&padded);
+    store.assert_starts_whole();
+}
+
+#[test]
+fn a_padded_wal_is_continued_by_the_next_file() {
+    let mut store = Stopped::new();
+    let ends = store.run(&[10, 10, 10]);
+    let whole = store.read_wal();
+    let next = store.wal().with_file_name("000999.log");
+    store.write_wal(&[&whole[..ends[1]], &[0; 2 * BLOCK_BYTES]].concat());
+    fs::write(next, &whole[ends[1]..]).expect("a file");
     store.assert_starts_whole();
 }
 

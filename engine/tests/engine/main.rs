@@ -7,6 +7,7 @@ mod durability;
 mod families;
 mod kv;
 mod log;
+mod memtables;
 mod ranges;
 mod space;
 mod sst;

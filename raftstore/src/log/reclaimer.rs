@@ -3,8 +3,11 @@
 //! An entry that is dropped stays in RocksDB's files until they are rewritten. RocksDB does that when there
 //! are enough new files, so after a burst of writes it may not do it for days. What counts for the disk is
 //! the files. So when they hold much more than the logs do, they are rewritten here, while others write.
+//!
+//! A log that has become idle is flushed, which frees its memtables and their WALs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use esker_engine::LogEngine;
 use esker_model::StoreId;
@@ -13,6 +16,12 @@ use esker_raft::Time;
 use crate::config::RECLAIM_CHECK_INTERVAL;
 use crate::error::StoreError;
 use crate::log::quota::LogQuota;
+
+/// A log is flushed when nothing was written to it for so long. By then the key-value engine is flushed,
+/// and most entries are truncated.
+const IDLE_FLUSH_AFTER: Duration = Duration::from_secs(30);
+/// But only if its memtables hold so much, so that seldom writes make no small files.
+const IDLE_FLUSH_BYTES: u64 = 16 << 20;
 
 /// See the module.
 pub struct Reclaimer {
@@ -23,11 +32,23 @@ pub struct Reclaimer {
     /// What the log took of the disk when it had just been rewritten. It is not rewritten again before it
     /// has grown: an estimate may be wrong, and somebody may still read what was dropped.
     rewritten: u64,
+    /// What had been written to the log at the last check.
+    written: u64,
+    /// When the log is flushed, unless it is written before.
+    flush_at: Option<Time>,
 }
 
 impl Reclaimer {
     pub(crate) fn new(store: StoreId, log: LogEngine, space: Arc<LogQuota>) -> Reclaimer {
-        Reclaimer { store, log, space, next_check: Time(0), rewritten: 0 }
+        Reclaimer {
+            store,
+            log,
+            space,
+            next_check: Time(0),
+            rewritten: 0,
+            written: 0,
+            flush_at: None,
+        }
     }
 
     /// Checks whether it is time, and rewrites the log if there is need. Returns whether it did.
@@ -39,6 +60,7 @@ impl Reclaimer {
             return Ok(false);
         }
         self.next_check = now + RECLAIM_CHECK_INTERVAL;
+        self.flush_if_idle(now)?;
         let taken = self.poll()?;
         let needed = self.space.bytes().max(self.rewritten);
         if taken <= needed + self.space.waste() {
@@ -52,6 +74,22 @@ impl Reclaimer {
         );
         metrics::counter!("esker_log_rewrites_total").increment(1);
         Ok(true)
+    }
+
+    fn flush_if_idle(&mut self, now: Time) -> Result<(), StoreError> {
+        let written = self.log.written_bytes();
+        if std::mem::replace(&mut self.written, written) != written {
+            self.flush_at = Some(now + IDLE_FLUSH_AFTER);
+        } else if self.flush_at.take_if(|at| *at <= now).is_some()
+            && self.log.statistics()?.memtable_bytes >= IDLE_FLUSH_BYTES
+        {
+            match self.log.begin_flush() {
+                // RocksDB flushes by itself when it recovers from a full disk.
+                Err(error) if error.is_no_space() => {}
+                outcome => outcome?,
+            }
+        }
+        Ok(())
     }
 
     fn poll(&self) -> Result<u64, StoreError> {

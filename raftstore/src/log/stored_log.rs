@@ -18,6 +18,11 @@ use crate::log::quota::LogUsage;
 use crate::snapshot::targets::SnapshotTargets;
 use crate::state::{Applied, RaftState, encode_entry};
 
+/// Applied positions of a region that wait for a flush. Later ones are noted when these are durable.
+const MAX_PENDING_POSITIONS: usize = 8;
+/// A log that grows fast is checked more often: what is truncated in its memtable never reaches a file.
+const BUSY_CHECKS_PER_INTERVAL: u32 = 3;
+
 /// What the disk will hold of the group's log, once it has all that was handed to the log writer.
 pub struct StoredLog {
     region: RegionId,
@@ -32,10 +37,10 @@ pub struct StoredLog {
     /// applied here. It goes as far as the key-value engine could not lose it any more, and waits
     /// for that.
     may_truncate: Option<(LogIndex, Term)>,
-    /// How far the key-value engine has the region durably, as far as is known here, and the next
-    /// that will be known: when this watermark is durable.
+    /// How far the key-value engine has the region durably, as far as is known here, and what
+    /// will be known when each of these watermarks is durable. They ascend.
     durable: Option<Applied>,
-    next_durable: Option<(u64, Applied)>,
+    next_durable: VecDeque<(u64, Applied)>,
     /// The sizes of the appends that the log writer has, in their order.
     in_flight: VecDeque<(ReadyNumber, usize)>,
     in_flight_bytes: usize,
@@ -71,7 +76,7 @@ impl StoredLog {
             written: None,
             may_truncate: None,
             durable: None,
-            next_durable: None,
+            next_durable: VecDeque::new(),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             part,
@@ -190,13 +195,14 @@ impl StoredLog {
     /// Checks how far the key-value engine has the region durably, which is applied up to
     /// `applied`.
     fn update_durable(&mut self, watermarks: &Watermarks, applied: Applied) {
-        if let Some((_, known)) =
-            self.next_durable.take_if(|(watermark, _)| watermarks.is_durable(*watermark))
+        while let Some((_, known)) =
+            self.next_durable.pop_front_if(|(watermark, _)| watermarks.is_durable(*watermark))
         {
             self.durable = Some(known);
         }
-        if self.next_durable.is_none() {
-            self.next_durable = Some((watermarks.next(), applied));
+        let is_new = self.next_durable.back().is_none_or(|(_, last)| last.index < applied.index);
+        if is_new && self.next_durable.len() < MAX_PENDING_POSITIONS {
+            self.next_durable.push_back((watermarks.next(), applied));
         }
         if bug!(TruncateLogBeforeFlush) {
             self.durable = Some(applied);
@@ -218,7 +224,7 @@ impl StoredLog {
         }
         if self.may_truncate.is_some()
             && self.part.is_too_large()
-            && let Some((watermark, _)) = self.next_durable
+            && let Some(&(watermark, _)) = self.next_durable.front()
         {
             watermarks.need(watermark);
         }
@@ -251,7 +257,9 @@ impl StoredLog {
     pub fn take_due(&mut self, now: Time, config: &StoreConfig) -> bool {
         let due = now >= self.next_check;
         if due {
-            self.next_check = now + config.log_gc_interval;
+            let grown = self.state.last.0.saturating_sub(self.checked_at.0);
+            let checks = if grown > config.log_gc_threshold { BUSY_CHECKS_PER_INTERVAL } else { 1 };
+            self.next_check = now + config.log_gc_interval / checks;
             self.checked_at = self.state.last;
             if now >= self.ages_at {
                 self.ages_at = now + config.log_gc_age;

@@ -1,6 +1,8 @@
 //! Tests of key counts, and of the compaction of dead data.
 
-use esker_engine::Cf;
+use std::time::Duration;
+
+use esker_engine::{Cf, KvBatch};
 use esker_model::StoreId;
 use rand::SeedableRng;
 use rand::distr::{Alphanumeric, SampleString};
@@ -40,6 +42,32 @@ fn a_region_reports_its_live_keys_after_overwrites_deletes_and_a_split() {
     cluster.run_until("each part has its own", |cluster| {
         (reported_keys(cluster, left), reported_keys(cluster, 1)) == (Some(20), Some(40))
     });
+}
+
+#[test]
+fn scans_leave_a_burst_of_writes_alone_and_resume_under_a_lasting_load() {
+    fn run_under_load(cluster: &mut Cluster, seconds: u32) {
+        let mut batch = KvBatch::new();
+        for _ in 0..100 {
+            batch.delete(Cf::Value, b"absent");
+        }
+        for _ in 0..10 * seconds {
+            cluster.store(1).handle.engine().write(&batch).unwrap();
+            cluster.run(Duration::from_millis(100));
+        }
+    }
+    let mut cluster = Cluster::new(1);
+    cluster.await_leader(1);
+    for number in 0..10 {
+        cluster.put(&format!("key-{number}"), "value");
+    }
+    cluster.run_until("all keys are counted", |cluster| reported_keys(cluster, 1) == Some(10));
+    run_under_load(&mut cluster, 3);
+    cluster.put("one more", "value");
+    run_under_load(&mut cluster, 20);
+    assert_eq!(reported_keys(&cluster, 1), Some(10));
+    run_under_load(&mut cluster, 25);
+    assert_eq!(reported_keys(&cluster, 1), Some(11));
 }
 
 /// Writes large values to the files of three stores, and waits for their space once `kill` has made them dead.

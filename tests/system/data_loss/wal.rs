@@ -11,8 +11,11 @@ fn wal(nodes: &Nodes, node: usize, part: &str) -> PathBuf {
     files.filter(|file| file.extension().is_some_and(|it| it == "log")).max().expect("a WAL")
 }
 
+/// Changes the records of a WAL, and drops its padding.
 fn rewrite(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut data = fs::read(file).expect("a file");
+    let records = esker_engine::wal_bytes(&fs::File::open(file).expect("a file"), 0);
+    data.truncate(records.expect("its length") as usize);
     change(&mut data);
     fs::write(file, data).expect("a file");
 }
