@@ -111,6 +111,7 @@ fn problem(problem: &Problem) -> String {
 fn member(member: &Member) -> Vec<String> {
     let state = match member {
         Member { leads: true, .. } => "leader",
+        Member { is_waiting: true, .. } => "waiting",
         Member { responds: true, .. } => "up",
         Member { .. } => "silent",
     };

@@ -74,6 +74,8 @@ pub struct Member {
     pub name: String,
     pub address: String,
     pub responds: bool,
+    /// It responds, but its directory is empty or still being checked, so it has no vote.
+    pub is_waiting: bool,
     pub leads: bool,
 }
 
@@ -223,6 +225,7 @@ async fn probe(members: Vec<MemberAddress>) -> Vec<Member> {
                 name: printable(member.name),
                 address: printable(member.address),
                 responds: status.is_some(),
+                is_waiting: status.as_ref().is_some_and(|status| status.cluster_id == 0),
                 leads: status.is_some_and(|status| status.leads),
             }
         });

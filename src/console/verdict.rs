@@ -53,7 +53,7 @@ pub fn judge(mut status: Status, context: &Context) -> Status {
     match status.regions {
         Some(regions) => {
             store_failures(&mut found, &status.stores, context);
-            silent_members(&mut found, &status.members);
+            member_failures(&mut found, &status.members);
             disks(&mut found, &status.stores);
             region_faults(&mut found, regions, &status.stores, context);
             notices(&mut found, &status.stores, context);
@@ -105,7 +105,13 @@ fn missing_leader(found: &mut Findings, members: &[Member]) {
     }
 }
 
-fn silent_members(found: &mut Findings, members: &[Member]) {
+fn member_failures(found: &mut Findings, members: &[Member]) {
+    if let Some(Member { name, .. }) = members.iter().find(|member| member.is_waiting) {
+        let what = format!("placement member {name} runs, but has not joined its group");
+        let todo = "A start takes seconds. If the member has lost its directory, replace it:";
+        let command = format!("placement replace {}", quoted(name));
+        found.add((Severity::Warning, "member_waiting"), what, todo, &command);
+    }
     let silent: Vec<_> = members.iter().filter(|member| !member.responds).collect();
     let Some(first) = silent.first() else { return };
     let names = named(silent.iter().map(|member| member.name.clone()));
@@ -316,6 +322,7 @@ mod tests {
             name: format!("placement-{id}"),
             address: format!("m{id}:2379"),
             responds: true,
+            is_waiting: false,
             leads: id == 1,
         };
         let store = |id| Store { id, address: format!("s{id}:2379"), ..Store::default() };

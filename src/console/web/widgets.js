@@ -97,7 +97,11 @@ export function storeState(store) {
 }
 
 export function memberTable(members) {
-  const state = (it) => (it.leads ? badge("accent", "Leader") : it.responds ? badge("good", "Up") : badge("warning", "Silent"));
+  const state = (it) => {
+    if (it.leads) return badge("accent", "Leader");
+    if (!it.responds) return badge("warning", "Silent");
+    return it.is_waiting ? badge("notice", "Waiting") : badge("good", "Up");
+  };
   return table([
     ["Member", (it) => h("b", null, it.name || NONE)],
     ["Address", (it) => h("span.mono", null, it.address)],
