@@ -199,7 +199,8 @@ impl Worker {
         if proposes {
             self.collect_touched(now, true)?;
             self.rounds.end(now, self.out.round.committed.take());
-            self.rounds.begin(now, std::mem::take(&mut self.out.round.proposed));
+            let sync_time = || self.shared.health.disk().latency(now).unwrap_or_default();
+            self.rounds.begin(now, std::mem::take(&mut self.out.round.proposed), sync_time);
         }
         self.shared.routing.interest(self.number).set_round_capacity(self.rounds.capacity());
         for region in std::mem::take(&mut self.out.leadership) {

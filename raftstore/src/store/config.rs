@@ -16,6 +16,8 @@ pub const MAX_BATCHED_ENTRY_BYTES: usize = 1 << 20;
 
 /// A write counts with at least so many bytes in [`StoreConfig::round_bytes`].
 pub const MIN_WRITE_WEIGHT_BYTES: usize = 1 << 10;
+/// On a slow disk, a write waits for a round for up to so many times [`StoreConfig::round_timeout`].
+pub const MAX_ROUND_TIMEOUTS: u32 = 4;
 /// A region counts in no round while it has waited for an entry for so many times
 /// [`StoreConfig::round_timeout`].
 pub const LATE_AFTER_ROUND_TIMEOUTS: u32 = 8;
@@ -244,7 +246,8 @@ pub struct StoreConfig {
     pub round_writes: usize,
     /// Writes of so many bytes fill a round, and wait no longer.
     pub round_bytes: usize,
-    /// A write waits for a round for at most so long; zero where none ever does.
+    /// A write waits for a round for at most so long, besides two syncs of the log; zero where none
+    /// ever waits.
     pub round_timeout: Duration,
     /// A worker's followers apply plain writes when so many bytes of them are committed.
     pub deferred_apply_bytes: usize,

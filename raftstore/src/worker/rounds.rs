@@ -7,7 +7,7 @@
 //! Gathering only delays a proposal, and no region can hold up another for long:
 //!
 //! - a round ends with the first of its entries that is committed and durable here, in any region;
-//! - it ends after [`StoreConfig::round_timeout`] in any case;
+//! - it ends in any case after [`StoreConfig::round_timeout`], and a little later on a slow disk;
 //! - a region that has long waited for an earlier entry does not count in a round;
 //! - writes that fill a round do not wait.
 
@@ -18,7 +18,7 @@ use esker_model::RegionId;
 use esker_raft::Time;
 
 use super::touched::Touched;
-use crate::config::{MIN_WRITE_WEIGHT_BYTES, StoreConfig};
+use crate::config::{MAX_ROUND_TIMEOUTS, MIN_WRITE_WEIGHT_BYTES, StoreConfig};
 
 /// What a write of so many bytes takes of [`StoreConfig::round_bytes`].
 pub fn weight(bytes: usize) -> usize {
@@ -34,14 +34,20 @@ pub struct RoundProgress {
     pub committed: Option<Time>,
 }
 
+struct Round {
+    began: Time,
+    deadline: Time,
+    writes: usize,
+}
+
 /// The rounds of one worker.
 pub struct Rounds {
     min_writes: usize,
     max_bytes: usize,
     timeout: Duration,
-    /// When each round in flight began, and its writes; the oldest first.
-    in_flight: VecDeque<(Time, usize)>,
-    /// The sum of these writes.
+    /// The oldest first.
+    in_flight: VecDeque<Round>,
+    /// The sum of their writes.
     writes: usize,
     /// The regions whose writes wait for the next round.
     gathered: Touched,
@@ -73,7 +79,7 @@ impl Rounds {
     /// When writes may have to stop waiting, although nothing was committed.
     pub fn deadline(&self) -> Option<Time> {
         let oldest = self.in_flight.front().filter(|_| self.capacity() > 0);
-        oldest.map(|(began, _)| *began + self.timeout)
+        oldest.map(|round| round.deadline)
     }
 
     /// A region has accepted a write of so many bytes.
@@ -89,9 +95,9 @@ impl Rounds {
     /// Ends the rounds that are over: those that began no later than a `committed` entry was
     /// proposed, and those that take too long.
     pub fn end(&mut self, now: Time, committed: Option<Time>) {
-        let is_over = |began: Time| Some(began) <= committed || began + self.timeout <= now;
-        while let Some((_, writes)) = self.in_flight.pop_front_if(|(began, _)| is_over(*began)) {
-            self.writes -= writes;
+        let is_over = |round: &mut Round| Some(round.began) <= committed || round.deadline <= now;
+        while let Some(round) = self.in_flight.pop_front_if(is_over) {
+            self.writes -= round.writes;
         }
     }
 
@@ -105,12 +111,15 @@ impl Rounds {
         true
     }
 
-    /// This turn has proposed so many writes.
-    pub fn begin(&mut self, now: Time, writes: usize) {
-        if writes > 0 && !self.timeout.is_zero() {
-            self.in_flight.push_back((now, writes));
-            self.writes += writes;
+    /// This turn has proposed so many writes. `sync_time` says how long the log takes for a write.
+    pub fn begin(&mut self, now: Time, writes: usize, sync_time: impl FnOnce() -> Duration) {
+        if writes == 0 || self.timeout.is_zero() {
+            return;
         }
+        // A round may find a sync in progress, and then needs its own.
+        let timeout = (self.timeout + 2 * sync_time()).min(self.timeout * MAX_ROUND_TIMEOUTS);
+        self.in_flight.push_back(Round { began: now, deadline: now + timeout, writes });
+        self.writes += writes;
     }
 }
 
@@ -137,10 +146,10 @@ mod tests {
     #[test]
     fn writes_wait_only_while_enough_are_in_flight() {
         let mut rounds = rounds();
-        rounds.begin(Time(1), 3);
+        rounds.begin(Time(1), 3, Duration::default);
         assert!(releases(&mut rounds));
         assert_eq!(rounds.deadline(), None);
-        rounds.begin(Time(2), 1);
+        rounds.begin(Time(2), 1, Duration::default);
         assert!(!releases(&mut rounds));
         rounds.end(Time(3), Some(Time(1)));
         assert!(releases(&mut rounds));
@@ -149,7 +158,7 @@ mod tests {
     #[test]
     fn a_commit_of_an_earlier_round_does_not_end_a_later_one() {
         let mut rounds = rounds();
-        rounds.begin(Time(2), 4);
+        rounds.begin(Time(2), 4, Duration::default);
         rounds.end(Time(3), Some(Time(1)));
         assert!(!releases(&mut rounds));
     }
@@ -157,7 +166,7 @@ mod tests {
     #[test]
     fn a_round_without_a_commit_ends_at_its_deadline() {
         let mut rounds = rounds();
-        rounds.begin(Time(1), 4);
+        rounds.begin(Time(1), 4, Duration::default);
         assert_eq!(rounds.deadline(), Some(Time(1) + TIMEOUT));
         rounds.end(Time(0) + TIMEOUT, None);
         assert!(!releases(&mut rounds));
@@ -166,9 +175,18 @@ mod tests {
     }
 
     #[test]
+    fn a_slow_disk_postpones_the_deadline_within_a_bound() {
+        for (sync_time, timeouts) in [(TIMEOUT, 3), (100 * TIMEOUT, MAX_ROUND_TIMEOUTS)] {
+            let mut rounds = rounds();
+            rounds.begin(Time(1), 4, || sync_time);
+            assert_eq!(rounds.deadline(), Some(Time(1) + TIMEOUT * timeouts));
+        }
+    }
+
+    #[test]
     fn writes_that_fill_a_round_do_not_wait() {
         let mut rounds = rounds();
-        rounds.begin(Time(1), 4);
+        rounds.begin(Time(1), 4, Duration::default);
         (0..7).for_each(|_| rounds.count_write(1));
         assert!(!releases(&mut rounds));
         rounds.count_write(1);
