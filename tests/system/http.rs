@@ -299,6 +299,36 @@ async fn a_new_key_space_can_be_used(api: &Api) {
     );
 }
 
+async fn bodies_are_read_as_meant_or_refused_by_their_field(api: &Api) {
+    let path = "/pd/api/v1/config/rule";
+    let mut rule = json!({
+        "groupId": "shop", "id": "orders", "startKey": "6f", "end_key_hex": "70", "role": "Voter",
+        "count": "1", "override": "true", "version": 3,
+    });
+    api.change("POST", path, rule.clone()).await;
+    let stored = api.get(&format!("{path}/shop/orders")).await;
+    assert_eq!([&stored["start_key"], &stored["end_key"]], ["6f", "70"]);
+    api.change("DELETE", &format!("{path}/shop/orders"), Value::Null).await;
+
+    let nested = json!({ "schedule": { "Max_Store_Down_Time": "1.5h" } });
+    api.change("POST", "/pd/api/v1/config", nested).await;
+    assert_eq!(api.get("/pd/api/v1/config/schedule").await["store-down-after-ms"], 5_400_000);
+
+    rule["label_constraint"] = json!([{ "key": "zone", "op": "in", "values": ["a"] }]);
+    let split = json!({ "name": "split-region", "region_id": 1, "policy": "scan", "keys": ["61"] });
+    for (path, sent, named) in [
+        ("config/rule", rule, "`label_constraint`"),
+        ("config?ttl=60", json!({ "merge-schedule-limit": 0 }), "`ttl`"),
+        ("stores/limit", json!({ "rate": 1, "label": { "zone": "a" } }), "`label`"),
+        ("stores/limit?ttlSecond=60", json!({ "rate": 1 }), "`ttlSecond`"),
+        ("regions/scatter", json!({ "regions_id": [1], "start_key": "61" }), "`end_key`"),
+        ("operators", split, "`keys`"),
+    ] {
+        let (status, refused) = api.send("POST", &format!("/pd/api/v1/{path}"), &sent).await;
+        assert!(status == 400 && refused["error"].to_string().contains(named), "{refused}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn tools_read_and_change_a_node_over_http() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -332,6 +362,7 @@ async fn tools_read_and_change_a_node_over_http() {
     bad_requests_are_refused_with_the_reason(&api).await;
     regions_are_split_spread_and_merged(&api).await;
     a_new_key_space_can_be_used(&api).await;
+    bodies_are_read_as_meant_or_refused_by_their_field(&api).await;
     assert_eq!(client.get("kept").await.expect("a read").as_deref(), Some(&b"v"[..]));
     node.stop().await;
 }

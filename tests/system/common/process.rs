@@ -188,7 +188,8 @@ impl Process {
         self.signal("CONT").await;
     }
 
-    async fn signal(&self, signal: &str) {
+    /// Sends a signal by name.
+    pub async fn signal(&self, signal: &str) {
         let id = self.child.id().expect("it has not ended").to_string();
         let sent = Command::new("kill").args(["-s", signal, &id]).status().await;
         assert!(sent.expect("there is a `kill`").success(), "{signal} was not sent to {id}");
