@@ -63,9 +63,10 @@ struct Callers {
     unsent: std::ops::Range<u64>,
     /// Of the task that sends, while it has nothing to send.
     sender: Option<Waker>,
-    /// Whether several callers have got responses since the last message. They are about to run, and
-    /// their next requests can share a message.
-    expects_more: bool,
+    /// Whether the last responses were for several callers.
+    is_busy: bool,
+    /// Whether the unsent requests have waited for the runtime's other tasks.
+    has_gathered: bool,
     /// Whether no more requests can come.
     is_closed: bool,
     /// Why the stream ended. Set once.
@@ -233,12 +234,18 @@ impl Pending {
     fn poll_batch(&self, context: &mut Context<'_>) -> Poll<Option<BatchCommandsRequest>> {
         let mut callers = self.callers.lock();
         let count = callers.unsent.size_hint().0.min(MAX_REQUESTS_PER_BATCH);
-        if count > 0 && std::mem::take(&mut callers.expects_more) {
+        // Callers are woken together, and run one after another. Each would cost a message.
+        let has_company = callers.is_busy || callers.by_id.len() > count;
+        if (1..MAX_REQUESTS_PER_BATCH).contains(&count)
+            && has_company
+            && !std::mem::replace(&mut callers.has_gathered, true)
+        {
             drop(callers);
             // It has this task woken after the others that can run.
             let _ = pin!(yield_now()).poll(context);
             return Poll::Pending;
         }
+        callers.has_gathered = false;
         let (mut requests, mut request_ids) =
             (Vec::with_capacity(count), Vec::with_capacity(count));
         let mut bytes = 0;
@@ -268,7 +275,7 @@ impl Pending {
     fn complete(&self, batch: BatchCommandsResponse) {
         let found: Vec<Option<Caller>> = {
             let mut callers = self.callers.lock();
-            callers.expects_more |= batch.responses.len() > 1;
+            callers.is_busy = batch.responses.len() > 1;
             let ids = batch.request_ids.iter().take(batch.responses.len());
             ids.map(|id| callers.by_id.remove(id)).collect()
         };

@@ -65,8 +65,12 @@ struct Open {
 }
 
 async fn run(shared: Weak<Shared>, mut waiting: mpsc::Receiver<TsoWaiter>) {
-    let mut open = None;
+    let (mut open, mut is_busy) = (None, false);
     while let Some(first) = waiting.recv().await {
+        // Callers are woken together, and run one after another. The first would cost a round trip of its own.
+        if is_busy {
+            tokio::task::yield_now().await;
+        }
         let Some(shared) = shared.upgrade() else {
             return;
         };
@@ -82,7 +86,9 @@ async fn run(shared: Weak<Shared>, mut waiting: mpsc::Receiver<TsoWaiter>) {
             count += wanted.count;
             batch.push(wanted);
         }
+        is_busy = batch.len() > 1;
         serve(&shared, &mut open, count, batch).await;
+        is_busy |= !waiting.is_empty();
         if let Some(wanted) = next {
             let count = wanted.count;
             serve(&shared, &mut open, count, vec![wanted]).await;

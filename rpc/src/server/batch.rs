@@ -204,6 +204,8 @@ pub(crate) struct Responses<S, I> {
     /// Whether a message was returned since the task last yielded. The connection's task, which
     /// writes it, runs only then.
     is_unflushed: bool,
+    /// Whether the responses in `outgoing` have waited for the runtime's other tasks.
+    has_gathered: bool,
     /// Commands that are not served, until their responses are sent. They count as in flight.
     unserved: Vec<(u64, Unserved)>,
     /// A large response that is sent after the small ones that were ready before it.
@@ -237,6 +239,7 @@ where
             response_timer: None,
             outgoing: Outgoing::default(),
             is_unflushed: false,
+            has_gathered: false,
             unserved: Vec::new(),
             large: None,
             failed: None,
@@ -316,8 +319,7 @@ where
             };
             let left = waiting.len();
             if self.is_unflushed {
-                // It has the task woken after the others that can run, and wakes no other thread.
-                let _ = pin!(yield_now()).poll(context);
+                wake_after_others(context);
                 return;
             }
             if left >= MIN_EARLY_RESPONSES / 2
@@ -407,6 +409,14 @@ where
             Message::whole(&batch, batch.encoded_len(), Vec::new())
         })
     }
+}
+
+static KNOB_MERGE: std::sync::LazyLock<bool> =
+    std::sync::LazyLock::new(|| std::env::var("KNOB_NO_MERGE").is_err());
+
+/// Has the task woken after the others that can run. That wakes no other thread.
+fn wake_after_others(context: &mut Context<'_>) {
+    let _ = pin!(yield_now()).poll(context);
 }
 
 /// Whether a command reads so much that it needs a task of its own. All other commands of a stream
@@ -511,6 +521,19 @@ where
         }
         this.begin(context);
         this.poll_response_timer(context);
+        // Commands that one Raft write has completed end in tasks of their own, one after another.
+        // Each would cost a message.
+        let may_grow = this.outgoing.len() > 0
+            && !this.has_full_message()
+            && this.waiting.is_none()
+            && !this.in_flight.is_empty();
+        if may_grow && *KNOB_MERGE && !std::mem::replace(&mut this.has_gathered, true) {
+            this.is_unflushed = false;
+            this.in_flight.mute();
+            wake_after_others(context);
+            return Poll::Pending;
+        }
+        this.has_gathered = false;
         let message = this.next_message();
         this.is_unflushed = message.is_some();
         if let Some(message) = message {

@@ -132,6 +132,11 @@ impl<F: Future + Unpin> InFlight<F> {
         }
     }
 
+    /// Has no future wake the task until the next [`poll_next`](Self::poll_next).
+    pub fn mute(&mut self) {
+        self.woken.task.take();
+    }
+
     /// Shows every future. Those for which `change` returns true are polled again.
     pub fn update(&mut self, mut change: impl FnMut(&mut F) -> bool) {
         for slot in &mut self.slots {

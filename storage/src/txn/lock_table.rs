@@ -81,6 +81,11 @@ impl LockTable {
         }
     }
 
+    /// How many commands have keys here.
+    pub fn writers(&self) -> usize {
+        self.writers.load(SeqCst)
+    }
+
     /// Makes keys known, under a lock whose `min_commit_ts` is raised above every read so far.
     pub fn publish(self: &Arc<Self>, keys: Vec<Key>, lock: Lock) -> Published {
         self.writers.fetch_add(1, SeqCst);

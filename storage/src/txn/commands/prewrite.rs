@@ -39,6 +39,13 @@ use crate::{Storage, StorageError};
 /// Locks of others that one response names.
 const MAX_REPORTED_LOCKS: usize = 256;
 
+/// With so many computed commits in flight, a commit wait follows its write. One timestamp then
+/// serves them all, and most writes find that it has come meanwhile.
+const MIN_BUSY_WRITERS: usize = 8;
+
+static KNOB_LATE: std::sync::LazyLock<bool> =
+    std::sync::LazyLock::new(|| esker_mutants::knob("LATE", 1) == 1);
+
 /// What is to be done to one key.
 struct Change {
     /// `None` for a key that is only checked.
@@ -104,11 +111,21 @@ pub(crate) async fn prewrite(
         space: prewrite.changes.iter().any(|change| change.kind == Some(LockKind::Put)),
         ..Needs::default()
     };
+    let computed_ts = |response: &PrewriteResponse| {
+        Timestamp(response.min_commit_ts.max(response.one_pc_commit_ts))
+    };
+    if *KNOB_LATE && storage.txn().lock_table.writers() >= MIN_BUSY_WRITERS {
+        let response = storage.execute(target, keys, needs, move |cx| prewrite.decide(cx)).await?;
+        if computed_ts(&response).previous() > storage.txn().clock.issued() {
+            Box::pin(storage.commit_wait(target.region, computed_ts(&response))).await?;
+        }
+        return Ok(response);
+    }
     // The commit wait overlaps with the write, and holds no latch.
     let (computed, commit_ts) = oneshot::channel();
     let write = storage.execute(target, keys, needs, move |cx| {
         let response = prewrite.decide(cx)?;
-        let _ = computed.send(Timestamp(response.min_commit_ts.max(response.one_pc_commit_ts)));
+        let _ = computed.send(computed_ts(&response));
         Ok(response)
     });
     let wait = async {
