@@ -551,44 +551,4 @@ where
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::proto::kvrpcpb::{Context as Region, RawPutRequest};
-    use crate::proto::tikvpb::BatchCommandsRequest;
-    use crate::proto::tikvpb::batch_commands_request::Request as Command;
-
-    /// A batch of writes that each name a region, as clients send them.
-    fn batch(requests: usize) -> BatchCommandsRequest {
-        let context = Some(Region { region_id: 7, ..Region::default() });
-        let put = RawPutRequest {
-            context,
-            key: "key".into(),
-            value: "value".into(),
-            ..RawPutRequest::default()
-        };
-        let command = Command { cmd: Some(Batched::RawPut(put)) };
-        BatchCommandsRequest {
-            requests: vec![command; requests],
-            request_ids: (0..requests as u64).map(|id| id << 20).collect(),
-            ..BatchCommandsRequest::default()
-        }
-    }
-
-    #[test]
-    fn a_large_message_has_a_bounded_number_of_requests_and_ids() {
-        let decoded = |batch: &BatchCommandsRequest| decode_large(batch.encode_to_vec().into());
-        let full = batch(MAX_REQUESTS_PER_MESSAGE);
-        assert_eq!(
-            decoded(&full).expect("as many as allowed").encode_to_vec(),
-            full.encode_to_vec()
-        );
-        assert!(decoded(&batch(MAX_REQUESTS_PER_MESSAGE + 1)).is_err());
-        let empty = BatchCommandsRequest {
-            requests: vec![Command::default(); 10_000],
-            ..BatchCommandsRequest::default()
-        };
-        assert!(decoded(&empty).is_err(), "two bytes each");
-        let ids = BatchCommandsRequest { request_ids: vec![1; 1 << 20], ..batch(10) };
-        assert!(decoded(&ids).is_err());
-    }
-}
+mod tests;
