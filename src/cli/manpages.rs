@@ -22,7 +22,7 @@ pub struct ManpagesArguments {
 
 impl ManpagesArguments {
     pub fn execute(self) -> Result<(), CliError> {
-        let mut root = Arguments::command();
+        let mut root = Arguments::command().disable_help_subcommand(true);
         // This gives each subcommand its full name and the global options.
         root.build();
         std::fs::create_dir_all(&self.directory)
@@ -38,9 +38,7 @@ impl ManpagesArguments {
             .source(concat!("Esker ", env!("CARGO_PKG_VERSION")))
             .manual("Esker Manual")
             .generate_to(&self.directory)?;
-        let mut children = command
-            .get_subcommands()
-            .filter(|child| !child.is_hide_set() && child.get_name() != "help");
+        let mut children = command.get_subcommands().filter(|child| !child.is_hide_set());
         children.try_for_each(|child| self.write(child))
     }
 }

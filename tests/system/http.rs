@@ -151,6 +151,7 @@ fn refused() -> Vec<(u16, &'static str, &'static str, Value)> {
         get(400, "/pd/api/v1/operators/records?from=yesterday"),
         get(404, "/pd/api/v1/operators/999999"),
         delete(404, "/pd/api/v1/operators/999999"),
+        delete(400, "/pd/api/v1/operators?region_id=1"),
         post(400, "/pd/api/v1/operators", json!({})),
         post(400, "/pd/api/v1/operators", json!({ "name": "odd" })),
         post(400, "/pd/api/v1/operators", json!({ "name": "transfer-leader", "region_id": 1 })),

@@ -52,6 +52,9 @@ pub fn parse(sent: &[u8]) -> Result<Value, ApiError> {
         invalid(format!("line {line} is not UTF-8: save the file in that encoding"))
     })?;
     let text = with_plain_spaces(text);
+    if text.trim().is_empty() {
+        return Err(invalid("it is empty".to_owned()));
+    }
     serde_json::from_str(&text).map(|Unambiguous(json)| json).map_err(|error| {
         let line = text.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
         let tail = &line[line.floor_char_boundary(error.column().saturating_sub(1))..];
@@ -150,7 +153,8 @@ pub fn is_spelling(sent: &str, name: &str) -> bool {
 
 /// Whether a name is one that people give to a comment, for which JSON has no syntax.
 pub fn is_remark(name: &str) -> bool {
-    name.starts_with(['_', '$', '/', '#']) || matches!(name, "comment" | "description")
+    name.starts_with(['_', '$', '/', '#'])
+        || matches!(name, "comment" | "description" | "note" | "remarks")
 }
 
 /// The error for a field or a parameter that is none of `names`.
@@ -173,7 +177,8 @@ pub fn conform(object: &mut Map<String, Value>, fields: &[Field]) -> Result<(), 
         if let Kind::Objects(fields) = kind {
             conform_all(&mut value, fields)?;
         }
-        if !value.is_null() {
+        // Go writes an empty list as `null`.
+        if !value.is_null() || !matches!(kind, Kind::Texts | Kind::Objects(_)) {
             let wrong = |what| ApiError::invalid(format!("`{name}` is no {what}"));
             value = kind.convert(value).map_err(wrong)?;
         }
@@ -277,6 +282,7 @@ mod tests {
         for (sent, why) in [
             (&br#"{"cuont": 3}"#[..], "no field `cuont`"),
             (br#"{"parts": [{"value": ["a"]}]}"#, "no field `value`"),
+            (br#"{"start_key": null}"#, "`start_key` is no text"),
             (br#"{"count": 2.5}"#, "`count` is no whole number"),
             (br#"{"count": 1, "count": 2}"#, "`count` is given two values"),
             (br#"{"start_key": "61", "startKey": "62"}"#, "`start_key` is given two values"),

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::body::{Kind, NUMBER};
 use super::error::ApiError;
-use super::input::{InPath, JsonObject};
+use super::input::{InPath, JsonObject, NoQuery};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::server::{Shared, control, stores};
 
@@ -50,6 +50,7 @@ async fn safe_points(Extension(leader_state): LeaderExtension) -> Json<Value> {
 
 /// Removes the safe point of a service.
 async fn remove_safe_point(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(service): InPath,
 ) -> JsonResult {
@@ -66,6 +67,7 @@ async fn resolved() -> Json<Value> {
 
 /// Tools know the status of a refusal here as 403.
 async fn raise_timestamps(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     sent: JsonObject,
 ) -> JsonResult {
@@ -76,7 +78,11 @@ async fn raise_timestamps(
     Ok(DONE)
 }
 
-async fn raise_ids(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
+async fn raise_ids(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    sent: JsonObject,
+) -> JsonResult {
     let sent = sent.only(&[("id", NUMBER)])?;
     let raised = control::raise_ids(&leader_state, sent.number("id")?).await;
     raised.map_err(|refused| ApiError::from(refused).forbidden())?;

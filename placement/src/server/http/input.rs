@@ -113,6 +113,18 @@ impl<S: Send + Sync> FromRequestParts<S> for Query {
     }
 }
 
+/// The absence of parameters, for a change that takes none. `DELETE operators?region_id=5` must not
+/// cancel all operators.
+pub struct NoQuery;
+
+impl<S: Send + Sync> FromRequestParts<S> for NoQuery {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        Query::parse(parts.uri.query().unwrap_or_default()).only(&[]).map(|()| Self)
+    }
+}
+
 impl Query {
     fn parse(query: &str) -> Self {
         let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
@@ -269,6 +281,7 @@ fn id(value: &Value) -> Option<u64> {
 impl JsonObject {
     /// The object with these fields in their own spellings and types. Any other field is refused.
     pub fn only(mut self, fields: &[Field]) -> Result<Self, ApiError> {
+        self.0.retain(|_, value| !value.is_null());
         body::conform(&mut self.0, fields)?;
         Ok(self)
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::body::{Kind, scalar};
 use super::error::ApiError;
-use super::input::{InPath, JsonObject, MAX_LIMIT, Query};
+use super::input::{InPath, JsonObject, MAX_LIMIT, NoQuery, Query};
 use super::json::keyspace_json;
 use super::{JsonResult, LeaderExtension};
 use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACE_ID, Settings};
@@ -45,7 +45,11 @@ fn settings(sent: &JsonObject, name: &str) -> Result<Settings, ApiError> {
     settings.collect()
 }
 
-async fn create(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
+async fn create(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    sent: JsonObject,
+) -> JsonResult {
     let sent = sent.only(&[("name", Kind::Text), ("config", Kind::Any)])?;
     let config = settings(&sent, "config")?.into_iter();
     let config: HashMap<_, _> = config.filter_map(|(name, value)| Some((name, value?))).collect();
@@ -77,6 +81,7 @@ async fn by_id(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResu
 
 /// Changes the settings in `config`, if those in `preconditions` are as they say.
 async fn configure(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
     sent: JsonObject,
@@ -91,6 +96,7 @@ async fn configure(
 }
 
 async fn set_state(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
     sent: JsonObject,

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::body::{Field, Kind, NUMBER, is_spelling};
 use super::error::ApiError;
-use super::input::{InPath, JsonObject, Query};
+use super::input::{InPath, JsonObject, NoQuery, Query};
 use super::json::time;
 use super::regions::spread;
 use super::{DONE, JsonResult, LeaderExtension};
@@ -97,12 +97,12 @@ async fn records(Extension(leader_state): LeaderExtension, query: Query) -> Json
     Ok(Json(records))
 }
 
-async fn cancel(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult {
+async fn cancel(_: NoQuery, Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult {
     control::cancel(&leader_state, id.region()?)?;
     Ok(DONE)
 }
 
-async fn cancel_all(Extension(leader_state): LeaderExtension) -> JsonResult {
+async fn cancel_all(_: NoQuery, Extension(leader_state): LeaderExtension) -> JsonResult {
     control::cancel_all(&leader_state);
     Ok(DONE)
 }
@@ -173,7 +173,11 @@ fn fields(name: &str) -> Option<&'static [Field]> {
 }
 
 /// Begins the operator that the body names.
-async fn begin(Extension(leader_state): LeaderExtension, mut sent: JsonObject) -> JsonResult {
+async fn begin(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    mut sent: JsonObject,
+) -> JsonResult {
     let field = sent.0.keys().find(|field| is_spelling(field, "name")).cloned();
     let field = field.as_deref().unwrap_or("name");
     let name = canonical_name(sent.text(field)?);

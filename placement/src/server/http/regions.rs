@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::body::Kind;
 use super::error::ApiError;
-use super::input::{InPath, JsonObject, Query, range};
+use super::input::{InPath, JsonObject, NoQuery, Query, range};
 use super::json::{region_json, regions_json};
 use super::region_scan::{RegionScan, listed};
 use super::{JsonResult, LeaderExtension};
@@ -74,7 +74,11 @@ async fn siblings(Extension(leader_state): LeaderExtension, id: InPath) -> JsonR
     Ok(Json(regions_json(&siblings)))
 }
 
-async fn split(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
+async fn split(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    sent: JsonObject,
+) -> JsonResult {
     let sent = sent.only(&[("split_keys", Kind::Any), ("retry_limit", Kind::Any)])?;
     let outcome = splits::split_at_keys(&leader_state, sent.keys("split_keys")?).await?;
     let regions: Vec<_> = outcome.regions.iter().map(|region| region.0).collect();
@@ -122,6 +126,10 @@ pub async fn spread(
     Ok(Json(json!({ "processed-percentage": percentage })))
 }
 
-async fn scatter(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
+async fn scatter(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    sent: JsonObject,
+) -> JsonResult {
     spread(&leader_state, sent, "regions_id").await
 }

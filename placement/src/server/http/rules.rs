@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::body::{self, Field, Kind, NUMBER};
 use super::error::ApiError;
-use super::input::{self, InPath, JsonBody, Query};
+use super::input::{self, InPath, JsonBody, NoQuery, Query};
 use super::json::hex;
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::rules::layers::{Layer, LayerError, LayerRole, Layers, Rank};
@@ -298,14 +298,18 @@ async fn one(
     known.ok_or_else(|| ApiError::unknown(format!("there is no rule {group}/{id}")))
 }
 
-async fn set(Extension(leader_state): LeaderExtension, sent: JsonBody) -> JsonResult {
+async fn set(_: NoQuery, Extension(leader_state): LeaderExtension, sent: JsonBody) -> JsonResult {
     let rule: RuleJson = sent.read(RULE_FIELDS)?;
     let layer = Layer::try_from(rule)?;
     rules::change_layers(&leader_state, |layers| layers.set(layer)).await?;
     Ok(DONE)
 }
 
-async fn set_several(Extension(leader_state): LeaderExtension, sent: JsonBody) -> JsonResult {
+async fn set_several(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    sent: JsonBody,
+) -> JsonResult {
     let sent: Vec<RuleJson> = sent.read(RULE_FIELDS)?;
     let new = sent.into_iter().map(Layer::try_from).collect::<Result<Vec<_>, _>>()?;
     let set = |layers: &mut Layers| new.into_iter().try_for_each(|layer| layers.set(layer));
@@ -314,6 +318,7 @@ async fn set_several(Extension(leader_state): LeaderExtension, sent: JsonBody) -
 }
 
 async fn remove(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath((group, id)): InPath<(String, String)>,
 ) -> JsonResult {
@@ -361,7 +366,11 @@ impl Change {
     }
 }
 
-async fn change_several(Extension(leader_state): LeaderExtension, sent: JsonBody) -> JsonResult {
+async fn change_several(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    sent: JsonBody,
+) -> JsonResult {
     let sent: Vec<ChangeJson> = sent.read(CHANGE_FIELDS)?;
     let changes = sent.into_iter().map(Change::try_from).collect::<Result<Vec<_>, _>>()?;
     let make = |layers: &mut Layers| changes.into_iter().try_for_each(|change| change.make(layers));
@@ -387,7 +396,11 @@ async fn group(
     known.ok_or_else(|| ApiError::unknown(format!("there is no group {group} of rules")))
 }
 
-async fn set_group(Extension(leader_state): LeaderExtension, sent: JsonBody) -> JsonResult {
+async fn set_group(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    sent: JsonBody,
+) -> JsonResult {
     let sent: GroupJson = sent.read(GROUP_FIELDS)?;
     let rank = Rank { index: sent.index, overrides: sent.overrides };
     rules::change_layers(&leader_state, |layers| layers.set_rank(&sent.id, rank)).await?;
@@ -396,6 +409,7 @@ async fn set_group(Extension(leader_state): LeaderExtension, sent: JsonBody) -> 
 
 /// Has a group stand where one stands of which nothing was set. Its rules stay.
 async fn reset_group(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(group): InPath,
 ) -> JsonResult {
@@ -489,6 +503,7 @@ async fn set_bundles(
 }
 
 async fn set_bundle(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(group): InPath,
     sent: JsonBody,

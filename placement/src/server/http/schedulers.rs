@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::body::{Field, Kind, NUMBER, is_spelling};
 use super::error::ApiError;
-use super::input::{InPath, JsonObject, Query};
+use super::input::{InPath, JsonObject, NoQuery, Query};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::leader::LeaderState;
 use crate::schedule::registry::{SUFFIX, Scheduler};
@@ -51,7 +51,7 @@ async fn schedulers(Extension(leader_state): LeaderExtension, query: Query) -> J
     Ok(Json(schedulers.map(|(known, _)| format!("{known}{SUFFIX}")).collect()))
 }
 
-async fn add(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
+async fn add(_: NoQuery, Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
     // Of a scheduler that does not exist, that is said, whatever its fields are.
     let is_unknown = sent.text("name").is_ok_and(|name| Scheduler::named(name).is_none());
     let sent = if is_unknown { sent } else { sent.only(ADD_FIELDS)? };
@@ -60,13 +60,18 @@ async fn add(Extension(leader_state): LeaderExtension, sent: JsonObject) -> Json
     Ok(DONE)
 }
 
-async fn remove(Extension(leader_state): LeaderExtension, InPath(name): InPath) -> JsonResult {
+async fn remove(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    InPath(name): InPath,
+) -> JsonResult {
     control::remove_scheduler(&leader_state, &name).await?;
     Ok(DONE)
 }
 
 /// Holds a scheduler back, or all, for as many seconds as the body says.
 async fn pause(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
     sent: JsonObject,
@@ -126,6 +131,7 @@ async fn settings_of(Extension(leader_state): LeaderExtension, InPath(name): InP
 
 /// Changes settings of a scheduler, or adds a store to those whose leaders are evicted.
 async fn configure(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
     mut sent: JsonObject,
@@ -145,6 +151,7 @@ async fn configure(
 }
 
 async fn allow(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath((name, id)): InPath<(String, String)>,
 ) -> JsonResult {

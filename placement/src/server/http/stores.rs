@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::body::{Kind, scalar};
 use super::error::ApiError;
-use super::input::{InPath, JsonBody, JsonObject, Query};
+use super::input::{InPath, JsonBody, JsonObject, NoQuery, Query};
 use super::json::{store_json, store_state};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::leader::LeaderState;
@@ -133,6 +133,7 @@ async fn label(
 
 /// Takes away the label that the body names.
 async fn unlabel(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     id: InPath,
     sent: JsonBody,
@@ -146,6 +147,7 @@ async fn unlabel(
 }
 
 async fn weigh(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     id: InPath,
     sent: JsonObject,
@@ -170,25 +172,22 @@ fn copies(sent: &JsonObject) -> Result<Copies, ApiError> {
 }
 
 async fn limit(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
     id: InPath,
-    query: Query,
     sent: JsonObject,
 ) -> JsonResult {
     let id = id.store()?;
-    // A limit with `ttlSecond` would stay for ever.
-    query.only(&[])?;
     let sent = sent.only(&[("rate", Kind::Real), ("type", Kind::Word)])?;
     control::limit_store(&leader_state, id, copies(&sent)?, sent.real("rate")?).await?;
     Ok(DONE)
 }
 
 async fn limit_all(
+    _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    query: Query,
     sent: JsonObject,
 ) -> JsonResult {
-    query.only(&[])?;
     let sent = sent.only(&[("rate", Kind::Real), ("type", Kind::Word), ("labels", Kind::Any)])?;
     let (copies, rate) = (copies(&sent)?, sent.real("rate")?);
     let Some(labels) = sent.0.get("labels") else {
@@ -229,7 +228,7 @@ async fn limits(Extension(leader_state): LeaderExtension) -> Json<Value> {
     Json(control::store_limits(&leader_state))
 }
 
-async fn prune(Extension(leader_state): LeaderExtension) -> JsonResult {
+async fn prune(_: NoQuery, Extension(leader_state): LeaderExtension) -> JsonResult {
     drain::prune_tombstones(&leader_state).await?;
     Ok(DONE)
 }
