@@ -29,7 +29,8 @@ pub static CATALOG: &[Family] = &[
         "esker_requests_total",
         "Requests that the store has completed, whether batched, unary or embedded.",
     )
-    .by(&[("method", &[])]),
+    .by(&[("method", &[])])
+    .including("esker_request_duration_seconds"),
     counter("esker_request_errors_total", "Requests to the store that failed.")
         .by(&[("method", &[])]),
     histogram(
@@ -180,7 +181,8 @@ pub static CATALOG: &[Family] = &[
         .by(&[("reason", &["silent", "idle", "full", "stuck"])]),
     // Every placement member.
     counter("esker_placement_requests_total", "Requests that this placement member has completed.")
-        .by(&[("method", &[])]),
+        .by(&[("method", &[])])
+        .including("esker_placement_request_duration_seconds"),
     counter(
         "esker_placement_request_errors_total",
         "Requests to this placement member that failed.",

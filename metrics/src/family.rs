@@ -37,6 +37,8 @@ pub struct Family {
     pub help: &'static str,
     /// Of a summary: the name under which the same measurements are exported as a histogram.
     pub histogram: Option<&'static str>,
+    /// Of a counter: a histogram whose measurements it also counts, which saves a write for each.
+    pub(crate) includes: Option<&'static str>,
     /// Each combination of these values exists from the start.
     labels: LabelValues,
     /// Whether a registry exports only the [`Samples`](crate::Samples) of each scrape.
@@ -45,7 +47,7 @@ pub struct Family {
 
 impl Family {
     pub(crate) const fn new(kind: Kind, name: &'static str, help: &'static str) -> Family {
-        Family { name, kind, help, histogram: None, labels: &[], is_sampled: false }
+        Family { name, kind, help, histogram: None, includes: None, labels: &[], is_sampled: false }
     }
 
     /// A label without values stands for values that only the recording code knows.
@@ -55,6 +57,10 @@ impl Family {
 
     pub(crate) const fn with_histogram(self, name: &'static str) -> Family {
         Family { histogram: Some(name), ..self }
+    }
+
+    pub(crate) const fn including(self, histogram: &'static str) -> Family {
+        Family { includes: Some(histogram), ..self }
     }
 
     pub(crate) const fn sampled(self) -> Family {

@@ -219,15 +219,22 @@ impl Registry {
                 }
             }
         }
+        let series_of = |name: &str| by_name.get(name).map_or(&[][..], Vec::as_slice);
         let mut out = text::Writer::default();
         for family in CATALOG {
-            let recorded = by_name.remove(family.name).unwrap_or_default();
+            let recorded = series_of(family.name);
             out.family(family.name, family.kind, family.help);
             out.samples(samples);
-            for &(series, values) in &recorded {
+            for &(series, values) in recorded {
                 let labels = &series.labels;
                 match family.kind {
-                    Kind::Counter => out.value(labels, series.counter_value(values)),
+                    Kind::Counter => {
+                        let included = series_of(family.includes.unwrap_or_default()).iter();
+                        let included = included.filter(|(other, _)| other.labels == *labels);
+                        let timed: u64 =
+                            included.map(|(other, _)| other.distribution(values).count()).sum();
+                        out.value(labels, series.counter_value(values) + timed);
+                    }
                     Kind::Gauge | Kind::Untyped => out.value(labels, series.float_value(values)),
                     Kind::Histogram => out.histogram(labels, &series.distribution(values)),
                     Kind::Summary => {

@@ -59,6 +59,7 @@ impl Failure {
 /// The names of a service's metrics, and the ways in which its requests fail.
 #[derive(Clone, Copy, Debug)]
 pub struct Service {
+    /// A counter that the catalog declares as including `duration`.
     pub requests: &'static str,
     pub errors: &'static str,
     pub duration: &'static str,
@@ -141,15 +142,13 @@ impl Timer {
             return;
         }
         let seconds = self.began.elapsed().as_secs_f64();
-        self.scope.run(|| {
-            method.requests.increment(requests as u64);
-            method.duration.record_many(seconds, requests);
-            if let Some(failure) = failure
-                && let Some((_, errors)) = method.errors.iter().find(|(of, _)| *of == failure)
-            {
-                errors.increment(requests as u64);
-            }
-        });
+        method.duration.record_in(self.scope, seconds, requests);
+        method.requests.increment_global(requests as u64);
+        if let Some(failure) = failure
+            && let Some((_, errors)) = method.errors.iter().find(|(of, _)| *of == failure)
+        {
+            self.scope.run(|| errors.increment(requests as u64));
+        }
     }
 }
 

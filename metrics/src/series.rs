@@ -137,6 +137,13 @@ impl Counter {
         if let Some(shard) = series.own_shard() {
             shard.word(0).fetch_add(amount, Relaxed);
         }
+        self.increment_global(amount);
+    }
+
+    /// Counts only for the program's recorder.
+    #[inline]
+    pub(crate) fn increment_global(&self, amount: u64) {
+        let Some(series) = self.0 else { return };
         let global = series.counter.get_or_init(|| {
             with_recorder(|recorder| {
                 let Family { name, help, .. } = *series.family;
@@ -220,8 +227,14 @@ impl Histogram {
 
     /// Records `count` equal measurements.
     pub fn record_many(&self, value: f64, count: usize) {
+        self.record_in(Scope::current(), value, count);
+    }
+
+    #[inline]
+    pub(crate) fn record_in(&self, scope: Scope, value: f64, count: usize) {
         let Some(series) = self.0 else { return };
-        if let Some(shard) = series.own_shard() {
+        if let Some(values) = Values::of(scope) {
+            let shard = values.own_shard(series);
             add_float(shard.word(0), value * count as f64);
             shard.word(BUCKETS_AT + bucket_of(value)).fetch_add(count as u64, Relaxed);
             if series.family.kind == Kind::Summary {

@@ -84,10 +84,12 @@ fn a_request_is_counted_once_whether_it_ends_or_is_dropped() {
     };
     let get: &'static Method = Box::leak(Box::new(Method::new(service, "Get")));
     let registry = Registry::new();
+    registry.scope().run(|| get.declare());
+    get.count(registry.scope());
     get.begin(registry.scope()).finish(None);
     get.begin(registry.scope()).finish(Some(Failure::Busy));
     drop(get.begin(registry.scope()));
-    assert_eq!(value(&registry, "esker_requests_total{method=\"Get\"}"), Some(3.0));
+    assert_eq!(value(&registry, "esker_requests_total{method=\"Get\"}"), Some(4.0));
     assert_eq!(get.duration.read(registry.scope()).count(), 3);
     for reason in ["busy", "cancelled"] {
         let errors = format!("esker_request_errors_total{{method=\"Get\",reason=\"{reason}\"}}");
