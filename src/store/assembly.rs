@@ -67,16 +67,12 @@ impl OpenStore {
         let transport = RaftTransport::new(addresses, store.0, cluster, runtime, events.clone());
         transport.set_snapshot_rate(snapshot_rate);
         let workers = config.workers.max(1);
-        let max_lanes =
-            std::env::var("KNOB_LANES").ok().and_then(|it| it.parse().ok()).unwrap_or(max_lanes);
-        if max_lanes > 0 {
-            transport.enable_streams(StreamOptions {
-                gate: config.features.clone(),
-                lanes: workers.min(max_lanes).clamp(1, MAX_LANES),
-                // So a worker has a lane to itself, and one worker of the receiver reads it.
-                lane_key: Box::new(move |region| home_worker(RegionId(region), workers)),
-            });
-        }
+        transport.enable_streams(StreamOptions {
+            gate: config.features.clone(),
+            lanes: workers.min(max_lanes).clamp(1, MAX_LANES),
+            // So a worker has a lane to itself, and one worker of the receiver reads it.
+            lane_key: Box::new(move |region| home_worker(RegionId(region), workers)),
+        });
         let outbox = NodeOutbox {
             cluster,
             local_transport: local_transport.clone(),

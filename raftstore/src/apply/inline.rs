@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crossbeam_channel::{Receiver, Select, TryRecvError};
+use crossbeam_channel::{Receiver, TryRecvError};
 use esker_mutants::bug;
 use esker_raft::Payload;
 use parking_lot::Mutex;
@@ -42,21 +42,14 @@ impl SharedApplier {
     }
 
     /// The same when there is something. Returns whether more can come.
-    pub(crate) fn wait(&self, wakeup: &Wakeup, parks: bool) -> Result<bool, StoreError> {
-        if !parks {
-            let mut ready = Select::new();
-            ready.recv(&self.tasks);
-            ready.ready();
-        }
+    pub(crate) fn wait(&self, wakeup: &Wakeup) -> Result<bool, StoreError> {
         // What is taken from the queue under the lock is not overtaken by what workers apply.
         let mut applier = self.applier.lock();
         let first = match self.tasks.try_recv() {
             Ok(first) => first,
             Err(TryRecvError::Empty) => {
                 drop(applier);
-                if parks {
-                    wakeup.park();
-                }
+                wakeup.park();
                 return Ok(true);
             }
             Err(TryRecvError::Disconnected) => return Ok(false),

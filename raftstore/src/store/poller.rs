@@ -84,7 +84,6 @@ pub(super) struct Poller {
     poll: Poll,
     events: Events,
     polled_at: Instant,
-    interval: Duration,
     accepted: Receiver<InboundStream>,
     /// By token.
     slots: Vec<Option<Slot>>,
@@ -108,10 +107,6 @@ impl Poller {
                 poll,
                 events: Events::with_capacity(MAX_EVENTS),
                 polled_at: Instant::now(),
-                interval: Duration::from_micros(esker_mutants::knob(
-                    "POLL_US",
-                    BUSY_POLL_INTERVAL.as_micros() as u64,
-                )),
                 accepted,
                 slots: Vec::new(),
                 ready: VecDeque::new(),
@@ -125,7 +120,7 @@ impl Poller {
     pub fn wait(&mut self, timeout: Option<Duration>) -> io::Result<()> {
         if timeout != Some(Duration::ZERO) && self.ready.is_empty() && self.wakeup.try_sleep() {
             self.poll(timeout)?;
-        } else if !self.slots.is_empty() && self.polled_at.elapsed() >= self.interval {
+        } else if !self.slots.is_empty() && self.polled_at.elapsed() >= BUSY_POLL_INTERVAL {
             self.poll(Some(Duration::ZERO))?;
         }
         self.wakeup.clear();

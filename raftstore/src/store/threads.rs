@@ -119,20 +119,17 @@ impl RunningStore {
                 Box::new(move || run_worker(worker, poller, &*clock, &watched)),
             )?;
         }
-        let parks = esker_mutants::knob("PARK", 1) == 1;
         let (wakeup, writer_watched) = (shared.logs.writer_wakeup().clone(), watched.clone());
         spawn(
             "log-writer".into(),
-            Box::new(move || run_log_writer(log_writer, &wakeup, &writer_watched, parks)),
+            Box::new(move || run_log_writer(log_writer, &wakeup, &writer_watched)),
         )?;
         for (number, applier) in appliers.into_iter().enumerate() {
             let (wakeup, watched) =
                 (shared.apply.senders()[number].wakeup().clone(), watched.clone());
             spawn(
                 format!("apply-{number}"),
-                Box::new(
-                    move || while watched.must_go_on(applier.wait(&wakeup, parks)) == Some(true) {},
-                ),
+                Box::new(move || while watched.must_go_on(applier.wait(&wakeup)) == Some(true) {}),
             )?;
         }
         let stopped = handle.stopped.clone();
@@ -297,10 +294,9 @@ fn run_worker(mut worker: Worker, mut poller: Poller, clock: &dyn Clock, watched
     }
 }
 
-fn run_log_writer(mut writer: LogWriter, wakeup: &Wakeup, watched: &Watched, parks: bool) {
+fn run_log_writer(mut writer: LogWriter, wakeup: &Wakeup, watched: &Watched) {
     loop {
-        match if parks { writer.tasks.try_recv() } else { writer.tasks.recv().map_err(Into::into) }
-        {
+        match writer.tasks.try_recv() {
             Ok(first) => {
                 if watched.must_go_on(writer.write_with(first)).is_none() {
                     return;
