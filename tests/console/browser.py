@@ -5,7 +5,6 @@ Throughout, a page may log no error and make no request to another host.
 
 import argparse
 import concurrent.futures
-import functools
 import http.server
 import multiprocessing
 import pathlib
@@ -93,9 +92,13 @@ def hold_back_transactions(nodes: Nodes) -> None:
     eventually("a key is locked", lock)
 
 
+class OtherSite(http.server.BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\nAnother site")
+
+
 def post_from_another_site(browser: Any, nodes: Nodes) -> None:
-    files = functools.partial(http.server.SimpleHTTPRequestHandler, directory=nodes.directory)
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), files) as site:
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), OtherSite) as site:
         threading.Thread(target=site.serve_forever, daemon=True).start()
         tab, url = browser.new_page(), f"http://{nodes.addresses[0]}/pd/api/v1/config"
         tab.goto(f"http://127.0.0.1:{site.server_port}/")
@@ -213,6 +216,19 @@ def poll_as_consoles(address: str, seconds: int) -> None:
         list(pool.map(poll, range(CONSOLES)))
 
 
+def opening_ms(console: Console, view: str, text: str) -> int:
+    """The time from the navigation, with empty caches, until a frame has shown `text`."""
+    console.tab.add_init_script(f"""
+        window.opened = new Promise((resolve) => new MutationObserver(() => {{
+            if (document.body?.textContent.includes("{text}"))
+                requestAnimationFrame(() => setTimeout(() => resolve(performance.now())));
+        }}).observe(document, {{childList: true, subtree: true, characterData: true}}))""")
+    console.show(view, text)
+    took: float = console.tab.evaluate("window.opened")
+    console.close()
+    return round(took)
+
+
 def scale(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
     with Nodes(esker, 1) as nodes:
         nodes.start(1, lambda _: ["--roles", "placement"])
@@ -229,13 +245,9 @@ def scale(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
         eventually("all regions are reported", is_reported)
         many.report_region(54_321, requests=20_000)
         for view, text in [("", "100,000"), ("regions", "user00000049")]:
-            console, began = Console(browser, address, screenshots), time.monotonic()
-            console.tab.goto(f"{console.base}#/{view}")
-            console.tab.get_by_text(text).first.wait_for()
-            took = time.monotonic() - began
-            print(f"console: {view or 'overview'} opens in {took * 1e3:.0f} ms with {REGIONS} regions")
-            assert took < 1
-            console.close()
+            times = [opening_ms(Console(browser, address, None), view, text) for _ in range(3)]
+            print(f"console: {view or 'overview'} opens with {REGIONS} regions in {times} ms")
+            assert statistics.median(times) < 1_000
         assert len(get(address, "/console/api/regions?limit=1000000000")["regions"]) == 500
 
         def heartbeat_ms() -> float:

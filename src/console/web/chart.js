@@ -1,5 +1,5 @@
-// A line chart over time. Its model is `{ series, format, from, end, step, empty }`; the last value of each
-// series is that of the time `end`.
+// A line chart over time. Its model is `{ series, format, from, end, step, empty, isLogarithmic }`.
+// The last value of each series is that of the time `end`.
 
 import { Figure, clamp, h, svg, update } from "./dom.js";
 import { NONE, clock, timeTicks } from "./format.js";
@@ -11,6 +11,14 @@ function valueTicks(max) {
   const magnitude = 10 ** Math.floor(Math.log10(max / 4));
   const step = magnitude * [1, 2, 2.5, 5, 10].find((factor) => magnitude * factor * 4 >= max * 0.999);
   return Array.from({ length: Math.ceil(max / step - 1e-9) + 1 }, (_, at) => at * step);
+}
+
+/** The powers of ten around these values, at least three. */
+function decadeTicks(values) {
+  const exponents = values.filter(Boolean).map(Math.log10);
+  const high = Math.ceil(Math.max(...exponents));
+  const low = Math.min(Math.floor(Math.min(...exponents)), high - 2);
+  return Array.from({ length: high - low + 1 }, (_, at) => 10 ** (low + at));
 }
 
 /** The runs of points between missing values. */
@@ -38,15 +46,19 @@ class Chart extends Figure {
   }
 
   draw(width, height) {
-    const { series, format, from, end, step, empty } = this.model;
+    const { series, format, from, end, step, empty, isLogarithmic } = this.model;
     const [right, bottom] = [width - MARGIN.right, height - MARGIN.bottom];
-    const max = Math.max(0, ...series.flatMap(({ values }) => values));
-    const ticks = max > 0 ? valueTicks(max) : [0];
+    const all = series.flatMap(({ values }) => values);
+    const max = Math.max(0, ...all);
+    const ticks = max === 0 ? [0] : isLogarithmic ? decadeTicks(all) : valueTicks(max);
+    const share = (value) => isLogarithmic && max > 0
+      ? Math.max(0, Math.log10(value / ticks[0]) / (ticks.length - 1))
+      : value / (ticks.at(-1) || 1);
     const x = (time) => MARGIN.left + ((time - from) / (end - from)) * (right - MARGIN.left);
-    const y = (value) => bottom - (value / (ticks.at(-1) || 1)) * (bottom - MARGIN.top);
+    const y = (value) => bottom - share(value) * (bottom - MARGIN.top);
 
-    const grid = ticks.map((value) => [
-      svg("line", { class: value ? "grid" : "axis", x1: MARGIN.left, x2: right, y1: y(value), y2: y(value) }),
+    const grid = ticks.map((value, at) => [
+      svg("line", { class: at ? "grid" : "axis", x1: MARGIN.left, x2: right, y1: y(value), y2: y(value) }),
       svg("text", { x: MARGIN.left - 8, y: y(value) + 4, "text-anchor": "end" }, format(value)),
     ]);
     const times = timeTicks(from, end, (right - MARGIN.left) / 80).filter(([time]) => x(time) < width - 24);

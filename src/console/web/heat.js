@@ -24,6 +24,7 @@ const MAX_HOTTEST = 5;
 
 const selected = (options, value, fallback) => options.find(([it]) => it === value) ?? options[fallback];
 const selection = (parameters) => [selected(METRICS, parameters.get("metric"), 0), selected(PERIODS, parameters.get("minutes"), 1)];
+const label = (row) => row.text || boundText(row);
 const endOf = (rows, row) => rows[row + 1] ?? { kind: "max" };
 
 /** Keeps both ends of a text, because neighbouring keys often differ only in the last characters. */
@@ -39,7 +40,8 @@ class HeatMap extends Figure {
 
   #layout() {
     const { times_ms: times, rows } = this.model;
-    const left = this.clientWidth < 560 ? 88 : 170;
+    const longest = Math.max(...rows.map((row) => label(row).length));
+    const left = Math.min(Math.ceil(longest * CHARACTER_WIDTH) + 24, this.clientWidth < 560 ? 96 : 200);
     const [width, height] = [this.clientWidth - left, this.clientHeight - AXIS_HEIGHT];
     const [from, to] = [times[0] - SAMPLE_MS, times.at(-1)];
     const x = (time) => Math.round(((time - from) / (to - from)) * width);
@@ -101,11 +103,11 @@ class HeatMap extends Figure {
     const keys = rows.map((row, at) => at % every === 0 && y(at) < height - 12 && [
       svg("line", { class: "axis", x1: left - 5, x2: left, y1: y(at) + 0.5, y2: y(at) + 0.5 }),
       svg("text", { class: "mono", x: left - 9, y: y(at) + 4, "text-anchor": "end" },
-        shorten(row.text || boundText(row), Math.floor((left - 12) / CHARACTER_WIDTH))),
+        shorten(label(row), Math.floor((left - 12) / CHARACTER_WIDTH))),
     ]);
-    const axis = timeTicks(from, to, width / 90).filter(([time]) => x(time) < width - 24).map(([time, label]) => [
+    const axis = timeTicks(from, to, width / 90).filter(([time]) => x(time) < width - 24).map(([time, text]) => [
       svg("line", { class: "axis", x1: left + x(time), x2: left + x(time), y1: height, y2: height + 4 }),
-      svg("text", { x: left + x(time), y: fullHeight - 5, "text-anchor": "middle" }, label),
+      svg("text", { x: left + x(time), y: fullHeight - 5, "text-anchor": "middle" }, text),
     ]);
     let [frame, tooltip] = [null, null];
     if (this.cursor) {
@@ -159,9 +161,9 @@ export default {
         "A column is sampled every ten seconds. ", h("code", null, "esker ycsb all --workload a"), " makes some load."));
     }
     const scale = h("div.scale", null, h("span.ramp"), h("div", null, [0, max / 4, max].map((it) => h("span", null, format(it)))));
-    const label = `${title}. The arrow keys read the cells.`;
+    const description = `${title}. The arrow keys read the cells.`;
     return [
-      card({ title, note, actions: scale }, h("esker-heat", { model: { ...heat, max, format }, tabindex: 0, role: "group", "aria-label": label })),
+      card({ title, note, actions: scale }, h("esker-heat", { model: { ...heat, max, format }, tabindex: 0, role: "group", "aria-label": description })),
       hottest(heat, name, format),
     ];
   },

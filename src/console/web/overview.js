@@ -67,6 +67,7 @@ function charts(traffic, minutes) {
     card({ title: "Latency", note: `Time in the server, ${scope}` }, chart("Latency", {
       ...common,
       format: latency,
+      isLogarithmic: true,
       series: [
         { name: "Read p99", style: "read", values: values("read_p99") },
         { name: "Read p50", style: "read dashed", values: values("read_p50") },
@@ -77,7 +78,8 @@ function charts(traffic, minutes) {
 }
 
 function capacity({ stores, regions }) {
-  const known = stores.filter((it) => it.capacity).sort((one, other) => usedShare(other) - usedShare(one));
+  const percent = (store) => Math.round(100 * usedShare(store));
+  const known = stores.filter((it) => it.capacity).sort((one, other) => percent(other) - percent(one));
   if (!known.length) return card({ title: "Capacity" }, empty("No disk is known", "Stores report theirs every five seconds."));
   const sum = (name) => known.reduce((total, it) => total + it[name], 0);
   const data = regions ? `; ${bytes(regions.data_bytes)} of data before replication` : "";

@@ -26,6 +26,9 @@ function encodeKey(text) {
   return key.map((byte) => `%${byte.toString(16).padStart(2, "0")}`).join("");
 }
 
+/** Sizes are estimates, which mean little for a nearly empty region. */
+const size = (estimate) => (estimate < 1024 ? "< 1 KiB" : bytes(estimate));
+
 function state(region) {
   if (region.fault) return badge(...FAULTS[region.fault]);
   if (region.requests >= HOT_REQUESTS) return badge("hot", "Hot");
@@ -48,7 +51,7 @@ function regionTable(regions, ...more) {
     ...more,
     ["State", state, "state"],
     ["Stores", replicaChips, "wide"],
-    ["Size", rate("bytes", bytes), "number wide fixed"],
+    ["Size", (it) => size(it.bytes), "number wide fixed"],
     ["Requests/s", rate("requests", integer), "number wide fixed"],
     ["Read", rate("read_bytes", byteRate), "number wide fixed"],
     ["Written", rate("written_bytes", byteRate), "number wide fixed"],
@@ -114,8 +117,9 @@ function replicaTable(replicas) {
       const { snapshot_sent: sent, snapshot_total: total } = progress;
       return h("div.disk", null, meter(sent / total, "warning"), h("small.muted", null, `Snapshot: ${bytes(sent)} of ${bytes(total)}`));
     }
+    // A new leader has matched nothing with a replica that has not responded to it.
     const has = log?.last ?? progress?.matched;
-    if (has == null || !newest) return h("span.muted", null, "Unknown");
+    if (!has || !newest) return h("span.muted", null, "Unknown");
     const behind = Math.max(0, newest - has);
     const text = behind ? `${integer(behind)} ${behind === 1 ? "entry" : "entries"} behind` : "Has all entries";
     return h("div.disk", null, meter(has / newest, log ? "" : "warning"), h("small.muted", null, text));
@@ -149,7 +153,7 @@ export const region = {
           h("dt", null, "From"), h("dd", null, bound(region.start)),
           h("dt", null, "Up to"), h("dd", null, bound(region.end)))),
       h("div.tiles", null,
-        tile("Size", bytes(region.bytes), `About ${plural(region.keys, "key")}`),
+        tile("Size", size(region.bytes), `About ${plural(region.keys, "key")}`),
         tile("Requests a second", integer(region.requests), "Average over half a minute"),
         tile("Read", byteRate(region.read_bytes), "From its leader"),
         tile("Written", byteRate(region.written_bytes), "To each replica")),

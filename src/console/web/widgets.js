@@ -68,7 +68,9 @@ export function command(text) {
     await navigator.clipboard?.writeText(text).catch(() => {});
   };
   const button = h("button.plain", { onclick: copy, title: "Copy", "aria-label": "Copy the command" }, icon("copy"));
-  return h("div.command", null, h("code", null, text), button);
+  // A line may break between words, but not after the dashes of a flag.
+  const words = text.split(" ").map((word, at) => [at > 0 && " ", h("span", null, word)]);
+  return h("div.command", null, h("code", null, words), button);
 }
 
 export function bound(it) {
@@ -112,7 +114,7 @@ export function memberTable(members) {
 export function operatorTable(operators) {
   const step = (it) => (text, at) => h(`li.${at < it.done ? "done" : at === it.done && !it.outcome ? "current" : ""}`, null, text);
   const why = (it) => [
-    h("div", null, sentence(it.reason)),
+    h("div", null, sentence(it.reason.replace(`region ${it.region}: `, ""))),
     h("ol.steps", null, it.steps.map(step(it))),
     it.why && h("div.muted", null, `Cancelled: ${it.why}`),
   ];
