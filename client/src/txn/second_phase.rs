@@ -4,7 +4,7 @@
 //! gets one `ResolveLock` for all of them, which is one command and one Raft write. Without load a
 //! transaction sends its own `Commit` at once, so that nobody waits longer for its locks.
 
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,10 +26,8 @@ const GATHER_TIME: Duration = Duration::from_millis(1);
 /// The keys of one batch. A store decides as many without another thread.
 const MAX_BATCH_KEYS: usize = 64;
 
-/// A transaction with more keys is a batch of its own.
+/// A transaction with more keys shares nothing.
 const MAX_GATHERED_TXN_KEYS: usize = 16;
-
-static KNOB_SHARE: LazyLock<u32> = LazyLock::new(|| esker_mutants::knob("SHARE", 1) as u32);
 
 /// The batch that takes keys. Its task owns it, so it ends with the task's runtime.
 #[derive(Default)]
@@ -47,7 +45,6 @@ impl TxnClient {
     pub(super) async fn commit_secondaries(&self, request: CommitRequest, keys: Vec<Bytes>) {
         let (start, commit) = (Timestamp(request.start_version), Timestamp(request.commit_version));
         if keys.len() <= MAX_GATHERED_TXN_KEYS
-            && *KNOB_SHARE != 0
             && self.background.running() >= MIN_BUSY_TXNS
             && let Some(permit) = self.background.try_permit(start)
         {
@@ -80,7 +77,7 @@ impl TxnClient {
         drop(gathering);
         let client = self.clone();
         tokio::spawn(async move {
-            tokio::time::sleep(GATHER_TIME * *KNOB_SHARE).await;
+            tokio::time::sleep(GATHER_TIME).await;
             let sent = Batch { is_sent: true, ..Batch::default() };
             let Batch { keys, permits, .. } = std::mem::replace(&mut *batch.lock(), sent);
             log_failure(Timestamp(txn.txn), client.commit_together(keys).await);

@@ -411,9 +411,6 @@ where
     }
 }
 
-static KNOB_MERGE: std::sync::LazyLock<bool> =
-    std::sync::LazyLock::new(|| std::env::var("KNOB_NO_MERGE").is_err());
-
 /// Has the task woken after the others that can run. That wakes no other thread.
 fn wake_after_others(context: &mut Context<'_>) {
     let _ = pin!(yield_now()).poll(context);
@@ -527,7 +524,7 @@ where
             && !this.has_full_message()
             && this.waiting.is_none()
             && !this.in_flight.is_empty();
-        if may_grow && *KNOB_MERGE && !std::mem::replace(&mut this.has_gathered, true) {
+        if may_grow && !std::mem::replace(&mut this.has_gathered, true) {
             this.is_unflushed = false;
             this.in_flight.mute();
             wake_after_others(context);

@@ -43,9 +43,6 @@ const MAX_REPORTED_LOCKS: usize = 256;
 /// serves them all, and most writes find that it has come meanwhile.
 const MIN_BUSY_WRITERS: usize = 8;
 
-static KNOB_LATE: std::sync::LazyLock<bool> =
-    std::sync::LazyLock::new(|| esker_mutants::knob("LATE", 1) == 1);
-
 /// What is to be done to one key.
 struct Change {
     /// `None` for a key that is only checked.
@@ -114,7 +111,7 @@ pub(crate) async fn prewrite(
     let computed_ts = |response: &PrewriteResponse| {
         Timestamp(response.min_commit_ts.max(response.one_pc_commit_ts))
     };
-    if *KNOB_LATE && storage.txn().lock_table.writers() >= MIN_BUSY_WRITERS {
+    if storage.txn().lock_table.writers() >= MIN_BUSY_WRITERS {
         let response = storage.execute(target, keys, needs, move |cx| prewrite.decide(cx)).await?;
         if computed_ts(&response).previous() > storage.txn().clock.issued() {
             Box::pin(storage.commit_wait(target.region, computed_ts(&response))).await?;
