@@ -65,7 +65,6 @@ impl Monitor {
         *self.placement.write() = placement;
         let running = Running(Arc::clone(self));
         async move {
-            let running = running;
             loop {
                 tokio::time::sleep(ROTATE_INTERVAL).await;
                 running.0.registry.rotate();
@@ -97,9 +96,9 @@ impl Monitor {
         }
         let placement = self.placement.read().clone();
         if let Some(placement) = placement {
-            samples.extend(placement.sample().await);
+            samples.merge(placement.sample().await);
         }
-        samples.extend(self.sample_blocking().await.unwrap_or_default());
+        samples.merge(self.sample_blocking().await.unwrap_or_default());
         self.registry.render(&samples)
     }
 

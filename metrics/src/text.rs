@@ -26,7 +26,7 @@ impl Samples {
     }
 
     /// Adds all series of `other`.
-    pub fn extend(&mut self, other: Samples) {
+    pub fn merge(&mut self, other: Samples) {
         for (name, series) in other.0 {
             self.0.entry(name).or_default().extend(series);
         }

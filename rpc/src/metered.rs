@@ -94,15 +94,13 @@ fn failure(outcome: &Result<StoreResponse, Status>) -> Option<Failure> {
 pub struct Metered<S> {
     store: Arc<S>,
     scope: Scope,
-    is_off: bool,
 }
 
 impl<S> Metered<S> {
     /// Counts in the current scope, where all procedures begin at zero.
     pub fn new(store: Arc<S>) -> Metered<S> {
         METHODS.iter().for_each(Method::declare);
-        let is_off = std::env::var("KNOB_UNMETERED").is_ok_and(|set| set == "1");
-        Metered { store, scope: Scope::current(), is_off }
+        Metered { store, scope: Scope::current() }
     }
 }
 
@@ -116,9 +114,6 @@ impl<S: StoreService> StoreService for Metered<S> {
     }
 
     fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
-        if self.is_off {
-            return self.store.handle(request, caller);
-        }
         let timer = method_of(&request).begin(self.scope);
         let response = self.scope.run(|| self.store.handle(request, caller));
         Box::pin(Timed { response, timer })

@@ -341,11 +341,11 @@ impl MemberState {
             is_self: leader.here,
         };
         let (sender, leadership) = watch::channel(translate(&leaders.borrow_and_update()));
-        tokio::spawn(async move {
+        tokio::spawn(metrics::scoped(async move {
             while leaders.changed().await.is_ok() {
                 sender.send_replace(translate(&leaders.borrow_and_update()));
             }
-        });
+        }));
         MemberState { store, registry, leadership, on_one_thread: false, directory: None }
     }
 

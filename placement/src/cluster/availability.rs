@@ -21,7 +21,7 @@ impl View<'_> {
     /// Judges by the stores' heartbeats and by the region's last report. A region that has a majority
     /// and still no leader is among the [`MapFaults`](super::MapFaults).
     pub fn availability(&self, report: &RegionReport) -> Availability {
-        let is_live = |peer: &&Peer| {
+        let is_live = |peer: &Peer| {
             !matches!(self.health(peer.store), StoreHealth::Down | StoreHealth::Gone)
                 && !self.is_silent(peer.store)
                 && report.down.iter().all(|down| down.peer != peer.id)
@@ -33,7 +33,7 @@ impl View<'_> {
         };
         let (mut voters, mut live_voters, mut live) = ([0; 2], [0; 2], 0);
         for peer in &report.region.peers {
-            let lives = usize::from(is_live(&peer));
+            let lives = usize::from(is_live(peer));
             live += lives;
             for (half, votes) in voters_in(peer).into_iter().enumerate() {
                 voters[half] += votes;

@@ -92,12 +92,12 @@ impl Storage {
             (oneshot::channel(), oneshot::channel());
         let transactions = self.shared.transactions.clone();
         // A wait for latches must run to its end, and the caller may be cancelled.
-        tokio::spawn(async move {
+        tokio::spawn(metrics::scoped(async move {
             let _held = transactions.scheduler.latches.acquire(hashes).await;
             let _ = acquired.send(());
             let _ = released.await;
             drop(permit);
-        });
+        }));
         is_acquired.await.ok().map(|()| release)
     }
 

@@ -117,11 +117,11 @@ impl Storage {
             && let Ok(refreshing) = cache.refreshing.clone().try_lock_owned()
         {
             let storage = self.clone();
-            tokio::spawn(async move {
+            tokio::spawn(metrics::scoped(async move {
                 // If it keeps failing, a request runs the scan itself and reports the error.
                 let _ = storage.refresh_safe_ts().await;
                 drop(refreshing);
-            });
+            }));
         }
         Ok(recent)
     }
