@@ -74,6 +74,8 @@ pub struct Console {
     started: Instant,
     cache: Cache,
     views: Semaphore,
+    /// One scan of the locks at a time. It goes on when its caller has given up.
+    lock_scan: Arc<Semaphore>,
     traffic: Mutex<NodeTraffic>,
     /// The members in the last status, for a node that is none itself.
     last_members: Mutex<Vec<MemberAddress>>,
@@ -102,6 +104,7 @@ impl Console {
             started: Instant::now(),
             cache: Cache::default(),
             views: Semaphore::new(MAX_CONCURRENT_VIEWS),
+            lock_scan: Arc::new(Semaphore::new(1)),
             traffic: Mutex::default(),
             last_members: Mutex::default(),
             term: Mutex::default(),

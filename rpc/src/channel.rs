@@ -157,7 +157,7 @@ fn connector(
 }
 
 /// The innermost of an error's causes, because tonic's own message is only "transport error".
-fn root_cause(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
         cause = inner;

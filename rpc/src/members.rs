@@ -124,7 +124,7 @@ pub async fn forward_http(
     let forwarded = channel.oneshot(request.map(tonic::body::Body::new));
     match tokio::time::timeout(within, forwarded).await {
         Ok(Ok(response)) => Ok(response.map(Body::new)),
-        Ok(Err(error)) => Err(format!("{address}: {error}")),
+        Ok(Err(error)) => Err(format!("{address}: {}", channel::root_cause(&error))),
         Err(_) => Err(format!("{address}: no response within {within:?}")),
     }
 }

@@ -61,7 +61,7 @@ impl ClusterArguments {
         for address in self.placement.iter().map(ToString::to_string) {
             let response = peers::get(&address, "/status", peers::PEER_TIMEOUT).await;
             if response.is_ok_and(|(status, _)| status.is_success()) {
-                return Err(CliError::ConnectToLeader { error, address });
+                return Err(CliError::ConnectToLeader { error: error.into(), address });
             }
         }
         Err(CliError::Connect(error))

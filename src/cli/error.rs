@@ -43,7 +43,7 @@ pub enum CliError {
         "cannot reach the placement driver: {error}; a node responds there, and `esker status \
          --placement {address}` says what its cluster lacks"
     )]
-    ConnectToLeader { error: ClientError, address: String },
+    ConnectToLeader { error: Box<ClientError>, address: String },
     #[error(
         "no node responds: {0}; start a cluster with `esker playground`, or name one with \
          --placement HOST:PORT"

@@ -1,6 +1,8 @@
 //! The view of transactions: the safe point, its barriers and the oldest locks. Each store reads its
 //! own locks, so no quiescent region wakes. Keys are shown, and never values.
 
+use std::sync::Arc;
+
 use axum::http::StatusCode;
 use esker_model::Timestamp;
 use esker_placement::server::gc_report;
@@ -28,8 +30,18 @@ struct Lock {
 pub(super) async fn of_node(console: &Console) -> ViewResult {
     let Some(storage) = console.parts.store.get() else { return Ok(json!([])) };
 
+    let Ok(turn) = Arc::clone(&console.lock_scan).try_acquire_owned() else {
+        return Err((
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the store still reads its locks".to_owned(),
+        ));
+    };
     let reader = storage.clone();
-    let Ok(Ok(locks)) = storage.read_disk(move || reader.oldest_locks(MAX_LISTED)).await else {
+    let scan = move || {
+        let _turn = turn;
+        reader.oldest_locks(MAX_LISTED)
+    };
+    let Ok(Ok(locks)) = storage.read_disk(scan).await else {
         return Err((
             StatusCode::INTERNAL_SERVER_ERROR,
             "the store cannot read its locks".to_owned(),

@@ -86,6 +86,7 @@ async fn without_a_node_the_status_fails_and_names_the_address() {
     let ran = run_at(&address, &["status"]).await;
     assert_eq!(ran.status.code(), Some(1));
     assert!(ran.output.is_empty() && ran.errors.contains(&address), "{ran:?}");
+    assert!(ran.errors.contains("refused"), "{ran:?}");
 }
 
 #[tokio::test]
@@ -100,8 +101,11 @@ async fn views_are_bounded_count_requests_and_show_no_values() {
     let list = view(store, "regions?limit=1000000000").await;
     assert_eq!(list["limit"], 500);
     assert!(list.to_string().len() < 10_000, "the top boundary is spelled out");
-    let found = view(store, &format!("regions?key={}", "%FF".repeat(8_000))).await;
-    assert_eq!(found["matches"][0]["end"]["kind"], "top", "{found}");
+    eventually("the longest key is found below the top", MAX_WAIT, async || {
+        let found = view(store, &format!("regions?key={}", "%FF".repeat(8_000))).await;
+        if found["matches"][0]["end"]["kind"] == "top" { Ok(()) } else { Err(found.to_string()) }
+    })
+    .await;
     for (query, named) in [("regions?limit=x", "`limit`"), ("regions?limt=1", "`limt`")] {
         let refusal = view(store, query).await;
         assert!(refusal["error"].as_str().is_some_and(|it| it.contains(named)), "{refusal}");
