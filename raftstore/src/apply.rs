@@ -8,12 +8,10 @@
 mod admin;
 pub(crate) mod dedup;
 mod inline;
-mod pending;
 pub mod raw_value;
 mod writes;
 
 pub use inline::SharedApplier;
-pub(crate) use pending::PendingTasks;
 
 pub use dedup::records as dedup_records;
 pub(crate) use dedup::{bounds as dedup_bounds, decode_snapshot, empty_snapshot};

@@ -119,8 +119,10 @@ impl Worker {
         let shedding = self.shedding.as_ref().map(shed_leaders::LeaderShedding::deadline);
         let heartbeat = self.begins_heartbeats().then_some(self.liveness_timer.deadline());
         let (elections, events) = (self.elections.deadline(), self.removal_notices.deadline());
-        let (round, apply) = (self.rounds.deadline(), self.out.apply.deadline(&self.shared.config));
-        [regions, shedding, heartbeat, elections, events, round, apply].into_iter().flatten().min()
+        [regions, shedding, heartbeat, elections, events, self.rounds.deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Takes what waits, and lets go of what follows; tells whether there was anything.
@@ -259,13 +261,12 @@ impl Worker {
         if has_appends || !self.out.log.durable.is_empty() {
             self.shared.logs.append(&mut self.out.log);
         }
-        let due = self.out.apply.take_due(now, &self.shared.config);
-        if due.len() == 0 {
+        if self.out.apply.is_empty() {
             return Ok(());
         }
         let queues = self.shared.apply.senders();
         let mut tasks: Vec<Vec<ApplyTask>> = queues.iter().map(|_| Vec::new()).collect();
-        for task in due {
+        for task in self.out.apply.drain(..) {
             tasks[self.shared.routing.applier_of(self.number, task.region())].push(task);
         }
         let limit = self.shared.config.inline_apply;
@@ -385,7 +386,6 @@ impl Worker {
             }
             Event::Stop => {
                 self.stopping = true;
-                self.out.apply.release_all();
                 let store = self.shared.store;
                 for (region, peer) in self.peers.iter_mut() {
                     peer.fail_all(&RequestError::Stopped { store, region: *region });

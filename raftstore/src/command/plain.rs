@@ -1,7 +1,7 @@
 //! Plain writes: entries that only put and delete single keys, recognised without decoding them.
 //!
-//! Applying one reads no data and changes nothing about its region. That decides only when and on
-//! which thread an entry is applied. Its effect always follows from [`super::Command::decode`].
+//! Applying one reads no data and changes nothing about its region. That decides only on which
+//! thread an entry is applied. Its effect always follows from [`super::Command::decode`].
 
 use super::TAGGED_FORMAT;
 

@@ -3,10 +3,9 @@
 use esker_model::RegionId;
 use esker_raft::Ready;
 
-use crate::apply::PendingTasks;
 use crate::envelope::Envelope;
 use crate::health::slow_disk::LagSample;
-use crate::message::{AdminRequest, LogTask};
+use crate::message::{AdminRequest, ApplyTask, LogTask};
 use crate::worker::rounds::RoundProgress;
 
 /// What all peers of a worker want after one turn, gathered so that it leaves in batches.
@@ -14,7 +13,7 @@ use crate::worker::rounds::RoundProgress;
 pub struct Outputs {
     /// The appends of all regions: one task for the log writer.
     pub log: LogTask,
-    pub apply: PendingTasks,
+    pub apply: Vec<ApplyTask>,
     /// May leave at once, beside the log write.
     pub messages: Vec<Envelope>,
     /// Where this worker's regions won or lost their leadership.

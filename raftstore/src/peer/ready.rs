@@ -6,10 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use esker_engine::KvEngine;
 use esker_mutants::bug;
-use esker_raft::{Entry, Payload, Ready, RoleChange, RoleKind, SnapshotMeta, Time};
+use esker_raft::{Ready, RoleChange, RoleKind, SnapshotMeta, Time};
 
-use super::{Lifecycle, Outputs, Peer};
-use crate::command::PlainWrite;
+use super::{Outputs, Peer};
 use crate::config::StoreConfig;
 use crate::error::StoreError;
 use crate::log::fetcher::FetchTask;
@@ -52,9 +51,6 @@ impl Peer {
             self.take_ready(now, shared, backlog, &mut ready, out)?;
         }
         out.ready = ready;
-        if !self.may_defer_apply() {
-            out.apply.release(self.id);
-        }
         self.begin_snapshots(now, shared.snapshots.limiter(), out);
         for fetch in self.group.reader().take_wanted() {
             let (region, generation) = (self.id, self.generation);
@@ -82,16 +78,6 @@ impl Peer {
             || self.group.needs_own_log_to_commit()
             || matches!(self.group.role(), RoleKind::Candidate | RoleKind::PreCandidate)
             || !self.log.has_capacity_for(0, config)
-    }
-
-    /// Whether nothing here waits for committed entries to be applied.
-    fn may_defer_apply(&self) -> bool {
-        self.group.role() == RoleKind::Follower
-            && self.group.leader().is_some()
-            && self.lifecycle == Lifecycle::Serving
-            && self.reads.is_empty()
-            && self.merging.is_none()
-            && !self.load.is_moving()
     }
 
     /// What is kept here until there is capacity for it elsewhere.
@@ -157,12 +143,7 @@ impl Peer {
             out.round.committed = out.round.committed.max(newest);
             backlog.add(entries.bytes());
             let (region, generation) = (self.id, self.generation);
-            if proposals.is_empty() && self.may_defer_apply() && entries.iter().all(is_plain_write)
-            {
-                out.apply.defer(now, region, generation, entries);
-            } else {
-                out.apply.push(ApplyTask::Entries { region, generation, entries, proposals });
-            }
+            out.apply.push(ApplyTask::Entries { region, generation, entries, proposals });
         }
         for (number, index) in ready.reads.drain(..) {
             self.reads.confirmed(number, index);
@@ -263,8 +244,4 @@ impl Peer {
         }
         self.reads.respond(self.is_leader(), &self.descriptor, &self.delegate);
     }
-}
-
-fn is_plain_write(entry: &Entry) -> bool {
-    matches!(&entry.payload, Payload::Command(command) if PlainWrite::of(command).is_some())
 }

@@ -71,10 +71,6 @@ impl Reads {
         self.pending.as_ref().is_some_and(|pending| pending.count() >= MAX_WAITING_READS)
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.pending.as_ref().is_none_or(|pending| pending.count() == 0)
-    }
-
     /// Frees the memory of an idle region.
     pub fn shrink(&mut self) {
         self.pending = self.pending.take().filter(|pending| pending.count() > 0);

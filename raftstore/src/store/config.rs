@@ -249,10 +249,6 @@ pub struct StoreConfig {
     /// A write waits for a round for at most so long, besides two syncs of the log; zero where none
     /// ever waits.
     pub round_timeout: Duration,
-    /// A worker's followers apply plain writes when so many bytes of them are committed.
-    pub deferred_apply_bytes: usize,
-    /// Or after so long; zero where they apply them at once.
-    pub deferred_apply_delay: Duration,
     /// How often a leader reports its region to placement when nothing changes.
     pub region_report_interval: Duration,
     /// How long a round takes in which the replicas of each region that is led here are compared once.
@@ -385,12 +381,10 @@ impl Default for StoreConfig {
             heartbeat_interval: Duration::from_millis(200),
             quiesce_idle_regions: true,
             max_clock_drift: 0.05,
-            inline_apply: (esker_mutants::knob("INLINE_KB", 256) as usize) << 10,
-            round_writes: esker_mutants::knob("ROUND_WRITES", 4) as usize,
-            round_bytes: (esker_mutants::knob("ROUND_KB", 128) as usize) << 10,
-            round_timeout: Duration::from_millis(esker_mutants::knob("ROUND_MS", 4)),
-            deferred_apply_bytes: (esker_mutants::knob("DEFER_KB", 128) as usize) << 10,
-            deferred_apply_delay: Duration::from_millis(esker_mutants::knob("DEFER_MS", 10)),
+            inline_apply: 256 << 10,
+            round_writes: 4,
+            round_bytes: 128 << 10,
+            round_timeout: Duration::from_millis(4),
             region_report_interval: Duration::from_secs(10),
             check_round: Duration::ZERO,
             region_sizes: RegionSizes::default(),

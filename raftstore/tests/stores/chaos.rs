@@ -134,10 +134,9 @@ impl Chaos {
             dedup_cache_capacity: [0, 1000][seed as usize % 2],
             // In half of the histories workers apply small entries themselves.
             inline_apply: [0, 200][seed as usize / 4 % 2],
-            // In most, writes wait for rounds, and followers apply them late.
+            // In most, writes wait for rounds.
             round_writes: 1 + seed as usize % 2,
             round_timeout: [Duration::ZERO, 2 * TICK, 2 * TICK][seed as usize % 3],
-            deferred_apply_delay: [3 * TICK, Duration::ZERO, 3 * TICK][seed as usize % 3],
             // In half of the histories regions go from worker to worker all the time.
             worker_excess: [1, usize::MAX][seed as usize / 2 % 2],
             ..config()

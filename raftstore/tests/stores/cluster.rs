@@ -127,7 +127,6 @@ pub fn config() -> StoreConfig {
         apply_workers: 2,
         // A test decides when entries are applied.
         inline_apply: 0,
-        deferred_apply_delay: Duration::ZERO,
         // And when writes are proposed.
         round_timeout: Duration::ZERO,
         log_gc_interval: Duration::from_secs(1),

@@ -1,19 +1,15 @@
-//! Tests of rounds and of deferred apply: writes share entries, frames and syncs under load, and
-//! neither a lone write nor a healthy region waits for that.
+//! Tests of rounds: writes share entries, frames and syncs under load, and neither a lone write nor
+//! a healthy region waits for that.
 
 use std::time::Duration;
 
 use esker_model::{Region, RegionId, StoreId};
-use esker_raftstore::{
-    Admin, RequestContext, RequestError, ResponseReceiver, StoreConfig, WriteResult,
-};
+use esker_raftstore::{Admin, RequestError, ResponseReceiver, StoreConfig, WriteResult};
 
-use crate::cluster::{self, Cluster, Machine, TICK, value};
+use crate::cluster::{self, Cluster, Machine, TICK};
 
 const ROUND_WRITES: usize = 4;
 const ROUND_TIMEOUT: Duration = TICK;
-const APPLY_DELAY: Duration = TICK.saturating_mul(3);
-const APPLY_BYTES: usize = 16 << 10;
 
 type Writing = Vec<ResponseReceiver<WriteResult>>;
 
@@ -23,8 +19,6 @@ fn two_regions() -> (Cluster, Region, Region) {
         workers: 1,
         round_writes: ROUND_WRITES,
         round_timeout: ROUND_TIMEOUT,
-        deferred_apply_delay: APPLY_DELAY,
-        deferred_apply_bytes: APPLY_BYTES,
         ..cluster::config()
     });
     for region in cluster.split(1, &["m"]) {
@@ -189,57 +183,4 @@ fn a_followers_sync_does_not_wake_its_worker() {
     assert!(store.log_writer.turn().unwrap());
     assert_eq!(follower.sent.waiting(), 1, "the log writer acknowledges");
     assert!(!store.workers[0].turn_if_due(&*clock).unwrap());
-}
-
-/// Writes `a`, and has the followers learn with the next write that it is committed.
-fn commit_everywhere(cluster: &mut Cluster, region: &Region, value: &str) {
-    for (key, value) in [("a", value), ("b", "")] {
-        let writing = vec![cluster.start_put(1, region, key, value).unwrap()];
-        cluster.settle();
-        entries(writing);
-    }
-}
-
-#[test]
-fn a_follower_applies_plain_writes_after_a_delay_or_when_there_are_many() {
-    let (mut cluster, left, _) = two_regions();
-    commit_everywhere(&mut cluster, &left, "1");
-    assert_eq!(cluster.local(2, "a"), None);
-    cluster.run(APPLY_DELAY);
-    assert_eq!(cluster.local(2, "a").as_deref(), Some("1"));
-
-    let large = "2".repeat(APPLY_BYTES);
-    commit_everywhere(&mut cluster, &left, &large);
-    assert!(cluster.local(2, "a") == Some(large));
-}
-
-#[test]
-fn a_follower_read_does_not_wait_for_deferred_entries() {
-    let (mut cluster, left, _) = two_regions();
-    commit_everywhere(&mut cluster, &left, "1");
-    let context = RequestContext { replica_read: true, ..Cluster::context(&left) };
-    let mut read = cluster.start_read(2, &left, context);
-    cluster.settle();
-    let snapshot = read.try_recv().expect("it is served").expect("it is read");
-    assert_eq!(value(&snapshot, "a").as_deref(), Some("1"));
-}
-
-#[test]
-fn a_split_does_not_wait_for_deferred_entries() {
-    let (mut cluster, left, _) = two_regions();
-    commit_everywhere(&mut cluster, &left, "1");
-    for part in cluster.split(left.id.0, &["c"]) {
-        assert_eq!(cluster.region_on(2, part.id.0), Some(part));
-    }
-    assert_eq!(cluster.local(2, "a").as_deref(), Some("1"));
-}
-
-#[test]
-fn a_new_leader_serves_what_it_had_deferred_at_once() {
-    let (mut cluster, left, _) = two_regions();
-    commit_everywhere(&mut cluster, &left, "1");
-    let target = left.peer_on(StoreId(2)).unwrap().id;
-    cluster.admin(left.id.0, &Admin::TransferLeader(Some(target)));
-    assert!(cluster.store(2).handle.holds_lease(left.id));
-    assert_eq!(cluster.local(2, "a").as_deref(), Some("1"));
 }

@@ -396,10 +396,9 @@ impl Machine {
             worker_excess: if id.0.is_multiple_of(2) { 1 } else { usize::MAX },
             // On some, workers apply small entries themselves.
             inline_apply: if id.0.is_multiple_of(3) { 0 } else { 300 },
-            // Several ticks long, so that faults meet writes that wait for a round, and deferred entries.
+            // Several ticks long, so that faults meet writes that wait for a round.
             round_writes: 1 + id.0 as usize % 3,
             round_timeout: Duration::from_millis(20),
-            deferred_apply_delay: Duration::from_millis(id.0 % 4 * 15),
             log_gc_interval: Duration::from_secs(1),
             log_gc_threshold: 20,
             log_gc_max_lag: 60,
