@@ -46,6 +46,8 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request waits for its turn.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 
+const NO_LEADER: &str = "placement has no leader";
+
 /// A view's content, or the status and the sentence of an error.
 pub type ViewResult = Result<Value, (StatusCode, String)>;
 
@@ -185,18 +187,28 @@ async fn status_reply(console: &Console, leader: Option<Leader>) -> Reply {
     if let Some(leader) = leader {
         return ok(&status::of_cluster(console, &leader).await);
     }
-    if let Ok((StatusCode::OK, body)) = forward(console, "status", "").await {
-        if let Ok(status) = serde_json::from_slice::<Status>(&body) {
-            *console.last_members.lock() = status.members.into_iter().map(Into::into).collect();
+    let mut forwarded = forward(console, "status", "").await;
+    if !matches!(forwarded, Ok((StatusCode::OK, _))) {
+        let own = status::without_leader(console).await;
+        // An election may have ended meanwhile.
+        let had_none = forwarded.as_ref().is_err_and(|why| why == NO_LEADER);
+        if had_none && own.members.iter().any(|member| member.leads) {
+            forwarded = forward(console, "status", "").await;
         }
-        return (StatusCode::OK, body);
+        if !matches!(forwarded, Ok((StatusCode::OK, _))) {
+            return ok(&own);
+        }
     }
-    ok(&status::without_leader(console).await)
+    let reply = forwarded.unwrap_or_else(unavailable);
+    if let Ok(status) = serde_json::from_slice::<Status>(&reply.1) {
+        *console.last_members.lock() = status.members.into_iter().map(Into::into).collect();
+    }
+    reply
 }
 
 /// The leader's response, or why there is none.
 async fn forward(console: &Console, view: &str, query: &str) -> Result<Reply, String> {
-    let leader = find_leader(console).await.ok_or("placement has no leader")?;
+    let leader = find_leader(console).await.ok_or(NO_LEADER)?;
     let request = Request::get(format!("/console/api/{view}")).header(FORWARDED_HEADER, "1");
     let request = request.body(Body::from(Bytes::from(query.to_owned())));
     let request = request.map_err(|error| error.to_string())?;

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use esker_model::{KeyRange, Peer, RegionId, RegionReport, Role, StoreId};
+use esker_model::{KeyRange, Peer, QUIESCENT_REPORT_TTL_MS, RegionId, RegionReport, Role, StoreId};
 use esker_placement::cluster::{Availability, Cluster};
 use esker_placement::leader::LeaderState;
+use esker_placement::map::CLAIM_MS;
 use esker_placement::schedule::View;
 use serde::Serialize;
 
@@ -47,7 +48,8 @@ pub struct Census {
 pub struct Suspects {
     /// The stores that are dead although placement does not miss them yet.
     pub unreachable: BTreeSet<StoreId>,
-    leaderless: BTreeSet<RegionId>,
+    /// Whether placement has found a region without a leader. It lists only the first of them.
+    has_leaderless: bool,
 }
 
 /// Calls `visit` for all regions in key order, a batch at a time. A region that is split or merged
@@ -65,9 +67,22 @@ pub async fn scan(state: &LeaderState, mut visit: impl FnMut(&Cluster, &[Arc<Reg
     }
 }
 
+/// Whether no leader has reported the region when one should have.
+fn is_overdue(view: &View<'_>, report: &RegionReport) -> bool {
+    let max_silence_ms = if view.is_silent(report.leader.store) {
+        view.config.stores.disconnected_after_ms
+    } else if report.rests {
+        QUIESCENT_REPORT_TTL_MS
+    } else {
+        CLAIM_MS
+    };
+    let history = view.regions.history(report.region.id);
+    history.is_some_and(|history| view.now.millis_since(history.heard) >= max_silence_ms)
+}
+
 /// Placement's judgement of a region, made graver by what is suspected.
 pub fn fault(view: &View<'_>, report: &RegionReport, suspects: &Suspects) -> Option<Fault> {
-    let Suspects { unreachable, leaderless } = suspects;
+    let Suspects { unreachable, has_leaderless } = suspects;
     let availability = view.availability(report);
     let is_hit = report.region.peers.iter().any(|peer| unreachable.contains(&peer.store));
     let has_majority = || {
@@ -76,7 +91,7 @@ pub fn fault(view: &View<'_>, report: &RegionReport, suspects: &Suspects) -> Opt
             |peer: &&Peer| !unreachable.contains(&peer.store) && !view.is_silent(peer.store);
         voters().filter(is_live).count() * 2 > voters().count()
     };
-    let is_leaderless = leaderless.contains(&report.region.id);
+    let is_leaderless = *has_leaderless && is_overdue(view, report);
     if availability == Availability::Unavailable || is_leaderless || is_hit && !has_majority() {
         Some(Fault::Unavailable)
     } else if availability == Availability::UnderReplicated || is_hit {
@@ -107,8 +122,7 @@ async fn take(state: &LeaderState, unreachable: BTreeSet<StoreId>) -> Census {
     let (began, mut counts) = (Instant::now(), RegionCounts::default());
     let mut faults: [(usize, Vec<RegionId>); 3] = Default::default();
     let map_faults = state.cluster.read().map_faults(state.clock.awake());
-    let leaderless = map_faults.leaderless.iter().map(|it| it.report.region.id).collect();
-    let suspects = Suspects { unreachable, leaderless };
+    let suspects = Suspects { unreachable, has_leaderless: !map_faults.leaderless.is_empty() };
     scan(state, |cluster, batch| {
         let view = cluster.view(state.clock.awake());
         for report in batch {
@@ -142,5 +156,44 @@ async fn take(state: &LeaderState, unreachable: BTreeSet<StoreId>) -> Census {
             .collect(),
         suspects,
         expires: Instant::now() + MAX_AGE.min(began.elapsed() * REUSE_FACTOR),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use esker_model::{Epoch, PeerId, Region, Time};
+    use esker_placement::map::{StoreDescriptor, StoreMap, StoreStats, bare};
+    use esker_placement::{OperatorLimits, ScheduleConfig};
+
+    use super::*;
+
+    #[test]
+    fn dead_ports_and_missing_reports_make_a_fault_graver() {
+        let began = Time::from_millis(1_000_000);
+        let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
+        let mut cluster = Cluster::new(StoreMap::default(), config, limits);
+        let peers = [1, 2, 3].map(|id| Peer::voter(PeerId(10 + id), StoreId(id)));
+        let region = Region {
+            id: RegionId(7),
+            range: KeyRange::all(),
+            epoch: Epoch { conf_ver: 3, version: 1 },
+            peers: peers.to_vec(),
+        };
+        let report = bare(region, peers[0]);
+        cluster.regions.advance(began);
+        cluster.regions.report(report.clone()).expect("the map is empty");
+        let late = began.plus_millis(CLAIM_MS);
+        for peer in peers {
+            cluster.put_store(StoreDescriptor { id: peer.store, ..Default::default() }, began);
+            cluster.stores.heartbeat(peer.store, StoreStats::default(), late, 1);
+        }
+        let judge = |dead: &[u64], has_leaderless| {
+            let unreachable = dead.iter().copied().map(StoreId).collect();
+            fault(&cluster.view(late), &report, &Suspects { unreachable, has_leaderless })
+        };
+        assert_eq!(judge(&[], false), None);
+        assert_eq!(judge(&[2, 9], false), Some(Fault::UnderReplicated));
+        assert_eq!(judge(&[2, 3], false), Some(Fault::Unavailable));
+        assert_eq!(judge(&[], true), Some(Fault::Unavailable));
     }
 }

@@ -129,9 +129,9 @@ pub struct RegionCounts {
     /// Without a leader, or without a live majority.
     pub unavailable: usize,
     pub under_replicated: usize,
-    /// Key ranges for which no region is known.
+    /// Key ranges for which no region is known, counted up to 256.
     pub holes: usize,
-    /// Regions that claim keys of others.
+    /// Regions that claim keys of others, likewise.
     pub conflicts: usize,
     /// Bytes of one replica of each.
     pub data_bytes: u64,

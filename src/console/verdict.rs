@@ -203,11 +203,11 @@ fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], 
         let what = "placement's new leader has not heard from all regions yet".to_owned();
         found.add((Severity::Warning, "learning"), what, "Wait some seconds.", "");
     } else if regions.holes > 0 && !stores.is_empty() {
-        let what = format!("no leader serves {}", count(regions.holes, "key range", "key ranges"));
+        let what = "no leader serves some of the keys".to_owned();
         found.add((Severity::Critical, "ranges_unknown"), what, todo, &command);
     }
     if regions.conflicts > 0 {
-        let what = count(regions.conflicts, "region claims", "regions claim") + " keys of others";
+        let what = "two regions claim the same keys".to_owned();
         let todo = "A store runs on an older copy of its data. Find it, and stop it:";
         found.add((Severity::Critical, "regions_conflict"), what, todo, "region list");
     }
