@@ -1,4 +1,5 @@
-// The file system of engines on a disk: RocksDB's own, with cheaper syncs of the WAL. See file_system.rs.
+// The file system of engines on a disk: RocksDB's own, with cheaper syncs of the WAL and paced SST
+// files. See file_system.rs.
 
 #include <fcntl.h>
 #include <unistd.h>
@@ -12,9 +13,6 @@
 #include <string>
 #include <thread>
 #include <utility>
-#include <sys/resource.h> // KNOB
-#include <sys/prctl.h> // KNOB
-#include <sched.h> // KNOB
 
 #include "options.h"
 #include "rocksdb/env.h"
@@ -29,9 +27,9 @@ constexpr size_t kPageBytes = 4 << 10;
 // The most that one write to a WAL takes.
 constexpr size_t kWalBufferBytes = 1 << 20;
 // The zeros behind a write that extends a WAL.
-const size_t kPaddingBytes = knob("KNOB_PAD", 64) << 10;
+constexpr size_t kPaddingBytes = 64 << 10;
 // A larger write is not padded: too few like it would fit.
-const size_t kMaxPaddedWriteBytes = knob("KNOB_PADMAX", 8) << 10;
+constexpr size_t kMaxPaddedWriteBytes = 8 << 10;
 
 // An SST file pauses only while it grows so many times as fast as the WALs, so it cannot fall behind them.
 constexpr uint64_t kMinLead = 4;
@@ -129,7 +127,8 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
   // With direct I/O.
   IOStatus PositionedAppend(const Slice& data, uint64_t offset, const IOOptions& options,
                             IODebugContext* debug) override {
-    return Pace(data.size(), options, [&] { return target()->PositionedAppend(data, offset, options, debug); });
+    return Pace(data.size(), options,
+                [&] { return target()->PositionedAppend(data, offset, options, debug); });
   }
 
   // Without it, this begins to write a range back.
@@ -155,15 +154,15 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
 
   template <typename Write>
   IOStatus Pace(uint64_t bytes, const IOOptions& options, Write write) {
-    static const size_t pace = knob("KNOB_PACE", 100);
     const auto began = std::chrono::steady_clock::now();
     const IOStatus status = write();
     const auto took = std::chrono::steady_clock::now() - began;
     const uint64_t logged = wal_bytes.load(std::memory_order_relaxed);
     const uint64_t advance = logged - std::exchange(logged_, logged);
     // RocksDB raises the priority when writes already wait for flushes or compactions.
-    if (pace && advance > 0 && advance * kMinLead < bytes && options.rate_limiter_priority != Env::IO_USER) {
-      std::this_thread::sleep_for(std::min<std::chrono::nanoseconds>(took * pace / 100, kMaxPause));
+    if (advance > 0 && advance * kMinLead < bytes &&
+        options.rate_limiter_priority != Env::IO_USER) {
+      std::this_thread::sleep_for(std::min<std::chrono::nanoseconds>(took, kMaxPause));
     }
     return status;
   }
@@ -174,7 +173,8 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
 
 class Files final : public FileSystemWrapper {
  public:
-  explicit Files(bool direct_wal) : FileSystemWrapper(FileSystem::Default()), direct_wal_(direct_wal) {}
+  explicit Files(bool direct_wal)
+      : FileSystemWrapper(FileSystem::Default()), direct_wal_(direct_wal) {}
 
   const char* Name() const override { return "esker.Files"; }
 
@@ -186,8 +186,7 @@ class Files final : public FileSystemWrapper {
 
   IOStatus NewWritableFile(const std::string& path, const FileOptions& given,
                            std::unique_ptr<FSWritableFile>* file, IODebugContext* debug) override {
-    const bool is_wal = path.ends_with(".log") && knob("KNOB_WAL", 1);
-    { char n[17] = {}; prctl(PR_GET_NAME, n); if (!strncmp(n, "rocksdb:", 8)) { if (int v = knob("KNOB_NICE", 0)) setpriority(PRIO_PROCESS, 0, v); if (knob("KNOB_BATCH", 0)) { sched_param p{}; sched_setscheduler(0, SCHED_BATCH, &p); } } } // KNOB
+    const bool is_wal = path.ends_with(".log");
     FileOptions options = given;
     if (is_wal) options.use_direct_writes = direct_wal_;
     IOStatus status = target()->NewWritableFile(path, options, file, debug);

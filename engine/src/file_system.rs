@@ -7,6 +7,9 @@
 //!
 //! A WAL is read only after a restart, so it is written past the page cache. Wherever a file system
 //! refuses direct I/O, the file is opened without it.
+//!
+//! A sync also waits for whatever else the disk was given. So an SST file has one small write in flight,
+//! and pauses between its writes while it outruns the WALs.
 
 use librocksdb_sys::rocksdb_options_t;
 use rocksdb::{AsRawPtr, Options};

@@ -29,7 +29,7 @@ constexpr size_t kBlockBytes = 2 << 20;
 // A larger entry comes from RocksDB's arena, so that little of a block stays unused.
 constexpr size_t kMaxPooledBytes = kBlockBytes / 16;
 // A smaller entry lies in its node of the skip list.
-const size_t kMinOutOfLineBytes = knob("KNOB_OOL", 256);
+constexpr size_t kMinOutOfLineBytes = 256;
 // The part of a memtable that its hash index takes: a slot for every 256 bytes.
 constexpr size_t kHashIndexShare = 32;
 constexpr size_t kAlignment = alignof(void*);
@@ -121,7 +121,6 @@ class Pool {
     if (before > 0) munmap(mapped, before);
     munmap(block + kBlockBytes, kBlockBytes - before);
 #ifdef MADV_HUGEPAGE
-    if (knob("KNOB_HUGE", 1))
     madvise(block, kBlockBytes, MADV_HUGEPAGE);
 #endif
     return block;
@@ -315,7 +314,8 @@ class Memtable final : public MemTableRep {
     return Add(handle, [&](KeyHandle node) { return list_->InsertKeyConcurrently(node); });
   }
   bool InsertKeyWithHintConcurrently(KeyHandle handle, void** hint) override {
-    return Add(handle, [&](KeyHandle node) { return list_->InsertKeyWithHintConcurrently(node, hint); });
+    return Add(handle,
+               [&](KeyHandle node) { return list_->InsertKeyWithHintConcurrently(node, hint); });
   }
 
   bool Contains(const char* key) const override { return list_->Contains(key); }
@@ -411,7 +411,9 @@ struct esker_memtables {
 
 extern "C" {
 
-esker_memtables* esker_memtables_new(size_t limit) { return new esker_memtables{std::make_shared<Pool>(limit)}; }
+esker_memtables* esker_memtables_new(size_t limit) {
+  return new esker_memtables{std::make_shared<Pool>(limit)};
+}
 
 void esker_memtables_destroy(esker_memtables* memtables) { delete memtables; }
 

@@ -57,8 +57,7 @@ impl Memtables {
     /// Has a column family use these memtables, with or without a hash index.
     pub fn install(&self, family: &mut Options, is_hashed: bool) {
         family.set_write_buffer_size(self.memtable_bytes);
-        if self.memtable_bytes >= MIN_MEMTABLE_BYTES && esker_mutants::knob("MEM", 1) == 1 {
-            let is_hashed = is_hashed && esker_mutants::knob("HASH", 1) == 1;
+        if self.memtable_bytes >= MIN_MEMTABLE_BYTES {
             // Safety: both pointers are alive.
             unsafe { esker_memtables_install(self.raw, family.as_raw_ptr(), is_hashed) };
         }

@@ -9,6 +9,3 @@
 struct rocksdb_options_t {
   ROCKSDB_NAMESPACE::Options rep;
 };
-// KNOB
-#include <cstdlib>
-inline size_t knob(const char* name, size_t fallback) { const char* v = getenv(name); return v ? atol(v) : fallback; }

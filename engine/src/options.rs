@@ -8,7 +8,6 @@
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
-use esker_mutants::knob;
 use rocksdb::{
     AsRawPtr, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options,
     SliceTransform,
@@ -34,14 +33,18 @@ const BASE_LEVEL_MEMTABLES: u64 = 4;
 /// Memtables per family, the active one included, before writes wait for a flush.
 const MAX_KV_MEMTABLES: i32 = 4;
 const MAX_LOG_MEMTABLES: i32 = 3;
+/// So many are flushed together, and the truncations in the later one drop entries of the earlier.
+const LOG_MEMTABLES_PER_FLUSH: i32 = 2;
 /// A file of which this part is deletions is compacted at once. Deletions are small, so by sizes alone
 /// the space of collected versions and of expired values would return only after many more writes.
 const COMPACTION_DELETION_RATIO: f64 = 0.3;
 /// Reads get slower with every range deletion in a memtable. A memtable with this many is full.
 const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 512;
-/// Flushes and compactions write out this much at a time rather than all at the
-/// end, so that they do not hold up the log's fsync.
-const BYTES_PER_BACKGROUND_SYNC: u64 = 128 * KIB as u64;
+/// Flushes and compactions read and write this much at a time, so that they do not hold up the log's fsync.
+const BACKGROUND_IO_BYTES: usize = 128 * KIB;
+/// A block of the `kv` instance stays uncompressed unless a KiB shrinks to this: every read that misses the
+/// cache would pay for a small saving.
+const MAX_COMPRESSED_BYTES_PER_KIB: usize = 768;
 /// RocksDB takes disk space for the log this much at a time, before it is written. By default
 /// RocksDB takes 1.1 memtables at once, of which an idle store never uses anything.
 const LOG_PREALLOCATION_BYTES: u64 = 4 * MIB as u64;
@@ -57,7 +60,6 @@ const META_PREFIX_BYTES: usize = 9;
 const MEMORY_ARENA_BYTES: usize = 32 * KIB;
 
 unsafe extern "C" {
-    fn esker_table_knobs(family: *mut librocksdb_sys::rocksdb_options_t);
     /// In `compression.cc`.
     fn esker_skip_futile_compression(family: *mut librocksdb_sys::rocksdb_options_t);
 }
@@ -69,13 +71,8 @@ pub struct BlockCache(Arc<OnceLock<Cache>>);
 
 impl BlockCache {
     fn get(&self, bytes: usize) -> &Cache {
-        self.0.get_or_init(|| {
-            if knob("HCC", 1) == 1 {
-                Cache::new_hyper_clock_cache(bytes, 0)
-            } else {
-                Cache::new_lru_cache(bytes)
-            }
-        })
+        // Its lookups take no lock. It sizes its table by itself.
+        self.0.get_or_init(|| Cache::new_hyper_clock_cache(bytes, 0))
     }
 }
 
@@ -92,7 +89,7 @@ pub struct EngineOptions {
     pub log_write_buffer_bytes: usize,
     /// What the `log` instance takes of the disk at a time, before it is written; 0 is 1.1 memtables.
     pub log_preallocation_bytes: u64,
-    /// Whether files that are seldom read are written past the page cache, where the file system allows
+    /// Whether the files of the `log` instance bypass the page cache, where the file system allows
     /// it. A simulation's writes would then wait for the real disk.
     pub direct_io: bool,
     /// Flushes and compactions at one time, per instance.
@@ -153,19 +150,17 @@ impl EngineOptions {
         options.set_paranoid_checks(true);
         options.set_max_background_jobs(self.max_background_jobs);
         options.set_max_open_files(self.max_open_files);
-        options.set_bytes_per_sync(knob("WKIB", BYTES_PER_BACKGROUND_SYNC >> 10) << 10);
+        options.set_bytes_per_sync(BACKGROUND_IO_BYTES as u64);
         options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
         options.set_keep_log_file_num(INFO_LOG_FILES);
         options.set_max_log_file_size(INFO_LOG_BYTES);
         // Nobody reads the periodic dumps, and they would wake every instance.
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
-        options.set_writable_file_max_buffer_size(knob("WKIB", 128) << 10);
-        options.set_compaction_readahead_size((knob("RKIB", 128) << 10) as usize);
+        options.set_writable_file_max_buffer_size(BACKGROUND_IO_BYTES as u64);
+        options.set_compaction_readahead_size(BACKGROUND_IO_BYTES);
         match &self.environment {
-            Environment::Disk => {
-                file_system::install(&mut options, self.direct_io && knob("DWAL", 1) == 1)
-            }
+            Environment::Disk => file_system::install(&mut options, self.direct_io),
             Environment::Memory(memory) => {
                 options.set_env(memory.env());
                 options.set_log_level(LogLevel::Fatal);
@@ -186,7 +181,7 @@ impl EngineOptions {
         options.set_disable_auto_compactions(!self.compacts);
         options.set_compression_type(DBCompressionType::Lz4);
         // It samples blocks at random, so the sizes of a simulation's files would not replay.
-        if self.compacts && knob("SKIP", 1) == 1 {
+        if self.compacts {
             // Safety: the pointer is used while `options` lives.
             unsafe { esker_skip_futile_compression(options.as_raw_ptr()) };
         }
@@ -207,7 +202,6 @@ impl EngineOptions {
     pub(crate) fn kv_database(&self, memtables: &Memtables) -> Options {
         let mut options = self.database();
         memtables.limit(&mut options);
-        options.set_use_direct_io_for_flush_and_compaction(self.direct_io && knob("DKV", 0) == 1);
         // Without a WAL, only this option makes a crash leave one prefix of the writes across all
         // families.
         options.set_atomic_flush(true);
@@ -230,12 +224,10 @@ impl EngineOptions {
                 Options::default()
             }
         };
-        let extra =
-            format!("compression_opts={{max_compressed_bytes_per_kb={}}}", knob("RATIO", 768));
-        options = options.get_options_from_string(extra).expect("RocksDB knows the option");
+        let threshold = format!("max_compressed_bytes_per_kb={MAX_COMPRESSED_BYTES_PER_KIB}");
+        options = with_option(options, &format!("compression_opts={{{threshold}}}"));
         let mut table = BlockBasedOptions::default();
         table.set_block_size(KV_BLOCK_BYTES);
-        table.set_block_restart_interval(knob("RESTART", 16) as i32);
         if Cf::DATA.contains(&cf) {
             table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
             table.set_whole_key_filtering(true);
@@ -256,8 +248,6 @@ impl EngineOptions {
             options.set_memtable_whole_key_filtering(true);
         }
         self.family(&mut options, &mut table);
-        // Safety: the pointer is used while `options` lives.
-        unsafe { esker_table_knobs(options.as_raw_ptr()) };
         options.set_num_levels(LEVELS);
         options.set_bottommost_compression_type(DBCompressionType::Zstd);
         options.set_write_buffer_size(self.write_buffer_bytes);
@@ -274,8 +264,8 @@ impl EngineOptions {
     pub(crate) fn log_database(&self) -> Options {
         let mut options = self.database();
         // The log's files are read only for a follower that lags, and when they are compacted.
-        options.set_use_direct_io_for_flush_and_compaction(self.direct_io && knob("DLOG", 1) == 1);
-        options.set_use_direct_reads(self.direct_io && knob("DLOG", 1) == 1);
+        options.set_use_direct_io_for_flush_and_compaction(self.direct_io);
+        options.set_use_direct_reads(self.direct_io);
         // `wal.rs` has judged the WAL of a data directory and dropped a torn tail. It reads only
         // the plain format, so WALs are neither recycled nor compressed.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
@@ -291,7 +281,7 @@ impl EngineOptions {
         table.set_block_size(KV_BLOCK_BYTES);
         self.family(&mut options, &mut table);
         memtables.install(&mut options, false);
-        options.set_min_write_buffer_number_to_merge(knob("MERGE", 2) as i32);
+        options.set_min_write_buffer_number_to_merge(LOG_MEMTABLES_PER_FLUSH);
         options.set_max_write_buffer_number(MAX_LOG_MEMTABLES);
         // Most of what is flushed is deleted soon, so the files gather before work is spent on
         // them.
@@ -316,8 +306,12 @@ impl EngineOptions {
 /// The default options, with memtables that remember for each beginning of a key where the last such
 /// key went.
 fn with_insert_hints(prefix_bytes: usize) -> Options {
-    // RocksDB's wrapper has no function for this option. What it returns must not have been given a
-    // cache or an environment before: it would not keep them alive.
     let hints = format!("memtable_insert_with_hint_prefix_extractor=fixed:{prefix_bytes}");
-    Options::default().get_options_from_string(hints).expect("RocksDB knows the option")
+    with_option(Options::default(), &hints)
+}
+
+/// Sets an option for which RocksDB's wrapper has no function. `options` must have no cache or environment
+/// yet: the result would not keep them alive.
+fn with_option(mut options: Options, option: &str) -> Options {
+    options.get_options_from_string(option).expect("RocksDB knows the option")
 }
