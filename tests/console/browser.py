@@ -245,9 +245,9 @@ def scale(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
         eventually("all regions are reported", is_reported)
         many.report_region(54_321, requests=20_000)
         for view, text in [("", "100,000"), ("regions", "user00000049")]:
-            times = [opening_ms(Console(browser, address, None), view, text) for _ in range(3)]
-            print(f"console: {view or 'overview'} opens with {REGIONS} regions in {times} ms")
-            assert statistics.median(times) < 1_000
+            opened = [opening_ms(Console(browser, address, None), view, text) for _ in range(3)]
+            print(f"console: {view or 'overview'} opens with {REGIONS} regions in {opened} ms")
+            assert statistics.median(opened) < 1_000
         assert len(get(address, "/console/api/regions?limit=1000000000")["regions"]) == 500
 
         def heartbeat_ms() -> float:
