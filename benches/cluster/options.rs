@@ -8,7 +8,6 @@ use clap::{Parser, Subcommand, value_parser};
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "make bench",
-    args_override_self = true,
     after_help = "Example:\n  make bench ARGS='--rounds 1 --only esker --load \"64 clients\"'"
 )]
 pub struct Options {

@@ -129,11 +129,17 @@ impl Deployment {
             let insertion = self.insertion(Load::updates(64));
             let servers = self.start(base).await?;
             self.drive(&servers, &insertion).await?;
-            servers.stop().await?;
-            // A second start moves the write-ahead logs into SST files, which need no copy or replay.
-            let servers = self.start(base).await?;
-            Driver::start(&self.driver, &insertion).await?.stop().await?;
-            servers.stop().await?;
+            if self.system == System::Etcd {
+                // Members that stop together wait for each other, and have nothing to flush.
+                wait_until_idle(&servers.ids()).await;
+                servers.kill().await?;
+            } else {
+                servers.stop().await?;
+                // A second start moves the write-ahead logs into SST files, which need no copy or replay.
+                let servers = self.start(base).await?;
+                Driver::start(&self.driver, &insertion).await?.stop().await?;
+                servers.stop().await?;
+            }
             std::fs::rename(self.live(), self.state(base))?;
         }
         if self.prepared.insert(data) {
@@ -249,7 +255,7 @@ pub fn version(program: &Path) -> Option<String> {
     output.status.success().then_some(line)
 }
 
-/// Copies a folder. Files that RocksDB never changes are linked.
+/// Copies a folder. Files that RocksDB never changes are linked, and etcd's preallocated ones left out.
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     std::fs::create_dir(to)?;
     for entry in std::fs::read_dir(from)? {
@@ -259,7 +265,7 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
             copy(&from, &to)?;
         } else if from.extension().is_some_and(|it| it == "sst" || it == "blob") {
             std::fs::hard_link(from, to)?;
-        } else {
+        } else if from.extension().is_none_or(|it| it != "tmp") {
             std::fs::copy(from, to)?;
         }
     }

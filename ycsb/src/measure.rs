@@ -58,12 +58,14 @@ pub struct Tally {
 
 impl Tally {
     fn new() -> Self {
-        let longest = MAX_LATENCY.as_micros() as u64;
-        Tally {
-            latencies: Histogram::new_with_bounds(1, longest, PRECISION)
-                .expect("the bounds of the histogram are constants that it accepts"),
-            errors: 0,
-        }
+        // It grows as needed: thousands of clients each have one, and most of its range stays empty.
+        let latencies = Histogram::new(PRECISION).expect("the histogram accepts this precision");
+        Tally { latencies, errors: 0 }
+    }
+
+    fn record(&mut self, latency: Duration) {
+        let micros = latency.min(MAX_LATENCY).as_micros() as u64;
+        self.latencies.record(micros.max(1)).expect("the histogram grows");
     }
 }
 
@@ -90,10 +92,7 @@ impl Measurements {
         let now = Instant::now();
         let tally = self.tallies[kind as usize].get_or_insert_with(|| Box::new(Tally::new()));
         match &outcome {
-            Ok(_) => {
-                let micros = u64::try_from((now - start).as_micros()).unwrap_or(u64::MAX);
-                tally.latencies.saturating_record(micros.max(1));
-            }
+            Ok(_) => tally.record(now - start),
             Err(error) => {
                 tally.errors += 1;
                 if self.first_error.is_none() {
@@ -124,9 +123,7 @@ impl Measurements {
         for (ours, theirs) in self.tallies.iter_mut().zip(other.tallies) {
             match (ours.as_mut(), theirs) {
                 (Some(ours), Some(theirs)) => {
-                    ours.latencies
-                        .add(&theirs.latencies)
-                        .expect("all histograms have the same bounds");
+                    ours.latencies.add(&theirs.latencies).expect("the histogram grows");
                     ours.errors += theirs.errors;
                 }
                 (None, theirs) => *ours = theirs,
@@ -178,7 +175,7 @@ mod tests {
     #[test]
     fn a_latency_beyond_the_longest_is_kept_as_the_longest() {
         let mut tally = Tally::new();
-        tally.latencies.saturating_record(u64::MAX);
+        tally.record(Duration::MAX);
         assert!(tally.latencies.max() >= MAX_LATENCY.as_micros() as u64);
     }
 }
