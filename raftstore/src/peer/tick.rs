@@ -170,7 +170,13 @@ impl Peer {
                 config,
             )
         };
-        let for_all = truncation_point(self.truncation_limit());
+        let limit = self.truncation_limit();
+        // The witness's log may be long, however short this one is.
+        let overdue = || {
+            let index = self.witness.overdue_truncation(limit)?;
+            Some((index, self.group.term_at(index)?))
+        };
+        let for_all = truncation_point(limit).or_else(overdue);
         let alone = || truncation_point(LogIndex::MAX).filter(|_| self.may_truncate_alone());
         let Some((index, term)) = for_all.or_else(alone) else { return };
         self.witness.on_truncation(index, for_all.is_none());

@@ -72,13 +72,20 @@ pub struct WitnessState {
     missed: Missed,
     /// The regions that were made by the splits which are missed, unless another replica with data led then.
     split_off: Box<[RegionId]>,
+    /// This leader has truncated its own log up to here, and the witness has not been told to.
+    truncated_alone: Option<LogIndex>,
 }
 
 impl WitnessState {
     /// For a peer whose log ends at `last`. A `fresh` one never ran before.
     pub fn new(fresh: bool, last: LogIndex) -> Self {
         let missed = if fresh { Missed::Nothing } else { Missed::Either(last) };
-        WitnessState { logs_begin_by: LogIndex(0), missed, split_off: Box::default() }
+        WitnessState {
+            logs_begin_by: LogIndex(0),
+            missed,
+            split_off: Box::default(),
+            truncated_alone: None,
+        }
     }
 
     /// This peer became the leader, with a log that ends at `last`.
@@ -89,9 +96,15 @@ impl WitnessState {
     /// This leader truncates the log up to `index`: on all replicas, or only its own if `alone`.
     pub fn on_truncation(&mut self, index: LogIndex, alone: bool) {
         self.logs_begin_by = self.logs_begin_by.max(index);
+        self.truncated_alone = alone.then_some(index);
         if alone {
             self.missed = Missed::Entries(index);
         }
+    }
+
+    /// Up to where only this leader has truncated its log, if all may do so up to `limit` by now.
+    pub fn overdue_truncation(&self, limit: LogIndex) -> Option<LogIndex> {
+        self.truncated_alone.filter(|index| *index <= limit)
     }
 }
 
