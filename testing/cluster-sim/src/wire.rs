@@ -201,7 +201,7 @@ impl Outbox for SimulatedOutbox {
         }
         let to = message.address.to.store;
         // Every run has both forms, as a cluster has during an upgrade.
-        let content = if (self.store.0 + to.0 + self.life).is_multiple_of(4) {
+        let content = if (self.store.0 ^ to.0 ^ self.life).is_multiple_of(4) {
             PacketContent::Message(message.into_wire())
         } else {
             let mut frame = FrameBuilder::default();
