@@ -106,7 +106,7 @@ enum StoreCommand {
         /// The store to remove
         #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = store)]
         id: StoreId,
-        /// The replacement [default: the only empty store]
+        /// The replacement [default: the only one that is empty]
         #[arg(long, value_name = "STORE", allow_negative_numbers = true, value_parser = store)]
         by: Option<StoreId>,
     },

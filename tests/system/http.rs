@@ -302,14 +302,15 @@ async fn a_new_key_space_can_be_used(api: &Api) {
 
 async fn bodies_are_read_as_meant_or_refused_by_their_field(api: &Api) {
     let path = "/pd/api/v1/config/rule";
+    // It overrides the default rule, so that one store is enough.
     let mut rule = json!({
-        "groupId": "shop", "id": "orders", "startKey": "6f", "end_key_hex": "70", "role": "Voter",
-        "count": "1", "override": "true", "version": 3,
+        "groupId": "pd", "id": "orders", "startKey": "6f", "end_key_hex": "70", "role": "Voter",
+        "count": "1", "index": "1", "override": "true", "version": 3,
     });
     api.change("POST", path, rule.clone()).await;
-    let stored = api.get(&format!("{path}/shop/orders")).await;
+    let stored = api.get(&format!("{path}/pd/orders")).await;
     assert_eq!([&stored["start_key"], &stored["end_key"]], ["6f", "70"]);
-    api.change("DELETE", &format!("{path}/shop/orders"), Value::Null).await;
+    api.change("DELETE", &format!("{path}/pd/orders"), Value::Null).await;
 
     let nested = json!({ "schedule": { "Max_Store_Down_Time": "1.5h" } });
     api.change("POST", "/pd/api/v1/config", nested).await;
