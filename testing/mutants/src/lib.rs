@@ -75,9 +75,3 @@ pub fn is_any_planted() -> bool {
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
 }
-
-/// The number in the environment variable `KNOB_<name>`, which selects a variant in an experiment.
-#[must_use]
-pub fn knob(name: &str, default: u64) -> u64 {
-    std::env::var(format!("KNOB_{name}")).ok().and_then(|set| set.parse().ok()).unwrap_or(default)
-}
