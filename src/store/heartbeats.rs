@@ -110,7 +110,9 @@ pub async fn run(
                         tasks.spawn(metrics::scoped(splitting));
                     }
                 }
-                Some(command) => execute_command(&store, &split_checker, command, &failures),
+                Some(command) => {
+                    execute_command(&store, &split_checker, command, &failures, &mut tasks);
+                }
                 None => return Ended::Stopped,
             },
             _ = alive.tick() => {
@@ -237,6 +239,7 @@ fn execute_command(
     split_checker: &SplitChecker,
     command: SchedulingCommand,
     failures: &Arc<Failures>,
+    tasks: &mut JoinSet<()>,
 ) {
     let SchedulingCommand { region, epoch, action, .. } = command;
     let Some(known) = store.delegates().get(region).map(|region| region.descriptor()) else {
@@ -249,7 +252,8 @@ fn execute_command(
         // The region has to be read for that, which the split checker does.
         Action::Halve => return,
         Action::Split(keys) => {
-            tokio::spawn(metrics::scoped(split_region(
+            // It holds the store while it waits for ids, which placement may never give.
+            tasks.spawn(metrics::scoped(split_region(
                 split_checker.clone(),
                 region,
                 epoch,

@@ -52,7 +52,16 @@ impl PlacementClient {
         opened: impl Fn() + Send + Sync + 'static,
     ) -> mpsc::Receiver<SchedulingCommand> {
         let (steps, incoming) = mpsc::channel(MAX_WAITING_STEPS);
-        tokio::spawn(run(Arc::clone(&self.shared), outgoing, steps, opened));
+        let running = run(Arc::clone(&self.shared), outgoing, steps.clone(), opened);
+        // Also during a search for a leader, which takes seconds: `opened` may hold a store that
+        // is stopping.
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = steps.closed() => {}
+                () = running => {}
+            }
+        });
         incoming
     }
 }

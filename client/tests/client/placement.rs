@@ -586,6 +586,28 @@ async fn calls_and_streams_fail_over_from_a_frozen_leader() {
 }
 
 #[tokio::test]
+async fn a_heartbeat_stream_ends_with_its_caller_although_no_member_responds() {
+    /// What a stopping store waits for the holders of its data.
+    const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+    let placement = Placement::start(&World::new(1), 1).await;
+    let relay = Relay::start(placement.servers[0].address).await;
+    placement.members.addresses.lock()[0] = relay.address;
+    let client = PlacementClient::connect(vec![relay.address.to_string()]).await.expect("a leader");
+    client.alloc_id(1).await.expect("ids");
+    relay.hang();
+    let (_heartbeats, outgoing) = mpsc::channel(8);
+    let (opened, mut opens) = mpsc::unbounded_channel();
+    let steps = client.region_heartbeats(outgoing, move || {
+        let _ = opened.send(());
+    });
+    // The stream's task begins its call.
+    tokio::task::yield_now().await;
+    drop(steps);
+    let released = async { while opens.recv().await.is_some() {} };
+    tokio::time::timeout(RELEASE_TIMEOUT, released).await.expect("the callback is dropped");
+}
+
+#[tokio::test]
 async fn callers_with_short_timeouts_fail_over_from_a_frozen_leader() {
     let placement = Placement::start(&World::new(1), 3).await;
     let client = placement.connect().await;
