@@ -96,6 +96,8 @@ async fn every_endpoint_matches_its_example(api: &Api) {
     assert_eq!(api.get("/pd/api/v1/region/id/{region}").await["id"], api.region);
     let stats = api.get("/pd/api/v1/stats/region?start_key=&end_key=").await;
     assert_eq!(stats["store_leader_count"][api.store.to_string()], stats["count"]);
+    let spread = api.get("/pd/api/v1/stats/region?use_hot&start_key=&end_key=&engine=tikv").await;
+    assert_eq!(spread["store_leader_count"][api.store.to_string()], spread["count"]);
 }
 
 /// Requests with impossible parameters, or for what is not supported, and the status of the refusal.
@@ -148,6 +150,7 @@ fn refused() -> Vec<(u16, &'static str, &'static str, Value)> {
         post(404, "/pd/api/v1/stores/limit", json!({ "rate": 1, "labels": { "zone": "a" } })),
         (400, "DELETE", "/pd/api/v1/store/{store}/label", json!({ "zone": "" })),
         get(400, "/pd/api/v1/operators?kind=odd"),
+        get(406, "/pd/api/v1/stats/region?engine=tiflash"),
         get(400, "/pd/api/v1/operators/records?from=yesterday"),
         get(404, "/pd/api/v1/operators/999999"),
         delete(404, "/pd/api/v1/operators/999999"),

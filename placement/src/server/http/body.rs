@@ -157,6 +157,17 @@ pub fn is_remark(name: &str) -> bool {
         || matches!(name, "comment" | "description" | "note" | "remarks")
 }
 
+/// Whether a value says nothing, whatever its field. `false` and 0 do say something.
+fn is_blank(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::String(text) => text.is_empty(),
+        Value::Array(list) => list.is_empty(),
+        Value::Object(object) => object.is_empty(),
+        Value::Bool(_) | Value::Number(_) => false,
+    }
+}
+
 /// The error for a field or a parameter that is none of `names`.
 pub fn unknown(what: &str, sent: &str, names: &[&str]) -> ApiError {
     let sent = display_key(sent.as_bytes());
@@ -168,7 +179,7 @@ pub fn unknown(what: &str, sent: &str, names: &[&str]) -> ApiError {
 pub fn conform(object: &mut Map<String, Value>, fields: &[Field]) -> Result<(), ApiError> {
     for (sent, mut value) in std::mem::take(object) {
         let Some((name, kind)) = fields.iter().find(|(name, _)| is_spelling(&sent, name)) else {
-            if value.is_null() || is_remark(&sent) {
+            if is_blank(&value) || is_remark(&sent) {
                 continue;
             }
             let names: Vec<_> = fields.iter().map(|(name, _)| *name).collect();
@@ -275,6 +286,13 @@ mod tests {
         let parts = json!([{ "on": true, "values": ["a", "b"] }]);
         let meant = json!({ "start_key": "6\u{A0}", "count": 3, "delay": 60, "parts": parts });
         assert_eq!(read(sent), Ok(meant));
+    }
+
+    #[test]
+    fn an_unknown_field_is_ignored_if_it_is_empty() {
+        let sent = r#"{"count": 3, "ranges": [], "labels": {}, "group": "", "roles": null}"#;
+        assert_eq!(read(sent), Ok(json!({ "count": 3 })));
+        assert!(read(r#"{"count": 3, "enabled": false}"#).is_err());
     }
 
     #[test]

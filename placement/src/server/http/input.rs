@@ -27,6 +27,8 @@ pub const MAX_LIMIT: u64 = 10_240;
 const DEFAULT_LIMIT: u64 = 16;
 /// Numbers or keys in one list of a body.
 const MAX_LIST: usize = 16_384;
+/// Parameters that scripts add to any URL, and that do not change what is asked.
+const NEUTRAL_PARAMETERS: &[&str] = &["pretty", "t", "nocache", "cachebust", "request_id"];
 
 /// Percent-encoded bytes, in which a plus sign stands for a space.
 fn decoded(text: &str) -> Vec<u8> {
@@ -136,7 +138,9 @@ impl Query {
 
     /// Refuses a parameter that the endpoint does not know, and would otherwise ignore.
     pub fn only(&self, names: &[&str]) -> Result<(), ApiError> {
-        let is_known = |sent: &str| names.iter().any(|name| body::is_spelling(sent, name));
+        let is_known = |sent: &str| {
+            names.iter().chain(NEUTRAL_PARAMETERS).any(|name| body::is_spelling(sent, name))
+        };
         match self.0.iter().find(|(sent, _)| !is_known(sent) && !body::is_remark(sent)) {
             Some((sent, _)) => Err(body::unknown("parameter", sent, names)),
             None => Ok(()),
@@ -204,9 +208,12 @@ impl Query {
         Ok(usize::try_from(limit).unwrap_or(usize::MAX))
     }
 
-    /// A key. Empty where the name is missing.
+    /// A key, in hexadecimal also under a name such as `end_key_hex`. Empty where the name is missing.
     pub fn key(&self, name: &str) -> Result<Bytes, ApiError> {
-        self.as_key(self.get(name).unwrap_or_default())
+        match self.get(&format!("{name}_hex")) {
+            Some(digits) => hex_key(digits),
+            None => self.as_key(self.get(name).unwrap_or_default()),
+        }
     }
 
     /// A key in hexadecimal, whatever the format.
@@ -368,6 +375,15 @@ mod tests {
         assert!(Query::parse("format=base64&key=a").key("key").is_err());
         let long = format!("key={}", "k".repeat(MAX_BOUND_BYTES + 1));
         assert!(Query::parse(&long).key("key").is_err());
+    }
+
+    #[test]
+    fn a_parameter_is_read_as_meant_or_refused_unless_it_is_neutral() {
+        let query = Query::parse("key=61&endKeyHex=62&pretty&t=1700000000");
+        assert!(query.only(&["key", "end_key"]).is_ok());
+        assert_eq!(query.key("key").unwrap(), &b"61"[..]);
+        assert_eq!(query.key("end_key").unwrap(), &b"b"[..]);
+        assert!(Query::parse("limti=5").only(&["limit"]).is_err());
     }
 
     #[test]

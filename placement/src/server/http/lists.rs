@@ -275,7 +275,11 @@ struct Share {
 
 /// How many regions a range has, how large they are, and which stores have them.
 async fn stats(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
-    query.only(&["start_key", "end_key", "format", "count"])?;
+    // PD's Go client sends `use_hot` and `engine` for the distribution of a range.
+    query.only(&["start_key", "end_key", "format", "count", "use_hot", "engine"])?;
+    if !matches!(query.text("engine").as_str(), "" | "tikv") {
+        return Err(ApiError::unsupported("`engine` is tikv for every store: leave it out"));
+    }
     let range = range(query.key("start_key")?, query.key("end_key")?)?;
     let (mut count, mut empty, mut size, mut keys) = (0u64, 0u64, 0u64, 0u64);
     let mut shares: BTreeMap<u64, Share> = BTreeMap::new();

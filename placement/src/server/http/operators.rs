@@ -165,7 +165,14 @@ fn fields(name: &str) -> Option<&'static [Field]> {
         "transfer-region" => &[REGION, ("to_store_ids", Kind::Ids), ("peer_roles", Kind::Any)],
         "add-peer" | "add-learner" | "remove-peer" => &[REGION, ("store_id", NUMBER)],
         "merge-region" => &[("source_region_id", NUMBER), ("target_region_id", NUMBER)],
-        "split-region" => &[REGION, ("policy", Kind::Word), ("keys", Kind::Any)],
+        "split-region" => &[
+            REGION,
+            ("policy", Kind::Word),
+            ("keys", Kind::Any),
+            // Some builds of pd-ctl always send these. Only the policy `ratio`, which is refused, uses them.
+            ("dim_id", Kind::Any),
+            ("ratio", Kind::Any),
+        ],
         "scatter-region" => &[REGION, ("group", Kind::Any)],
         _ => return None,
     };
