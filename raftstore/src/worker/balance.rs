@@ -109,12 +109,16 @@ impl Peer {
 impl Worker {
     /// Hands regions to another worker, if that has had much less to do.
     pub(crate) fn balance(&mut self, now: Time) {
+        let is_due = now >= self.balancer.balance_at;
+        if is_due {
+            // Before any move of this turn, which needs the next syncs to wake this worker.
+            self.balancer.awaits_sync = None;
+        }
         self.move_idle_regions(now);
-        if now < self.balancer.balance_at {
+        if !is_due {
             return;
         }
         self.balancer.balance_at = now + BALANCE_INTERVAL;
-        self.balancer.awaits_sync = None;
         for (region, _) in std::mem::take(&mut self.balancer.leaving) {
             // It did not finish applying.
             self.keep(now, region);
