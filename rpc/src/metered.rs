@@ -35,6 +35,7 @@ macro_rules! accessors {
         const NAMES: &[&str] = &[$($(stringify!($name),)*)*];
 
         fn method_of(request: &Request) -> &'static Method {
+            #[allow(clippy::enum_variant_names, reason = "the names of the protocol")]
             enum Index {
                 $($($name,)*)*
             }
