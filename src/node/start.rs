@@ -274,10 +274,18 @@ fn log_start(builder: &NodeBuilder, directory: &Path, address: &str, roles: Role
         labels = (!labels.is_empty()).then(|| labels.join(",")),
         "starting a node"
     );
-    let mut settings = builder.config.effective();
-    settings.push(("pessimistic-locks-in-memory", builder.has_volatile_locks.into()));
+    let settings = effective_settings(builder);
     let settings: Vec<_> = settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
     tracing::info!("effective settings: {}", settings.join(" "));
+}
+
+/// Every setting of the node, with the value in effect.
+fn effective_settings(builder: &NodeBuilder) -> Vec<(&'static str, u64)> {
+    let mut settings = builder.config.effective();
+    settings
+        .push(("max-descriptors", builder.max_descriptors.unwrap_or_else(descriptors::current)));
+    settings.push(("pessimistic-locks-in-memory", builder.has_volatile_locks.into()));
+    settings
 }
 
 /// The placement member that is starting.
@@ -453,7 +461,7 @@ fn serve(
         address: starting.address.clone(),
         directory: directory.to_owned(),
         join: builder.join.clone(),
-        settings: config.effective(),
+        settings: effective_settings(builder),
         store: starting.store_service.clone(),
         member: member.zip(monitored.clone()),
         client: starting.client.clone(),
