@@ -121,6 +121,14 @@ async fn assert_families(address: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn raw_keys_in_lock_and_write_stay_apart_and_move_with_their_region() {
     let mut cluster = Cluster::start(4).await;
+    let run = async |line: String| -> Value { cluster.nodes.json(&words(line)).await };
+    // A leader removes promptly only the expired values that it has written itself.
+    run("scheduler pause all".to_owned()).await;
+    eventually("no leader moves any more", MAX_WAIT, async || {
+        let operators = run("operator list".to_owned()).await;
+        if operators == json!([]) { Ok(()) } else { Err(operators.to_string()) }
+    })
+    .await;
     let address = cluster.nodes[0].address.clone();
     let transactions = TransactionClient::new(vec![address.as_str()]).await.expect("a client");
     let mut transaction = transactions.begin_optimistic().await.expect("a transaction");
@@ -152,8 +160,6 @@ async fn raw_keys_in_lock_and_write_stay_apart_and_move_with_their_region() {
     assert_families(&address).await;
 
     // A snapshot brings the region to a store that has never had these families.
-    let run = async |line: String| -> Value { cluster.nodes.json(&words(line)).await };
-    run("scheduler pause all".to_owned()).await;
     let (region, _) = cluster.region_of("a").await;
     let (id, target) = (region.id, cluster.without(&region)[0]);
     run(format!("region add-replica {id} --store {target}")).await;
