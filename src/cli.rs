@@ -29,6 +29,7 @@ mod output;
 mod placement;
 pub(crate) mod playground;
 pub(crate) mod process;
+mod progress;
 mod region;
 mod rule;
 mod scheduler;

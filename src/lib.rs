@@ -99,6 +99,10 @@ pub mod parts {
 pub use bytes::Bytes;
 pub use cluster::{Cluster, ClusterOptions, MAX_STORES};
 pub use error::{Error, ErrorKind};
+/// Backup, restore, import and export, behind the feature `backup`. It is the crate `esker_backup`.
+#[cfg(feature = "backup")]
+#[doc(inline)]
+pub use esker_backup as backup;
 /// The clients of a cluster: everything that [`KvClient`], [`PlacementClient`] and [`AdminClient`]
 /// take and return. It is the crate `esker_client`.
 #[doc(inline)]
