@@ -1,0 +1,23 @@
+//! Authorization: who a caller is, and what it may do. `docs/operations/access-control.md` describes
+//! it for operators.
+//!
+//! The names of a verified certificate flow in, and become an [`Identity`]. A node's [`Guard`] checks
+//! every call against the table of methods and routes, and gives its handler an [`Access`], which checks
+//! keys and stores. Administrative changes and refusals flow out to the [`AuditLog`].
+//!
+//! What the table does not name is refused. A connection without TLS has no identity and all rights,
+//! and so has a call within the process.
+
+mod access;
+mod audit;
+mod grant;
+mod guard;
+mod identity;
+mod scope;
+
+pub use access::{Access, Denied};
+pub use audit::AuditLog;
+pub use grant::{Grant, GrantError, Role, Tenant};
+pub use guard::{Directory, Guard};
+pub use identity::{CertificateNames, Identity, IdentityError, RoleTable, RoleTableError};
+pub use scope::{KeyKind, KeyScope};

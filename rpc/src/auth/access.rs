@@ -1,0 +1,176 @@
+//! The rights of one call, for the checks that need its message: keys, ranges and stores.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::http::Extensions;
+use esker_model::StoreId;
+use tonic::Status;
+
+use super::audit::Entry;
+use super::grant::Role;
+use super::guard::Guard;
+use super::identity::Identity;
+use super::scope::{KeyKind, KeyScope};
+use crate::text::{Inert, display_key};
+
+/// A refusal. It has been counted and audited.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("permission denied: {0}")]
+pub struct Denied(String);
+
+impl From<Denied> for Status {
+    fn from(denied: Denied) -> Status {
+        Status::permission_denied(denied.to_string())
+    }
+}
+
+/// What the caller of one call may do. The default has all rights. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Access(Option<Arc<Call>>);
+
+/// A call by the holder of a certificate.
+#[derive(Debug)]
+pub(super) struct Call {
+    pub guard: Arc<Guard>,
+    pub identity: Arc<Identity>,
+    pub address: Option<SocketAddr>,
+    /// The method or route.
+    pub action: String,
+    /// `Some` if and only if the identity has a tenant.
+    pub keys: Option<KeyScope>,
+}
+
+impl Access {
+    pub(super) fn new(call: Call) -> Access {
+        debug_assert_eq!(call.keys.is_some(), call.identity.grant().tenant().is_some());
+        Access(Some(Arc::new(call)))
+    }
+
+    /// The rights of the call with these extensions. Its method or route has been checked already.
+    pub fn of(call: &Extensions) -> Access {
+        call.get::<Access>().cloned().unwrap_or_default()
+    }
+
+    /// The caller; `None` without TLS, and within the process.
+    pub fn identity(&self) -> Option<&Identity> {
+        self.0.as_ref().map(|call| &*call.identity)
+    }
+
+    /// The keys to which the caller is confined; `None` if it may use all.
+    pub fn keys(&self) -> Option<&KeyScope> {
+        self.0.as_ref()?.keys.as_ref()
+    }
+
+    /// Whether the caller may change data.
+    pub fn may_write(&self) -> bool {
+        self.identity()
+            .is_none_or(|it| matches!(it.role(), Role::Node | Role::Admin | Role::Client))
+    }
+
+    /// Checks that the caller may change data, in a method that need not do so.
+    ///
+    /// # Errors
+    /// For the roles that only read.
+    pub fn check_write(&self) -> Result<(), Denied> {
+        if self.may_write() { Ok(()) } else { Err(self.deny("may not write")) }
+    }
+
+    /// Checks a key, as the client wrote it.
+    ///
+    /// # Errors
+    /// When it is outside the caller's keyspace or prefix.
+    pub fn check_key(&self, kind: KeyKind, key: &[u8]) -> Result<(), Denied> {
+        match self.keys() {
+            Some(keys) if !keys.contains(kind, key) => {
+                Err(self.deny_keys(kind, &format!("the key {}", display_key(key))))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the keys from `start` up to `end`, as the client wrote them. An empty end is no end.
+    ///
+    /// # Errors
+    /// When any is outside the caller's keyspace or prefix.
+    pub fn check_range(&self, kind: KeyKind, start: &[u8], end: &[u8]) -> Result<(), Denied> {
+        match self.keys() {
+            Some(keys) if !keys.contains_range(kind, start, end) => {
+                let bound = |key: &[u8], none: &str| match key {
+                    [] => none.to_owned(),
+                    key => display_key(key),
+                };
+                let (start, end) = (bound(start, "the first"), bound(end, "the last"));
+                Err(self.deny_keys(kind, &format!("the keys from {start} to {end}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn deny_keys(&self, kind: KeyKind, what: &str) -> Denied {
+        match (self.keys().and_then(|keys| keys.range(kind)), kind) {
+            (Some(_), _) => self.deny(&format!("may not use {what}")),
+            (None, KeyKind::Raw) => self.deny("must use API version 2"),
+            (None, _) => self.deny("must use API version 1"),
+        }
+    }
+
+    /// Checks that the caller is the node that listens on `address`.
+    ///
+    /// # Errors
+    /// When it is no node, or its certificate is not for that host.
+    pub fn check_address(&self, address: &str) -> Result<(), Denied> {
+        match self.identity() {
+            Some(it) if it.role() != Role::Node || !it.is_valid_for(address) => {
+                Err(self.deny(&format!("may not speak for the node at {}", Inert(address))))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the caller may speak as a store, which may be that of a placement member: its
+    /// certificate must be valid for the store's registered address.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` when it is not, and `UNAVAILABLE` while the address is not known.
+    pub async fn check_store(&self, store: StoreId) -> Result<(), Status> {
+        let Some(call) = &self.0 else { return Ok(()) };
+        if call.identity.role() != Role::Node {
+            return Err(self.deny(&format!("may not speak as store {}", store.0)).into());
+        }
+        let directory = call.guard.directory()?;
+        let mut address = String::new();
+        // A store may have moved since its address was cached.
+        for is_fresh in [false, true] {
+            address = directory.store_address(store, is_fresh).await?;
+            if call.identity.is_valid_for(&address) {
+                return Ok(());
+            }
+        }
+        let why = format!("may not speak as store {}, which is at {}", store.0, Inert(&address));
+        Err(self.deny(&why).into())
+    }
+
+    /// Refuses the call, counts that and audits it. `why` follows the caller's name, as in "may not
+    /// write", and has no values in it.
+    pub fn deny(&self, why: &str) -> Denied {
+        match &self.0 {
+            Some(call) => refuse(&call.guard, &call.identity, call.address, &call.action, why),
+            None => Denied(format!("the caller {why}")),
+        }
+    }
+}
+
+/// As [`Access::deny`], for a call that has no [`Access`].
+pub(super) fn refuse(
+    guard: &Guard,
+    identity: &Identity,
+    address: Option<SocketAddr>,
+    action: &str,
+    why: &str,
+) -> Denied {
+    let reason = format!("{} ({}) {why}", Inert(identity.name()), identity.grant());
+    metrics::counter!("esker_auth_denied_total", "role" => identity.role().name()).increment(1);
+    guard.audit().refused(|| Entry::new(Some(identity), address, action).with("reason", &*reason));
+    Denied(reason)
+}
