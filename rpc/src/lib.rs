@@ -9,6 +9,7 @@
 //! | [`service`] | | the trait by which a store serves requests |
 //! | [`metered`] | a store's requests and replies | their rate, errors and latency |
 //! | [`admission`] | the sizes of requests and responses | permits of a memory [`quota`], or backpressure |
+//! | [`auth`] | a certificate's names; calls | an identity; refusals and the audit log |
 //! | [`limits`] | | the largest message, and the flow-control windows |
 //! | [`server`] | a listener and services | one port that speaks gRPC and HTTP; `Tikv` and `BatchCommands` over a store |
 //! | [`transport`] | Raft messages and snapshots, from any thread | the same on another store, in order or not at all |
@@ -26,6 +27,7 @@
 //! traits.
 
 pub mod admission;
+pub mod auth;
 pub mod backoff;
 pub mod boundaries;
 pub mod channel;
