@@ -13,9 +13,16 @@
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::proto::kvrpcpb::*;
+use self::messages::*;
 use crate::proto::tikvpb::tikv_client::TikvClient;
 use crate::proto::{errorpb, tikvpb};
+
+/// The messages that the table names, whichever package they are of.
+pub(crate) mod messages {
+    #[allow(unused_imports, reason = "the table is about to name them")]
+    pub(crate) use crate::proto::bulkpb::*;
+    pub(crate) use crate::proto::kvrpcpb::*;
+}
 
 /// A command of a `BatchCommands` stream.
 pub type Batched = tikvpb::batch_commands_request::request::Cmd;
