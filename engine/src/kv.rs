@@ -30,7 +30,7 @@ use crate::families::{Families, Family, options_of};
 use crate::family::Cf;
 use crate::location::Location;
 use crate::memtable::Memtables;
-use crate::operations::{KEYS_END, Operations};
+use crate::operations::{BatchChange, KEYS_END, Operations};
 use crate::options::EngineOptions;
 use crate::partitioner::Regions;
 use crate::snapshot::KvSnapshot;
@@ -350,6 +350,11 @@ impl KvBatch {
     /// Adds the changes of `other` after these.
     pub fn append(&mut self, other: &KvBatch) {
         self.0.append(&other.0);
+    }
+
+    /// The changes in their order.
+    pub fn changes(&self) -> impl Iterator<Item = (Cf, BatchChange<'_>)> {
+        self.0.changes()
     }
 
     /// The number of changes; a deleted range is one.

@@ -80,7 +80,7 @@ pub use kv::{KvBatch, KvEngine};
 pub use log::{LogBatch, LogEngine};
 pub use migration::Migration;
 pub use open::Engines;
-pub use operations::MAX_KEY_BYTES;
+pub use operations::{BatchChange, MAX_KEY_BYTES};
 pub use options::{BlockCache, EngineOptions};
 pub use ranges::SizeDistribution;
 pub use snapshot::{KvIter, KvSnapshot, counting_deleted};

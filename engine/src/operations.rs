@@ -36,6 +36,23 @@ struct Operation {
     tail_len: usize,
 }
 
+/// One change of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BatchChange<'a> {
+    Put {
+        key: &'a [u8],
+        value: &'a [u8],
+    },
+    Delete {
+        key: &'a [u8],
+    },
+    /// An end that is longer than any key stands for none.
+    DeleteRange {
+        start: &'a [u8],
+        end: &'a [u8],
+    },
+}
+
 /// An ordered list of changes. A later change wins over an earlier one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Operations {
@@ -137,18 +154,31 @@ impl Operations {
         batch: &mut WriteBatch,
         handle: impl Fn(Cf) -> Option<&'db F>,
     ) {
-        for operation in &self.list {
-            let bytes = &self.arena[operation.at..][..operation.key_len + operation.tail_len];
-            let (key, tail) = bytes.split_at(operation.key_len);
-            let Some(cf) = handle(operation.cf) else {
-                assert!(!matches!(operation.kind, Kind::Put), "a put to an absent column family");
+        for (cf, change) in self.changes() {
+            let Some(cf) = handle(cf) else {
+                let is_put = matches!(change, BatchChange::Put { .. });
+                assert!(!is_put, "a put to an absent column family");
                 continue;
             };
-            match operation.kind {
-                Kind::Put => batch.put_cf(cf, key, tail),
-                Kind::Delete => batch.delete_cf(cf, key),
-                Kind::DeleteRange => batch.delete_range_cf(cf, key, tail),
+            match change {
+                BatchChange::Put { key, value } => batch.put_cf(cf, key, value),
+                BatchChange::Delete { key } => batch.delete_cf(cf, key),
+                BatchChange::DeleteRange { start, end } => batch.delete_range_cf(cf, start, end),
             }
         }
+    }
+
+    /// The operations in their order.
+    pub fn changes(&self) -> impl Iterator<Item = (Cf, BatchChange<'_>)> {
+        self.list.iter().map(|operation| {
+            let bytes = &self.arena[operation.at..][..operation.key_len + operation.tail_len];
+            let (key, tail) = bytes.split_at(operation.key_len);
+            let change = match operation.kind {
+                Kind::Put => BatchChange::Put { key, value: tail },
+                Kind::Delete => BatchChange::Delete { key },
+                Kind::DeleteRange => BatchChange::DeleteRange { start: key, end: tail },
+            };
+            (operation.cf, change)
+        })
     }
 }

@@ -9,6 +9,7 @@ mod admin;
 pub(crate) mod dedup;
 mod inline;
 pub mod raw_value;
+pub(crate) mod tap;
 mod writes;
 
 pub use inline::SharedApplier;
@@ -29,6 +30,7 @@ use esker_raft::{ConfChange, Entries, LogIndex, Payload, PeerId, SnapshotMeta};
 use metrics::Histogram;
 use parking_lot::Mutex;
 use prost::Message as _;
+use tap::TapWriter;
 
 use crate::command::{Body, Command, CommandError};
 use crate::config::{APPLY_BATCH_BYTES, MAX_APPLY_TASKS_PER_TURN, StoreConfig};
@@ -100,6 +102,8 @@ pub struct Applier {
     pub(crate) away: IdMap<RegionId, Vec<ApplyTask>>,
     pub(crate) installs: Sender<Job>,
     pub(crate) batch: KvBatch,
+    /// Every batch is written through it.
+    pub(crate) tap: TapWriter,
     /// Where checksums are computed.
     pub(crate) checksums: Sender<ChecksumTask>,
     pub(crate) journal: Arc<Journal>,
@@ -144,6 +148,7 @@ impl Applier {
             away: IdMap::default(),
             installs: shared.snapshots.installs().clone(),
             batch: KvBatch::new(),
+            tap: TapWriter::new(shared.delegates.tap().clone()),
             checksums: shared.checksums.clone(),
             journal: shared.journal.clone(),
             merges: shared.merges.clone(),
@@ -250,6 +255,7 @@ impl Applier {
             // After a crash before it is gone it stays, unseen, until a region is installed in its place.
             ApplyTask::Clear { region, range } => {
                 self.flush()?;
+                self.tap.lose(&range);
                 self.give(Job::Clear { region, range });
             }
             ApplyTask::CheckMerge { region, generation } => {
@@ -295,7 +301,8 @@ impl Applier {
         if !self.batch.is_empty() {
             let began = Instant::now();
             // What fails here fails there, too, and is reported there.
-            if !self.kv.try_write(&self.batch).is_ok_and(|is_written| is_written) {
+            let written = self.tap.write(&self.batch, |batch| self.kv.try_write(batch));
+            if !written.is_ok_and(|is_written| is_written) {
                 return false;
             }
             WRITE_SECONDS.record(began.elapsed());
@@ -386,7 +393,7 @@ impl Applier {
         self.record_applied();
         if !self.batch.is_empty() {
             let began = Instant::now();
-            self.kv.write(&self.batch)?;
+            self.tap.write(&self.batch, |batch| self.kv.write(batch).map(|()| true))?;
             WRITE_SECONDS.record(began.elapsed());
             self.batch.clear();
         }

@@ -32,7 +32,7 @@
 //! | `worker` | the event loop that drives many peers |
 //! | `peer` | one replica: proposals, `Ready` handling, region heartbeats, witnesses |
 //! | `log` | writing, fetching and truncating the Raft logs |
-//! | `apply` | applying entries, deduplication |
+//! | `apply` | applying entries, deduplication, the change feed's tap |
 //! | `read` | lease reads and ReadIndex |
 //! | `snapshot` | sending and installing snapshots |
 //! | `quiesce` | idle regions and store liveness |
@@ -64,6 +64,7 @@ mod worker;
 
 pub use apply::dedup_records;
 pub use apply::raw_value;
+pub use apply::tap::{Tap, Tapped};
 pub use command::{CompareAndSwap, Mutation, Swap};
 pub use consistency::{CheckedReplica, Checker, Finding, RegionCheck};
 pub use error::{RequestError, StoreError};

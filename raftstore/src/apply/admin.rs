@@ -135,6 +135,7 @@ impl Applier {
             return;
         }
         let Some(before) = self.hand_over(region) else { return };
+        self.tap.lose(&descriptor.range);
         let (applier, before) = (self.number, before.region);
         let install = Install { applier, generation, before, meta, descriptor, dedup, files };
         self.give(Job::Install(Box::new(install)));
@@ -164,6 +165,9 @@ impl Applier {
         let mut progress = self.regions.remove(&region)?;
         self.in_memory -= progress.dedup.take().map_or(0, |known| known.len());
         self.away.insert(region, Vec::new());
+        if progress.region.is_initialized() {
+            self.tap.lose(&progress.region.range);
+        }
         Some(progress)
     }
 

@@ -159,10 +159,16 @@ impl Applier {
             }
             None => None,
         };
-        let previous = previous.filter(|value| value.is_live(*now_s));
+        let has_expired = previous.as_ref().is_some_and(|value| !value.is_live(*now_s));
+        let previous = previous.filter(|_| !has_expired);
         let swapped = previous.as_ref().map(|found| &found.value) == expected.as_ref();
         match then {
-            Swap::Delete if swapped => self.batch.delete(*cf, key),
+            Swap::Delete if swapped => {
+                if has_expired {
+                    self.tap.expect_expiry();
+                }
+                self.batch.delete(*cf, key);
+            }
             Swap::Put { value, expires_at } if swapped => {
                 self.batch.put(*cf, key, &RawValue::new(value.clone(), *expires_at).encode());
                 outcome.written_bytes += (key.len() + value.len()) as u64;

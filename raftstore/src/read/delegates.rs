@@ -12,6 +12,7 @@ use parking_lot::RwLock;
 
 use super::notifier::Watches;
 use super::{ReadDelegate, RegionSnapshot};
+use crate::apply::tap::Tap;
 use crate::message::RequestContext;
 
 const SHARDS: usize = 16;
@@ -32,6 +33,7 @@ pub struct ReadDelegates {
     collected: AtomicU64,
     collections: AtomicU64,
     snapshots: AtomicU64,
+    tap: Arc<Tap>,
     pub(super) watches: Arc<Watches>,
 }
 
@@ -43,6 +45,7 @@ impl Default for ReadDelegates {
             collected: AtomicU64::new(0),
             collections: AtomicU64::new(0),
             snapshots: AtomicU64::new(0),
+            tap: Arc::default(),
             watches: Arc::default(),
         }
     }
@@ -91,6 +94,11 @@ impl ReadDelegates {
 
     pub(crate) fn installs_snapshot(&self) {
         self.snapshots.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// The copy of what is applied to watched keys.
+    pub fn tap(&self) -> &Arc<Tap> {
+        &self.tap
     }
 
     /// Shows every region of the store. Regions cannot come or go meanwhile, so `check` must be short.
