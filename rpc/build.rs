@@ -2,13 +2,14 @@
 
 use std::error::Error;
 
-const SCHEMAS: [&str; 15] = [
+const SCHEMAS: &[&str] = &[
     "proto/command.proto",
     "proto/deadlock.proto",
     "proto/eraftpb.proto",
     "proto/errorpb.proto",
     "proto/esker.proto",
     "proto/etcdserverpb.proto",
+    "proto/feedpb.proto",
     "proto/health.proto",
     "proto/keyspacepb.proto",
     "proto/kvrpcpb.proto",

@@ -7,6 +7,7 @@
 //! | [`boundaries`] | regions as they are stored | regions whose boundaries every client can decode |
 //! | [`procedures`] | the table of a store's procedures | a request and a reply type for all of them |
 //! | [`service`] | | the trait by which a store serves requests |
+//! | [`feed`] | the keys of a watch | their regions; the timing of a change feed's session |
 //! | [`metered`] | a store's requests and replies | their rate, errors and latency |
 //! | [`admission`] | the sizes of requests and responses | permits of a memory [`quota`], or backpressure |
 //! | [`auth`] | a certificate's names; calls | an identity; refusals and the audit log |
@@ -32,6 +33,7 @@ pub mod backoff;
 pub mod boundaries;
 pub mod channel;
 pub mod convert;
+pub mod feed;
 pub mod limits;
 pub mod members;
 pub mod metered;
