@@ -131,7 +131,7 @@ enum KvCommand {
 }
 
 #[derive(Debug, Args)]
-struct KeyArguments {
+pub(super) struct KeyArguments {
     /// The first key of the range
     #[arg(
         long,
@@ -157,7 +157,7 @@ struct KeyArguments {
 
 impl KeyArguments {
     /// The start and the end of the keys that all options admit. An empty end is none.
-    fn bounds(&self) -> Result<(Bytes, Bytes), CliError> {
+    pub(super) fn bounds(&self) -> Result<(Bytes, Bytes), CliError> {
         let prefix = self.prefix.clone().unwrap_or_default().0;
         let ends = [self.to.0.clone(), prefix_end(&prefix)];
         let to = ends.into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
