@@ -19,6 +19,7 @@ use std::time::Duration;
 use esker_rpc::backoff::Backoff;
 use esker_rpc::channel::{self, Dialer};
 use esker_rpc::proto::pdpb::{self, ErrorType};
+use esker_rpc::tls::Tls;
 use leader::Current;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -99,6 +100,24 @@ impl PlacementClient {
     /// [`ClientError::PlacementUnreachable`] if no leader is found in time.
     pub async fn connect(endpoints: Vec<String>) -> Result<Self, ClientError> {
         Self::connect_within(endpoints, CONNECT_DEADLINE).await
+    }
+
+    /// As [`connect`](Self::connect), by mutual TLS. Every client that is made of this one uses the
+    /// same certificate.
+    ///
+    /// ```no_run
+    /// # use esker_client::{Credentials, PlacementClient, Tls};
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let tls = Tls::load(Credentials::client("certs", "billing"))?;
+    /// let placement = PlacementClient::connect_with(vec!["db-1:2379".into()], tls).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The same. If a certificate is refused, [`ClientError::PlacementUnreachable`] says why.
+    pub async fn connect_with(endpoints: Vec<String>, tls: Tls) -> Result<Self, ClientError> {
+        Self::connect_with_dialer(Dialer::with_tls(tls), endpoints, None, CONNECT_DEADLINE).await
     }
 
     /// As [`connect`](Self::connect), with a deadline of the caller's.

@@ -1,19 +1,27 @@
 //! Connections to other processes: their addresses, and the settings that all of them share.
 
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::time::timeout;
 use tonic::codegen::http::uri::Authority;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{Service, service_fn};
 
 use crate::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+use crate::tls::{Protocol, Socket, Tls};
 
 /// How long a connection attempt may take.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a server may take for its part of the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A connection on which nothing is heard for this long is sent a ping. Short, because everything
 /// that is sent on a dead connection is lost until its death is noticed.
@@ -45,8 +53,11 @@ pub fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
     let refused = |reason: String| AddressError { address: address.into(), reason };
     let bare = address.trim();
     let bare = bare.strip_prefix("http://").unwrap_or(bare).trim_end_matches('/');
+    if bare.starts_with("https://") {
+        return Err(refused("https needs certificates, and none are given".into()));
+    }
     if bare.contains("://") {
-        return Err(refused("only http is spoken".into()));
+        return Err(refused("only http and https are spoken".into()));
     }
     let Some((host, port)) = bare.rsplit_once(':') else {
         return Err(refused("the port is missing".into()));
@@ -72,7 +83,26 @@ pub fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
         .keep_alive_while_idle(true))
 }
 
-/// Connects now, within [`CONNECT_TIMEOUT`]. An error is one line with the address and the reason.
+/// The `host:port` of a URL, or of an address that may have a scheme.
+pub fn bare(url: &str) -> &str {
+    let url = url.trim();
+    let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
+    address.unwrap_or(url).trim_end_matches('/')
+}
+
+/// The host of an address that may have a scheme and a port, without the brackets of IPv6.
+pub(crate) fn host(address: &str) -> &str {
+    let address = bare(address);
+    if let Some(bracketed) = address.strip_prefix('[') {
+        return bracketed.split_once(']').map_or(bracketed, |(host, _)| host);
+    }
+    address
+        .split_once(':')
+        .filter(|(_, port)| !port.contains(':'))
+        .map_or(address, |(host, _)| host)
+}
+
+/// Connects now and without TLS, within [`CONNECT_TIMEOUT`]. An error is one line with the address and the reason.
 pub async fn connect(address: &str) -> Result<Channel, String> {
     Dialer::default().connect(address).await
 }
@@ -90,18 +120,93 @@ pub trait Dial: Send + Sync + 'static {
 
 impl std::fmt::Debug for Dialer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.0.is_some() { "Dialer(other)" } else { "Dialer(TCP)" })
+        match &self.0 {
+            Way::Tcp => f.write_str("Dialer(TCP)"),
+            Way::Tls(tls) => write!(f, "Dialer({tls:?})"),
+            Way::Other(_) => f.write_str("Dialer(other)"),
+        }
     }
 }
 
 /// The way in which a program reaches servers: by TCP, unless it is given another. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Dialer(Option<Arc<dyn Dial>>);
+pub struct Dialer(Way);
+
+#[derive(Clone, Default)]
+enum Way {
+    #[default]
+    Tcp,
+    Tls(Tls),
+    Other(Arc<dyn Dial>),
+}
 
 impl Dialer {
     /// Reaches servers by `dial`.
     pub fn new(dial: impl Dial) -> Self {
-        Dialer(Some(Arc::new(dial)))
+        Dialer(Way::Other(Arc::new(dial)))
+    }
+
+    /// Reaches servers by mutual TLS, whatever scheme an address has. It never falls back to TCP.
+    pub fn with_tls(tls: Tls) -> Self {
+        Dialer(Way::Tls(tls))
+    }
+
+    /// `https` if it uses TLS, and otherwise `http`.
+    pub fn scheme(&self) -> &'static str {
+        if matches!(self.0, Way::Tls(_)) { "https" } else { "http" }
+    }
+
+    /// As [`endpoint`], which with TLS may also have `https://` before it.
+    ///
+    /// # Errors
+    /// When the text is no address.
+    #[doc(hidden)]
+    pub fn endpoint(&self, address: &str) -> Result<Endpoint, AddressError> {
+        if !matches!(self.0, Way::Tls(_)) {
+            return endpoint(address);
+        }
+        // The two steps have timeouts of their own, whose errors say more.
+        let both = CONNECT_TIMEOUT + HANDSHAKE_TIMEOUT;
+        endpoint(bare(address))
+            .map(|endpoint| endpoint.connect_timeout(both))
+            .map_err(|error| AddressError { address: address.into(), ..error })
+    }
+
+    /// Connects to `target`, which is or stands for `address`. Also returns the address reached.
+    pub(crate) async fn open(
+        &self,
+        address: &str,
+        target: impl ToSocketAddrs,
+        protocol: Protocol,
+    ) -> io::Result<(Box<dyn Socket>, SocketAddr)> {
+        let late = |what: &str, limit: Duration| {
+            io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {limit:?}"))
+        };
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await;
+        let socket = connected.map_err(|_| late("connection", CONNECT_TIMEOUT))??;
+        socket.set_nodelay(true)?;
+        let reached = socket.peer_addr()?;
+        let socket: Box<dyn Socket> = match &self.0 {
+            Way::Tls(tls) => {
+                timeout(HANDSHAKE_TIMEOUT, tls.connect(socket, host(address), protocol))
+                    .await
+                    .map_err(|_| late("TLS handshake", HANDSHAKE_TIMEOUT))??
+            }
+            Way::Tcp | Way::Other(_) => Box::new(socket),
+        };
+        Ok((socket, reached))
+    }
+
+    fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
+        if let Way::Other(dial) = &self.0 {
+            return dial.dial(address);
+        }
+        let (dialer, address) = (self.clone(), address.to_owned());
+        Box::pin(async move {
+            let (socket, _) = dialer.open(&address, address.clone(), Protocol::Http).await?;
+            let stream: Box<dyn Stream> = socket;
+            Ok(stream)
+        })
     }
 
     /// Connects now, within [`CONNECT_TIMEOUT`].
@@ -121,10 +226,10 @@ impl Dialer {
         address: &str,
         adjusted: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Channel, String> {
-        let endpoint = adjusted(endpoint(address).map_err(|error| error.to_string())?);
+        let endpoint = adjusted(self.endpoint(address).map_err(|error| error.to_string())?);
         let connected = match &self.0 {
-            None => endpoint.connect().await,
-            Some(dial) => endpoint.connect_with_connector(connector(dial)).await,
+            Way::Tcp => endpoint.connect().await,
+            _ => endpoint.connect_with_connector(connector(self.clone())).await,
         };
         connected.map_err(|error| format!("{address}: {}", root_cause(&error)))
     }
@@ -135,23 +240,22 @@ impl Dialer {
     /// # Errors
     /// When the address is none.
     pub fn connect_lazy(&self, address: &str) -> Result<Channel, AddressError> {
-        let endpoint = endpoint(address)?;
+        let endpoint = self.endpoint(address)?;
         Ok(match &self.0 {
-            None => endpoint.connect_lazy(),
-            Some(dial) => endpoint.connect_with_connector_lazy(connector(dial)),
+            Way::Tcp => endpoint.connect_lazy(),
+            _ => endpoint.connect_with_connector_lazy(connector(self.clone())),
         })
     }
 }
 
 /// What tonic opens a connection with.
 fn connector(
-    dial: &Arc<dyn Dial>,
+    dialer: Dialer,
 ) -> impl Service<Uri, Response = TokioIo<Box<dyn Stream>>, Error = std::io::Error, Future: Send>
 + Send
 + use<> {
-    let dial = Arc::clone(dial);
     service_fn(move |server: Uri| {
-        let dialled = dial.dial(server.authority().map_or("", Authority::as_str));
+        let dialled = dialer.dial(server.authority().map_or("", Authority::as_str));
         async move { dialled.await.map(TokioIo::new) }
     })
 }
@@ -177,6 +281,16 @@ pub fn describe(status: &tonic::Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_host_has_no_scheme_port_or_brackets() {
+        for address in ["https://h:1/", "http://h:1", "h:1", "h"] {
+            assert_eq!(host(address), "h");
+        }
+        for address in ["https://[::1]:1", "[::1]", "::1"] {
+            assert_eq!(host(address), "::1");
+        }
+    }
 
     #[test]
     fn an_address_needs_a_host_and_a_port_and_may_have_a_scheme() {

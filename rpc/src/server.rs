@@ -1,4 +1,4 @@
-//! The server's side of a socket: one port that speaks gRPC and plain HTTP.
+//! The server's side of a socket: one port that speaks gRPC and HTTP, with or without TLS.
 //!
 //! A listener, the gRPC services and an HTTP router flow in. [`serve`] runs until its shutdown
 //! signal. It promises to return soon after the signal, however long-lived the streams of its
@@ -13,9 +13,11 @@ mod connections;
 mod dispatch;
 mod in_flight;
 mod java;
+mod opening;
 mod origin;
 mod peer_stream;
 mod preface;
+mod refusal;
 mod socket;
 mod tikv;
 pub(crate) mod unserved;
@@ -30,8 +32,11 @@ use tokio::sync::watch;
 use tonic::service::Routes;
 
 use connections::Connections;
+use opening::Opener;
 use origin::OriginPolicy;
 
+use crate::auth::Guard;
+use crate::tls::{Tls, TlsMode};
 use crate::transport::StreamHandler;
 
 pub use crate::admission::requests::RequestQuota;
@@ -50,6 +55,16 @@ pub use tikv::{TikvService, is_tikv_client};
 /// What a call's connection has looked up so far; `None` for a call that came by no socket.
 pub fn lookup_history(call: &tonic::Extensions) -> Option<Arc<crate::boundaries::LookupHistory>> {
     call.get::<Arc<connections::Connection>>().map(|connection| Arc::clone(&connection.lookups))
+}
+
+/// `https` for a call that came by TLS, and otherwise `http`.
+pub fn scheme(call: &tonic::Extensions) -> &'static str {
+    let connection = call.get::<Arc<connections::Connection>>();
+    if connection.is_some_and(|connection| connection.identity().is_some()) {
+        "https"
+    } else {
+        "http"
+    }
 }
 
 /// Calls that may be open at once on one connection.
@@ -83,6 +98,20 @@ pub struct ServeError {
     pub source: tonic::transport::Error,
 }
 
+/// How a port is served, apart from its routes.
+#[derive(Clone, Default)]
+pub struct PortOptions {
+    /// The addresses (`host:port`) by whose hosts browsers may also reach it.
+    pub names: Vec<String>,
+    /// Takes the peer streams of other stores.
+    pub peers: Option<Arc<dyn StreamHandler>>,
+    pub limits: ConnectionLimits,
+    /// Without it, the port speaks no TLS.
+    pub tls: Option<(Tls, TlsMode)>,
+    /// Checks what the holders of certificates do.
+    pub guard: Arc<Guard>,
+}
+
 /// Serves gRPC `services` and the routes of `http` on one listener until `shutdown` completes.
 ///
 /// The first bytes of a connection show whether it is plain HTTP/1.1 or HTTP/2 without TLS. A path
@@ -95,20 +124,20 @@ pub async fn serve(
     http: axum::Router,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    serve_named(listener, Vec::new(), None, limits, services, http, shutdown).await
+    serve_port(listener, PortOptions { limits, ..PortOptions::default() }, services, http, shutdown)
+        .await
 }
 
-/// As [`serve`], for a server that browsers may also reach by the hosts of `names` (`host:port`).
-/// With `peers`, the port also accepts the peer streams of other stores.
-pub async fn serve_named(
+/// As [`serve`], with TLS or peer streams.
+pub async fn serve_port(
     listener: TcpListener,
-    names: Vec<String>,
-    peers: Option<Arc<dyn StreamHandler>>,
-    limits: ConnectionLimits,
+    options: PortOptions,
     services: Routes,
     http: axum::Router,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
+    let opener = Arc::new(Opener::new(&options));
+    let PortOptions { names, limits, tls, .. } = options;
     let policy = Arc::new(OriginPolicy::new(listener.local_addr().ok().map(|it| it.ip()), &names));
     let address = listener
         .local_addr()
@@ -129,7 +158,7 @@ pub async fn serve_named(
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .add_routes(routes)
         .serve_with_incoming_shutdown(
-            socket::incoming(listener, Arc::clone(&connections.0), peers),
+            socket::incoming(listener, Arc::clone(&connections.0), Arc::clone(&opener)),
             async move {
                 // An error means that the sender is gone. That happens only when `serve` itself is
                 // dropped.
@@ -149,6 +178,9 @@ pub async fn serve_named(
         loop {
             ticks.tick().await;
             connections.0.sweep(Instant::now());
+            if let Some((tls, _)) = &tls {
+                tls.record_metrics();
+            }
         }
     };
     tokio::select! {

@@ -7,13 +7,15 @@
 //! The region logic is notified, so that it stops streaming entries there, and Raft repeats what
 //! matters. Snapshots travel on connections of their own, so that they do not delay heartbeats.
 //!
-//! Incoming: a peer stream or a call is checked to be meant for this cluster and store. A
+//! Incoming: a peer stream or a call is checked to be meant for this cluster and store, and to come
+//! from a certificate that may speak as its sender. Every frame and message has a checksum. A
 //! [`StreamHandler`] reads peer streams itself. [`TransportService`] serves the calls, checks the
 //! checksums of snapshots, and passes everything on to a [`RaftHandler`].
 //!
 //! A region's messages from one store to another arrive in the order in which they were sent, or
 //! not at all. None arrives twice.
 
+mod checked;
 mod link;
 mod queue;
 mod receive;
@@ -27,8 +29,10 @@ use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::runtime::Handle;
 
+use crate::channel::Dialer;
 use crate::proto::esker::RaftMessage;
 
+pub use checked::CheckedServer;
 pub use link::{MAX_BATCH_BYTES, MAX_BATCH_MESSAGES};
 pub use queue::{Full, MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES};
 pub use receive::{RaftHandler, SnapshotBusy, SnapshotSink, TransportService};
@@ -45,10 +49,14 @@ pub use stream::{ByteStream, MAX_LANES, StreamHandler, StreamOptions};
 /// Why a snapshot's data could not be read or ingested. The store defines the errors.
 pub type SnapshotError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Where stores listen. Called before every connection attempt, so that a store may move.
+/// Where stores listen, and how they are reached. Called before every connection attempt, so that a
+/// store may move.
 pub trait AddressResolver: Send + Sync + 'static {
     /// The `host:port` of a store, or one line about why it is not known.
     fn address(&self, store: u64) -> BoxFuture<'_, Result<String, String>>;
+
+    /// Opens every connection to a store.
+    fn dialer(&self) -> Dialer;
 }
 
 /// Events that the region logic must learn of. The transport's tasks call these methods, which must

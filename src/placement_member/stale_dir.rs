@@ -150,12 +150,12 @@ impl SeenStamps {
 }
 
 async fn report_to(
+    dialer: &Dialer,
     others: &[GroupMember],
     durable_state: &MemberMemory,
 ) -> Vec<(String, MemberStage)> {
-    let dialer = Dialer::default();
     let responses = others.iter().map(|other| async {
-        let response = probe(&dialer, &other.address, Some(*durable_state)).await?;
+        let response = probe(dialer, &other.address, Some(*durable_state)).await?;
         // A member that is not in the group, or not yet, has seen nothing.
         let is_of_group =
             response.group.as_ref().is_some_and(|group| group.id == durable_state.group);
@@ -172,6 +172,7 @@ async fn report_to(
 /// When a member has seen a later one, because the directory is then an older copy, or when the
 /// group has gone on without this member.
 pub async fn check(
+    dialer: &Dialer,
     name: &str,
     others: &[GroupMember],
     durable_state: &MemberMemory,
@@ -182,7 +183,7 @@ pub async fn check(
     let mut waiting = Repeated::new();
     let mut backoff = PROBE_BACKOFF;
     loop {
-        let responses = report_to(others, durable_state).await;
+        let responses = report_to(dialer, others, durable_state).await;
         for (told_by, response) in &responses {
             if response.given_up {
                 return Err(Error::MemberGivenUp {
@@ -220,6 +221,7 @@ pub async fn check(
 
 /// Reports to the others how far the durable state has come, until `durable_state` returns `None`.
 pub async fn report_periodically(
+    dialer: Dialer,
     registry: Arc<MemberRegistry>,
     durable_state: impl Fn() -> Option<MemberMemory>,
 ) {
@@ -227,7 +229,7 @@ pub async fn report_periodically(
     loop {
         ticks.tick().await;
         let Some(durable_state) = durable_state() else { return };
-        report_to(&registry.others(), &durable_state).await;
+        report_to(&dialer, &registry.others(), &durable_state).await;
     }
 }
 

@@ -18,6 +18,7 @@ use esker_placement::{
 };
 use esker_raftstore::state::{RegionState, bootstrap_region, region_state};
 use esker_raftstore::{Admin, Mutation, RequestContext, RequestError, StoreConfig, StoreHandle};
+use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::{GroupMember, MemberMemory};
 use esker_rpc::repeat::Repeated;
 use esker_rpc::transport::DEFAULT_SNAPSHOT_BYTES_PER_SECOND;
@@ -192,6 +193,7 @@ impl MemberDirectory {
         members: &Members,
         identity: &MemberIdentity,
         ingress: &RaftIngress,
+        dialer: &Dialer,
     ) -> Result<(MemberStore, Arc<MemberState>), Error> {
         let record = &identity.record;
         let me = store_of(identity.me);
@@ -216,7 +218,7 @@ impl MemberDirectory {
             cluster: record.group,
             config: store_config(),
             snapshot_rate: DEFAULT_SNAPSHOT_BYTES_PER_SECOND,
-            addresses: Arc::new(MemberAddresses(registry.clone())),
+            addresses: Arc::new(MemberAddresses(registry.clone(), dialer.clone())),
             report_sink: ReportSink::Member(leaders),
             local_transport: LocalTransport::default(),
         };
@@ -231,7 +233,7 @@ impl MemberDirectory {
             self.data.path().to_owned(),
             last_leader,
         ));
-        tasks.spawn(stale_dir::report_periodically(registry.clone(), move || {
+        tasks.spawn(stale_dir::report_periodically(dialer.clone(), registry.clone(), move || {
             Some(durable_state(group, &stamp, reported.store()?.log_sequence()))
         }));
         let directory = Some(self.data.path().to_owned());

@@ -61,7 +61,9 @@ pub async fn recover(
     if member.state().is_some_and(|state| state.lease().is_some()) {
         return Err(format!("{name} leads the placement driver: nothing is to be recovered"));
     }
-    let asked = others.iter().map(|other| async move { (other, is_live(other, group).await) });
+    let asked = others
+        .iter()
+        .map(|other| async move { (other, is_live(&member.dialer, other, group).await) });
     let (living, silent): (Vec<_>, Vec<_>) =
         join_all(asked).await.into_iter().partition(|(_, is_live)| *is_live);
     let votes = |known: &&GroupMember| !known.stands_by;
@@ -105,8 +107,8 @@ pub async fn recover(
 }
 
 /// Whether the member is there, with its directory.
-async fn is_live(other: &GroupMember, group: u64) -> bool {
-    let stage = bootstrap::probe(&Dialer::default(), &other.address, None).await;
+async fn is_live(dialer: &Dialer, other: &GroupMember, group: u64) -> bool {
+    let stage = bootstrap::probe(dialer, &other.address, None).await;
     stage.is_some_and(|stage| {
         stage.name == other.name && stage.group.is_some_and(|found| found.id == group)
     })

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use esker_model::{Peer, PeerId, Region, RegionId, RegionReport, StoreId, Term};
 use esker_raftstore::{Envelope, HotRegion, Outbox, RegionSnapshotSource, StoreHandle};
+use esker_rpc::channel::Dialer;
 use esker_rpc::transport::{
     RaftTransport, SentSnapshot, SnapshotError, SnapshotOutcome, SnapshotPart, SnapshotSource,
     TransportEvents,
@@ -223,6 +224,10 @@ impl TransportEvents for Events {
 pub struct PlacementAddresses(pub esker_client::PlacementClient);
 
 impl esker_rpc::transport::AddressResolver for PlacementAddresses {
+    fn dialer(&self) -> Dialer {
+        self.0.dialer().clone()
+    }
+
     fn address(&self, store: u64) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async move {
             let (store, _) =
@@ -233,9 +238,13 @@ impl esker_rpc::transport::AddressResolver for PlacementAddresses {
 }
 
 /// The addresses of the members of the placement driver.
-pub struct MemberAddresses(pub Arc<MemberRegistry>);
+pub struct MemberAddresses(pub Arc<MemberRegistry>, pub Dialer);
 
 impl esker_rpc::transport::AddressResolver for MemberAddresses {
+    fn dialer(&self) -> Dialer {
+        self.1.clone()
+    }
+
     fn address(&self, store: u64) -> BoxFuture<'_, Result<String, String>> {
         let found = self.0.address_of_store(StoreId(store));
         Box::pin(

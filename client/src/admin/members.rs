@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use esker_rpc::channel::Dialer;
+use esker_rpc::channel::{Dialer, bare};
 use esker_rpc::members::MemberClient;
 use esker_rpc::proto::esker as wire;
 use esker_rpc::proto::esker::founding_client::FoundingClient;
@@ -98,9 +98,22 @@ pub async fn recover_placement(
     lost: &[String],
     carry_out: bool,
 ) -> Result<SurvivingMember, ClientError> {
+    recover_placement_with(&Dialer::default(), endpoints, lost, carry_out).await
+}
+
+/// As [`recover_placement`], with a dialer that may use TLS.
+///
+/// # Errors
+/// The same.
+pub async fn recover_placement_with(
+    dialer: &Dialer,
+    endpoints: &[String],
+    lost: &[String],
+    carry_out: bool,
+) -> Result<SurvivingMember, ClientError> {
     let (mut refusal, mut silence) = (None, None);
     for address in endpoints {
-        match request_recovery(address, lost.to_vec(), carry_out).await {
+        match request_recovery(dialer, address, lost.to_vec(), carry_out).await {
             Ok(response) if response.refusal.is_empty() => {
                 return Ok(SurvivingMember { name: response.survivor, silent: response.silent });
             }
@@ -113,12 +126,13 @@ pub async fn recover_placement(
 }
 
 async fn request_recovery(
+    dialer: &Dialer,
     address: &str,
     lost: Vec<String>,
     carry_out: bool,
 ) -> Result<wire::RecoverMemberResponse, String> {
     // The call has no timeout, because the member has its own limit.
-    let channel = connect(&Dialer::default(), address, |endpoint| endpoint).await?;
+    let channel = connect(dialer, address, |endpoint| endpoint).await?;
     let request = wire::RecoverMemberRequest { lost, carry_out };
     let response = FoundingClient::new(channel).recover(request).await;
     response
@@ -128,7 +142,7 @@ async fn request_recovery(
 
 /// Asks a member for its state.
 async fn state_of(dialer: &Dialer, member: &pdpb::Member) -> MemberState {
-    let address = member.client_urls.first().map_or("", |url| url.trim_start_matches("http://"));
+    let address = member.client_urls.first().map_or("", |url| bare(url));
     let Ok(client) = MemberClient::new(dialer, address) else { return MemberState::Silent };
     match client.status(STATUS_TIMEOUT).await {
         // It does not belong to a cluster yet.

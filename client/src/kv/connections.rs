@@ -41,6 +41,11 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// The channel, for calls of other services.
+    pub(super) fn channel(&self) -> Channel {
+        self.channel.clone()
+    }
+
     /// Whether the store responded that its regions deduplicate tagged writes.
     pub(super) fn deduplicates_writes(&self) -> bool {
         self.deduplicates_writes

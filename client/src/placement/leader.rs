@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use esker_rpc::backoff::Backoff;
-use esker_rpc::channel::{self, Dialer};
+use esker_rpc::channel::{self, Dialer, bare};
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{
     GetMembersRequest, GetMembersResponse, Member, RequestHeader, ResponseHeader,
@@ -166,7 +166,7 @@ impl Leader {
             return Err(ClientError::NoEndpoints);
         }
         for address in &endpoints {
-            channel::endpoint(address)?;
+            dialer.endpoint(address)?;
         }
         let started = Instant::now();
         let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
@@ -501,10 +501,6 @@ async fn get_members(
     tokio::time::timeout(GET_MEMBERS_TIMEOUT, request).await.unwrap_or_else(|_| {
         Err(ProbeError::Failed(format!("{address}: no response within {GET_MEMBERS_TIMEOUT:?}")))
     })
-}
-
-fn bare(url: &str) -> &str {
-    url.trim().trim_start_matches("http://").trim_end_matches('/')
 }
 
 fn urls(members: &[Member]) -> Vec<String> {

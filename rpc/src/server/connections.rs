@@ -4,12 +4,14 @@
 //! the connection that has been idle for longest. So idle clients cannot lock out a
 //! client that works. A peer stream, or a connection with an open call over HTTP/2, is never idle.
 //! When all connections are such, the new one is refused. Also, a connection that does not send its
-//! preface or its request in time is closed. All this is decided here, with the time as an argument,
+//! preface or its request in time is closed, and so is one whose certificate is no longer valid. Callers
+//! without a certificate are evicted before those with one. All this is decided here, with the time as an argument,
 //! and carried out in `socket`.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Context;
 use std::time::{Duration, Instant};
 
@@ -17,8 +19,11 @@ use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::opening::Opener;
 use crate::admission::requests::RequestShare;
 use crate::admission::responses::ConnectionQuota;
+use crate::auth::Identity;
+use crate::tls::Peer;
 
 /// Connections of a port whose owner sets no other number.
 pub const DEFAULT_CONNECTIONS: usize = 4096;
@@ -115,6 +120,8 @@ impl Activity {
 pub(super) struct Connection {
     number: u64,
     activity: Mutex<Activity>,
+    /// The caller's address, and the caller itself if it has shown a certificate.
+    opened: OnceLock<(SocketAddr, Option<Arc<Peer>>)>,
     severed: AtomicBool,
     /// Reading and writing have a waker each, because different tasks may do them.
     reader: AtomicWaker,
@@ -130,6 +137,30 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// Notes who the caller is, before any of its requests is read.
+    pub(super) fn on_opened(&self, remote: SocketAddr, peer: Option<Arc<Peer>>) {
+        let is_first = self.opened.set((remote, peer)).is_ok();
+        debug_assert!(is_first, "a connection has one caller");
+    }
+
+    pub(super) fn remote(&self) -> Option<SocketAddr> {
+        self.opened.get().map(|(remote, _)| *remote)
+    }
+
+    /// The holder of the verified certificate; `None` without TLS.
+    pub(super) fn identity(&self) -> Option<Arc<Identity>> {
+        self.peer()?.identity.clone()
+    }
+
+    /// Why the caller's certificate is no longer valid.
+    pub(super) fn invalidity(&self) -> Option<&str> {
+        self.peer()?.invalid.get().map(String::as_str)
+    }
+
+    fn peer(&self) -> Option<&Peer> {
+        self.opened.get()?.1.as_deref()
+    }
+
     /// Notes that HTTP/2 has begun: the client's preface is complete.
     pub(super) fn on_preface(&self, now: Instant) {
         let mut activity = self.activity.lock();
@@ -250,18 +281,24 @@ impl Registry {
     }
 
     fn find_longest_idle(&mut self) {
-        let mut idle: Vec<(u64, Instant)> = self
+        let mut idle: Vec<(bool, Instant, u64)> = self
             .open
             .values()
             .filter(|connection| !connection.is_severed())
-            .filter_map(|connection| Some((connection.number, connection.activity().idle_since()?)))
+            .filter_map(|connection| {
+                Some((
+                    connection.peer().is_some(),
+                    connection.activity().idle_since()?,
+                    connection.number,
+                ))
+            })
             .collect();
         if idle.len() > MAX_EVICTION_CANDIDATES {
-            idle.select_nth_unstable_by_key(MAX_EVICTION_CANDIDATES, |(_, since)| *since);
+            idle.select_nth_unstable(MAX_EVICTION_CANDIDATES);
             idle.truncate(MAX_EVICTION_CANDIDATES);
         }
-        idle.sort_unstable_by_key(|(_, since)| std::cmp::Reverse(*since));
-        self.found = idle;
+        idle.sort_unstable();
+        self.found = idle.into_iter().rev().map(|(_, since, number)| (number, since)).collect();
     }
 }
 
@@ -282,6 +319,7 @@ impl Connections {
         let connection = Arc::new(Connection {
             number,
             activity: Mutex::new(Activity { protocol: Protocol::Unknown, calls: 0, since: now }),
+            opened: OnceLock::new(),
             severed: AtomicBool::new(false),
             reader: AtomicWaker::new(),
             writer: AtomicWaker::new(),
@@ -293,7 +331,12 @@ impl Connections {
         registry.open.insert(number, Arc::clone(&connection));
         registry.live += 1;
         metrics::gauge!("esker_connections_open").increment(1);
-        Some(Registration { connection, connections: Arc::clone(self) })
+        Some(Registration {
+            connection,
+            connections: Arc::clone(self),
+            is_plain: false,
+            opener: None,
+        })
     }
 
     /// Waits until there is a descriptor for one more connection. Severed connections may still
@@ -327,12 +370,14 @@ impl Connections {
             .filter_map(|connection| {
                 let overdue = connection.activity().overdue(now, &self.limits);
                 let stuck = || connection.requests.is_stuck(now).then_some("stuck");
-                let reason = overdue.or_else(stuck)?;
-                Some((Arc::clone(connection), reason))
+                let reason = overdue.or_else(stuck);
+                // An invalid certificate is counted when its connection leaves.
+                (reason.is_some() || connection.invalidity().is_some())
+                    .then(|| (Arc::clone(connection), reason))
             })
             .collect();
         for (connection, reason) in overdue {
-            registry.sever(&connection, Some(reason));
+            registry.sever(&connection, reason);
         }
     }
 
@@ -350,6 +395,18 @@ impl Connections {
 pub(super) struct Registration {
     pub(super) connection: Arc<Connection>,
     connections: Arc<Connections>,
+    is_plain: bool,
+    /// Learns of it if the connection ends for its certificate.
+    pub(super) opener: Option<Arc<Opener>>,
+}
+
+impl Registration {
+    /// Counts the connection as one without TLS on a port that has TLS, for as long as it is open.
+    pub(super) fn count_as_plain(&mut self) {
+        self.is_plain = true;
+        metrics::counter!("esker_tls_plain_accepts_total").increment(1);
+        metrics::gauge!("esker_tls_plain_connections").increment(1);
+    }
 }
 
 impl Drop for Registration {
@@ -361,7 +418,15 @@ impl Drop for Registration {
                 registry.live -= 1;
             }
         }
-        self.connection.scope.run(|| metrics::gauge!("esker_connections_open").decrement(1));
+        self.connection.scope.run(|| {
+            metrics::gauge!("esker_connections_open").decrement(1);
+            if self.is_plain {
+                metrics::gauge!("esker_tls_plain_connections").decrement(1);
+            }
+            if let Some((opener, cause)) = self.opener.as_ref().zip(self.connection.invalidity()) {
+                opener.on_invalidated(self.connection.remote(), cause);
+            }
+        });
         self.connections.freed.notify_one();
     }
 }

@@ -1,28 +1,34 @@
-//! Peer streams on the port: they are told from HTTP by their first byte, and leave the runtime
+//! Peer streams on the port: they leave the runtime
 //! after their handshake. They stay in the connection registry, which counts and severs them.
 
-use std::io::{self, Read, Write};
+use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Wake, Waker};
 use std::time::Instant;
 
+use esker_model::StoreId;
+
 use super::connections::Registration;
 use super::socket::Severable;
-use crate::transport::stream::hello::FIRST_BYTE;
+use crate::auth::Guard;
 use crate::transport::{ByteStream, Hello, InboundStream, StreamHandler};
 
-/// Gives a peer stream to the handler, and returns any other connection.
-pub(super) async fn divert(
+/// Gives a peer stream to the handler, unless its hello is refused.
+pub(super) async fn accept(
     mut socket: Severable,
-    handler: Arc<dyn StreamHandler>,
-) -> Option<Severable> {
-    if socket.peek().await.ok()? != FIRST_BYTE {
-        return Some(socket);
-    }
-    let hello = Hello::accept(&mut socket, &*handler).await?;
+    handler: &dyn StreamHandler,
+    guard: &Arc<Guard>,
+) -> Option<()> {
+    let (identity, remote) = (socket.connection().identity(), socket.connection().remote());
+    let check_sender = |store: u64| async move {
+        let checked = guard.check_peer_stream(identity, remote, StoreId(store)).await;
+        checked.map_err(|status| status.message().to_owned())
+    };
+    let hello = Hello::accept(&mut socket, handler, check_sender).await?;
     let (socket, registration) = socket.into_parts();
+    let (socket, resume) = socket.into_parts();
     let socket = Arc::new(socket.into_std().ok()?);
     registration.connection.on_peer_stream(Instant::now());
     let on_severed = Waker::from(Arc::new(ShutDown(Arc::downgrade(&socket))));
@@ -32,8 +38,9 @@ pub(super) async fn divert(
     if hello.lane == 0 {
         handler.on_stream(hello.from_store, hello.to_store);
     }
-    handler.take_stream(InboundStream::new(hello, Box::new(Accepted { socket, registration })));
-    None
+    let socket = resume(Box::new(Accepted { socket, registration }));
+    handler.take_stream(InboundStream::new(hello, socket));
+    Some(())
 }
 
 /// Shuts a severed socket down. Its reader then finds the end of the stream.
@@ -62,9 +69,13 @@ impl Read for Accepted {
 
 impl Write for Accepted {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
         // A receiver writes only to confirm that bytes arrive.
         self.registration.connection.on_peer_stream(Instant::now());
-        (&*self.socket).write(bytes)
+        (&*self.socket).write_vectored(buffers)
     }
 
     fn flush(&mut self) -> io::Result<()> {

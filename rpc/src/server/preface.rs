@@ -4,9 +4,9 @@
 //! without a limit, so the bytes are also followed here, one by one. A connection that sends
 //! anything else speaks HTTP/1, and shows that it is meant by its first call.
 
-const MAGIC: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const FRAME_HEADER_BYTES: usize = 9;
-const SETTINGS: u8 = 0x04;
+pub(super) const MAGIC: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const FRAME_HEADER_BYTES: usize = 9;
+pub(super) const SETTINGS: u8 = 0x04;
 
 /// How much of the preface has been received.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,19 +11,18 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, Stream, StreamExt, stream};
+use futures_util::{FutureExt, Stream, stream};
 use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::JoinSet;
 use tonic::transport::server::Connected;
 
 use super::connections::{Connection, Connections, Registration};
-use super::peer_stream;
+use super::opening::Opener;
 use super::preface::Preface;
 use crate::repeat::Repeated;
-use crate::transport::StreamHandler;
+use crate::tls::Socket;
 
 /// Connections that the system completes before they are accepted. In a burst larger than this,
 /// clients would have to connect again, which takes a second and more. The system may allow less
@@ -61,18 +60,18 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)
 }
 
-/// The sockets that a listener accepts and `connections` admits, except the peer streams that
-/// `peers` takes. The stream never ends.
+/// The sockets that a listener accepts and `connections` admits, as far as `opener` finds that
+/// they speak HTTP. The stream never ends.
 pub(super) fn incoming(
     listener: TcpListener,
     connections: Arc<Connections>,
-    peers: Option<Arc<dyn StreamHandler>>,
+    opener: Arc<Opener>,
 ) -> impl Stream<Item = io::Result<Severable>> {
     let acceptor = Acceptor {
         listener,
         connections,
-        peers,
-        undecided: FuturesUnordered::new(),
+        opener,
+        opening: JoinSet::new(),
         reserve: Acceptor::reserve(),
         refused: Repeated::new(),
     };
@@ -83,9 +82,9 @@ pub(super) fn incoming(
 }
 
 struct Acceptor {
-    peers: Option<Arc<dyn StreamHandler>>,
-    /// Admitted connections whose first bytes have not shown their protocol yet.
-    undecided: FuturesUnordered<BoxFuture<'static, Option<Severable>>>,
+    opener: Arc<Opener>,
+    /// Admitted connections that are being opened. Each is a task, so that no handshake delays another.
+    opening: JoinSet<Option<Severable>>,
     listener: TcpListener,
     connections: Arc<Connections>,
     /// A descriptor that is closed when no other is free, so that a waiting client can be
@@ -99,31 +98,31 @@ impl Acceptor {
         File::open("/dev/null").ok()
     }
 
-    /// The next connection that is no peer stream.
+    /// The next connection that speaks HTTP.
     async fn accept_http(&mut self) -> Severable {
-        let Some(peers) = self.peers.clone() else { return self.accept().await };
-        let mut undecided = std::mem::take(&mut self.undecided);
+        let mut opening = std::mem::take(&mut self.opening);
         loop {
             tokio::select! {
                 // First, so that a flood of new connections does not starve those that have spoken.
                 biased;
-                Some(decided) = undecided.next() => if let Some(socket) = decided {
-                    self.undecided = undecided;
+                Some(opened) = opening.join_next() => if let Ok(Some(socket)) = opened {
+                    self.opening = opening;
                     return socket;
                 },
-                socket = self.accept() => {
-                    undecided.push(peer_stream::divert(socket, Arc::clone(&peers)).boxed());
+                (socket, remote, registration) = self.accept() => {
+                    let opener = Arc::clone(&self.opener);
+                    opening.spawn(metrics::scoped(opener.open(socket, remote, registration)));
                 }
             }
         }
     }
 
     /// The next connection that the connection limit admits.
-    async fn accept(&mut self) -> Severable {
+    async fn accept(&mut self) -> (TcpStream, SocketAddr, Registration) {
         loop {
             self.connections.wait_for_descriptor().await;
-            let stream = match self.listener.accept().await {
-                Ok((stream, _)) => stream,
+            let (stream, remote) = match self.listener.accept().await {
+                Ok(accepted) => accepted,
                 Err(error) => {
                     self.recover(&error).await;
                     continue;
@@ -145,7 +144,7 @@ impl Acceptor {
                             "connections are accepted again"
                         );
                     }
-                    return Severable { stream, registration, preface: Preface::default() };
+                    return (stream, remote, registration);
                 }
                 None => self.refuse("full", "as many as are allowed have calls open"),
             }
@@ -192,26 +191,21 @@ impl Acceptor {
 
 /// A socket that fails once its connection is severed.
 pub(super) struct Severable {
-    stream: TcpStream,
+    stream: Box<dyn Socket>,
     registration: Registration,
     preface: Preface,
 }
 
 impl Severable {
-    /// Waits for the first byte, and leaves it to be read.
-    pub(super) async fn peek(&self) -> io::Result<u8> {
-        let mut byte = [0];
-        let count = std::future::poll_fn(|context| {
-            if self.registration.connection.poll_severed_read(context) {
-                return Poll::Ready(Err(ended()));
-            }
-            self.stream.poll_peek(context, &mut ReadBuf::new(&mut byte))
-        })
-        .await?;
-        if count == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(byte[0]) }
+    pub(super) fn new(stream: Box<dyn Socket>, registration: Registration) -> Self {
+        Severable { stream, registration, preface: Preface::default() }
     }
 
-    pub(super) fn into_parts(self) -> (TcpStream, Registration) {
+    pub(super) fn connection(&self) -> &Connection {
+        &self.registration.connection
+    }
+
+    pub(super) fn into_parts(self) -> (Box<dyn Socket>, Registration) {
         (self.stream, self.registration)
     }
 }
@@ -275,10 +269,17 @@ impl AsyncWrite for Severable {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // TLS may hold bytes for a client that does not read.
+        if self.registration.connection.poll_severed_write(context) {
+            return Poll::Ready(Err(ended()));
+        }
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.registration.connection.poll_severed_write(context) {
+            return Poll::Ready(Err(ended()));
+        }
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -10,12 +10,10 @@ use parking_lot::RwLock;
 use super::queue::{Full, Overflow, Queue};
 use super::stream::hello::{Hello, Refusal};
 use super::stream::outbound::Lanes;
-use super::{Outgoing, Shared, StreamOptions};
+use super::{Outgoing, Shared, StreamOptions, checked};
 use crate::backoff::Backoff;
 use crate::channel;
-use crate::limits::MAX_MESSAGE_BYTES;
 use crate::proto::esker::RaftBatch;
-use crate::proto::esker::transport_client::TransportClient;
 use crate::repeat::Repeated;
 
 /// Messages in one batch on the wire.
@@ -159,10 +157,11 @@ impl State {
     ) -> Result<(), Broken> {
         let address = self.shared.resolver.address(self.store).await;
         let address = address.map_err(|reason| format!("no address: {reason}"))?;
+        let dialer = self.shared.resolver.dialer();
         let mut streams_from = Instant::now();
         while !self.queue.is_closed() {
             if let Some(options) = self.streams_due(streams_from) {
-                match Lanes::connect(&address, self.hello(options)).await {
+                match Lanes::connect(&dialer, &address, self.hello(options)).await {
                     Ok(lanes) => {
                         self.count_connections(&address, options.lanes);
                         let sending = self.send_on_lanes(lanes, options, &address);
@@ -176,12 +175,10 @@ impl State {
                     }
                 }
             }
-            let connection = channel::connect(&address).await?;
+            let connection = dialer.connect(&address).await?;
             self.count_connections(&address, 1);
-            let mut client =
-                TransportClient::new(connection).max_encoding_message_size(MAX_MESSAGE_BYTES);
             // The response shows that the store has taken every batch, so nothing overtakes them.
-            let call = client.raft(Arc::clone(self).batches(streams_from));
+            let call = checked::raft(connection.clone(), Arc::clone(self).batches(streams_from));
             while_connected(call, &mut on_recovered)
                 .await
                 .map_err(|status| format!("{address}: {}", channel::describe(&status)))?;

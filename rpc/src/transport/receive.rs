@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use esker_model::StoreId;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::SnapshotError;
-use crate::limits::MAX_MESSAGE_BYTES;
+use super::{CheckedServer, SnapshotError};
+use crate::auth::Access;
 use crate::proto::esker::snapshot_chunk::Part;
-use crate::proto::esker::transport_server::{Transport, TransportServer};
+use crate::proto::esker::transport_server::Transport;
 use crate::proto::esker::{
     RaftBatch, RaftDone, RaftMessage, SnapshotBlock, SnapshotChunk, SnapshotDone, SnapshotHead,
     SnapshotTail,
@@ -65,10 +66,8 @@ impl<H: RaftHandler> TransportService<H> {
     }
 
     /// The service with the limits of this crate, ready for [`tonic::service::Routes`].
-    pub fn into_server(self) -> TransportServer<Self> {
-        TransportServer::new(self)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    pub fn into_server(self) -> CheckedServer {
+        CheckedServer(Arc::new(self))
     }
 
     fn check(&self, cluster_id: u64, to_store: u64) -> Result<(), Status> {
@@ -98,11 +97,13 @@ impl<H: RaftHandler> Transport for TransportService<H> {
         &self,
         request: Request<Streaming<RaftBatch>>,
     ) -> Result<Response<RaftDone>, Status> {
+        let access = Access::of(request.extensions());
         let mut batches = request.into_inner();
-        let mut is_new = true;
+        let mut sender = None;
         while let Some(batch) = batches.message().await? {
             self.check(batch.cluster_id, batch.to_store)?;
-            if std::mem::take(&mut is_new) {
+            if sender.replace(batch.from_store) != Some(batch.from_store) {
+                access.check_store(StoreId(batch.from_store)).await?;
                 self.handler.on_stream(batch.from_store, batch.to_store);
             }
             self.handler.on_raft(batch.from_store, batch.to_store, batch.messages);
@@ -114,12 +115,14 @@ impl<H: RaftHandler> Transport for TransportService<H> {
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<SnapshotDone>, Status> {
+        let access = Access::of(request.extensions());
         let mut chunks = request.into_inner();
         let first = chunks.message().await?.and_then(|chunk| chunk.part);
         let Some(Part::Head(head)) = first else {
             return Err(Status::invalid_argument("a snapshot begins with its head"));
         };
         self.check(head.cluster_id, head.to_store)?;
+        access.check_store(StoreId(head.from_store)).await?;
         let (parts, received) = mpsc::channel(MAX_BUFFERED_BLOCKS);
         let handler = Arc::clone(&self.handler);
         let receiving = tokio::task::spawn_blocking(move || feed_sink(&*handler, head, received));

@@ -18,9 +18,7 @@ use tonic::Code;
 
 use super::{SentSnapshot, Shared, SnapshotError, SnapshotOutcome};
 use crate::channel;
-use crate::limits::MAX_MESSAGE_BYTES;
 use crate::proto::esker::snapshot_chunk::Part;
-use crate::proto::esker::transport_client::TransportClient;
 use crate::proto::esker::{RaftMessage, SnapshotBlock, SnapshotChunk, SnapshotHead, SnapshotTail};
 use crate::repeat::Repeated;
 
@@ -47,7 +45,7 @@ const MAX_READ_AHEAD_BLOCKS: usize = 4;
 const MAX_FORWARDED_BLOCKS: usize = 1;
 
 /// How long finding the receiver's address may take, and how long the receiver may then take no
-/// block while one is ready for it. A block is about 512 KiB and at most [`MAX_MESSAGE_BYTES`], so a
+/// block while one is ready for it. A block is about 512 KiB and at most [`crate::limits::MAX_MESSAGE_BYTES`], so a
 /// receiver with a slow disk or a slow network is faster than that, and one whose disk hangs is not.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -67,7 +65,7 @@ pub struct SnapshotPart {
 /// Reads a snapshot's data. Called on a thread that may block.
 pub trait SnapshotSource: Send + 'static {
     /// The next part, `None` after the last. A part should be a few hundred kilobytes, and must be
-    /// under [`MAX_MESSAGE_BYTES`].
+    /// under [`crate::limits::MAX_MESSAGE_BYTES`].
     fn next_part(&mut self) -> Result<Option<SnapshotPart>, SnapshotError>;
 }
 
@@ -268,8 +266,7 @@ async fn send(
         tokio::time::timeout(block_timeout, shared.resolver.address(to_store))
             .await
             .map_err(|_| format!("no address of store {to_store} within {block_timeout:?}"))??;
-    let connection = channel::connect(&address).await?;
-    let mut client = TransportClient::new(connection).max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let connection = shared.resolver.dialer().connect(&address).await?;
     let head = SnapshotHead {
         cluster_id: shared.cluster_id,
         from_store: shared.self_store,
@@ -283,7 +280,10 @@ async fn send(
     // stream. The reader may be blocked because no one takes its parts. It ends when the other end
     // of their channel is gone.
     let response = {
-        let mut call = std::pin::pin!(client.snapshot(ReceiverStream::new(outgoing)));
+        let mut call = std::pin::pin!(super::checked::snapshot(
+            connection.clone(),
+            ReceiverStream::new(outgoing)
+        ));
         let forwarding = forward(&shared.snapshots, read_parts, chunks);
         tokio::select! {
             response = &mut call => Ok(response),

@@ -1,4 +1,4 @@
-//! Peer streams: Raft messages between two stores on plain sockets, without gRPC or a runtime.
+//! Peer streams: Raft messages between two stores on sockets, with or without TLS, and without gRPC or a runtime.
 //!
 //! A store opens one connection to another for each of its *lanes*. A region always uses the same
 //! lane, so its messages stay in order, and each lane can be written and read by another worker.

@@ -59,6 +59,10 @@ struct Sender {
 }
 
 impl AddressResolver for Sender {
+    fn dialer(&self) -> esker_rpc::channel::Dialer {
+        Default::default()
+    }
+
     fn address(&self, _: u64) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(std::future::ready(Ok(self.address.to_string())))
     }

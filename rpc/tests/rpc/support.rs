@@ -8,7 +8,9 @@ use std::time::Duration;
 use esker_model::StoreId;
 use esker_rpc::proto::errorpb::{self, EpochNotMatch};
 use esker_rpc::proto::kvrpcpb::RawGetResponse;
-use esker_rpc::server::{ConnectionLimits, ServeError, TikvService, serve, serve_named};
+use esker_rpc::server::{
+    ConnectionLimits, PortOptions, ServeError, TikvService, serve, serve_port,
+};
 use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, StoreService, unimplemented};
 use esker_rpc::transport::StreamHandler;
 use tokio::net::TcpListener;
@@ -70,11 +72,15 @@ impl Server {
         routes: Routes,
         peers: Option<Arc<dyn StreamHandler>>,
     ) -> Self {
+        Self::start_with(PortOptions { limits, peers, ..PortOptions::default() }, routes).await
+    }
+
+    pub async fn start_with(options: PortOptions, routes: Routes) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("a bound address");
         let (stop, stopped) = oneshot::channel();
         let (http, shutdown) = (axum::Router::new(), async { _ = stopped.await });
-        let serving = serve_named(listener, Vec::new(), peers, limits, routes, http, shutdown);
+        let serving = serve_port(listener, options, routes, http, shutdown);
         Server { address, stop, running: tokio::spawn(serving) }
     }
 

@@ -116,6 +116,10 @@ enum Resolver {
 }
 
 impl AddressResolver for Resolver {
+    fn dialer(&self) -> esker_rpc::channel::Dialer {
+        Default::default()
+    }
+
     fn address(&self, store: u64) -> BoxFuture<'_, Result<String, String>> {
         match self {
             Resolver::At(address) => {

@@ -69,6 +69,10 @@ impl Drop for Endless {
 struct At(SocketAddr);
 
 impl AddressResolver for At {
+    fn dialer(&self) -> crate::channel::Dialer {
+        Default::default()
+    }
+
     fn address(&self, _: u64) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(std::future::ready(Ok(self.0.to_string())))
     }

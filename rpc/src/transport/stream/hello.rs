@@ -90,9 +90,14 @@ impl Hello {
     ) -> Result<(), Refusal> {
         let failed = |error: io::Error| Refusal::Failed(error.to_string());
         socket.write_all(&self.encode()).await.map_err(failed)?;
+        socket.flush().await.map_err(failed)?;
         let mut head = [0; MAGIC.len() + 2];
         // An HTTP server responds with an error of its own, or closes the connection.
-        socket.read_exact(&mut head).await.map_err(|_| Refusal::Unsupported)?;
+        socket.read_exact(&mut head).await.map_err(|error| match error.kind() {
+            // TLS has refused this node's certificate.
+            io::ErrorKind::InvalidData => failed(error),
+            _ => Refusal::Unsupported,
+        })?;
         match head.strip_prefix(&MAGIC) {
             Some(&[ACCEPTED, 0]) => Ok(()),
             Some(&[REFUSED, length]) => {
@@ -104,27 +109,40 @@ impl Hello {
         }
     }
 
-    /// Reads a hello, and responds. Returns it if it is meant for one of the handler's stores.
-    pub(crate) async fn accept(
+    /// Reads a hello, and responds. Returns it if it is meant for one of the handler's stores, and
+    /// `check_sender` lets the connection speak as the store that it names.
+    pub(crate) async fn accept<Checked: Future<Output = Result<(), String>>>(
         socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
         handler: &dyn StreamHandler,
+        check_sender: impl FnOnce(u64) -> Checked,
     ) -> Option<Hello> {
         let mut bytes = [0; HELLO_BYTES];
         socket.read_exact(&mut bytes).await.ok()?;
-        let hello = Hello::decode(&bytes).and_then(|hello| {
-            check_receiver(handler, hello.cluster_id, hello.to_store).map_err(Refusal::Failed)?;
-            Ok(hello)
-        });
-        let (status, reason) = match &hello {
-            Ok(_) => (ACCEPTED, &[][..]),
-            Err(Refusal::Unsupported) => (UNKNOWN_FORMAT, &[][..]),
-            Err(Refusal::Failed(reason)) => (REFUSED, reason.as_bytes()),
+        let mut hello = Hello::decode(&bytes);
+        if let Ok(Hello { cluster_id, from_store, to_store, .. }) = hello {
+            let checked = check_sender(from_store).await;
+            let checked = checked.and_then(|()| check_receiver(handler, cluster_id, to_store));
+            hello = checked.map_err(Refusal::Failed).and(hello);
+        }
+        let response = match &hello {
+            Ok(_) => response(ACCEPTED, ""),
+            Err(Refusal::Unsupported) => response(UNKNOWN_FORMAT, ""),
+            Err(Refusal::Failed(reason)) => refusal(reason),
         };
-        let length = u8::try_from(reason.len()).unwrap_or(u8::MAX);
-        let response = [&MAGIC[..], &[status, length], &reason[..usize::from(length)]].concat();
         socket.write_all(&response).await.ok()?;
+        socket.flush().await.ok()?;
         hello.ok()
     }
+}
+
+/// The response that refuses a hello.
+pub(crate) fn refusal(reason: &str) -> Vec<u8> {
+    response(REFUSED, reason)
+}
+
+fn response(status: u8, reason: &str) -> Vec<u8> {
+    let length = u8::try_from(reason.len()).unwrap_or(u8::MAX);
+    [&MAGIC[..], &[status, length], &reason.as_bytes()[..usize::from(length)]].concat()
 }
 
 #[cfg(test)]

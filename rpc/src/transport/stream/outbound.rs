@@ -5,7 +5,8 @@
 //! socket does not take is left to the link's task, so a stalled store delays no sender.
 
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -22,7 +23,8 @@ use tokio::time::{MissedTickBehavior, timeout};
 use super::frame::{FrameBuilder, Outgoing};
 use super::hello::{Hello, Refusal};
 use super::{ByteStream, KEEPALIVE_INTERVAL};
-use crate::channel::{self, CONNECT_TIMEOUT};
+use crate::channel::{self, Dialer};
+use crate::tls::Protocol;
 use crate::transport::queue::{Overflow, has_capacity};
 
 /// Keepalive intervals without a confirmation after which a ping is sent. They are counted and not
@@ -85,6 +87,10 @@ impl Write for Plain {
         self.0.try_write(bytes)
     }
 
+    fn write_vectored(&mut self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.0.try_write_vectored(buffers)
+    }
+
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -99,20 +105,24 @@ impl AsFd for Plain {
 impl ByteStream for Plain {}
 
 impl Lane {
-    /// Connects, and sends the hello.
-    async fn open(address: impl ToSocketAddrs, hello: Hello) -> Result<Lane, Refusal> {
-        let failed = |error: io::Error| Refusal::Failed(error.to_string());
-        let late = |what, limit: Duration| Refusal::Failed(format!("no {what} within {limit:?}"));
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-        let connected = connected.map_err(|_| late("connection", CONNECT_TIMEOUT))?;
-        let mut socket = connected.map_err(failed)?;
-        socket.set_nodelay(true).map_err(failed)?;
+    /// Connects to `target`, which stands for `address`, and sends the hello. Also returns the
+    /// address that it has reached.
+    async fn open(
+        dialer: &Dialer,
+        address: &str,
+        target: impl ToSocketAddrs,
+        hello: Hello,
+    ) -> Result<(Lane, SocketAddr), Refusal> {
+        let opened = dialer.open(address, target, Protocol::PeerStream).await;
+        let (mut socket, reached) = opened.map_err(|error| Refusal::Failed(error.to_string()))?;
         let response = timeout(HELLO_TIMEOUT, hello.send(&mut socket)).await;
-        response.map_err(|_| late("response", HELLO_TIMEOUT))??;
+        response
+            .map_err(|_| Refusal::Failed(format!("no response within {HELLO_TIMEOUT:?}")))??;
+        let (socket, resume) = socket.into_parts();
         let socket = Arc::new(socket);
-        let writer = Writer { socket: Box::new(Plain(Arc::clone(&socket))), current: None };
+        let writer = Writer { socket: resume(Box::new(Plain(Arc::clone(&socket)))), current: None };
         let (pending, backlogged) = (Mutex::default(), Notify::new());
-        Ok(Lane { socket, pending, writer: Mutex::new(writer), backlogged })
+        Ok((Lane { socket, pending, writer: Mutex::new(writer), backlogged }, reached))
     }
 }
 
@@ -128,15 +138,17 @@ impl Pending {
 
 impl Lanes {
     /// Opens the lanes that `first`, the hello of lane 0, announces.
-    pub(crate) async fn connect(address: &str, first: Hello) -> Result<Lanes, Refusal> {
-        let endpoint = channel::endpoint(address).map_err(|it| Refusal::Failed(it.to_string()))?;
-        let authority = endpoint.uri().authority().map_or("", |authority| authority.as_str());
-        let lane = Lane::open(authority, first).await?;
+    pub(crate) async fn connect(
+        dialer: &Dialer,
+        address: &str,
+        first: Hello,
+    ) -> Result<Lanes, Refusal> {
+        dialer.endpoint(address).map_err(|it| Refusal::Failed(it.to_string()))?;
+        let (lane, reached) = Lane::open(dialer, address, channel::bare(address), first).await?;
         // A name may have several addresses, and all lanes must reach one process.
-        let resolved = lane.socket.peer_addr().map_err(|it| Refusal::Failed(it.to_string()))?;
-        let others = (1..first.lanes).map(|lane| Lane::open(resolved, Hello { lane, ..first }));
-        let others = try_join_all(others).await?;
-        let lanes = [lane].into_iter().chain(others).collect();
+        let open = |lane| Lane::open(dialer, address, reached, Hello { lane, ..first });
+        let others = try_join_all((1..first.lanes).map(open)).await?;
+        let lanes = [lane].into_iter().chain(others.into_iter().map(|(lane, _)| lane)).collect();
         Ok(Lanes { lanes, messages: 0.into(), bytes: 0.into() })
     }
 
