@@ -116,5 +116,6 @@ pub use esker_client::{
 /// `esker_model`.
 #[doc(inline)]
 pub use esker_model as model;
+pub use esker_rpc::tls::{Credentials, Tls, TlsError, TlsMode};
 pub use node::{Node, NodeBuilder, NodeConfig, NodeSettings, Roles};
 pub use version::{COMMIT, VERSION};

@@ -24,6 +24,7 @@ use esker_placement::{MemberId, MemberInfo};
 use esker_raftstore::StoreHandle;
 use esker_rpc::metered::Metered;
 use esker_rpc::service::StoreService;
+use esker_rpc::tls::{Tls, TlsMode};
 use fnv::FnvHasher;
 use futures_util::FutureExt as _;
 use tokio::net::TcpListener;
@@ -98,6 +99,8 @@ pub struct NodeBuilder {
     members: Option<Members>,
     config: NodeConfig,
     replace: bool,
+    tls: Option<Tls>,
+    tls_mode: TlsMode,
     local_transport: LocalTransport,
 }
 
@@ -179,6 +182,8 @@ impl Node {
             members: None,
             config: NodeConfig::default(),
             replace: false,
+            tls: None,
+            tls_mode: TlsMode::default(),
             local_transport: LocalTransport::default(),
         }
     }
@@ -407,6 +412,20 @@ impl NodeBuilder {
     /// others. A label that an operator has set of the store wins over the one here.
     pub fn labels(mut self, labels: Vec<(String, String)>) -> Self {
         self.labels = labels;
+        self
+    }
+
+    /// Turns on mutual TLS for the connections that the node accepts and opens. The certificate needs
+    /// the role of a node, and must name the host of its address. Keep a clone to
+    /// [`replace`](Tls::replace) credentials that are bytes.
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.tls = Some(tls);
+        self
+    }
+
+    /// Whether a node with certificates still accepts or opens plain connections. By default it does not.
+    pub fn tls_mode(mut self, mode: TlsMode) -> Self {
+        self.tls_mode = mode;
         self
     }
 

@@ -67,6 +67,7 @@ pub mod proto {
 /// A store in this process, which [`KvClient::new`] takes to send it requests by function calls.
 /// `esker::Node::client` does that for the node's own store.
 pub use esker_rpc::service::StoreService;
+pub use esker_rpc::tls::{Certificate, Credentials, Tls, TlsError};
 pub use kv::KvClient;
 pub use placement::{LocalOracle, PlacementClient, RegionInfo};
 pub use txn::{Snapshot, Transaction, TxnClient, TxnOptions};

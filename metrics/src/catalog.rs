@@ -178,7 +178,29 @@ pub static CATALOG: &[Family] = &[
     counter("esker_connections_refused_total", "Incoming connections refused.")
         .by(&[("reason", &["full", "descriptors", "error"])]),
     counter("esker_connections_dropped_total", "Incoming connections that this node closed.")
-        .by(&[("reason", &["silent", "idle", "full", "stuck"])]),
+        .by(&[("reason", &["silent", "idle", "full", "stuck", "certificate"])]),
+    gauge("esker_tls_plain_connections", "Open connections without TLS to a node that has TLS."),
+    counter("esker_tls_plain_accepts_total", "Connections without TLS to a node that has TLS."),
+    counter("esker_tls_refusals_total", "Connections refused before or in the TLS handshake.").by(
+        &[(
+            "reason",
+            &[
+                "plain",
+                "no_certificate",
+                "unknown_ca",
+                "expired",
+                "revoked",
+                "no_role",
+                "certificate",
+                "alert",
+                "handshake",
+                "timeout",
+            ],
+        )],
+    ),
+    gauge("esker_tls_expiry_timestamp_seconds", "When the node's certificate or its CA expires.")
+        .by(&[("certificate", &["node", "ca"])]),
+    gauge("esker_tls_reload_failing", "1 while a changed TLS file cannot take effect."),
     // Every placement member.
     counter("esker_placement_requests_total", "Requests that this placement member has completed.")
         .by(&[("method", &[])])

@@ -15,6 +15,7 @@
 //! | [`server`] | a listener and services | one port that speaks gRPC and HTTP; `Tikv` and `BatchCommands` over a store |
 //! | [`transport`] | Raft messages and snapshots, from any thread | the same on another store, in order or not at all |
 //! | [`channel`] | an address | a connection with the settings that all of them share |
+//! | [`tls`] | certificates, keys and revocation lists | connections whose other side is verified |
 //! | [`members`] | requests of one placement member to another | their responses |
 //! | [`backoff`] | failures in a row | how long to wait after each |
 //! | [`repeat`] | failures of one kind | those that deserve a line in the log |
@@ -44,6 +45,7 @@ pub mod server;
 pub mod service;
 pub mod setting;
 pub mod text;
+pub mod tls;
 pub mod transport;
 pub mod version;
 

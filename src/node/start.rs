@@ -1,5 +1,6 @@
 //! The startup sequence of a node: socket, directories, placement member, server, store.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use esker_placement::{
     Leadership, LocalTimestamps, PlacementConfig, PlacementServer, ReplicatedState,
 };
 use esker_raftstore::StoreConfig;
+use esker_rpc::auth::Guard;
 use esker_rpc::channel::Dialer;
 use esker_rpc::metered::Metered;
 use esker_rpc::proto::esker::GroupMember;
@@ -20,6 +22,7 @@ use esker_rpc::proto::esker::admin_server::AdminServer;
 use esker_rpc::proto::esker::founding_server::FoundingServer;
 use esker_rpc::repeat::Repeated;
 use esker_rpc::server::{self, TikvService};
+use esker_rpc::tls::TlsMode;
 use esker_rpc::transport::TransportService;
 use esker_storage::Storage;
 use metrics::Registry;
@@ -37,6 +40,7 @@ use super::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption
 use crate::Error;
 use crate::cluster;
 use crate::console::{self, Console};
+use crate::error::{Cause, ErrorKind};
 use crate::monitoring::Monitor;
 use crate::node::health::{Health, Part};
 use crate::placement_member::bootstrap::{self as member_bootstrap, MemberIdentity, PendingMember};
@@ -80,6 +84,9 @@ pub(super) struct RunningMember {
 /// A node that is starting. Dropping this undoes what was started.
 struct Starting {
     address: String,
+    /// Opens every connection of the node.
+    dialer: Dialer,
+    guard: Arc<Guard>,
     ingress: Arc<RaftIngress>,
     store_service: Arc<StoreSlot>,
     requests: Arc<Metered<StoreSlot>>,
@@ -142,6 +149,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     let bound = builder.bound(&listener)?;
     addresses.recognise(bound, builder.roles.map(|roles| roles.placement)).await?;
     let address = addresses.own(bound).to_string();
+    let dialer = secure(&builder, &address, bound)?;
     let was_member = directory.join(PLACEMENT_FOLDER).join(IDENT).is_file();
     let members = builder.placement_members(&address, was_member);
     let is_member = members.is_some();
@@ -185,6 +193,8 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     let monitor = Monitor::new(registry, health.clone(), store_service.clone(), directory.clone());
     let mut starting = Starting {
         address: address.clone(),
+        dialer: dialer.clone(),
+        guard: Arc::default(),
         ingress: Arc::default(),
         requests: Arc::new(Metered::new(store_service.clone())),
         monitor: Arc::new(monitor),
@@ -198,8 +208,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         client: Arc::default(),
     };
     let member_slot = members.clone();
-    let member_slot =
-        member_slot.map(|members| Arc::new(MemberSlot::new(members, Dialer::default())));
+    let member_slot = member_slot.map(|members| Arc::new(MemberSlot::new(members, dialer.clone())));
     serve(&mut starting, &directory, listener, share, member_slot.clone(), &builder);
     let (failed, member_failed) = oneshot::channel();
     if let (Some(members), Some(member), Some(member_slot)) = (members, member, member_slot) {
@@ -217,7 +226,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     let placement = tokio::select! {
         biased;
         Ok(error) = member_failed => return Err(error),
-        placement = find_placement(&endpoints, belongs_to) => placement?,
+        placement = find_placement(&dialer, &endpoints, belongs_to) => placement?,
     };
     let _ = starting.client.set(placement.clone());
     let mut node = Node {
@@ -253,6 +262,26 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         tracing::error!("only the placement member of this node runs, not its store: {error}");
     }
     Ok(node)
+}
+
+/// Checks the node's certificate, warns of callers that need none, and returns the node's dialer.
+fn secure(builder: &NodeBuilder, address: &str, bound: SocketAddr) -> Result<Dialer, Error> {
+    let Some(tls) = &builder.tls else {
+        if !bound.ip().to_canonical().is_loopback() {
+            tracing::warn!(
+                "listening on {bound} without TLS: anybody who can reach it has all rights; see \
+                 `esker cert --help`"
+            );
+        }
+        return Ok(Dialer::default());
+    };
+    tls.check_node(address)
+        .map_err(|error| Cause::new(ErrorKind::InvalidInput, error.to_string()))?;
+    let mode = builder.tls_mode;
+    if mode.allows_plain() {
+        tracing::warn!("tls-mode is {mode}: callers without TLS are served, with all rights");
+    }
+    Ok(if mode == TlsMode::Accept { Dialer::default() } else { Dialer::with_tls(tls.clone()) })
 }
 
 /// Logs what a node starts with.
@@ -310,10 +339,10 @@ impl StartingMember {
         // A node that has ended meanwhile has no slot for the member.
         let (slot, ingress) = (Arc::downgrade(&starting.member), starting.ingress.clone());
         let shared_slot = member_slot.clone();
-        let health = starting.health.clone();
+        let (health, dialer) = (starting.health.clone(), starting.dialer.clone());
         let open = move |member: MemberDirectory, members: &Members, identity: &MemberIdentity| {
             let folder = member.data().path().to_owned();
-            let (store, state) = member.start(members, identity, &ingress)?;
+            let (store, state) = member.start(members, identity, &ingress, &dialer)?;
             let handle = state.store().clone();
             member_slot.open(state);
             let id = handle.store_id().0;
@@ -355,7 +384,9 @@ impl StartingMember {
             if !others.is_empty() {
                 let needed = member.others_needed(&members)?;
                 let is_last = || shared_slot.is_last();
-                stale_dir::check(&name, &others, &durable_state, &folder, needed, is_last).await?;
+                let dialer = &starting.dialer;
+                stale_dir::check(dialer, &name, &others, &durable_state, &folder, needed, is_last)
+                    .await?;
             }
             return open(member, &members, &identity);
         }
@@ -366,8 +397,9 @@ impl StartingMember {
         } else {
             tokio::time::Instant::now()
         };
+        let dialer = starting.dialer.clone();
         starting.tasks.push(critical_task::spawn("the placement member", async move {
-            let (members, dialer) = (&members, Dialer::default());
+            let members = &members;
             let directory = &folder;
             let candidate = PendingMember { members, dialer, nonce, directory, listen_until };
             // The member announces itself only after it has listened, because of several members it
@@ -424,6 +456,7 @@ fn serve(
     let mut monitored = None;
     if let Some(state) = member.clone() {
         let mut placement = PlacementConfig::new(state.name());
+        placement.dialer = starting.dialer.clone();
         placement.schedule = config.schedule();
         placement.schedule_interval = config.schedule_interval();
         starting.tasks.push(tokio::spawn(metrics::scoped(follow(
@@ -443,7 +476,7 @@ fn serve(
             .add_service(placement.admin_service());
         http = http.merge(placement.http());
         starting.oracle = Some(Arc::new(OwnOracle(placement.local_timestamps())));
-        let collecting = placement.collect_garbage(ClientResolver::new(Dialer::default()));
+        let collecting = placement.collect_garbage(ClientResolver::new(starting.dialer.clone()));
         starting.tasks.push(critical_task::spawn("garbage collection", collecting));
         monitored = Some(placement.clone());
         let driver = placement.run();
@@ -470,20 +503,19 @@ fn serve(
     let http = http.merge(console.router());
     starting.tasks.push(tokio::spawn(metrics::scoped(console.run())));
     starting.tasks.push(tokio::spawn(starting.monitor.run(monitored)));
-    let names = vec![starting.address.clone(), builder.listen.clone()];
+    let port = server::PortOptions {
+        names: vec![starting.address.clone(), builder.listen.clone()],
+        peers: Some(starting.ingress.clone()),
+        limits: server::ConnectionLimits { connections: share.connections, ..Default::default() },
+        tls: builder.tls.clone().map(|tls| (tls, builder.tls_mode)),
+        guard: starting.guard.clone(),
+    };
     let mut stopped = starting.shutdown.subscribe();
-    let peers = starting.ingress.clone();
     starting.server = Some(critical_task::spawn("the server of this node", async move {
         let shutdown = async move {
             let _ = stopped.wait_for(|stop| *stop).await;
         };
-        let limits = server::ConnectionLimits {
-            connections: share.connections,
-            ..server::ConnectionLimits::default()
-        };
-        if let Err(error) =
-            server::serve_named(listener, names, Some(peers), limits, routes, http, shutdown).await
-        {
+        if let Err(error) = server::serve_port(listener, port, routes, http, shutdown).await {
             // It is better to start a node again when it cannot be reached.
             tracing::error!("{error}");
             eprintln!("esker: the server of this node stops: {error}");
@@ -505,6 +537,7 @@ async fn follow(mut leadership: watch::Receiver<Leadership>, health: Health) {
 
 /// Finds the placement driver. `cluster` is the one that the node's store belongs to.
 async fn find_placement(
+    dialer: &Dialer,
     endpoints: &[String],
     cluster: Option<u64>,
 ) -> Result<PlacementClient, Error> {
@@ -515,8 +548,7 @@ async fn find_placement(
         let is_first = timeout == FIRST_PLACEMENT_SEARCH_TIMEOUT;
         let endpoints = endpoints.to_vec();
         let found =
-            PlacementClient::connect_with_dialer(Dialer::default(), endpoints, cluster, timeout)
-                .await;
+            PlacementClient::connect_with_dialer(dialer.clone(), endpoints, cluster, timeout).await;
         timeout = PLACEMENT_SEARCH_TIMEOUT;
         match found {
             Ok(client) => return Ok(client),
