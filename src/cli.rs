@@ -11,10 +11,12 @@
 //! Progress is drawn on a terminal only; without one, the wait for a drain prints a line every few
 //! seconds.
 
+mod cert;
 mod cluster;
 mod cluster_version;
 mod completions;
 mod config;
+mod console;
 mod debug;
 mod error;
 mod gc;
@@ -75,7 +77,9 @@ struct Arguments {
 enum Command {
     Playground(serve::PlaygroundArguments),
     Start(serve::StartArguments),
+    Cert(cert::CertArguments),
     Status(status::StatusArguments),
+    Console(console::ConsoleArguments),
     Region(region::RegionArguments),
     Operator(operator::OperatorArguments),
     Scheduler(scheduler::SchedulerArguments),
@@ -129,14 +133,16 @@ fn parse_arguments(words: &[OsString]) -> Result<Arguments, clap::Error> {
     })
 }
 
-/// Moves `--json` and `--placement` from before the command to after it. They are not options of
+/// Moves the options of `ClusterArguments` from before the command to after it. They are not options of
 /// `esker` itself, because a server must neither accept them nor read `ESKER_PLACEMENT`.
 fn command_first(words: &[OsString]) -> Vec<OsString> {
+    const WITH_VALUE: [&str; 3] = ["--placement", "--certs-dir", "--user"];
     let mut at = 1;
     loop {
         at += match words.get(at).and_then(|word| word.to_str()) {
-            Some("--placement") => 2,
-            Some(word) if word == "--json" || word.starts_with("--placement=") => 1,
+            Some("--json") => 1,
+            Some(word) if WITH_VALUE.contains(&word) => 2,
+            Some(word) if word.split_once('=').is_some_and(|it| WITH_VALUE.contains(&it.0)) => 1,
             _ => break,
         };
     }
@@ -178,7 +184,9 @@ fn execute(arguments: Arguments) -> Result<(), CliError> {
     match arguments.command {
         Command::Playground(arguments) => arguments.execute(),
         Command::Start(arguments) => arguments.execute(),
+        Command::Cert(arguments) => arguments.execute(),
         Command::Status(arguments) => wait_for(arguments.execute()),
+        Command::Console(arguments) => wait_for(arguments.execute()),
         Command::Debug(arguments) => wait_for(arguments.execute()),
         Command::Region(arguments) => wait_for(arguments.execute()),
         Command::Operator(arguments) => wait_for(arguments.execute()),

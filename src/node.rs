@@ -11,6 +11,8 @@ mod critical_task;
 pub(crate) mod descriptors;
 pub(crate) mod health;
 pub(crate) mod migration;
+mod probes;
+pub(crate) mod security;
 mod start;
 
 use std::collections::BTreeSet;
@@ -101,6 +103,7 @@ pub struct NodeBuilder {
     replace: bool,
     tls: Option<Tls>,
     tls_mode: TlsMode,
+    security: security::SecurityOptions,
     local_transport: LocalTransport,
 }
 
@@ -140,7 +143,8 @@ impl std::panic::RefUnwindSafe for NodeBuilder {}
 ///   and other nodes take over.
 /// - It logs by the crate `tracing` and counts by the crate `metrics`. Both go where the program
 ///   sends them. The node also keeps metrics of its own: see [`Node::metrics`].
-/// - There is no authentication and no TLS. Whoever reaches the port can read and write everything.
+/// - Without [certificates](NodeBuilder::certs_dir), whoever reaches the port can read and write
+///   everything. With them, the node's own clients still have all rights.
 pub struct Node {
     address: String,
     store_id: Option<StoreId>,
@@ -184,6 +188,7 @@ impl Node {
             replace: false,
             tls: None,
             tls_mode: TlsMode::default(),
+            security: security::SecurityOptions::default(),
             local_transport: LocalTransport::default(),
         }
     }
@@ -430,8 +435,9 @@ impl NodeBuilder {
     }
 
     /// All settings, as a configuration file has them. Replaces what [`config`](Self::config) has set.
-    pub fn settings(self, settings: NodeSettings) -> Self {
-        let NodeSettings { config, max_descriptors, pessimistic_locks_in_memory } = settings;
+    pub fn settings(mut self, settings: NodeSettings) -> Self {
+        self = self.security_settings(&settings);
+        let NodeSettings { config, max_descriptors, pessimistic_locks_in_memory, .. } = settings;
         let has_volatile_locks = pessimistic_locks_in_memory.unwrap_or(false);
         let max_descriptors =
             max_descriptors.map(|most| most.min(descriptors::current())).or(self.max_descriptors);

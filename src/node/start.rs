@@ -36,6 +36,7 @@ use super::address::{self, Address};
 use super::config::Machine;
 use super::descriptors::{self, Share};
 use super::migration::{self, Folder};
+use super::probes::ProbePort;
 use super::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption, critical_task};
 use crate::Error;
 use crate::cluster;
@@ -149,7 +150,12 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     let bound = builder.bound(&listener)?;
     addresses.recognise(bound, builder.roles.map(|roles| roles.placement)).await?;
     let address = addresses.own(bound).to_string();
+    builder.load_certificates()?;
     let dialer = secure(&builder, &address, bound)?;
+    let probes = match builder.security.probe_listen.clone() {
+        Some(address) => Some(ProbePort::bind(&address).await?),
+        None => None,
+    };
     let was_member = directory.join(PLACEMENT_FOLDER).join(IDENT).is_file();
     let members = builder.placement_members(&address, was_member);
     let is_member = members.is_some();
@@ -194,7 +200,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     let mut starting = Starting {
         address: address.clone(),
         dialer: dialer.clone(),
-        guard: Arc::default(),
+        guard: Arc::new(esker_rpc::auth::Guard::new(builder.open_audit_log(&directory)?)),
         ingress: Arc::default(),
         requests: Arc::new(Metered::new(store_service.clone())),
         monitor: Arc::new(monitor),
@@ -207,6 +213,10 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         oracle: None,
         client: Arc::default(),
     };
+    if let Some(probes) = probes {
+        let serving = probes.serve(starting.monitor.clone(), starting.shutdown.subscribe());
+        starting.tasks.push(tokio::spawn(metrics::scoped(serving)));
+    }
     let member_slot = members.clone();
     let member_slot = member_slot.map(|members| Arc::new(MemberSlot::new(members, dialer.clone())));
     serve(&mut starting, &directory, listener, share, member_slot.clone(), &builder);
@@ -304,7 +314,10 @@ fn log_start(builder: &NodeBuilder, directory: &Path, address: &str, roles: Role
         "starting a node"
     );
     let settings = effective_settings(builder);
-    let settings: Vec<_> = settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let settings = settings.iter().map(|(name, value)| format!("{name}={value}"));
+    let security = builder.effective_security(directory).into_iter();
+    let settings: Vec<_> =
+        settings.chain(security.map(|(name, value)| format!("{name}={value}"))).collect();
     tracing::info!("effective settings: {}", settings.join(" "));
 }
 
@@ -495,6 +508,8 @@ fn serve(
         directory: directory.to_owned(),
         join: builder.join.clone(),
         settings: effective_settings(builder),
+        security: builder.effective_security(directory),
+        dialer: starting.dialer.clone(),
         store: starting.store_service.clone(),
         member: member.zip(monitored.clone()),
         client: starting.client.clone(),

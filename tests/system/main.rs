@@ -9,6 +9,7 @@ mod common;
 mod api;
 mod bad_input;
 mod baselines;
+mod certs;
 mod cli;
 mod connection_limits;
 mod consistency_check;
