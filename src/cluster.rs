@@ -5,11 +5,13 @@ mod size;
 
 use std::path::{Path, PathBuf};
 
-use esker_client::{ErrorKind, KvClient, PlacementClient, TxnClient};
+use esker_client::placement::CONNECT_DEADLINE;
+use esker_client::{ClientError, ErrorKind, KvClient, PlacementClient, TxnClient};
 use esker_engine::DirError;
 use esker_model::StoreId;
 use esker_model::limits::MAX_PEERS;
 use esker_placement::{MemberId, MemberInfo};
+use esker_rpc::channel::{Dialer, bare};
 use esker_rpc::proto::metapb::Store;
 use futures_util::future::{join_all, try_join_all};
 use tempfile::TempDir;
@@ -135,6 +137,21 @@ impl Cluster {
     /// each node's number, from 0, and its builder, and may add labels or settings. It must leave
     /// the node's directory, addresses and roles as they are.
     ///
+    /// With a node certificate for 127.0.0.1 the cluster speaks mutual TLS. Its own clients present
+    /// that certificate, and others bring theirs:
+    ///
+    /// ```no_run
+    /// use esker::{Cluster, ClusterOptions, Credentials, PlacementClient, Tls};
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let options = ClusterOptions::default();
+    /// let cluster = Cluster::start_with(options, |_, node| node.certs_dir("certs")).await?;
+    /// let tls = Tls::load(Credentials::client("certs", "shop"))?;
+    /// let shop = PlacementClient::connect_with(vec![cluster.placement_address().into()], tls).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// Those of [`start`](Self::start).
     pub async fn start_with(
@@ -228,8 +245,12 @@ impl Cluster {
             let builder = customize(number, builder);
             let join = &addresses[..placements];
             async move {
+                let dialer = builder.client_dialer()?;
                 match builder.start().await {
-                    Err(error) if number >= placements && is_removed_store(&error, join).await => {
+                    Err(error)
+                        if number >= placements
+                            && is_removed_store(&error, dialer.clone(), join).await =>
+                    {
                         tracing::info!("node {} stays out: {error}", number + 1);
                         Ok(None)
                     }
@@ -260,8 +281,10 @@ impl Cluster {
         // A member that an operator has removed serves no client.
         let members = placement.get_members().await?.members;
         let is_member = |node: &&Node| {
-            let url = format!("http://{}", node.address());
-            members.iter().any(|member| member.client_urls.contains(&url))
+            members
+                .iter()
+                .flat_map(|member| &member.client_urls)
+                .any(|url| bare(url) == node.address())
         };
         let placement_address =
             nodes.iter().find(is_member).unwrap_or(&nodes[0]).address().to_owned();
@@ -285,11 +308,13 @@ impl Cluster {
     }
 
     /// A client that reaches all nodes over their sockets, as a client in another process would.
+    /// With TLS it presents the first node's certificate.
     ///
     /// # Errors
     /// When placement cannot be reached.
     pub async fn client(&self) -> Result<KvClient, Error> {
-        let placement = PlacementClient::connect(vec![self.placement_address.clone()]).await?;
+        let dialer = self.placement.dialer().clone();
+        let placement = connect(dialer, vec![self.placement_address.clone()]).await?;
         Ok(KvClient::new(placement, []))
     }
 
@@ -350,14 +375,18 @@ impl Cluster {
     }
 }
 
+async fn connect(dialer: Dialer, members: Vec<String>) -> Result<PlacementClient, ClientError> {
+    PlacementClient::connect_with_dialer(dialer, members, None, CONNECT_DEADLINE).await
+}
+
 /// Whether a store that did not start has left the cluster anyway. `join` lists placement's members.
-async fn is_removed_store(error: &Error, join: &[String]) -> bool {
+async fn is_removed_store(error: &Error, dialer: Dialer, join: &[String]) -> bool {
     match error {
         Error::Client(error) => error.kind() == ErrorKind::Removed,
         // A corrupt store is refused before it has asked placement, and may have been declared
         // lost.
         Error::Directory(DirError::NotWhole { owner, .. }) => {
-            let Ok(placement) = PlacementClient::connect(join.to_vec()).await else { return false };
+            let Ok(placement) = connect(dialer, join.to_vec()).await else { return false };
             let is_left_out = |stores: Vec<Store>| stores.iter().all(|it| it.id != owner.store_id);
             placement.cluster_id() == owner.cluster_id
                 && placement.get_stores(true).await.is_ok_and(is_left_out)

@@ -24,6 +24,7 @@ mod traffic;
 mod transactions;
 mod verdict;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
@@ -32,6 +33,7 @@ use axum::Router;
 use esker_client::PlacementClient;
 use esker_placement::PlacementServer;
 use esker_placement::leader::LeaderState;
+use esker_rpc::channel::Dialer;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -61,10 +63,14 @@ pub struct Parts {
     pub join: Vec<String>,
     /// The node's settings, with the values in effect.
     pub settings: Vec<(&'static str, u64)>,
+    /// Those of its security, which are text.
+    pub security: BTreeMap<String, String>,
     pub store: Arc<StoreSlot>,
     pub member: Option<(Arc<MemberSlot>, PlacementServer)>,
     /// Set when the node has found placement.
     pub client: Arc<OnceLock<PlacementClient>>,
+    /// How the node reaches the others.
+    pub dialer: Dialer,
     pub scope: metrics::Scope,
 }
 
@@ -95,6 +101,7 @@ struct Term {
 struct Leader {
     state: Arc<LeaderState>,
     term: Arc<Term>,
+    dialer: Dialer,
 }
 
 impl Console {
@@ -165,7 +172,7 @@ impl Console {
                 traffic: tokio::sync::Mutex::default(),
             })
         });
-        Some(Leader { term: Arc::clone(term), state })
+        Some(Leader { term: Arc::clone(term), state, dialer: self.parts.dialer.clone() })
     }
 }
 

@@ -10,6 +10,7 @@ use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::proto::esker::{self as wire, ChangeSetting};
 use esker_rpc::setting::canonical_name;
 use serde::Serialize;
+use serde_json::Value;
 
 use super::cluster::ClusterArguments;
 use super::error::CliError;
@@ -65,12 +66,16 @@ enum ConfigCommand {
 fn check(file: &Path, json: bool) -> Result<(), CliError> {
     let settings = NodeSettings::read(file).map_err(|error| CliError::Server(error.into()))?;
     let (values, warnings) = (settings.effective(), settings.config.warnings());
+    let numbers = values.into_iter().map(|(name, value)| (name, Value::from(value)));
+    let texts = settings.texts().into_iter().map(|(name, value)| (name, Value::from(value)));
+    let values = numbers.chain(texts);
     if json {
-        let values: std::collections::BTreeMap<_, _> = values.into_iter().collect();
+        let values: std::collections::BTreeMap<_, _> = values.collect();
         return print_json(&serde_json::json!({ "settings": values, "warnings": warnings }));
     }
     warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
-    let rows = values.iter().map(|(name, value)| vec![(*name).to_owned(), value.to_string()]);
+    let cell = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let rows = values.map(|(name, value)| vec![name.to_owned(), cell(value)]);
     print(&table(&[("SETTING", Align::Left), ("VALUE", Align::Right)], rows))
 }
 

@@ -1,7 +1,7 @@
 //! `esker debug bundle`: one archive of a cluster's state, settings and metrics.
 //!
 //! It reads only the console's views, placement's configuration and `/metrics`, none of which has a
-//! user's value. What cannot be fetched is listed in the manifest, because a bundle is needed most
+//! user's value or a private key. What cannot be fetched is listed in the manifest, because a bundle is needed most
 //! when nodes are down.
 
 use std::collections::BTreeSet;
@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use esker_rpc::channel::Dialer;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::{StreamExt, stream};
@@ -62,7 +63,7 @@ pub struct DebugArguments {
 enum DebugCommand {
     /// Writes one archive of the cluster's state, settings and metrics
     ///
-    /// It has no values. It has addresses, labels, and the keys of region boundaries and locks.
+    /// It has no values and no private keys. It has addresses, labels, and the keys of region boundaries and locks.
     /// Without a quorum it has what the nodes that respond know.
     #[command(after_help = "Example:\n  esker debug bundle --output incident.tar.gz")]
     Bundle {
@@ -97,7 +98,7 @@ impl DebugArguments {
         let created_s = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
         let path = output.unwrap_or_else(|| format!("{FOLDER}-{created_s}.tar.gz").into());
         let (entry, status) = status::fetch(&self.cluster).await?;
-        let written = write(&path, created_s, &entry, &status).await;
+        let written = write(&self.cluster.dialer()?, &path, created_s, &entry, &status).await;
         let Manifest { files, missing } =
             written.map_err(|source| CliError::Bundle { path: path.clone(), source })?;
         let path = path.display().to_string();
@@ -112,7 +113,13 @@ impl DebugArguments {
 }
 
 /// Writes the archive under a temporary name that only its owner reads, and then renames it.
-async fn write(path: &Path, created_s: u64, entry: &str, status: &Status) -> io::Result<Manifest> {
+async fn write(
+    dialer: &Dialer,
+    path: &Path,
+    created_s: u64,
+    entry: &str,
+    status: &Status,
+) -> io::Result<Manifest> {
     if path.metadata().is_ok_and(|existing| !existing.is_file()) {
         return Err(io::Error::other("it is not a regular file"));
     }
@@ -137,13 +144,13 @@ async fn write(path: &Path, created_s: u64, entry: &str, status: &Status) -> io:
         NODE_FILES.map(|(name, route)| (format!("nodes/{folder}/{name}"), address, route))
     });
     let wanted = stream::iter(of_cluster.into_iter().chain(of_nodes));
-    let fetches =
-        wanted.map(|(name, address, route)| async move { (name, fetch(address, route).await) });
+    let fetches = wanted
+        .map(|(name, address, route)| async move { (name, fetch(dialer, address, route).await) });
     let mut fetches = fetches.buffered(MAX_CONCURRENT_FETCHES);
     while let Some((name, content)) = fetches.next().await {
         bundle.add(&name, content)?;
     }
-    bundle.add_regions(entry).await?;
+    bundle.add_regions(dialer, entry).await?;
 
     let Manifest { files, missing } = &bundle.manifest;
     let manifest = json!({
@@ -160,8 +167,8 @@ async fn write(path: &Path, created_s: u64, entry: &str, status: &Status) -> io:
     Ok(bundle.manifest)
 }
 
-async fn fetch(address: &str, route: &str) -> Result<Bytes, String> {
-    let (status, body) = peers::get(address, route, FETCH_TIMEOUT).await?;
+async fn fetch(dialer: &Dialer, address: &str, route: &str) -> Result<Bytes, String> {
+    let (status, body) = peers::get(dialer, address, route, FETCH_TIMEOUT).await?;
     if status.is_success() {
         return Ok(body);
     }
@@ -186,10 +193,11 @@ impl Bundle {
         self.archive.append_data(&mut header, format!("{FOLDER}/{name}"), &content[..])
     }
 
-    async fn add_regions(&mut self, address: &str) -> io::Result<()> {
+    async fn add_regions(&mut self, dialer: &Dialer, address: &str) -> io::Result<()> {
         let mut from = String::new();
         for number in 1..=MAX_REGION_LISTS {
-            let list = fetch(address, &format!("/console/api/regions?limit=500{from}")).await;
+            let list =
+                fetch(dialer, address, &format!("/console/api/regions?limit=500{from}")).await;
             let parsed = list.as_ref().ok().and_then(|it| serde_json::from_slice::<Value>(it).ok());
             self.add(&format!("regions/{number:03}.json"), list)?;
             let Some(next) = parsed.and_then(|list| list["next"].as_u64()) else { return Ok(()) };

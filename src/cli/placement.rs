@@ -3,7 +3,7 @@
 mod members;
 
 use clap::{Args, Subcommand};
-use esker_client::admin::{SurvivingMember, recover_placement};
+use esker_client::admin::{SurvivingMember, recover_placement_with};
 use esker_model::Timestamp;
 use serde::Serialize;
 
@@ -129,7 +129,8 @@ impl PlacementArguments {
 
 async fn recover(cluster: &ClusterArguments, lost: &[String], yes: bool) -> Result<(), CliError> {
     let endpoints: Vec<String> = cluster.placement.iter().map(ToString::to_string).collect();
-    let SurvivingMember { name, silent } = recover_placement(&endpoints, lost, yes).await?;
+    let SurvivingMember { name, silent } =
+        recover_placement_with(&cluster.dialer()?, &endpoints, lost, yes).await?;
     let names = silent.join(",");
     if cluster.json {
         print_json(&SurvivorView { done: yes, name, lost: silent })?;

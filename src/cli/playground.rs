@@ -1,12 +1,16 @@
 //! `esker playground`: a cluster on loopback, for a first look and for tests.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use tempfile::TempDir;
+
+use super::cert::{self, folder::Folder};
+use super::error::CliError;
 use super::interrupt::Interrupt;
 use super::process::{block_on, raise_descriptors, read_settings};
-use crate::Error;
 use crate::cluster::{Cluster, ClusterOptions};
+use crate::{Error, NodeSettings};
 
 /// The options of `esker playground`.
 #[derive(Debug, Clone, Default)]
@@ -18,6 +22,28 @@ pub struct PlaygroundOptions {
     pub config: Option<PathBuf>,
     /// Settings by name, which win over those of the file.
     pub set: Vec<(String, String)>,
+}
+
+/// The folder of certificates in the data directory.
+const CERTS_FOLDER: &str = "certs";
+
+/// Makes the certificates that are missing, and turns on TLS. Returns their folder if it is temporary.
+pub(super) fn secure(options: &mut PlaygroundOptions) -> Result<Option<TempDir>, CliError> {
+    let server = |error: Error| CliError::Server(error.into());
+    let settings = read_settings(options.config.as_deref(), &options.set).map_err(server)?;
+    let kept = settings.certs_dir.or(options.data_dir.as_ref().map(|it| it.join(CERTS_FOLDER)));
+    let (path, temporary) = match kept {
+        Some(path) => (path, None),
+        None => {
+            let (what, path) = ("cannot make a temporary directory in", std::env::temp_dir());
+            let made = tempfile::Builder::new().prefix("esker-certs-").tempdir();
+            let made = made.map_err(|source| server(Error::File { what, path, source }))?;
+            (made.path().to_owned(), Some(made))
+        }
+    };
+    cert::complete_for_loopback(&path)?;
+    options.set.push(("certs-dir".to_owned(), path.display().to_string()));
+    Ok(temporary)
 }
 
 /// Runs a cluster until Ctrl-C or SIGTERM.
@@ -36,8 +62,11 @@ pub fn run(options: PlaygroundOptions) -> Result<(), Error> {
             port: options.port,
             config: settings.config.clone(),
         };
-        let starting =
-            Cluster::start_with(cluster_options, |_, node| node.added_settings(&settings));
+        // One node can have the probe port.
+        let of_others = NodeSettings { probe_listen: None, ..settings.clone() };
+        let starting = Cluster::start_with(cluster_options, |number, node| {
+            node.added_settings(if number == 0 { &settings } else { &of_others })
+        });
         let cluster = tokio::select! {
             cluster = starting => cluster?,
             signal = stop.recv() => {
@@ -48,7 +77,8 @@ pub fn run(options: PlaygroundOptions) -> Result<(), Error> {
         tracing::info!(version = super::BUILD, placement = %cluster.placement_address(), "ready");
         // A program may wait for this line on a pipe, or may have stopped reading.
         let mut out = std::io::stdout().lock();
-        let _ = out.write_all(banner(&cluster, &options).as_bytes()).and_then(|()| out.flush());
+        let banner = banner(&cluster, &options, settings.certs_dir.as_deref());
+        let _ = out.write_all(banner.as_bytes()).and_then(|()| out.flush());
         drop(out);
         let signal = stop.recv().await;
         tracing::info!("stopping: received {signal}");
@@ -58,7 +88,7 @@ pub fn run(options: PlaygroundOptions) -> Result<(), Error> {
     })
 }
 
-fn banner(cluster: &Cluster, options: &PlaygroundOptions) -> String {
+fn banner(cluster: &Cluster, options: &PlaygroundOptions, certs: Option<&Path>) -> String {
     let placement = cluster.placement_address();
     let mut text = format!("ready: placement at {placement}\n\n");
     for node in cluster.nodes() {
@@ -70,18 +100,48 @@ fn banner(cluster: &Cluster, options: &PlaygroundOptions) -> String {
         Some(directory) => format!("  data       {}\n", directory.display()),
         None => "  data       temporary, gone when this ends\n".to_owned(),
     };
-    if cfg!(feature = "console") {
+    let certs = certs.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
+    if let Some(path) = &certs {
+        text += &format!("  certs      {}\n", path.display());
+    } else if cfg!(feature = "console") {
         text += &format!("  console    http://{placement}/\n");
     }
-    let flag = if placement == "127.0.0.1:2379" {
+    let mut flag = if placement == "127.0.0.1:2379" {
         String::new()
     } else {
         format!(" --placement {placement}")
     };
+    let mut secure = String::new();
+    if let Some(path) = &certs {
+        flag += &format!(" --certs-dir {}", quoted(path));
+        secure = format!("  esker console{flag}\n");
+        let folder = Folder::new(path);
+        if let Ok(stem) = folder.choose(None) {
+            let [ca, certificate, key] = [
+                folder.certificate(cert::folder::CA),
+                folder.certificate(&stem),
+                folder.private_key(&stem),
+            ]
+            .map(|file| quoted(&file));
+            secure += &format!(
+                "\nOther clients take three files:\n\n  curl --cacert {ca} --cert {certificate} \
+                 --key {key} https://{placement}/status\n"
+            );
+        }
+    }
     text += &format!(
         "\nTry, in another terminal:\n\n  esker status{flag}\n  esker kv put hello world{flag}\n  esker region list{flag}\n  \
-         esker ycsb all --workload a --records 100000 --operations 200000 --threads 64{flag}\n\n\
+         esker ycsb all --workload a --records 100000 --operations 200000 --threads 64{flag}\n{secure}\n\
          Ctrl-C stops the cluster.\n"
     );
     text
+}
+
+/// A path as one word of a shell.
+fn quoted(path: &Path) -> String {
+    let text = path.display().to_string();
+    if text.chars().all(|it| it.is_alphanumeric() || "/._-@".contains(it)) {
+        return text;
+    }
+    format!("'{}'", text.replace('\'', "'\\''"))
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use clap::builder::TypedValueParser;
 use clap::{Args, ValueEnum};
 use esker_model::labels::{canonical_key, parse_label};
 
@@ -37,6 +38,10 @@ pub struct PlaygroundArguments {
     /// Port of the placement driver; 0 takes any that is free
     #[arg(long, default_value_t = 2379, allow_negative_numbers = true)]
     port: u16,
+    /// Turns on mutual TLS, and makes the certificates that are missing, in --certs-dir or else
+    /// beside the data
+    #[arg(long)]
+    secure: bool,
     #[command(flatten)]
     settings: SettingArguments,
     #[command(flatten)]
@@ -46,7 +51,9 @@ pub struct PlaygroundArguments {
 impl PlaygroundArguments {
     pub fn execute(self) -> Result<(), CliError> {
         self.log.start("warn,esker::cli::playground=info")?;
-        playground::run(self.into()).map_err(|error| CliError::Server(error.into()))
+        let (is_secure, mut options) = (self.secure, PlaygroundOptions::from(self));
+        let _temporary = if is_secure { playground::secure(&mut options)? } else { None };
+        playground::run(options).map_err(|error| CliError::Server(error.into()))
     }
 }
 
@@ -61,8 +68,8 @@ impl From<PlaygroundArguments> for PlaygroundOptions {
             },
             data_dir: arguments.data_dir,
             port: arguments.port,
+            set: arguments.settings.named(),
             config: arguments.settings.config,
-            set: arguments.settings.set,
         }
     }
 }
@@ -116,6 +123,44 @@ struct SettingArguments {
     /// A setting, which overrides the file's; may be given several times
     #[arg(long, value_name = "NAME=VALUE", value_parser = setting)]
     set: Vec<(String, String)>,
+    /// Turns on mutual TLS, with the files that `esker cert` makes in this folder
+    #[arg(long, value_name = "DIR", value_parser = flag("certs-dir"), help_heading = SECURITY)]
+    certs_dir: Option<(String, String)>,
+    /// accept, prefer or require: the steps from plain connections to TLS [default: require]
+    #[arg(long, value_name = "MODE", value_parser = flag("tls-mode"), help_heading = SECURITY)]
+    tls_mode: Option<(String, String)>,
+    /// The roles of another CA's certificates [default: roles.toml in --certs-dir]
+    #[arg(long, value_name = "FILE", value_parser = flag("role-table"), help_heading = SECURITY)]
+    role_table: Option<(String, String)>,
+    /// The audit log, or `off` [default: with certificates, audit.log in the data directory]
+    #[arg(long, value_name = "FILE", value_parser = flag("audit-log"), help_heading = SECURITY)]
+    audit_log: Option<(String, String)>,
+    /// Serves /healthz, /readyz and /metrics here, too, without TLS
+    #[arg(long, value_name = "HOST:PORT", value_parser = flag("probe-listen"),
+          help_heading = SECURITY)]
+    probe_listen: Option<(String, String)>,
+}
+
+/// The heading of the flags that are short for `--set` of a security setting.
+const SECURITY: &str = "Security";
+
+impl SettingArguments {
+    /// The settings that were given by `--set` or by a flag of their own.
+    fn named(&self) -> Vec<(String, String)> {
+        let flags = [
+            &self.certs_dir,
+            &self.tls_mode,
+            &self.role_table,
+            &self.audit_log,
+            &self.probe_listen,
+        ];
+        self.set.iter().chain(flags.into_iter().flatten()).cloned().collect()
+    }
+}
+
+/// Reads the value of a flag as that of the setting `name`.
+fn flag(name: &'static str) -> impl TypedValueParser<Value = (String, String)> {
+    move |value: &str| setting(&format!("{name}={value}"))
 }
 
 /// Checks an address and keeps its spelling, by which a directory of format 1 identifies its group.
@@ -141,8 +186,8 @@ impl From<StartArguments> for NodeOptions {
             join: arguments.join,
             roles: (!arguments.roles.is_empty()).then_some(roles),
             labels: arguments.labels.unwrap_or_default().0,
+            set: arguments.settings.named(),
             config: arguments.settings.config,
-            set: arguments.settings.set,
             replace: arguments.replace,
         }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use clap::Args;
+use esker_rpc::channel::Dialer;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use indicatif::HumanBytes;
@@ -31,8 +32,12 @@ pub struct StatusArguments {
 impl StatusArguments {
     pub async fn execute(self) -> Result<(), CliError> {
         let (address, status) = fetch(&self.cluster).await?;
-        let printed =
-            if self.cluster.json { print_json(&status) } else { print(&render(&status, &address)) };
+        let is_secure = self.cluster.certificate()?.is_some();
+        let printed = if self.cluster.json {
+            print_json(&status)
+        } else {
+            print(&render(&status, &address, is_secure))
+        };
         // A script that reads only the first line still gets the verdict.
         match status.verdict {
             Verdict::Healthy => printed,
@@ -44,32 +49,44 @@ impl StatusArguments {
 
 /// The status, and the node that gave it. That of a node that reaches the leader is preferred.
 pub async fn fetch(cluster: &ClusterArguments) -> Result<(String, Status), CliError> {
-    let requests = cluster.placement.iter().map(|address| fetch_from(address.to_string()));
+    let dialer = cluster.dialer()?;
+    let requests = cluster.placement.iter().map(|address| fetch_from(&dialer, address.to_string()));
     let mut requests: FuturesUnordered<_> = requests.collect();
-    let (mut partial, mut earlier_release, mut reasons) = (None, None, Vec::new());
+    let (mut partial, mut failure, mut reasons) = (None, None, Vec::new());
     while let Some(outcome) = requests.next().await {
         match outcome {
-            Ok((address, Some(status))) if status.regions.is_some() => {
+            Ok((address, Ok(status))) if status.regions.is_some() => {
                 return Ok((address, status));
             }
-            Ok((address, Some(status))) => partial = partial.or(Some((address, status))),
-            Ok((address, None)) => earlier_release = Some(address),
+            Ok((address, Ok(status))) => partial = partial.or(Some((address, status))),
+            Ok((_, Err(error))) => failure = Some(error),
             Err(reason) => reasons.push(reason),
         }
     }
-    partial.ok_or_else(|| match earlier_release {
-        Some(address) => CliError::NoStatus(address),
-        None => CliError::NoNode(reasons.join("; ")),
-    })
+    partial.ok_or_else(|| failure.unwrap_or_else(|| CliError::NoNode(reasons.join("; "))))
 }
 
-/// `None` from a server that has no status.
-async fn fetch_from(address: String) -> Result<(String, Option<Status>), String> {
-    let (code, body) = peers::get(&address, "/console/api/status", STATUS_TIMEOUT).await?;
-    Ok((address, serde_json::from_slice(&body).ok().filter(|_| code == StatusCode::OK)))
+/// The inner error is that of a server that responds, but gives no status.
+async fn fetch_from(
+    dialer: &Dialer,
+    address: String,
+) -> Result<(String, Result<Status, CliError>), String> {
+    let (code, body) = peers::get(dialer, &address, "/console/api/status", STATUS_TIMEOUT).await?;
+    let status = serde_json::from_slice(&body).ok().filter(|_| code == StatusCode::OK);
+    let status = status.ok_or_else(|| match refusal(code, &body) {
+        Some(reason) => CliError::Server(format!("{address} refused: {reason}").into()),
+        None => CliError::NoStatus(address.clone()),
+    });
+    Ok((address, status))
 }
 
-fn render(status: &Status, address: &str) -> String {
+/// The reason that a node gives for refusing a caller.
+fn refusal(code: StatusCode, body: &[u8]) -> Option<String> {
+    let body: serde_json::Value = serde_json::from_slice(body).ok()?;
+    body["error"].as_str().filter(|_| code.is_client_error()).map(str::to_owned)
+}
+
+fn render(status: &Status, address: &str, is_secure: bool) -> String {
     let mut parts = vec![status.summary.clone()];
     parts.extend(status.problems.iter().map(problem));
     let left = |name| (name, Align::Left);
@@ -92,7 +109,11 @@ fn render(status: &Status, address: &str) -> String {
     parts.push(format!("regions  {regions}"));
     let mut text = parts.join("\n\n");
     if cfg!(feature = "console") {
-        text += &format!("\nconsole  http://{address}/");
+        text += &if is_secure {
+            "\nconsole  `esker console` serves it to a browser".to_owned()
+        } else {
+            format!("\nconsole  http://{address}/")
+        };
     }
     // A node escapes what it sends, but the terminal is not to depend on that.
     text.replace(|it: char| it.is_control() && it != '\n', "\u{FFFD}")

@@ -467,7 +467,7 @@ impl From<MemberInfo> for MemberView {
             addresses: member
                 .client_urls
                 .iter()
-                .map(|url| url.trim_start_matches("http://").to_owned())
+                .map(|url| esker_rpc::channel::bare(url).to_owned())
                 .collect(),
             leader: leads,
             stands_by,

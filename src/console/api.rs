@@ -212,7 +212,7 @@ async fn forward(console: &Console, view: &str, query: &str) -> Result<Reply, St
     let request = Request::get(format!("/console/api/{view}")).header(FORWARDED_HEADER, "1");
     let request = request.body(Body::from(Bytes::from(query.to_owned())));
     let request = request.map_err(|error| error.to_string())?;
-    match peers::exchange(&leader, request, FORWARD_TIMEOUT).await {
+    match peers::exchange(&console.parts.dialer, &leader, request, FORWARD_TIMEOUT).await {
         Ok((StatusCode::NOT_FOUND, body)) if body.is_empty() => {
             Err(format!("placement's leader at {leader} runs a release without a console"))
         }
@@ -226,7 +226,7 @@ async fn find_leader(console: &Console) -> Option<String> {
     let mut probes = FuturesUnordered::new();
     for member in node::known_members(console) {
         probes.push(async move {
-            let leads = peers::member_status(&member.address).await?.leads;
+            let leads = peers::member_status(&console.parts.dialer, &member.address).await?.leads;
             leads.then_some(member.address)
         });
     }

@@ -19,6 +19,8 @@ pub struct NodeInfo {
     pub members: Vec<MemberAddress>,
     pub store: Option<OwnStore>,
     pub settings: BTreeMap<String, u64>,
+    #[serde(default)]
+    pub security: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -57,6 +59,7 @@ pub(super) fn info(console: &Console) -> NodeInfo {
         members: known_members(console),
         store,
         settings: parts.settings.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect(),
+        security: parts.security.clone(),
     }
 }
 
@@ -74,7 +77,7 @@ pub(super) fn known_members(console: &Console) -> Vec<MemberAddress> {
         members.extend(parts.join.iter().cloned().map(unnamed));
     }
     if let Some(leader) = parts.client.get().map(|client| client.leader_address()) {
-        let leader = leader.trim_start_matches("http://");
+        let leader = esker_rpc::channel::bare(&leader);
         if members.iter().all(|member| member.address != leader) {
             members.push(unnamed(leader.to_owned()));
         }

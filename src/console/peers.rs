@@ -30,12 +30,13 @@ const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// # Errors
 /// One line that names the address and says why there is no response.
 pub async fn exchange(
+    dialer: &Dialer,
     address: &str,
     request: Request<Body>,
     within: Duration,
 ) -> Result<(StatusCode, Bytes), String> {
     let read = async {
-        let response = forward_http(&Dialer::default(), address, request, within).await?;
+        let response = forward_http(dialer, address, request, within).await?;
         // An earlier release takes an unknown path for a gRPC method.
         let is_grpc = response.headers().contains_key("grpc-status");
         let status = if is_grpc { StatusCode::NOT_FOUND } else { response.status() };
@@ -48,30 +49,33 @@ pub async fn exchange(
 
 /// [`exchange`] for a `GET` of `path`.
 pub async fn get(
+    dialer: &Dialer,
     address: &str,
     path: &str,
     within: Duration,
 ) -> Result<(StatusCode, Bytes), String> {
     let request = Request::get(path).body(Body::empty()).map_err(|error| error.to_string())?;
-    exchange(address, request, within).await
+    exchange(dialer, address, request, within).await
 }
 
 /// A view of the node at `address`; `None` if it does not come in time.
-pub(super) async fn view<T: DeserializeOwned>(address: &str, view: &str) -> Option<T> {
-    let (status, body) = get(address, &format!("/console/api/{view}"), PEER_TIMEOUT).await.ok()?;
+async fn view<T: DeserializeOwned>(dialer: &Dialer, address: &str, view: &str) -> Option<T> {
+    let path = format!("/console/api/{view}");
+    let (status, body) = get(dialer, address, &path, PEER_TIMEOUT).await.ok()?;
     serde_json::from_slice(&body).ok().filter(|_| status.is_success())
 }
 
 /// The views that come in time, of those that `requests` names: each is a tag for the response, an
 /// address and a view.
-pub(super) async fn views<K, T>(requests: Vec<(K, String, String)>) -> Vec<(K, T)>
+pub(super) async fn views<K, T>(dialer: &Dialer, requests: Vec<(K, String, String)>) -> Vec<(K, T)>
 where
     K: Send + 'static,
     T: DeserializeOwned + Send + 'static,
 {
     let mut calls: Vec<BoxFuture<'static, Option<(K, T)>>> = Vec::new();
     for (tag, address, name) in requests {
-        calls.push(async move { Some((tag, view(&address, &name).await?)) }.boxed());
+        let dialer = dialer.clone();
+        calls.push(async move { Some((tag, view(&dialer, &address, &name).await?)) }.boxed());
     }
     let responses = stream::iter(calls).buffer_unordered(MAX_CONCURRENT_PEERS);
     let responses = responses.take_until(sleep(FAN_OUT_TIMEOUT)).collect::<Vec<_>>().boxed();
@@ -79,8 +83,8 @@ where
 }
 
 /// What the placement member at `address` says of itself; `None` if no member responds there.
-pub async fn member_status(address: &str) -> Option<MemberStatusResponse> {
-    MemberClient::new(&Dialer::default(), address).ok()?.status(PEER_TIMEOUT).await.ok()
+pub async fn member_status(dialer: &Dialer, address: &str) -> Option<MemberStatusResponse> {
+    MemberClient::new(dialer, address).ok()?.status(PEER_TIMEOUT).await.ok()
 }
 
 /// Whether no process listens at `address`. A node that is only slow does not count.

@@ -190,8 +190,12 @@ pub(super) async fn list(leader: &Leader, query: &Query) -> ViewResult {
 }
 
 /// What the store at `address` says of its replica.
-async fn ask_replica(address: String, id: RegionId) -> Option<RegionDetailResponse> {
-    let mut client = AdminClient::new(Dialer::default().connect_lazy(&address).ok()?);
+async fn ask_replica(
+    dialer: &Dialer,
+    address: String,
+    id: RegionId,
+) -> Option<RegionDetailResponse> {
+    let mut client = AdminClient::new(dialer.connect_lazy(&address).ok()?);
     let request = RegionDetailRequest { region_id: id.0, with_checksum: false };
     let response = timeout(PEER_TIMEOUT, client.region_detail(request)).await.ok()?.ok()?;
     Some(response.into_inner()).filter(|response| response.region_error.is_none())
@@ -222,7 +226,7 @@ pub(super) async fn detail(leader: &Leader, query: &Query) -> ViewResult {
     peers.sort_unstable_by_key(|(peer, _)| peer.store);
     let mut calls = Vec::new();
     for (_, address) in &peers {
-        calls.push(ask_replica(address.clone(), id));
+        calls.push(ask_replica(&leader.dialer, address.clone(), id));
     }
     let responses = join_all(calls).await;
     // A deposed leader may not know it yet.

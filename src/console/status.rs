@@ -147,7 +147,7 @@ pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
         (stores, counts)
     };
     let (members, (stores, counts)) =
-        tokio::join!(probe(node::known_members(console)), stores_and_regions);
+        tokio::join!(probe(console, node::known_members(console)), stores_and_regions);
     let mut context = Context {
         is_learning: leader.term.began.elapsed() < LEARNING_PERIOD,
         gc_delay: transactions::gc_delay(leader).await,
@@ -180,11 +180,11 @@ pub(super) async fn without_leader(console: &Console) -> Status {
     let own = node::info(console);
     let others = own.members.iter().filter(|member| member.address != own.address);
     let others = others.map(|it| ((), it.address.clone(), "node".to_owned())).collect();
-    let (mut members, others) =
-        tokio::join!(probe(own.members.clone()), peers::views::<(), NodeInfo>(others));
+    let others = peers::views::<(), NodeInfo>(&console.parts.dialer, others);
+    let (mut members, others) = tokio::join!(probe(console, own.members.clone()), others);
     // A member knows the group better than a node that only joined it.
     if let Some(((), member)) = others.iter().find(|(_, it)| it.is_member && !own.is_member) {
-        members = probe(member.members.clone()).await;
+        members = probe(console, member.members.clone()).await;
     }
     let nodes = std::iter::once(own).chain(others.into_iter().map(|((), node)| node));
     let mut stores: Vec<_> = nodes.filter_map(own_store).collect();
@@ -216,11 +216,11 @@ fn own_store(node: NodeInfo) -> Option<Store> {
     })
 }
 
-async fn probe(members: Vec<MemberAddress>) -> Vec<Member> {
+async fn probe(console: &Console, members: Vec<MemberAddress>) -> Vec<Member> {
     let mut probes = Vec::new();
     for member in members {
         probes.push(async move {
-            let status = peers::member_status(&member.address).await;
+            let status = peers::member_status(&console.parts.dialer, &member.address).await;
             Member {
                 name: printable(member.name),
                 address: printable(member.address),

@@ -151,7 +151,7 @@ pub(super) async fn collect(leader: &Leader) {
         (store.id, store.address.clone(), format!("node-traffic?after={after}"))
     });
     let requests = requests.collect();
-    for (store, report) in peers::views::<u64, History>(requests).await {
+    for (store, report) in peers::views::<u64, History>(&leader.dialer, requests).await {
         traffic.add(store, &report, wall_ms() / SLOT_MS);
     }
 }

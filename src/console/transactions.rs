@@ -70,7 +70,7 @@ pub(super) async fn view(leader: &Leader) -> Value {
     let stores = status::reported_stores(leader);
     let live = stores.iter().filter(|store| store.state.is_live());
     let requests = live.map(|it| ((), it.address.clone(), "node-locks".to_owned())).collect();
-    let responses = peers::views::<(), Vec<Lock>>(requests).await;
+    let responses = peers::views::<(), Vec<Lock>>(&leader.dialer, requests).await;
     let missing = stores.len() - responses.len();
     let mut locks: Vec<Lock> = responses.into_iter().flat_map(|((), locks)| locks).collect();
     // Each replica has the lock.

@@ -56,7 +56,7 @@ pub enum AddressError {
     #[error("an address is missing: write HOST:PORT, such as 127.0.0.1:2379")]
     Empty,
     /// The text begins with this scheme and `://`. Only `http://` is accepted.
-    #[error("leave out the scheme `{0}://`: an address is HOST:PORT, and nodes have no TLS")]
+    #[error("leave out the scheme `{0}://`: an address is HOST:PORT, and --certs-dir turns on TLS")]
     Scheme(String),
     /// There is no colon.
     #[error("the port is missing: an address is HOST:PORT, such as 127.0.0.1:2379")]

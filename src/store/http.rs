@@ -76,6 +76,12 @@ pub fn router(
         };
         Json(status)
     };
+    let version = || async { Json(Version { version: crate::VERSION, commit: crate::COMMIT }) };
+    probes(monitor).route("/status", get(status)).route("/version", get(version))
+}
+
+/// The routes that the probe port serves, too.
+pub fn probes(monitor: Arc<Monitor>) -> Router {
     let probed = Arc::clone(&monitor);
     let readiness = move || async move {
         let reasons = probed.obstacles().await;
@@ -84,11 +90,8 @@ pub fn router(
         (code, Json(Readiness { ready, reasons }))
     };
     let render = move || async move { ([(CONTENT_TYPE, PROMETHEUS_TEXT)], monitor.render().await) };
-    let version = || async { Json(Version { version: crate::VERSION, commit: crate::COMMIT }) };
     Router::new()
-        .route("/status", get(status))
         .route("/metrics", get(render))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readiness))
-        .route("/version", get(version))
 }

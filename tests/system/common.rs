@@ -1,6 +1,7 @@
 //! Helpers of the whole-system tests: nodes as processes of their own, an operator that inspects
 //! and changes a cluster, and a load that remembers what was acknowledged.
 
+pub mod certs;
 pub mod clock;
 pub mod cluster;
 pub mod http;

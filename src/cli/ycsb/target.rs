@@ -94,7 +94,8 @@ impl Target {
             Target::Tikv => tikv(cluster, plan).await,
             Target::Etcd => {
                 let endpoints: Vec<_> = cluster.placement.iter().map(ToString::to_string).collect();
-                let connected = EtcdClient::connect(&endpoints).await;
+                let connected =
+                    EtcdClient::connect_with_dialer(&cluster.dialer()?, &endpoints).await;
                 let client =
                     connected.map_err(|reason| CliError::NoTarget { system: "etcd", reason })?;
                 if !client.is_at_leader() {
@@ -116,7 +117,14 @@ impl Target {
 #[cfg(feature = "tikv-target")]
 async fn tikv(cluster: &ClusterArguments, plan: &Plan) -> Result<Vec<PhaseReport>, CliError> {
     let endpoints = cluster.placement.iter().map(ToString::to_string).collect();
-    let connected = crate::ycsb::TikvClient::connect(endpoints).await;
+    let files = cluster.certificate()?.map(|(folder, stem)| {
+        [
+            folder.certificate(super::super::cert::folder::CA),
+            folder.certificate(&stem),
+            folder.private_key(&stem),
+        ]
+    });
+    let connected = crate::ycsb::TikvClient::connect_with_files(endpoints, files).await;
     let client = connected.map_err(|reason| CliError::NoTarget { system: "TiKV", reason })?;
     measure(&Arc::new(client), plan, cluster.json).await
 }

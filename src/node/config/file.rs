@@ -7,8 +7,10 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use esker_rpc::setting::canonical_name;
 use esker_rpc::text::{is_odd_space, to_utf8};
 
+use super::settings::is_text;
 use super::value::needs_quotes;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -24,7 +26,7 @@ pub(super) fn read(path: &Path) -> io::Result<String> {
 
 fn to_toml(bytes: &[u8]) -> String {
     let bytes = to_utf8(bytes);
-    // Names and values are ASCII, so any encoding of one byte to a character will do for comments.
+    // Names and numbers are ASCII, so any encoding of one byte to a character will do for comments.
     let text = String::from_utf8(bytes.to_vec())
         .unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
     let plain = |character| match character {
@@ -39,6 +41,16 @@ fn to_toml(bytes: &[u8]) -> String {
 
 /// A line without its comment, and with quotes around a value such as `64MiB`.
 fn plain_line(line: &str) -> String {
+    if let Some((name, value)) = line.split_once('=')
+        && is_text(&canonical_name(name))
+    {
+        // In quotes, `#` is a part of the value.
+        let bare = value.split('#').next().unwrap_or_default().trim();
+        let is_toml = bare.starts_with(['"', '\'', '['])
+            || matches!(bare, "true" | "false")
+            || bare.parse::<u64>().is_ok();
+        return if is_toml { line.to_owned() } else { format!("{name}= '{bare}'") };
+    }
     let line = line.split('#').next().unwrap_or_default();
     match line.split_once('=') {
         Some((name, value)) if needs_quotes(value.trim()) => {

@@ -8,10 +8,12 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 
 use esker_model::Region;
+use esker_rpc::channel::Dialer;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
+use super::certs::{ADMIN, Certs};
 use super::eventually;
 use super::operator::Operator;
 use super::process::{ESKER, Finished, MAX_WAIT, Process, free_address, run};
@@ -101,6 +103,10 @@ pub struct Nodes {
     nodes: Vec<Node>,
     /// The addresses of the first placement members.
     members: Vec<String>,
+    /// Further arguments of every client command and of every node that is added.
+    certs_args: Vec<String>,
+    /// How the operator connects.
+    dialer: Dialer,
     /// Declared last, so that it outlives the processes.
     root: TempDir,
 }
@@ -110,7 +116,13 @@ impl Nodes {
     pub fn new(count: usize, members: usize) -> Self {
         let root = tempfile::tempdir().expect("a temporary directory");
         let addresses: Vec<String> = (0..count).map(|_| free_address()).collect();
-        let mut nodes = Nodes { nodes: Vec::new(), members: addresses[..members].to_vec(), root };
+        let mut nodes = Nodes {
+            nodes: Vec::new(),
+            members: addresses[..members].to_vec(),
+            certs_args: Vec::new(),
+            dialer: Dialer::default(),
+            root,
+        };
         for address in addresses {
             nodes.add_at(address);
         }
@@ -123,6 +135,16 @@ impl Nodes {
         std::fs::write(&config, settings).expect("the settings are written");
         for node in &mut self.nodes {
             node.add_args(&["--config", config.to_str().expect("the path is UTF-8")]);
+        }
+        self
+    }
+
+    /// Gives all nodes, also later ones, these certificates. The operator and commands are [`ADMIN`].
+    pub fn with_certs(mut self, certs: &Certs) -> Self {
+        self.certs_args = vec!["--certs-dir".to_owned(), certs.arg().to_owned()];
+        self.dialer = certs.dialer(ADMIN);
+        for node in &mut self.nodes {
+            node.args.extend(self.certs_args.iter().cloned());
         }
         self
     }
@@ -140,7 +162,7 @@ impl Nodes {
             data_dir: self.root.path().join(format!("node-{number}")),
             address,
             join: self.members.clone(),
-            args: Vec::new(),
+            args: self.certs_args.clone(),
             env: Vec::new(),
             process: None,
         });
@@ -163,12 +185,12 @@ impl Nodes {
 
     /// Waits until the placement members that the first node joins respond.
     pub async fn connect(&self) -> Operator {
-        Operator::connect(&self[0].join).await
+        Operator::connect_with(self.dialer.clone(), &self[0].join).await
     }
 
     /// Runs a command of this build against the first node.
     pub async fn run(&self, words: &[String]) -> Finished {
-        run_at(&self[0].address, words).await
+        run_at(&self[0].address, &[words, &self.certs_args].concat()).await
     }
 
     /// Runs a command that must succeed, and returns its JSON output.
@@ -185,7 +207,8 @@ impl Nodes {
 
     /// Runs a command in the background.
     pub fn begin(&self, words: Vec<String>) -> JoinHandle<Finished> {
-        let placement = self[0].address.clone();
+        let (placement, words) =
+            (self[0].address.clone(), [words, self.certs_args.clone()].concat());
         tokio::spawn(async move { run_at(&placement, &words).await })
     }
 }

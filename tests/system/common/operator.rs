@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_client::{KvClient, PlacementClient, RegionInfo};
 use esker_model::{KeyRange, Peer, Region, Role, StoreId};
+use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker as wire;
 use esker_rpc::proto::esker::admin_client::AdminClient;
 use parking_lot::Mutex;
@@ -25,9 +26,15 @@ pub struct Operator {
 
 impl Operator {
     pub async fn connect(placement: &[String]) -> Self {
-        let placement = PlacementClient::connect_within(placement.to_vec(), MAX_WAIT)
-            .await
-            .expect("a cluster that runs responds");
+        Operator::connect_with(Dialer::default(), placement).await
+    }
+
+    /// Like `connect`, with a certificate, for example.
+    pub async fn connect_with(dialer: Dialer, placement: &[String]) -> Self {
+        let placement =
+            PlacementClient::connect_with_dialer(dialer, placement.to_vec(), None, MAX_WAIT)
+                .await
+                .expect("a cluster that runs responds");
         let kv = KvClient::new(placement.clone(), []);
         Operator { placement, kv, channels: Mutex::default() }
     }
@@ -73,15 +80,17 @@ impl Operator {
 
     async fn admin(&self, store: u64) -> Result<AdminClient<Channel>, String> {
         let address = self.address(store).await?;
-        let mut channels = self.channels.lock();
-        let channel = channels.entry(address).or_insert_with_key(|address| {
-            Endpoint::from_shared(format!("http://{address}"))
-                .expect("stores have addresses")
-                .connect_timeout(CONNECT_TIMEOUT)
-                .timeout(RESPONSE_TIMEOUT)
-                .connect_lazy()
-        });
-        Ok(AdminClient::new(channel.clone()))
+        if let Some(channel) = self.channels.lock().get(&address) {
+            return Ok(AdminClient::new(channel.clone()));
+        }
+        // Without keepalives, so that a call to a frozen store lasts until its timeout.
+        let adjusted = |endpoint: Endpoint| {
+            let endpoint = Endpoint::from(endpoint.uri().clone());
+            endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(RESPONSE_TIMEOUT)
+        };
+        let channel = self.placement.dialer().connect_as(&address, adjusted).await?;
+        self.channels.lock().insert(address, channel.clone());
+        Ok(AdminClient::new(channel))
     }
 
     /// The state of one store's replica, as that store reports it.

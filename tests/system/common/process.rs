@@ -54,7 +54,10 @@ fn command(arguments: &[&str]) -> Command {
 fn program_with(program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    command.env_remove("ESKER_PLACEMENT").kill_on_drop(true);
+    for variable in ["ESKER_PLACEMENT", "ESKER_CERTS_DIR", "ESKER_USER"] {
+        command.env_remove(variable);
+    }
+    command.kill_on_drop(true);
     command
 }
 

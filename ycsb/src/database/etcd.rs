@@ -41,11 +41,21 @@ impl EtcdClient {
     /// # Errors
     /// One line for each endpoint that was tried, if none responds.
     pub async fn connect(endpoints: &[String]) -> Result<EtcdClient, String> {
-        let dialer = Dialer::default();
+        EtcdClient::connect_with_dialer(&Dialer::default(), endpoints).await
+    }
+
+    /// As [`connect`](Self::connect), by another way than plain TCP.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn connect_with_dialer(
+        dialer: &Dialer,
+        endpoints: &[String],
+    ) -> Result<EtcdClient, String> {
         let (mut first, mut is_at_leader) = (None, false);
         let mut refusals = Vec::new();
         for endpoint in endpoints {
-            match EtcdClient::leads(&dialer, endpoint).await {
+            match EtcdClient::leads(dialer, endpoint).await {
                 Ok(true) => {
                     (first, is_at_leader) = (Some(endpoint), true);
                     break;

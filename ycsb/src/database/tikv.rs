@@ -1,5 +1,7 @@
 //! TiKV as YCSB's table, by way of its own client, unmodified. Esker speaks the same protocol.
 
+use std::path::PathBuf;
+
 use bytes::Bytes;
 use tikv_client::{Config, Error, RawClient};
 
@@ -14,8 +16,22 @@ impl TikvClient {
     /// # Errors
     /// What the client says, as one line.
     pub async fn connect(endpoints: Vec<String>) -> Result<TikvClient, String> {
+        TikvClient::connect_with_files(endpoints, None).await
+    }
+
+    /// As [`connect`](Self::connect), with the files of a CA, a certificate and a key for TLS.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn connect_with_files(
+        endpoints: Vec<String>,
+        files: Option<[PathBuf; 3]>,
+    ) -> Result<TikvClient, String> {
         // By default the client gives up after two seconds, which is less than an election.
-        let config = Config::default().with_timeout(std::time::Duration::from_secs(20));
+        let mut config = Config::default().with_timeout(std::time::Duration::from_secs(20));
+        if let Some([ca, certificate, key]) = files {
+            config = config.with_security(ca, certificate, key);
+        }
         let connected = RawClient::new_with_config(endpoints, config).await;
         connected.map(TikvClient).map_err(|error| error.to_string())
     }

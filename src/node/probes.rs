@@ -1,0 +1,60 @@
+//! The probe port: health and metrics over plain HTTP, for callers that have no certificate.
+//!
+//! It has its own router, so nothing else of the node can be reached there, and its own few
+//! connections, so it takes none from clients.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use esker_rpc::server::{self, ConnectionLimits};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tonic::service::Routes;
+
+use super::Address;
+use crate::Error;
+use crate::error::AddressesError;
+use crate::monitoring::Monitor;
+use crate::store::http;
+
+/// Connections that are open at once. One more closes the one that has been idle longest.
+const MAX_PROBE_CONNECTIONS: usize = 32;
+
+/// The socket of the probe port, bound before the node makes anything on disk.
+pub(super) struct ProbePort(TcpListener);
+
+impl ProbePort {
+    pub(super) async fn bind(text: &str) -> Result<Self, Error> {
+        let address = Address::to_listen_on(text).map_err(|source| AddressesError::Malformed {
+            option: "--probe-listen",
+            text: text.to_owned(),
+            source,
+        })?;
+        let address = address.to_string();
+        let failed = |source| Error::Listen { address: address.clone(), source };
+        let listener = server::listen(&address).await.map_err(failed)?;
+        let bound = listener.local_addr().map_err(failed)?;
+        tracing::info!(address = %bound, "serving health and metrics without TLS");
+        Ok(ProbePort(listener))
+    }
+
+    /// Serves until `stopped` is true.
+    pub(super) async fn serve(self, monitor: Arc<Monitor>, mut stopped: watch::Receiver<bool>) {
+        let limits = ConnectionLimits { connections: MAX_PROBE_CONNECTIONS, ..Default::default() };
+        let shutdown = async move {
+            let _ = stopped.wait_for(|stop| *stop).await;
+        };
+        let router: Router = http::probes(monitor).fallback(not_found);
+        if let Err(error) = server::serve(self.0, limits, Routes::default(), router, shutdown).await
+        {
+            tracing::error!("the probe port is closed: {error}");
+        }
+    }
+}
+
+async fn not_found() -> Response {
+    (StatusCode::NOT_FOUND, "this port serves /healthz, /readyz and /metrics only\n")
+        .into_response()
+}

@@ -1,0 +1,144 @@
+//! The security settings of a node: its folder of certificates, role table, audit log and probe
+//! port.
+//!
+//! Paths flow in. The node's TLS identity and its audit log flow out. A setting that would have no
+//! effect without certificates is refused, so that nobody takes a plain node for a secure one.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use esker_rpc::auth::AuditLog;
+use esker_rpc::channel::Dialer;
+use esker_rpc::tls::{Credentials, Tls, TlsError, TlsMode};
+
+use super::{NodeBuilder, NodeSettings};
+use crate::Error;
+use crate::error::{Cause, ErrorKind};
+
+/// The stem of the files that cert-manager and Kubernetes write: `tls.crt` and `tls.key`.
+pub(crate) const MANAGED_STEM: &str = "tls";
+
+/// The audit log in a node's data directory.
+const AUDIT_FILE: &str = "audit.log";
+
+/// The value of `audit-log` that turns it off.
+pub(super) const OFF: &str = "off";
+
+/// The settings of [`NodeSettings`] with these names.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SecurityOptions {
+    certs_dir: Option<PathBuf>,
+    role_table: Option<PathBuf>,
+    audit_log: Option<PathBuf>,
+    pub(super) probe_listen: Option<String>,
+    /// Only if a setting named it.
+    tls_mode: Option<TlsMode>,
+}
+
+impl NodeBuilder {
+    /// Turns on mutual TLS with the files that `esker cert` makes in this folder: `ca.crt`,
+    /// `node.crt` and `node.key`, and if present `*.crl` and `roles.toml`. They are reloaded when
+    /// they change. [`tls`](Self::tls) takes other files, or bytes, and wins over this.
+    pub fn certs_dir(mut self, folder: impl Into<PathBuf>) -> Self {
+        self.security.certs_dir = Some(folder.into());
+        self
+    }
+
+    /// The file to which administrative changes and refusals are appended, or `off`. By default a
+    /// node with certificates writes `audit.log` in its data directory, and one without has none.
+    pub fn audit_log(mut self, file: impl Into<PathBuf>) -> Self {
+        self.security.audit_log = Some(file.into());
+        self
+    }
+
+    /// `host:port` of a second port, which serves `/healthz`, `/readyz` and `/metrics` over plain
+    /// HTTP to anybody, and nothing else.
+    pub fn probe_listen(mut self, address: impl Into<String>) -> Self {
+        self.security.probe_listen = Some(address.into());
+        self
+    }
+
+    /// Takes the security settings that are set, and keeps the others.
+    pub(super) fn security_settings(mut self, settings: &NodeSettings) -> Self {
+        let (own, new) = (self.security, settings.clone());
+        self.security = SecurityOptions {
+            certs_dir: new.certs_dir.or(own.certs_dir),
+            role_table: new.role_table.or(own.role_table),
+            audit_log: new.audit_log.or(own.audit_log),
+            probe_listen: new.probe_listen.or(own.probe_listen),
+            tls_mode: new.tls_mode.or(own.tls_mode),
+        };
+        match new.tls_mode {
+            Some(mode) => self.tls_mode(mode),
+            None => self,
+        }
+    }
+
+    /// Loads the certificates of the folder, unless the node has some.
+    pub(super) fn load_certificates(&mut self) -> Result<(), Error> {
+        if self.tls.is_none() {
+            self.tls = self.security.load()?;
+        }
+        Ok(())
+    }
+
+    /// How a client with this node's certificate reaches the cluster.
+    pub(crate) fn client_dialer(&self) -> Result<Dialer, Error> {
+        let tls = self.tls.clone().map_or_else(|| self.security.load(), |tls| Ok(Some(tls)))?;
+        Ok(tls.map_or_else(Dialer::default, Dialer::with_tls))
+    }
+
+    pub(super) fn open_audit_log(&self, directory: &Path) -> Result<AuditLog, Error> {
+        let Some(path) = self.audit_path(directory) else { return Ok(AuditLog::default()) };
+        let what = "cannot open the audit log";
+        AuditLog::open(&path).map_err(|source| Error::File { what, path, source })
+    }
+
+    fn audit_path(&self, directory: &Path) -> Option<PathBuf> {
+        let by_default = self.tls.as_ref().map(|_| directory.join(AUDIT_FILE));
+        self.security.audit_log.clone().or(by_default).filter(|path| path != Path::new(OFF))
+    }
+
+    /// The security settings in effect, for the log and the debug bundle. It has paths, and nothing
+    /// of their contents.
+    pub(super) fn effective_security(&self, directory: &Path) -> BTreeMap<String, String> {
+        let settings = NodeSettings {
+            certs_dir: self.security.certs_dir.clone(),
+            tls_mode: self.tls.as_ref().map(|_| self.tls_mode),
+            role_table: self.security.role_table.clone(),
+            audit_log: self.audit_path(directory),
+            probe_listen: self.security.probe_listen.clone(),
+            ..NodeSettings::default()
+        };
+        settings.texts().into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+}
+
+impl SecurityOptions {
+    fn load(&self) -> Result<Option<Tls>, Error> {
+        let Some(folder) = &self.certs_dir else {
+            let given =
+                [("tls-mode", self.tls_mode.is_some()), ("role-table", self.role_table.is_some())];
+            return match given.into_iter().find(|(_, is_given)| *is_given) {
+                Some((name, _)) => {
+                    Err(invalid(format!("{name} needs certificates: add --certs-dir")))
+                }
+                None => Ok(None),
+            };
+        };
+        let has = |stem: &str| folder.join(format!("{stem}.crt")).exists();
+        let stem = if has(MANAGED_STEM) && !has("node") { MANAGED_STEM } else { "node" };
+        let mut credentials = Credentials::in_dir(folder, stem);
+        if let Some(path) = &self.role_table {
+            credentials = credentials.with_role_file(path);
+        }
+        let advice =
+            if has(stem) { "" } else { "; `esker cert --help` shows how to make the files" };
+        let failed = |error: TlsError| invalid(format!("{error}{advice}"));
+        Tls::load(credentials).map(Some).map_err(failed)
+    }
+}
+
+fn invalid(message: String) -> Error {
+    Cause::new(ErrorKind::InvalidInput, message).into()
+}
