@@ -63,6 +63,10 @@ const NON_EXHAUSTIVE: &[&str] = &[
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
     let schemas = protox::compile(SCHEMAS, ["proto"])?;
+    let mut descriptors = schemas.clone();
+    descriptors.file.iter_mut().for_each(|file| file.source_code_info = None);
+    let path = std::path::Path::new(&std::env::var("OUT_DIR")?).join("descriptors.bin");
+    std::fs::write(path, protox::prost::Message::encode_to_vec(&descriptors))?;
     let mut build = tonic_prost_build::configure();
     for field in RARE {
         build = build.boxed(field);

@@ -41,6 +41,7 @@ pub mod metered;
 pub mod procedures;
 pub mod proto;
 pub mod repeat;
+mod schema;
 pub mod server;
 pub mod service;
 pub mod setting;
