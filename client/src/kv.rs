@@ -142,6 +142,8 @@ pub struct KvClient {
     shared: Arc<Shared>,
     pub(crate) deadline: Duration,
     pub(crate) scan_page: u32,
+    /// The keyspace that requests name, in API v2. Keys carry its prefix already.
+    pub(crate) keyspace: Option<u32>,
 }
 
 struct Shared {
@@ -173,6 +175,7 @@ impl KvClient {
             }),
             deadline: DEFAULT_DEADLINE,
             scan_page: ops::MAX_SCAN_PAGE,
+            keyspace: None,
         }
     }
 

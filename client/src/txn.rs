@@ -25,6 +25,7 @@
 mod background;
 mod commit;
 mod cursor;
+mod foreign;
 mod gc;
 mod inspect;
 mod pessimistic;
@@ -49,6 +50,8 @@ use crate::kv::{KvClient, RegionRequest};
 
 pub use background::MAX_BACKGROUND;
 pub use commit::{MAX_ASYNC_KEY_BYTES, MAX_ASYNC_KEYS};
+#[doc(hidden)]
+pub use foreign::ForeignReader;
 pub use gc::Collected;
 pub use inspect::{Change, History, Lock, Version};
 pub use pessimistic::MAX_LOCK_LIFE;

@@ -29,7 +29,7 @@ struct State {
     /// When each hold was taken, by its timestamp and a serial number.
     live: BTreeMap<(Timestamp, u64), Instant>,
     serial: u64,
-    /// Whether a [`Reporter`] exists.
+    /// Whether a [`Reporter`] exists, or none is to be started.
     is_reported: bool,
 }
 
@@ -40,6 +40,11 @@ pub(in crate::txn) struct Hold {
 }
 
 impl Holds {
+    /// Holds that are never reported, for a placement driver that does not serve the call.
+    pub fn unreported() -> Self {
+        Holds(Mutex::new(State { is_reported: true, ..State::default() }))
+    }
+
     pub fn take(self: &Arc<Self>, at: Timestamp, placement: &PlacementClient) -> Hold {
         let (now, mut state) = (Instant::now(), self.0.lock());
         state.serial += 1;
