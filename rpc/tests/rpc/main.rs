@@ -4,8 +4,12 @@ mod batch_commands;
 mod connections;
 mod gzip;
 mod peer_streams;
+#[cfg(feature = "tls")]
+mod pki;
 mod resets;
 mod serve;
 mod support;
+#[cfg(feature = "tls")]
+mod tls;
 mod transport;
 mod unserved;

@@ -1,12 +1,16 @@
 //! Peer streams between a transport and a port: order, backlog, failures, and the fallback to gRPC.
 
+#[cfg(feature = "tls")]
+mod tls;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use esker_model::{ClusterVersion, FeatureGate};
+use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::{Consensus, RaftMessage, SnapshotHead, raft_message};
-use esker_rpc::server::ConnectionLimits;
+use esker_rpc::server::{ConnectionLimits, PortOptions};
 use esker_rpc::transport::{
     AddressResolver, InboundStream, MAX_QUEUED_BYTES, RaftHandler, RaftTransport, Received, Record,
     SentSnapshot, SnapshotError, SnapshotOutcome, SnapshotSink, StreamHandler, StreamOptions,
@@ -55,12 +59,13 @@ impl StreamHandler for Stores {
 /// What the sending store knows and hears.
 struct Sender {
     address: SocketAddr,
+    dialer: Dialer,
     unreachable: UnboundedSender<u64>,
 }
 
 impl AddressResolver for Sender {
-    fn dialer(&self) -> esker_rpc::channel::Dialer {
-        Default::default()
+    fn dialer(&self) -> Dialer {
+        self.dialer.clone()
     }
 
     fn address(&self, _: u64) -> BoxFuture<'_, Result<String, String>> {
@@ -104,15 +109,20 @@ struct Pair {
 
 impl Pair {
     async fn start(options: Options) -> Pair {
+        Pair::start_with(options, Dialer::default(), PortOptions::default()).await
+    }
+
+    async fn start_with(options: Options, dialer: Dialer, port: PortOptions) -> Pair {
         let ((to_streams, streams), (to_grpc, by_grpc)) =
             (unbounded_channel(), unbounded_channel());
         let stores = Arc::new(Stores { streams: to_streams, by_grpc: to_grpc });
         let routes = Routes::new(TransportService::new(stores.clone()).into_server());
         let limits = ConnectionLimits { connections: options.connections, ..Default::default() };
         let peers = options.port_speaks_streams.then_some(stores as Arc<dyn StreamHandler>);
-        let server = Server::start_with_peers(limits, routes, peers).await;
+        let server = Server::start_with(PortOptions { limits, peers, ..port }, routes).await;
         let (to_unreachable, unreachable) = unbounded_channel();
-        let sender = Arc::new(Sender { address: server.address, unreachable: to_unreachable });
+        let sender =
+            Arc::new(Sender { address: server.address, dialer, unreachable: to_unreachable });
         let transport =
             RaftTransport::new(sender.clone(), 1, options.cluster, Handle::current(), sender);
         let gate = FeatureGate::new(options.version);

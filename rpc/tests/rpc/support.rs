@@ -12,7 +12,6 @@ use esker_rpc::server::{
     ConnectionLimits, PortOptions, ServeError, TikvService, serve, serve_port,
 };
 use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, StoreService, unimplemented};
-use esker_rpc::transport::StreamHandler;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -64,15 +63,6 @@ impl Server {
         };
         let running = tokio::spawn(serve(listener, limits, routes, http, shutdown));
         Server { address, stop, running }
-    }
-
-    /// Starts a server that gives peer streams to `peers`.
-    pub async fn start_with_peers(
-        limits: ConnectionLimits,
-        routes: Routes,
-        peers: Option<Arc<dyn StreamHandler>>,
-    ) -> Self {
-        Self::start_with(PortOptions { limits, peers, ..PortOptions::default() }, routes).await
     }
 
     pub async fn start_with(options: PortOptions, routes: Routes) -> Self {
