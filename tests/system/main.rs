@@ -41,6 +41,7 @@ mod stores;
 mod tidy;
 mod tikv_client;
 mod tikv_txn;
+mod tls;
 mod txn;
 mod upgrade;
 
