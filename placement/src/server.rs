@@ -19,6 +19,7 @@ mod http;
 mod lookup;
 mod member_probe;
 mod regions;
+mod rights;
 pub(crate) mod rules;
 mod scheduling;
 mod splits;

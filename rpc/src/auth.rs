@@ -10,14 +10,20 @@
 
 mod access;
 mod audit;
+mod change;
+mod forwarding;
 mod grant;
 mod guard;
 mod identity;
+mod requests;
 mod scope;
+mod table;
 
 pub use access::{Access, Denied};
 pub use audit::AuditLog;
 pub use grant::{Grant, GrantError, Role, Tenant};
 pub use guard::{Directory, Guard};
 pub use identity::{CertificateNames, Identity, IdentityError, RoleTable, RoleTableError};
+pub(crate) use requests::handle;
 pub use scope::{KeyKind, KeyScope};
+pub use table::{Need, Rule, method_rule, route_rule};

@@ -137,15 +137,16 @@ pub async fn serve_port(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
     let opener = Arc::new(Opener::new(&options));
-    let PortOptions { names, limits, tls, .. } = options;
-    let policy = Arc::new(OriginPolicy::new(listener.local_addr().ok().map(|it| it.ip()), &names));
+    let PortOptions { names, limits, tls, guard, .. } = options;
+    let origin = OriginPolicy::new(listener.local_addr().ok().map(|it| it.ip()), &names);
+    let checks = Arc::new(calls::Checks { origin, guard });
     let address = listener
         .local_addr()
         .map_or_else(|error| format!("an unknown address ({error})"), |a| a.to_string());
     // Two routers that both have a fallback cannot be merged.
     let http = http.merge(services.into_axum_router().reset_fallback());
     let routes =
-        Routes::from(http.layer(axum::middleware::from_fn_with_state(policy, calls::counted)));
+        Routes::from(http.layer(axum::middleware::from_fn_with_state(checks, calls::counted)));
     let connections = CloseOnDrop(Connections::new(limits));
     let (stop, mut stop_seen) = watch::channel(false);
     let server = tonic::transport::Server::builder()

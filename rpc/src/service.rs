@@ -13,7 +13,10 @@ use futures_util::future::BoxFuture;
 use tonic::{Code, Status};
 
 use crate::admission::responses::{ConnectionQuota, ResponsePermit};
+use crate::auth::Access;
+use crate::feed::FeedFuture;
 pub use crate::procedures::{Procedure, Reply, Request};
+use crate::proto::feedpb::FeedRequest;
 
 /// The future of a store's response. A `Status` is for three cases:
 ///
@@ -82,6 +85,19 @@ pub trait StoreService: Send + Sync + 'static {
 
     /// Serves a request. The reply has the name of the request.
     fn handle(&self, request: Request, caller: Caller) -> ResponseFuture;
+
+    /// Serves one step of a session of the change feed.
+    fn feed(&self, _request: FeedRequest, _caller: Caller) -> FeedFuture {
+        let status = Status::unimplemented("this store has no change feed");
+        Box::pin(std::future::ready(Err(status)))
+    }
+
+    /// Serves a request of a tenant or of a read-only client. Its role and the keys that it names have
+    /// been checked. The store must confine scans and requests without keys to a tenant's keys, and let a
+    /// read-only client end only the locks of transactions that are over.
+    fn handle_restricted(&self, _: Request, _: Caller, access: &Access) -> ResponseFuture {
+        Box::pin(std::future::ready(Err(access.deny("is not served by this store").into())))
+    }
 }
 
 /// Whether a status is about one request: the store has seen the request, has not carried it out,
@@ -89,7 +105,11 @@ pub trait StoreService: Send + Sync + 'static {
 pub fn is_refusal(status: &Status) -> bool {
     matches!(
         status.code(),
-        Code::Unimplemented | Code::InvalidArgument | Code::FailedPrecondition | Code::DataLoss
+        Code::Unimplemented
+            | Code::InvalidArgument
+            | Code::FailedPrecondition
+            | Code::DataLoss
+            | Code::PermissionDenied
     )
 }
 

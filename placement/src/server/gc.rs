@@ -31,7 +31,7 @@ pub(super) const MAX_GC_SERVICE_ID: usize = 256;
 /// The keyspace id by which clients name the whole cluster.
 const NULL_KEYSPACE: u32 = u32::MAX;
 /// The etcd key at which TiDB and client-go share the transactions' safe point, in decimal.
-const ETCD_SAFE_POINT: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
+pub(super) const ETCD_SAFE_POINT: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
 /// The service whose safe point is that of the transactions.
 pub(super) const GC_WORKER: &[u8] = b"gc_worker";
 /// Stands for no end.

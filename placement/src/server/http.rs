@@ -33,6 +33,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, Router};
+use esker_rpc::auth::Access;
 use esker_rpc::members::forward_http;
 use serde_json::Value;
 
@@ -104,9 +105,10 @@ async fn forward_to_leader(shared: &Shared, leader: MemberInfo, request: Request
     if let Some(kind) = head.headers.get(CONTENT_TYPE) {
         forwarded = forwarded.header(CONTENT_TYPE, kind);
     }
-    let Ok(forwarded) = forwarded.body(body) else {
+    let Ok(mut forwarded) = forwarded.body(body) else {
         return ApiError::invalid("the request cannot be passed on to the leader").into_response();
     };
+    Access::of(&head.extensions).forward(forwarded.headers_mut());
     let dialer = &shared.config.dialer;
     match forward_http(dialer, &leader.address, forwarded, FORWARD_TIMEOUT).await {
         // The other headers are about the connection between the members.

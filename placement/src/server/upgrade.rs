@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_model::{ClusterVersion, StoreId};
+use esker_rpc::auth::Access;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::proto::upgradepb::{self as wire, upgrade_server::Upgrade};
 use esker_rpc::version::{HOLD_NAME, HOLD_PATH, sync_member};
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::grpc::pd;
-use super::{Refusal, Shared, stores};
+use super::{Refusal, Shared, rights, stores};
 use crate::leader::upgrade_state::SealReport;
 use crate::leader::{Facts, LeaderError, LeaderState, WriteGuard};
 use crate::map::{StoreDescriptor, StoreState};
@@ -312,7 +313,10 @@ impl Upgrade for UpgradeService {
         &self,
         request: Request<wire::SyncStoreRequest>,
     ) -> Result<Response<wire::SyncStoreResponse>, Status> {
-        pd::unary(&self.0, request, sync_store).await
+        let check = |access: &Access, state: &LeaderState, request: &wire::SyncStoreRequest| {
+            rights::check_store(access, state, request.store_id)
+        };
+        pd::checked_unary(&self.0, request, check, sync_store).await
     }
 
     async fn sync_member(

@@ -46,7 +46,9 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
+use super::elements::Counter;
 use crate::limits::{MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
+use crate::schema::{self, MessageType};
 
 use permits::{Acquisition, Waiting};
 pub use permits::{
@@ -118,6 +120,8 @@ struct Call {
     gzip: bool,
     /// How long a message may wait.
     max_wait: Duration,
+    /// The type of the messages, if they are gzip. Their elements are counted after decompression.
+    compressed: Option<MessageType>,
 }
 
 /// A large batch or a compressed message that comes in.
@@ -317,7 +321,12 @@ impl<B> AdmissionBody<B> {
             None => growth,
         };
         // The permit goes with the work, which goes on if the call is cancelled.
-        let decompress = move || -> Decompressed { Ok((gzip::decompress(&bytes)?, permit)) };
+        let message_type = self.call.compressed;
+        let decompress = move || -> Decompressed {
+            let message = gzip::decompress(&bytes)?;
+            message_type.map_or(Ok(()), |it| Counter::new(it).feed(&message))?;
+            Ok((message, permit))
+        };
         if length.max(arrived) <= MAX_INLINE_GZIP_BYTES {
             return Poll::Ready(self.pass_on(decompress()).map(Some));
         }
@@ -457,12 +466,15 @@ pub(crate) fn admit_call<B>(
     connection: Arc<RequestShare>,
     batched: bool,
 ) -> Request<AdmissionBody<B>> {
+    let gzip = request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip");
+    let method = if gzip { schema::method(request.uri().path()) } else { None };
     let call = Call {
         quota,
         connection,
         slot: AdmissionSlot::default(),
         batched,
-        gzip: request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip"),
+        gzip,
+        compressed: method.map(|method| method.request),
         max_wait: if batched { BATCH_ADMISSION_TIMEOUT } else { unary_max_wait(request.headers()) },
     };
     request.extensions_mut().insert(call.slot.clone());

@@ -2,16 +2,19 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use axum::http::Extensions;
+use axum::http::{Extensions, HeaderMap};
 use esker_model::StoreId;
 use tonic::Status;
 
 use super::audit::Entry;
+use super::forwarding::{CALLER_HEADER, caller_header};
 use super::grant::Role;
 use super::guard::Guard;
 use super::identity::Identity;
 use super::scope::{KeyKind, KeyScope};
+use super::table::Need;
 use crate::text::{Inert, display_key};
 
 /// A refusal. It has been counted and audited.
@@ -29,22 +32,71 @@ impl From<Denied> for Status {
 #[derive(Clone, Debug, Default)]
 pub struct Access(Option<Arc<Call>>);
 
-/// A call by the holder of a certificate.
+/// One call.
 #[derive(Debug)]
 pub(super) struct Call {
     pub guard: Arc<Guard>,
-    pub identity: Arc<Identity>,
+    /// `None` without TLS.
+    pub identity: Option<Arc<Identity>>,
     pub address: Option<SocketAddr>,
+    /// The node that forwarded the call.
+    pub via: Option<SocketAddr>,
     /// The method or route.
     pub action: String,
     /// `Some` if and only if the identity has a tenant.
     pub keys: Option<KeyScope>,
+    is_forwarded: AtomicBool,
+}
+
+impl Call {
+    /// A call without a tenant's keys.
+    pub fn new(
+        guard: &Arc<Guard>,
+        identity: Option<Arc<Identity>>,
+        address: Option<SocketAddr>,
+        action: String,
+    ) -> Call {
+        let (guard, is_forwarded) = (Arc::clone(guard), AtomicBool::new(false));
+        Call { guard, identity, address, via: None, action, keys: None, is_forwarded }
+    }
+
+    /// Whether this node has passed the call on.
+    pub fn is_forwarded(&self) -> bool {
+        self.is_forwarded.load(Relaxed)
+    }
+
+    /// The beginning of its line in the audit log.
+    pub fn entry(&self) -> Entry {
+        let entry = Entry::new(self.identity.as_deref(), self.address, &self.action);
+        match self.via {
+            Some(via) => entry.with("via", via.to_string()),
+            None => entry,
+        }
+    }
+
+    /// As [`Access::deny`].
+    pub fn deny(&self, why: &str) -> Denied {
+        let Some(identity) = &self.identity else { return Denied(format!("the caller {why}")) };
+        let reason = format!("{} ({}) {why}", Inert(identity.name()), identity.grant());
+        metrics::counter!("esker_auth_denied_total", "role" => identity.role().name()).increment(1);
+        self.guard.audit().refused(|| self.entry().with("reason", &*reason));
+        Denied(reason)
+    }
+
+    /// Checks a right that `what` needs.
+    pub fn check(&self, need: Need, what: &str) -> Result<(), Denied> {
+        if self.identity.as_ref().is_none_or(|identity| need.is_met_by(identity.grant())) {
+            return Ok(());
+        }
+        Err(self.deny(&format!("may not call {}, which needs {}", Inert(what), need.holders())))
+    }
 }
 
 impl Access {
-    pub(super) fn new(call: Call) -> Access {
-        debug_assert_eq!(call.keys.is_some(), call.identity.grant().tenant().is_some());
-        Access(Some(Arc::new(call)))
+    pub(super) fn new(call: Arc<Call>) -> Access {
+        let tenant = call.identity.as_ref().and_then(|identity| identity.grant().tenant());
+        assert_eq!(call.keys.is_some(), tenant.is_some(), "exactly the tenants are confined");
+        Access(Some(call))
     }
 
     /// The rights of the call with these extensions. Its method or route has been checked already.
@@ -54,7 +106,30 @@ impl Access {
 
     /// The caller; `None` without TLS, and within the process.
     pub fn identity(&self) -> Option<&Identity> {
-        self.0.as_ref().map(|call| &*call.identity)
+        self.0.as_ref()?.identity.as_deref()
+    }
+
+    /// Names the caller in the headers of a request that this node passes on to another, which then
+    /// serves it with the caller's rights, and audits it.
+    pub fn forward(&self, headers: &mut HeaderMap) {
+        headers.remove(CALLER_HEADER);
+        if let Some(call) = &self.0 {
+            call.is_forwarded.store(true, Relaxed);
+            headers.insert(CALLER_HEADER, caller_header(call.identity.as_deref(), call.address));
+        }
+    }
+
+    /// Whether the caller has a right.
+    pub fn has(&self, need: Need) -> bool {
+        self.identity().is_none_or(|identity| need.is_met_by(identity.grant()))
+    }
+
+    /// Checks a right that only some requests of a method need. `what` names them.
+    ///
+    /// # Errors
+    /// When the caller lacks it.
+    pub fn check_named(&self, need: Need, what: &str) -> Result<(), Denied> {
+        self.0.as_ref().map_or(Ok(()), |call| call.check(need, what))
     }
 
     /// The keys to which the caller is confined; `None` if it may use all.
@@ -64,8 +139,7 @@ impl Access {
 
     /// Whether the caller may change data.
     pub fn may_write(&self) -> bool {
-        self.identity()
-            .is_none_or(|it| matches!(it.role(), Role::Node | Role::Admin | Role::Client))
+        self.has(Need::Write)
     }
 
     /// Checks that the caller may change data, in a method that need not do so.
@@ -122,7 +196,10 @@ impl Access {
     pub fn check_address(&self, address: &str) -> Result<(), Denied> {
         match self.identity() {
             Some(it) if it.role() != Role::Node || !it.is_valid_for(address) => {
-                Err(self.deny(&format!("may not speak for the node at {}", Inert(address))))
+                let address = Inert(address);
+                Err(self.deny(&format!(
+                    "may not speak for the node at {address}: its certificate is not for that host"
+                )))
             }
             _ => Ok(()),
         }
@@ -134,8 +211,8 @@ impl Access {
     /// # Errors
     /// `PERMISSION_DENIED` when it is not, and `UNAVAILABLE` while the address is not known.
     pub async fn check_store(&self, store: StoreId) -> Result<(), Status> {
-        let Some(call) = &self.0 else { return Ok(()) };
-        if call.identity.role() != Role::Node {
+        let (Some(call), Some(identity)) = (&self.0, self.identity()) else { return Ok(()) };
+        if identity.role() != Role::Node {
             return Err(self.deny(&format!("may not speak as store {}", store.0)).into());
         }
         let directory = call.guard.directory()?;
@@ -143,7 +220,7 @@ impl Access {
         // A store may have moved since its address was cached.
         for is_fresh in [false, true] {
             address = directory.store_address(store, is_fresh).await?;
-            if call.identity.is_valid_for(&address) {
+            if identity.is_valid_for(&address) {
                 return Ok(());
             }
         }
@@ -155,22 +232,8 @@ impl Access {
     /// write", and has no values in it.
     pub fn deny(&self, why: &str) -> Denied {
         match &self.0 {
-            Some(call) => refuse(&call.guard, &call.identity, call.address, &call.action, why),
+            Some(call) => call.deny(why),
             None => Denied(format!("the caller {why}")),
         }
     }
-}
-
-/// As [`Access::deny`], for a call that has no [`Access`].
-pub(super) fn refuse(
-    guard: &Guard,
-    identity: &Identity,
-    address: Option<SocketAddr>,
-    action: &str,
-    why: &str,
-) -> Denied {
-    let reason = format!("{} ({}) {why}", Inert(identity.name()), identity.grant());
-    metrics::counter!("esker_auth_denied_total", "role" => identity.role().name()).increment(1);
-    guard.audit().refused(|| Entry::new(Some(identity), address, action).with("reason", &*reason));
-    Denied(reason)
 }

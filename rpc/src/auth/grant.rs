@@ -165,16 +165,7 @@ impl Grant {
         let mut uri = format!("{SCHEME}{}", self.role);
         match &self.tenant {
             Some(Tenant::Keyspace(name)) => uri.extend(["?keyspace=", name]),
-            Some(Tenant::Prefix(prefix)) => {
-                uri.push_str("?prefix=");
-                for &byte in prefix {
-                    if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-                        uri.push(byte.into());
-                    } else {
-                        let _ = write!(uri, "%{byte:02X}");
-                    }
-                }
-            }
+            Some(Tenant::Prefix(prefix)) => uri.extend(["?prefix=", &escape(prefix)]),
             None if self.safe_point => uri.push_str("?safe-point"),
             None => {}
         }
@@ -235,6 +226,19 @@ impl fmt::Display for Grant {
 fn is_keyspace_name(name: &str) -> bool {
     (1..=MAX_KEYSPACE_CHARS).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+}
+
+/// Bytes as they are written in a URI.
+pub(super) fn escape(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for &byte in bytes {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            text.push(byte.into());
+        } else {
+            let _ = write!(text, "%{byte:02X}");
+        }
+    }
+    text
 }
 
 /// The bytes of a text in which `escape` and two hexadecimal digits stand for one byte.

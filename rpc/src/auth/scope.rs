@@ -30,7 +30,8 @@ impl KeyKind {
 /// A tenant's raw and transactional keys. Each set is one range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyScope {
-    raw_kind: KeyKind,
+    /// `None` if it has no keys.
+    raw_kind: Option<KeyKind>,
     raw: KeyRange,
     txn: KeyRange,
 }
@@ -39,7 +40,7 @@ impl KeyScope {
     /// The keys of API version 1 that begin with `prefix`.
     pub fn of_prefix(prefix: &[u8]) -> KeyScope {
         KeyScope {
-            raw_kind: KeyKind::Raw,
+            raw_kind: Some(KeyKind::Raw),
             raw: beginning_with(prefix),
             txn: beginning_with(prefix),
         }
@@ -55,14 +56,19 @@ impl KeyScope {
             KeyRange::new(bound([mode, high, middle, low]), Some(bound([mode, a, b, c])))
                 .unwrap_or_else(|_| beginning_with(&[mode, high, middle, low]))
         };
-        KeyScope { raw_kind: KeyKind::KeyspaceRaw, raw: range(b'r'), txn: range(b'x') }
+        KeyScope { raw_kind: Some(KeyKind::KeyspaceRaw), raw: range(b'r'), txn: range(b'x') }
+    }
+
+    /// No keys at all.
+    pub(super) fn empty() -> KeyScope {
+        KeyScope { raw_kind: None, raw: KeyRange::all(), txn: KeyRange::all() }
     }
 
     /// The tenant's keys of one kind; `None` if it has none.
     pub fn range(&self, kind: KeyKind) -> Option<&KeyRange> {
-        match kind {
-            KeyKind::Txn => Some(&self.txn),
-            raw => (raw == self.raw_kind).then_some(&self.raw),
+        match (kind, self.raw_kind?) {
+            (KeyKind::Txn, _) => Some(&self.txn),
+            (raw, own) => (raw == own).then_some(&self.raw),
         }
     }
 

@@ -33,6 +33,7 @@ use super::tikv::undetermined;
 use super::unserved::{Batch, Command, RefusedBatch, Unserved};
 use crate::admission::requests::{AdmissionSlot, Admitted, RESPONSE_TIMEOUT, RequestPermit};
 use crate::admission::responses::{ConnectionQuota, ResponsePermit};
+use crate::auth::{self, Access};
 use crate::procedures::{Batched, BatchedReply, final_error};
 use crate::proto::errorpb;
 use crate::proto::kvrpcpb::KvPair;
@@ -187,6 +188,7 @@ type Commands = Zip<IntoIter<Command>, IntoIter<u64>>;
 /// The responses to a stream of requests.
 pub(crate) struct Responses<S, I> {
     service: Arc<S>,
+    access: Access,
     connection: Option<Arc<ConnectionQuota>>,
     slot: AdmissionSlot,
     /// The permit of the last message, which is released when all its requests have responses.
@@ -223,12 +225,14 @@ where
 {
     pub(crate) fn new(
         service: Arc<S>,
+        access: Access,
         connection: Option<Arc<ConnectionQuota>>,
         slot: AdmissionSlot,
         incoming: I,
     ) -> Self {
         Responses {
             service,
+            access,
             connection,
             slot,
             admitted: Admitted::Small,
@@ -361,7 +365,7 @@ where
         };
         let (is_long, region_error) = (may_take_long(&request), request.region_error());
         let caller = Caller { connection: self.connection.clone(), ..Caller::default() };
-        let mut response = self.service.handle(request, caller);
+        let mut response = auth::handle(&*self.service, request, caller, &self.access);
         if is_long {
             response = Spawned(tokio::spawn(response)).into_response();
         }

@@ -24,6 +24,7 @@ use super::tikv::{TikvService, connection_quota};
 use super::unserved::{Batch, Refusal, Unserved};
 use super::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES};
 use crate::admission::requests::AdmissionSlot;
+use crate::auth::Access;
 use crate::proto::tikvpb::tikv_server::{SERVICE_NAME, TikvServer};
 use crate::service::StoreService;
 
@@ -102,8 +103,9 @@ where
             let open = service_fn(move |request: Request<Streaming<Batch>>| {
                 let connection = connection_quota(request.extensions());
                 let slot = request.extensions().get::<AdmissionSlot>().cloned().unwrap_or_default();
+                let (store, access) = (Arc::clone(&store), Access::of(request.extensions()));
                 let responses =
-                    Responses::new(Arc::clone(&store), connection, slot, request.into_inner());
+                    Responses::new(store, access, connection, slot, request.into_inner());
                 ready(Ok::<_, Status>(respond(stream::empty::<Result<(), Status>>(), responses)))
             });
             return Box::pin(async move { Ok(grpc::<(), Batch>().streaming(open, call).await) });

@@ -1,6 +1,6 @@
 //! Errors in the forms that the Java client recovers from, or shows. It sends only unary calls.
 
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::boundaries;
 use crate::procedures::final_error;
@@ -41,7 +41,8 @@ impl JavaCall {
             Ok(served) => served.reply.raw_error(),
             Err(status) => is_refusal(status).then(|| status.message()),
         };
-        if let Some(why) = refusal.filter(|_| self.is_raw) {
+        let is_denied = served.as_ref().is_err_and(|it| it.code() == Code::PermissionDenied);
+        if let Some(why) = refusal.filter(|_| self.is_raw || is_denied) {
             return Ok((self.reply_with)(final_error(why)).into());
         }
         let mut served = served?;

@@ -60,7 +60,8 @@ impl OriginPolicy {
     fn is_same_origin<B>(&self, origin: &HeaderValue, request: &Request<B>) -> bool {
         let target = request.headers().get(HOST).map(HeaderValue::as_bytes);
         let target = target.or_else(|| Some(request.uri().authority()?.as_str().as_bytes()));
-        let site = origin.as_bytes().strip_prefix(b"http://");
+        let origin = origin.as_bytes();
+        let site = origin.strip_prefix(b"http://").or_else(|| origin.strip_prefix(b"https://"));
         site.zip(target).is_some_and(|(site, target)| {
             site.eq_ignore_ascii_case(target) && host_of(site).is_some_and(|it| self.is_own(&it))
         })

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use esker_model::StoreId;
 use futures_util::stream;
 use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
-use tonic::{Extensions, Request, Response, Status};
+use tonic::{Code, Extensions, Request, Response, Status};
 
 use super::chunked::{Message, respond};
 use super::connections::Connection;
@@ -14,9 +15,10 @@ use crate::admission::requests::{
     AdmissionSlot, Admitted, REQUEST_QUOTA_EXHAUSTED, RESPONSE_TIMEOUT, RequestQuota,
 };
 use crate::admission::responses::ConnectionQuota;
-use crate::procedures::with_procedures;
+use crate::auth::{self, Access};
+use crate::procedures::{final_error, messages, with_procedures};
+use crate::proto::errorpb;
 use crate::proto::tikvpb::tikv_server::Tikv;
-use crate::proto::{errorpb, kvrpcpb};
 use crate::service::{self, Caller, Procedure, ScanQuirk, StoreResponse, StoreService};
 
 /// Serves the calls of the `Tikv` service from a store.
@@ -45,25 +47,42 @@ impl<S: StoreService> TikvService<S> {
         let connection = connection_quota(request.extensions());
         let caller = Caller { scans: scan_quirk(request.metadata()), connection };
         let admitted = admitted(request.extensions());
+        let access = Access::of(request.extensions());
         let (headers, _, request) = request.into_parts();
         let request: service::Request = request.into();
         let java = JavaCall::of(header(&headers, "user-agent"), &request);
+        // These clients would take a status for a failure of the store, and retry.
+        let retries_status = access.identity().is_some() && {
+            let agent = header(&headers, "user-agent");
+            agent.contains("grpc-go") || is_tikv_client(agent)
+        };
         drop(headers);
+        if let service::Request::ClosedTimestamps(closed) = &request {
+            Box::pin(access.check_store(StoreId(closed.store_id))).await?;
+        }
         let (name, region_error) = (request.name(), request.region_error());
         // Some clients take a region error for no data.
         let takes_errors = caller.scans != ScanQuirk::IgnoresRegionErrors;
         let served = match admitted {
             Admitted::Refused if takes_errors => Ok(region_error(busy()).into()),
             Admitted::Refused => Err(Status::unavailable(REQUEST_QUOTA_EXHAUSTED)),
-            Admitted::Small => self.service.handle(request, caller).await,
+            Admitted::Small => auth::handle(&*self.service, request, caller, &access).await,
             Admitted::Large(_) => {
-                let served = self.service.handle(request, caller);
+                let served = auth::handle(&*self.service, request, caller, &access);
                 match timeout(RESPONSE_TIMEOUT, served).await {
                     Ok(served) => served,
                     Err(_) if takes_errors => Ok(region_error(undetermined()).into()),
                     Err(_) => Err(Status::deadline_exceeded(undetermined().message)),
                 }
             }
+        };
+        let served = match served {
+            Err(status)
+                if status.code() == Code::PermissionDenied && retries_status && takes_errors =>
+            {
+                Ok(region_error(final_error(status.message())).into())
+            }
+            served => served,
         };
         let StoreResponse { mut reply, permit } = match java {
             Some(java) => java.rewrite(served)?,
@@ -145,16 +164,16 @@ macro_rules! tikv_service {
             $(
                 async fn $bm(
                     &self,
-                    request: Request<kvrpcpb::$bq>,
-                ) -> Result<Response<kvrpcpb::$br>, Status> {
+                    request: Request<messages::$bq>,
+                ) -> Result<Response<messages::$br>, Status> {
                     self.serve_unary(request).await
                 }
             )*
             $(
                 async fn $am(
                     &self,
-                    request: Request<kvrpcpb::$aq>,
-                ) -> Result<Response<kvrpcpb::$ar>, Status> {
+                    request: Request<messages::$aq>,
+                ) -> Result<Response<messages::$ar>, Status> {
                     self.serve_unary(request).await
                 }
             )*

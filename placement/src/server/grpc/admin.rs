@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use esker_model::{KeyRange, RegionId, ReplicaChanges, ReplicaCounts, Time};
+use esker_rpc::auth::{Access, Need};
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::esker as wire;
 use esker_rpc::proto::esker::placement_admin_server::PlacementAdmin;
@@ -118,6 +119,10 @@ impl PlacementAdmin for AdminService {
         &self,
         request: Request<wire::SchedulingRequest>,
     ) -> Result<Response<wire::SchedulingResponse>, Status> {
+        if request.get_ref().change.is_some() {
+            Access::of(request.extensions())
+                .check_named(Need::Admin, "Scheduling with a change")?;
+        }
         pd::unary(&self.shared, request, scheduling::scheduling).await
     }
 

@@ -9,6 +9,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use esker_rpc::auth::{Access, Need};
 use esker_rpc::channel::describe;
 use esker_rpc::proto::etcdserverpb as wire;
 use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -152,13 +153,16 @@ impl EtcdService {
         leader_state: Arc<LeaderState>,
     ) -> Result<wire::MemberListResponse, Status> {
         let members = self.shared.state.members();
-        let members = members.iter().map(pd::member_message).map(|member| wire::Member {
-            id: member.member_id,
-            name: member.name,
-            peer_ur_ls: member.peer_urls,
-            client_ur_ls: member.client_urls,
-            is_learner: false,
-        });
+        let members =
+            members.iter().map(|member| pd::member_message("http", member)).map(|member| {
+                wire::Member {
+                    id: member.member_id,
+                    name: member.name,
+                    peer_ur_ls: member.peer_urls,
+                    client_ur_ls: member.client_urls,
+                    is_learner: false,
+                }
+            });
         let (members, revision) = (members.collect(), leader_state.etcd.lock().await.revision());
         Ok(wire::MemberListResponse { header: self.header(&leader_state, revision), members })
     }
@@ -173,8 +177,16 @@ impl Kv for EtcdService {
         let there = |leader: Channel, request: Request<wire::RangeRequest>| async move {
             KvClient::new(leader).range(request).await
         };
-        self.on_leader(request, |leader_state, request| self.read(leader_state, request), there)
-            .await
+        let is_tenant = Access::of(request.extensions()).keys().is_some();
+        let here = |leader_state, request| self.read(leader_state, request);
+        let mut response = self.on_leader(request, here, there).await?;
+        if is_tenant {
+            // Go clients read the safe point, under a prefix if they have a keyspace.
+            let found = response.get_mut();
+            found.kvs.retain(|pair| pair.key.ends_with(gc::ETCD_SAFE_POINT));
+            (found.count, found.more) = (found.kvs.len() as i64, false);
+        }
+        Ok(response)
     }
 
     async fn put(
@@ -184,6 +196,8 @@ impl Kv for EtcdService {
         let there = |leader: Channel, request: Request<wire::PutRequest>| async move {
             KvClient::new(leader).put(request).await
         };
+        Access::of(request.extensions())
+            .check_named(Need::SafePoint, "Put of a key in placement")?;
         self.on_leader(request, |leader_state, request| self.write(leader_state, request), there)
             .await
     }
@@ -205,6 +219,15 @@ impl Cluster for EtcdService {
         let there = |leader: Channel, request: Request<wire::MemberListRequest>| async move {
             ClusterClient::new(leader).member_list(request).await
         };
-        self.on_leader(request, |leader_state, _| self.members(leader_state), there).await
+        let scheme = format!("{}://", esker_rpc::server::scheme(request.extensions()));
+        let mut response =
+            self.on_leader(request, |leader_state, _| self.members(leader_state), there).await?;
+        // The leader does not see how the caller came.
+        for member in &mut response.get_mut().members {
+            for url in member.peer_ur_ls.iter_mut().chain(&mut member.client_ur_ls) {
+                *url = url.replacen("http://", &scheme, 1);
+            }
+        }
+        Ok(response)
     }
 }

@@ -6,7 +6,8 @@
 //!   leader themselves. Its value is ignored: a call only ever goes to the member that leads.
 //! - The client is `tikv-client`, and a member is silent: see [`super::tikv_client`].
 //!
-//! A call is forwarded at most once, with its deadline, and streams are forwarded in both directions.
+//! A call is forwarded at most once, with its deadline and its caller's rights. Streams are forwarded in
+//! both directions.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::http::{HeaderValue, Request, Response};
+use esker_rpc::auth::Access;
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
@@ -117,6 +119,7 @@ async fn forward(
     leader: &MemberInfo,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
+    Access::of(request.extensions()).forward(request.headers_mut());
     request.extensions_mut().clear();
     request.headers_mut().insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
     let mut channel = shared.channel_to(leader)?;

@@ -9,6 +9,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use esker_rpc::auth::{Access, Denied, KeyScope, Tenant};
+use esker_rpc::display_key;
 use esker_rpc::proto::keyspacepb::keyspace_server::Keyspace;
 use esker_rpc::proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use esker_rpc::proto::{keyspacepb, pdpb};
@@ -16,7 +18,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::{pd, streams};
-use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACES, Settings};
+use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACE_ID, MAX_KEYSPACES, Settings};
 use crate::leader::{Facts, LeaderError, LeaderState, REQUEST_TIMEOUT, WriteGuard};
 use crate::map::bounds;
 use crate::server::{Refusal, Shared, splits, stores};
@@ -188,12 +190,25 @@ async fn update_state(
     Ok(keyspacepb::UpdateKeyspaceStateResponse { keyspace, ..Default::default() })
 }
 
+/// Checks that a tenant asks only for its own keyspace.
+fn check_name<Q>(request: &Request<Q>, name: &str) -> Result<(), Denied> {
+    let access = Access::of(request.extensions());
+    match access.identity().and_then(|identity| identity.grant().tenant()) {
+        Some(Tenant::Keyspace(own)) if own == name => Ok(()),
+        Some(_) => {
+            Err(access.deny(&format!("may not load keyspace {}", display_key(name.as_bytes()))))
+        }
+        None => Ok(()),
+    }
+}
+
 #[tonic::async_trait]
 impl Keyspace for KeyspaceService {
     async fn load_keyspace(
         &self,
         request: Request<keyspacepb::LoadKeyspaceRequest>,
     ) -> Result<Response<keyspacepb::LoadKeyspaceResponse>, Status> {
+        check_name(&request, &request.get_ref().name)?;
         pd::unary(&self.shared, request, load).await
     }
 
@@ -201,6 +216,7 @@ impl Keyspace for KeyspaceService {
         &self,
         request: Request<keyspacepb::LookupKeyspaceRequest>,
     ) -> Result<Response<keyspacepb::LookupKeyspaceResponse>, Status> {
+        check_name(&request, &request.get_ref().name)?;
         pd::unary(&self.shared, request, lookup).await
     }
 
@@ -208,6 +224,14 @@ impl Keyspace for KeyspaceService {
         &self,
         request: Request<keyspacepb::LoadKeyspaceByIdRequest>,
     ) -> Result<Response<keyspacepb::LoadKeyspaceResponse>, Status> {
+        let (access, id) =
+            (Access::of(request.extensions()), request.get_ref().id.unwrap_or(DEFAULT_ID));
+        if access
+            .keys()
+            .is_some_and(|own| id > MAX_KEYSPACE_ID || *own != KeyScope::of_keyspace(id))
+        {
+            return Err(access.deny(&format!("may not load keyspace {id}")).into());
+        }
         pd::unary(&self.shared, request, load_by_id).await
     }
 

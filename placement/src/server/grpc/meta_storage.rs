@@ -8,6 +8,7 @@ use esker_rpc::proto::meta_storagepb::meta_storage_server::MetaStorage;
 use esker_rpc::proto::meta_storagepb::{
     GetRequest, GetResponse, PutRequest, PutResponse, RequestHeader, ResponseHeader,
 };
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::server::EtcdService;
@@ -32,11 +33,12 @@ fn response_header(header: etcd::ResponseHeader) -> ResponseHeader {
 #[tonic::async_trait]
 impl MetaStorage for EtcdService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let GetRequest { header, key, range_end, limit, revision } = request.into_inner();
+        let (_, call, GetRequest { header, key, range_end, limit, revision }) =
+            request.into_parts();
         self.check_cluster(header)?;
         let range = etcd::RangeRequest { key, range_end, limit, revision, ..Default::default() };
         let etcd::RangeResponse { header, kvs, more, count } =
-            self.range(Request::new(range)).await?.into_inner();
+            self.range(Request::from_parts(MetadataMap::new(), call, range)).await?.into_inner();
         Ok(Response::new(GetResponse { header: header.map(response_header), kvs, more, count }))
     }
 

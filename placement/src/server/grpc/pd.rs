@@ -3,8 +3,10 @@
 use std::future::Future;
 use std::sync::Arc;
 
+use esker_rpc::auth::{Access, Denied};
 use esker_rpc::proto::pdpb;
 use esker_rpc::proto::pdpb::pd_server::Pd;
+use esker_rpc::server::scheme;
 use tokio::time::Instant;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -13,7 +15,7 @@ use super::headers::{RequestWithHeader, ResponseWithHeader};
 use super::{global_config, streams, tikv_client, timestamps};
 use crate::leader::LeaderState;
 use crate::server::lookup::Client;
-use crate::server::{MIN_STREAM_LIFE, Refusal, Shared, gc, regions, splits, stores};
+use crate::server::{MIN_STREAM_LIFE, Refusal, Shared, gc, regions, rights, splits, stores};
 use crate::state::MemberInfo;
 
 /// `pdpb.PD` over one member of the placement driver.
@@ -84,6 +86,26 @@ where
     shared.respond(result.await?)
 }
 
+/// As [`unary`], for a request that `check` must find its caller to have the right to.
+pub(in crate::server) async fn checked_unary<Q, R, F>(
+    shared: &Shared,
+    request: Request<Q>,
+    check: impl FnOnce(&Access, &LeaderState, &Q) -> Result<(), Denied> + Send,
+    handle: impl FnOnce(Arc<LeaderState>, Q) -> F + Send,
+) -> Result<Response<R>, Status>
+where
+    Q: RequestWithHeader,
+    R: ResponseWithHeader,
+    F: Future<Output = Result<R, Refusal>> + Send,
+{
+    let access = Access::of(request.extensions());
+    unary(shared, request, |leader_state, request| async move {
+        check(&access, &leader_state, &request)?;
+        handle(leader_state, request).await
+    })
+    .await
+}
+
 /// A response that only the leader gives. Fails if this member does not lead, or does no longer when
 /// the response is there.
 pub(in crate::server) async fn on_leader<R, F>(
@@ -112,9 +134,9 @@ fn record_cluster_id(shared: &Shared, header: Option<&pdpb::RequestHeader>) {
     }
 }
 
-/// A member as a message.
-pub(in crate::server) fn member_message(member: &MemberInfo) -> pdpb::Member {
-    let url = format!("http://{}", member.address);
+/// A member as a message, for a caller that came by `scheme`.
+pub(in crate::server) fn member_message(scheme: &str, member: &MemberInfo) -> pdpb::Member {
+    let url = format!("{scheme}://{}", member.address);
     pdpb::Member {
         name: member.name.clone(),
         member_id: member.id.0,
@@ -145,6 +167,8 @@ impl Pd for PdService {
         request: Request<pdpb::GetMembersRequest>,
     ) -> Result<Response<pdpb::GetMembersResponse>, Status> {
         let shared = &self.shared;
+        let scheme = scheme(request.extensions());
+        let member_message = |member: &MemberInfo| member_message(scheme, member);
         record_cluster_id(shared, request.into_inner().header.as_ref());
         // Clients call this once when they connect, so it is worth waiting for a leader that is
         // just being elected.
@@ -178,8 +202,9 @@ impl Pd for PdService {
         request: Request<Streaming<pdpb::RegionHeartbeatRequest>>,
     ) -> Result<Response<BoxStream<pdpb::RegionHeartbeatResponse>>, Status> {
         let leader_state = self.shared.leader_state().await?;
-        let reports = request.into_inner();
-        let commands = streams::region_heartbeats(Arc::clone(&self.shared), leader_state, reports);
+        let (access, reports) = (Access::of(request.extensions()), request.into_inner());
+        let commands =
+            streams::region_heartbeats(Arc::clone(&self.shared), leader_state, access, reports);
         Ok(Response::new(commands))
     }
 
@@ -199,7 +224,10 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::BootstrapRequest>,
     ) -> Result<Response<pdpb::BootstrapResponse>, Status> {
-        self.unary(request, |leader_state, request| {
+        let check = |access: &Access, state: &LeaderState, request: &pdpb::BootstrapRequest| {
+            rights::check_registration(access, state, request.store.as_ref())
+        };
+        checked_unary(&self.shared, request, check, |leader_state, request| {
             stores::bootstrap(&self.shared, leader_state, request)
         })
         .await
@@ -230,7 +258,10 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::PutStoreRequest>,
     ) -> Result<Response<pdpb::PutStoreResponse>, Status> {
-        self.unary(request, stores::put_store).await
+        let check = |access: &Access, state: &LeaderState, request: &pdpb::PutStoreRequest| {
+            rights::check_registration(access, state, request.store.as_ref())
+        };
+        checked_unary(&self.shared, request, check, stores::put_store).await
     }
 
     async fn get_all_stores(
@@ -244,7 +275,12 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::StoreHeartbeatRequest>,
     ) -> Result<Response<pdpb::StoreHeartbeatResponse>, Status> {
-        self.unary(request, stores::store_heartbeat).await
+        let check = |access: &Access,
+                     state: &LeaderState,
+                     request: &pdpb::StoreHeartbeatRequest| {
+            rights::check_store(access, state, request.stats.as_ref().map_or(0, |it| it.store_id))
+        };
+        checked_unary(&self.shared, request, check, stores::store_heartbeat).await
     }
 
     async fn get_cluster_config(
@@ -342,21 +378,31 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::AskSplitRequest>,
     ) -> Result<Response<pdpb::AskSplitResponse>, Status> {
-        self.unary(request, regions::ask_split).await
+        let check = |access: &Access, state: &LeaderState, request: &pdpb::AskSplitRequest| {
+            rights::check_peers(access, state, &request.region)
+        };
+        checked_unary(&self.shared, request, check, regions::ask_split).await
     }
 
     async fn ask_batch_split(
         &self,
         request: Request<pdpb::AskBatchSplitRequest>,
     ) -> Result<Response<pdpb::AskBatchSplitResponse>, Status> {
-        self.unary(request, regions::ask_batch_split).await
+        let check = |access: &Access, state: &LeaderState, request: &pdpb::AskBatchSplitRequest| {
+            rights::check_peers(access, state, &request.region)
+        };
+        checked_unary(&self.shared, request, check, regions::ask_batch_split).await
     }
 
     async fn report_batch_split(
         &self,
         request: Request<pdpb::ReportBatchSplitRequest>,
     ) -> Result<Response<pdpb::ReportBatchSplitResponse>, Status> {
-        self.unary(request, regions::report_batch_split).await
+        let check =
+            |access: &Access, state: &LeaderState, request: &pdpb::ReportBatchSplitRequest| {
+                rights::check_peers(access, state, &request.regions)
+            };
+        checked_unary(&self.shared, request, check, regions::report_batch_split).await
     }
 
     async fn scatter_region(

@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use esker_model::{RegionId, RegionReport, StoreId};
+use esker_rpc::auth::Access;
 use esker_rpc::convert::{down_messages, pending_messages};
 use esker_rpc::members::STREAM_KEEPALIVE_INTERVAL;
 use esker_rpc::proto::pdpb;
@@ -25,7 +26,7 @@ use crate::leader::{CommandStream, Facts, LeaderState};
 use crate::map::RefusedReport;
 use crate::server::lookup::{Client, View};
 use crate::server::validation::Malformed;
-use crate::server::{Refusal, Shared, convert, validation};
+use crate::server::{Refusal, Shared, convert, rights, validation};
 
 /// Commands that wait for one store. More than one for each of its regions makes no sense. A
 /// command that does not fit comes again with the region's next report.
@@ -223,16 +224,18 @@ fn query_regions(
 pub fn region_heartbeats(
     shared: Arc<Shared>,
     leader_state: Arc<LeaderState>,
+    access: Access,
     reports: Streaming<pdpb::RegionHeartbeatRequest>,
 ) -> BoxStream<pdpb::RegionHeartbeatResponse> {
     let (commands, waiting) = mpsc::channel(MAX_QUEUED_COMMANDS);
-    tokio::spawn(metrics::scoped(take_reports(shared, leader_state, reports, commands)));
+    tokio::spawn(metrics::scoped(take_reports(shared, leader_state, access, reports, commands)));
     Box::pin(ReceiverStream::new(waiting))
 }
 
 async fn take_reports(
     shared: Arc<Shared>,
     leader_state: Arc<LeaderState>,
+    access: Access,
     mut reports: Streaming<pdpb::RegionHeartbeatRequest>,
     commands: CommandStream,
 ) {
@@ -255,7 +258,7 @@ async fn take_reports(
         match report {
             Ok(Some(report)) => {
                 if let Err(refusal) =
-                    take_report(&shared, &leader_state, report, &commands, &mut connected)
+                    take_report(&shared, &leader_state, &access, report, &commands, &mut connected)
                 {
                     let refused = reply::<pdpb::RegionHeartbeatResponse>(&shared, Err(refusal));
                     let is_over = refused.is_err();
@@ -280,6 +283,7 @@ async fn take_reports(
 fn take_report(
     shared: &Shared,
     leader_state: &LeaderState,
+    access: &Access,
     message: pdpb::RegionHeartbeatRequest,
     commands: &CommandStream,
     connected: &mut Option<StoreId>,
@@ -293,6 +297,7 @@ fn take_report(
         .inspect_err(|malformed| validation::log_invalid(*connected, malformed))?;
     let store = report.leader.store;
     if connected.is_none() {
+        rights::check_store(access, leader_state, store.0)?;
         *connected = Some(store);
         leader_state.connect(store, commands.clone());
     } else {

@@ -182,8 +182,8 @@ pub fn store_json(leader_state: &LeaderState, cluster: &Cluster, store: &Store) 
     })
 }
 
-pub fn member_json(member: &MemberInfo) -> Value {
-    let url = format!("http://{}", member.address);
+pub fn member_json(scheme: &str, member: &MemberInfo) -> Value {
+    let url = format!("{scheme}://{}", member.address);
     json!({
         "name": member.name,
         "member_id": member.id.0,

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use axum::http::Extensions;
 use axum::routing::{delete, get, post};
 use axum::{Json, Router};
+use esker_rpc::server::scheme;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
@@ -12,6 +14,7 @@ use super::input::InPath;
 use super::json::member_json;
 use super::{DONE, JsonResult};
 use crate::server::{Shared, control};
+use crate::state::MemberInfo;
 
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()
@@ -35,7 +38,8 @@ pub fn changes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/members/id/{id}", delete(remove_by_id))
 }
 
-async fn members(State(shared): State<Arc<Shared>>) -> Json<Value> {
+async fn members(State(shared): State<Arc<Shared>>, call: Extensions) -> Json<Value> {
+    let member_json = |member: &MemberInfo| member_json(scheme(&call), member);
     let probe = shared.probe_members().await;
     let members: Vec<_> = probe.members.iter().map(member_json).collect();
     let mut json = json!({
@@ -49,15 +53,15 @@ async fn members(State(shared): State<Arc<Shared>>) -> Json<Value> {
     Json(json)
 }
 
-async fn leader(State(shared): State<Arc<Shared>>) -> JsonResult {
+async fn leader(State(shared): State<Arc<Shared>>, call: Extensions) -> JsonResult {
     match &shared.probe_members().await.leader {
-        Some(leader) => Ok(Json(member_json(leader))),
+        Some(leader) => Ok(Json(member_json(scheme(&call), leader))),
         None => Err(ApiError::no_leader("no member leads")),
     }
 }
 
 /// Of itself a member knows whether there is a leader. Of the others it knows whether they respond.
-async fn health(State(shared): State<Arc<Shared>>) -> Json<Value> {
+async fn health(State(shared): State<Arc<Shared>>, call: Extensions) -> Json<Value> {
     let probe = shared.probe_members().await;
     let me = shared.state.me();
     let healths = probe.members.iter().map(|member| {
@@ -69,7 +73,7 @@ async fn health(State(shared): State<Arc<Shared>>) -> Json<Value> {
         json!({
             "name": member.name,
             "member_id": member.id.0,
-            "client_urls": [format!("http://{}", member.address)],
+            "client_urls": [format!("{}://{}", scheme(&call), member.address)],
             "health": is_healthy,
         })
     });
@@ -77,8 +81,8 @@ async fn health(State(shared): State<Arc<Shared>>) -> Json<Value> {
 }
 
 /// A rolling update goes on to the next member when this one knows a leader.
-async fn ready(state: State<Arc<Shared>>) -> JsonResult {
-    leader(state).await.map(|_| DONE)
+async fn ready(state: State<Arc<Shared>>, call: Extensions) -> JsonResult {
+    leader(state, call).await.map(|_| DONE)
 }
 
 async fn version() -> Json<Value> {

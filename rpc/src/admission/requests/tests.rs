@@ -59,6 +59,7 @@ impl Client {
             slot: slot.clone(),
             batched,
             gzip: true,
+            compressed: None,
             max_wait: UNARY_ADMISSION_TIMEOUT,
         };
         let body = AdmissionBody::new(Sent(sent), call);
@@ -298,7 +299,8 @@ async fn a_large_write_that_times_out_releases_its_permit_with_an_unknown_outcom
     let batch = BatchCommandsRequest { requests, request_ids, ..Default::default() };
     let batch = Batch::decode(&batch.encode_to_vec()[..]).expect("a batch");
     let sent = stream::iter([Ok(batch)]).chain(stream::pending());
-    let mut responses = Responses::new(Arc::new(Silent), None, slot, sent);
+    let mut responses =
+        Responses::new(Arc::new(Silent), crate::auth::Access::default(), None, slot, sent);
     let began = Instant::now();
     let mut response = responses.next().await.expect("a response").expect("no error");
     assert_eq!(began.elapsed(), RESPONSE_TIMEOUT);

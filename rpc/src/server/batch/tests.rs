@@ -74,7 +74,10 @@ async fn respond(store: Store, requests: BatchCommandsRequest) -> Vec<BatchComma
         let bytes = message.expect("no error").next_chunk().expect("a chunk");
         BatchCommandsResponse::decode(bytes.slice(5..)).expect("a response")
     };
-    Responses::new(Arc::new(store), None, slot, incoming).map(decode).collect().await
+    Responses::new(Arc::new(store), Access::default(), None, slot, incoming)
+        .map(decode)
+        .collect()
+        .await
 }
 
 #[tokio::test]

@@ -1,0 +1,311 @@
+//! The bound on the elements of a request, which is checked as its bytes arrive.
+//!
+//! Two bytes on the wire can be an element of a repeated field, which takes dozens or hundreds when it is
+//! decoded. So a message within the limit on its size could still take gigabytes. A counter follows
+//! the message's schema, counts those elements at every depth, and refuses the message at the first one
+//! too many. It allocates nothing for them, skips keys and values unread, and skips small messages whole.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use axum::body::Body;
+use axum::http::Request;
+use bytes::Bytes;
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use tonic::Status;
+
+use crate::limits::MAX_MESSAGE_BYTES;
+use crate::schema::{self, Kind, MessageType};
+
+/// Elements of one message. Eight bytes of packed numbers count as one.
+pub const MAX_ELEMENTS: u64 = 2 << 20;
+
+/// Elements that may be of any size. Further ones must have [`MIN_AVERAGE_ELEMENT_BYTES`].
+const MAX_TINY_ELEMENTS: u64 = 64 << 10;
+
+/// As much as a key of two bytes takes.
+const MIN_AVERAGE_ELEMENT_BYTES: u64 = 4;
+
+/// A message up to this size cannot have too many elements.
+const MAX_UNCOUNTED_BYTES: u64 = 2 * MAX_TINY_ELEMENTS;
+
+/// Messages inside each other. Decoding allows no more.
+const MAX_DEPTH: usize = 100;
+
+/// What the next bytes are.
+#[derive(Clone, Copy, Debug)]
+enum Next {
+    /// The five bytes before a message, of which so many have come.
+    Head(u32),
+    /// A varint: the number and wire type of a field.
+    Key,
+    /// A varint that is a value.
+    Value,
+    /// A varint: the length of the field with this number.
+    Length(u64),
+}
+
+/// Counts the elements of each message of a gRPC body.
+#[derive(Debug)]
+pub(crate) struct Counter {
+    request: MessageType,
+    next: Next,
+    /// The part of the head or varint that has come, and the bits in that of a varint.
+    partial: u64,
+    shift: u32,
+    /// Bytes to pass before `next`.
+    skip: u64,
+    /// Bytes since the head of the present message.
+    position: u64,
+    /// The messages that have begun, outermost first, each with the position of its end.
+    open: Vec<(MessageType, u64)>,
+    elements: u64,
+}
+
+fn malformed() -> Status {
+    Status::internal("the request is not a valid protobuf message")
+}
+
+impl Counter {
+    /// A counter for the method with this path; `None` if the schemas have no such method.
+    pub fn of_path(path: &str) -> Option<Counter> {
+        schema::method(path).map(|method| Counter::new(method.request))
+    }
+
+    pub fn new(request: MessageType) -> Counter {
+        Counter {
+            request,
+            next: Next::Head(0),
+            partial: 0,
+            shift: 0,
+            skip: 0,
+            position: 0,
+            open: Vec::new(),
+            elements: 0,
+        }
+    }
+
+    /// Takes in the next bytes of the body. Compressed messages are not counted.
+    pub fn feed(&mut self, mut bytes: &[u8]) -> Result<(), Status> {
+        loop {
+            let skipped = self.skip.min(bytes.len() as u64);
+            self.skip -= skipped;
+            self.position += skipped;
+            let Some((&byte, later)) = bytes[skipped as usize..].split_first() else {
+                return Ok(());
+            };
+            bytes = later;
+            if matches!(self.next, Next::Key) && self.shift == 0 {
+                while self.open.pop_if(|(_, end)| *end == self.position).is_some() {}
+                if self.open.is_empty() {
+                    self.next = Next::Head(0);
+                }
+            }
+            self.position += 1;
+            match self.next {
+                Next::Head(received) => self.on_head_byte(received, byte),
+                _ if self.shift >= u64::BITS => return Err(malformed()),
+                _ => {
+                    self.partial |= u64::from(byte & 0x7F) << self.shift;
+                    self.shift += 7;
+                    if byte < 0x80 {
+                        self.shift = 0;
+                        let varint = std::mem::take(&mut self.partial);
+                        self.on_varint(varint)?;
+                    }
+                }
+            }
+        }
+    }
+
+    fn on_head_byte(&mut self, received: u32, byte: u8) {
+        self.partial = self.partial << 8 | u64::from(byte);
+        if received < 4 {
+            self.next = Next::Head(received + 1);
+            return;
+        }
+        let head = std::mem::take(&mut self.partial);
+        let (is_compressed, length) = (head >> 32 != 0, head & u64::from(u32::MAX));
+        (self.position, self.elements) = (0, 0);
+        // The reader refuses a message that is too long, with its size.
+        if is_compressed || length <= MAX_UNCOUNTED_BYTES || length > MAX_MESSAGE_BYTES as u64 {
+            (self.next, self.skip) = (Next::Head(0), length);
+        } else {
+            self.open.push((self.request, length));
+            self.next = Next::Key;
+        }
+    }
+
+    fn on_varint(&mut self, varint: u64) -> Result<(), Status> {
+        let &(message, end) = self.open.last().expect("a varint is inside a message");
+        let left = end.checked_sub(self.position).ok_or_else(malformed)?;
+        match std::mem::replace(&mut self.next, Next::Key) {
+            Next::Key if varint & 7 == 2 => self.next = Next::Length(varint >> 3),
+            Next::Key => {
+                match varint & 7 {
+                    0 => self.next = Next::Value,
+                    1 => self.skip = 8,
+                    5 => self.skip = 4,
+                    // No schema has groups.
+                    _ => return Err(malformed()),
+                }
+                self.count(message.field(varint >> 3).is_some_and(|it| it.is_repeated).into())?;
+            }
+            Next::Length(number) => {
+                let field = message.field(number);
+                match field.map(|field| field.kind) {
+                    _ if varint > left || self.open.len() > MAX_DEPTH => return Err(malformed()),
+                    Some(Kind::Message(inner)) => self.open.push((inner, self.position + varint)),
+                    _ => self.skip = varint,
+                }
+                match field.filter(|field| field.is_repeated).map(|field| field.kind) {
+                    Some(Kind::Bool | Kind::Number) => self.count(varint.div_ceil(8))?,
+                    Some(_) => self.count(1)?,
+                    None => {}
+                }
+            }
+            Next::Value | Next::Head(_) => {}
+        }
+        if self.skip > left { Err(malformed()) } else { Ok(()) }
+    }
+
+    fn count(&mut self, elements: u64) -> Result<(), Status> {
+        self.elements += elements;
+        let by_size = MAX_TINY_ELEMENTS + (self.position + self.skip) / MIN_AVERAGE_ELEMENT_BYTES;
+        if self.elements <= by_size.min(MAX_ELEMENTS) {
+            return Ok(());
+        }
+        Err(Status::invalid_argument(format!(
+            "a request has too many elements: {} in its first {} bytes; send fewer in one request",
+            self.elements,
+            self.position + self.skip
+        )))
+    }
+}
+
+/// Puts the body of a gRPC call under the bound. Any other request stays as it is.
+pub(crate) fn bounded(request: Request<Body>) -> Request<Body> {
+    match Counter::of_path(request.uri().path()) {
+        Some(counter) => request.map(|body| Body::new(Bounded { body, counter })),
+        None => request,
+    }
+}
+
+struct Bounded {
+    body: Body,
+    counter: Counter,
+}
+
+impl HttpBody for Bounded {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        if let Some(Ok(frame)) = &frame
+            && let Some(data) = frame.data_ref()
+            && let Err(status) = self.counter.feed(data)
+        {
+            // Later bytes are not passed on: they would complete the message.
+            self.body = Body::empty();
+            return Poll::Ready(Some(Err(axum::Error::new(status))));
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use prost::Message;
+    use prost::encoding::bytes::encode as encode_bytes;
+    use tonic::Code;
+
+    use super::*;
+    use crate::proto::kvrpcpb::{Context, Mutation, PrewriteRequest};
+
+    fn framed(message: &[u8]) -> Vec<u8> {
+        [&[0], &(message.len() as u32).to_be_bytes()[..], message].concat()
+    }
+
+    fn field(number: u32, content: Vec<u8>) -> Vec<u8> {
+        let mut encoded = Vec::new();
+        encode_bytes(number, &content, &mut encoded);
+        encoded
+    }
+
+    fn feed(method: &str, body: &[u8], chunk: usize) -> Result<Counter, Status> {
+        let mut counter = Counter::of_path(method).expect("a method");
+        body.chunks(chunk).try_for_each(|chunk| counter.feed(chunk)).map(|()| counter)
+    }
+
+    #[test]
+    fn too_many_empty_elements_are_refused_early_at_any_depth() {
+        let empty = |number| field(number, Vec::new()).repeat(1 << 20);
+        let floods = [
+            ("/tikvpb.Tikv/BatchCommands", empty(1)),
+            ("/tikvpb.Tikv/BatchCommands", field(1, field(3, empty(2)))),
+            ("/tikvpb.Tikv/RawBatchGet", empty(2)),
+            ("/tikvpb.Tikv/KvGet", field(1, [13 << 3, 0].repeat(1 << 20))),
+            ("/pdpb.PD/ReportBatchSplit", field(2, empty(5))),
+        ];
+        for (method, message) in floods {
+            let status = feed(method, &framed(&message)[..300_000], 4096).expect_err(method);
+            assert_eq!(status.code(), Code::InvalidArgument, "{method}: {status}");
+        }
+    }
+
+    #[test]
+    fn too_many_packed_numbers_are_refused_by_their_length() {
+        let message = framed(&field(2, vec![0; 20_000_000]));
+        assert!(feed("/tikvpb.Tikv/BatchCommands", &message[..16], 16).is_err());
+    }
+
+    #[test]
+    fn a_value_that_looks_like_elements_is_not_counted() {
+        let put = field(3, field(1, Vec::new()).repeat(1 << 20));
+        assert_eq!(feed("/tikvpb.Tikv/RawPut", &framed(&put), 4096).unwrap().elements, 0);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn valid_messages_pass_in_any_chunks_and_are_counted_exactly(
+            count in 1..2000usize, chunk in 1..5000usize,
+        ) {
+            let value = Bytes::from(vec![0x0A; 200_000 / count]);
+            let mutation = Mutation { op: 1, key: "k".into(), value, assertion: 0 };
+            let request = PrewriteRequest {
+                context: Some(Context { region_id: u64::MAX, ..Context::default() }),
+                mutations: vec![mutation; count],
+                secondaries: vec![Bytes::new(); 3],
+                ..PrewriteRequest::default()
+            };
+            let large = framed(&request.encode_to_vec());
+            let body = [&large[..], &framed(&[]), &framed(&[0xFF; 9]), &large[..]].concat();
+            let counter = feed("/tikvpb.Tikv/KvPrewrite", &body, chunk).unwrap();
+            prop_assert_eq!(counter.elements, count as u64 + 3);
+        }
+
+        #[test]
+        fn no_bytes_cause_a_panic(
+            pattern in prop::collection::vec(prop::sample::select(
+                vec![0, 1, 2, 8, 9, 0x0A, 0x0D, 0x12, 0x1A, 0x7F, 0x80, 0xFF]), 1..40),
+        ) {
+            let message = framed(&pattern.repeat(140_000 / pattern.len()));
+            let _ = feed("/tikvpb.Tikv/BatchCommands", &message.repeat(2), 1000);
+        }
+    }
+}

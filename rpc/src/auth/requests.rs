@@ -1,0 +1,145 @@
+//! The check of each request to a store, unary or batched: its role, and a tenant's keys.
+//!
+//! The matches here have no wildcard, so a new procedure does not compile until it has its rights.
+
+use std::future::ready;
+
+use bytes::Bytes;
+
+use super::access::{Access, Denied};
+use super::scope::KeyKind;
+use super::table::Need;
+use crate::boundaries;
+use crate::proto::kvrpcpb::{KeyRange, Mutation};
+use crate::service::{Caller, Request, ResponseFuture, StoreService};
+
+/// Has `store` serve a request with the rights of its caller.
+pub(crate) fn handle<S: StoreService>(
+    store: &S,
+    request: Request,
+    caller: Caller,
+    access: &Access,
+) -> ResponseFuture {
+    if access.identity().is_none() {
+        return store.handle(request, caller);
+    }
+    let checked = access.check_named(need(&request), request.name());
+    match checked.and_then(|()| check_keys(&request, access)) {
+        Err(denied) => Box::pin(ready(Err(denied.into()))),
+        Ok(()) if access.keys().is_none() && access.may_write() => store.handle(request, caller),
+        Ok(()) => store.handle_restricted(request, caller, access),
+    }
+}
+
+fn need(request: &Request) -> Need {
+    match request {
+        Request::Get(_)
+        | Request::BatchGet(_)
+        | Request::Scan(_)
+        | Request::ScanLock(_)
+        | Request::ReadIndex(_)
+        | Request::MvccGetByKey(_)
+        | Request::StoreSafeTs(_)
+        | Request::GetHealthFeedback(_)
+        | Request::RawGet(_)
+        | Request::RawBatchGet(_)
+        | Request::RawScan(_)
+        | Request::RawBatchScan(_)
+        | Request::RawGetKeyTtl(_)
+        | Request::RawChecksum(_) => Need::Read,
+        // A reader must get past the locks of dead clients. The store does not take its word for
+        // what became of them.
+        Request::CheckTxnStatus(_) | Request::Cleanup(_) | Request::ResolveLock(_) => Need::Read,
+        Request::MvccGetByStartTs(_) | Request::GetLockWaitInfo(_) => Need::ReadAll,
+        Request::Prewrite(_)
+        | Request::Commit(_)
+        | Request::BatchRollback(_)
+        | Request::PessimisticLock(_)
+        | Request::PessimisticRollback(_)
+        | Request::TxnHeartBeat(_)
+        | Request::CheckSecondaryLocks(_)
+        | Request::DeleteRange(_)
+        | Request::SplitRegion(_)
+        | Request::RawPut(_)
+        | Request::RawBatchPut(_)
+        | Request::RawDelete(_)
+        | Request::RawBatchDelete(_)
+        | Request::RawDeleteRange(_)
+        | Request::RawCompareAndSwap(_) => Need::Write,
+        Request::Gc(_) => Need::SafePoint,
+        Request::UnsafeDestroyRange(_) => Need::Admin,
+        Request::ClosedTimestamps(_) => Need::Node,
+    }
+}
+
+/// Checks every key that a tenant's request names.
+fn check_keys(request: &Request, access: &Access) -> Result<(), Denied> {
+    if access.keys().is_none() {
+        return Ok(());
+    }
+    let (raw, txn) = (KeyKind::raw(boundaries::context(request)), KeyKind::Txn);
+    let one = |kind, key: &Bytes| access.check_key(kind, key);
+    let all = |kind, keys: &[Bytes]| keys.iter().try_for_each(|key| one(kind, key));
+    let mutated = |all: &[Mutation]| all.iter().try_for_each(|mutation| one(txn, &mutation.key));
+    let ranges = |kind, ranges: &[KeyRange], is_reverse: bool| {
+        ranges.iter().try_for_each(|KeyRange { start_key: start, end_key: end }| {
+            let (lower, upper) = if is_reverse { (end, start) } else { (start, end) };
+            access.check_range(kind, lower, upper)
+        })
+    };
+    match request {
+        Request::Get(it) => one(txn, &it.key),
+        Request::BatchGet(it) => all(txn, &it.keys),
+        Request::MvccGetByKey(it) => one(txn, &it.key),
+        Request::ReadIndex(it) => ranges(txn, &it.ranges, false),
+        // Whoever resolves a lock acts on its primary and its secondaries, with rights of its own.
+        Request::Prewrite(it) => {
+            mutated(&it.mutations)?;
+            one(txn, &it.primary_lock)?;
+            all(txn, &it.secondaries)
+        }
+        Request::PessimisticLock(it) => {
+            mutated(&it.mutations)?;
+            one(txn, &it.primary_lock)
+        }
+        Request::Commit(it) if it.primary_key.is_empty() => all(txn, &it.keys),
+        Request::Commit(it) => all(txn, &it.keys).and_then(|()| one(txn, &it.primary_key)),
+        Request::BatchRollback(it) => all(txn, &it.keys),
+        Request::Cleanup(it) => one(txn, &it.key),
+        Request::CheckTxnStatus(it) => one(txn, &it.primary_key),
+        Request::CheckSecondaryLocks(it) => all(txn, &it.keys),
+        Request::TxnHeartBeat(it) => one(txn, &it.primary_lock),
+        Request::DeleteRange(it) => access.check_range(txn, &it.start_key, &it.end_key),
+        // Without keys these are for a whole region, and the store confines them.
+        Request::ResolveLock(it) => all(txn, &it.keys),
+        Request::PessimisticRollback(it) => all(txn, &it.keys),
+        // The store checks their ranges, which clients divide at the boundaries of regions.
+        Request::Scan(_) | Request::ScanLock(_) | Request::RawScan(_) => Ok(()),
+        Request::RawGet(it) => one(raw, &it.key),
+        Request::RawGetKeyTtl(it) => one(raw, &it.key),
+        Request::RawPut(it) => one(raw, &it.key),
+        Request::RawDelete(it) => one(raw, &it.key),
+        Request::RawCompareAndSwap(it) => one(raw, &it.key),
+        Request::RawBatchGet(it) => all(raw, &it.keys),
+        Request::RawBatchDelete(it) => all(raw, &it.keys),
+        Request::RawBatchPut(it) => it.pairs.iter().try_for_each(|pair| one(raw, &pair.key)),
+        Request::RawDeleteRange(it) => access.check_range(raw, &it.start_key, &it.end_key),
+        Request::RawBatchScan(it) => ranges(raw, &it.ranges, it.reverse),
+        Request::RawChecksum(it) => ranges(raw, &it.ranges, false),
+        Request::SplitRegion(it) => {
+            let kind = if it.is_raw_kv { raw } else { txn };
+            if it.split_keys.is_empty() {
+                one(kind, &it.split_key)
+            } else {
+                all(kind, &it.split_keys)
+            }
+        }
+        // Their responses say nothing of any key.
+        Request::StoreSafeTs(_) | Request::GetHealthFeedback(_) => Ok(()),
+        Request::MvccGetByStartTs(_)
+        | Request::GetLockWaitInfo(_)
+        | Request::Gc(_)
+        | Request::ClosedTimestamps(_)
+        | Request::UnsafeDestroyRange(_) => Err(access.deny("may not use the keys of others")),
+    }
+}

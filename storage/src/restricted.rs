@@ -1,0 +1,392 @@
+//! Requests of tenants and of read-only clients, as far as their rights depend on the store's state.
+//!
+//! The keys that a request names are checked earlier, in `esker_rpc::auth`. Here it becomes ordinary
+//! requests that stay within its caller's rights, so relaying those needs no further check:
+//!
+//! | caller | request | becomes |
+//! |---|---|---|
+//! | tenant | a scan with an open end | one that ends with the tenant's keys |
+//! | tenant | the release of a transaction's locks in a whole region | that of its locks on the tenant's keys |
+//! | tenant | a pessimistic lock | the same, with no other tenant's key in the report of a deadlock |
+//! | read-only | a status check or cleanup | a status check of a primary, by placement's clock |
+//! | read-only | lock resolution | the same, with the outcomes that the primaries have |
+
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::{RegionId, Timestamp, memcomparable};
+use esker_raftstore::RequestError;
+use esker_raftstore::config::RETRY_TIMEOUT;
+use esker_rpc::auth::{Access, KeyKind, KeyScope, Tenant};
+use esker_rpc::boundaries::{context, refusal};
+use esker_rpc::convert::end_key;
+use esker_rpc::proto::errorpb;
+use esker_rpc::proto::kvrpcpb::*;
+use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, ScanQuirk, StoreResponse};
+use tokio::time::timeout;
+use tonic::Status;
+
+use crate::Storage;
+use crate::keys::KeyLayout;
+
+/// Locks that are found, and then released, in one step.
+const LOCKS_PER_STEP: u32 = 256;
+
+/// A read-only client may bar a transaction of this age from locking its primary. It is the shortest time
+/// to live that clients give their locks.
+const MIN_ABANDONED_AGE: Duration = Duration::from_secs(3);
+
+/// Why a request ends early.
+enum Stop {
+    Region(Box<errorpb::Error>),
+    Status(Status),
+}
+
+impl From<RequestError> for Stop {
+    fn from(error: RequestError) -> Stop {
+        Stop::Region(Box::new(error.to_proto()))
+    }
+}
+
+impl From<Status> for Stop {
+    fn from(status: Status) -> Stop {
+        Stop::Status(status)
+    }
+}
+
+fn busy(reason: &str) -> Stop {
+    RequestError::ServerIsBusy { reason: reason.to_owned() }.into()
+}
+
+/// One request's store, caller and rights.
+struct Restricted {
+    storage: Storage,
+    caller: Caller,
+    access: Access,
+}
+
+pub(crate) fn serve(
+    storage: &Storage,
+    request: Request,
+    caller: Caller,
+    access: &Access,
+) -> ResponseFuture {
+    let is_read_only = !access.may_write();
+    let is_special = match &request {
+        Request::Scan(_) | Request::RawScan(_) | Request::ScanLock(_) => access.keys().is_some(),
+        Request::CheckTxnStatus(_) | Request::Cleanup(_) => is_read_only,
+        Request::ResolveLock(resolve) => is_read_only || resolve.keys.is_empty(),
+        Request::PessimisticRollback(rollback) => rollback.keys.is_empty(),
+        Request::PessimisticLock(_) => true,
+        _ => false,
+    };
+    if !is_special {
+        return storage.serve(request, caller);
+    }
+    let restricted = Restricted { storage: storage.clone(), caller, access: access.clone() };
+    Box::pin(async move {
+        let mut request = request;
+        match restricted.serve(&mut request).await {
+            Ok(response) => Ok(response),
+            Err(Stop::Status(status)) => Err(status),
+            // This client takes a region error for an empty region.
+            Err(Stop::Region(error))
+                if matches!(request, Request::RawScan(_))
+                    && restricted.caller.scans == ScanQuirk::IgnoresRegionErrors =>
+            {
+                Err(Status::unavailable(error.message))
+            }
+            Err(Stop::Region(error)) => Ok(refusal(&request, *error).into()),
+        }
+    })
+}
+
+impl Restricted {
+    async fn send(&self, request: impl Into<Request>) -> Result<StoreResponse, Stop> {
+        let response = self.storage.serve(request.into(), self.caller.clone());
+        Ok(response.await?)
+    }
+
+    async fn serve(&self, request: &mut Request) -> Result<StoreResponse, Stop> {
+        let context = context(request).cloned().unwrap_or_default();
+        match request {
+            Request::Scan(ScanRequest { start_key, end_key, reverse, .. }) => {
+                self.confine(&context, KeyKind::Txn, start_key, end_key, *reverse)?;
+            }
+            Request::RawScan(RawScanRequest { start_key, end_key, reverse, .. }) => {
+                self.confine(&context, KeyKind::raw(Some(&context)), start_key, end_key, *reverse)?;
+            }
+            Request::ScanLock(ScanLockRequest { start_key, end_key, .. }) => {
+                self.confine(&context, KeyKind::Txn, start_key, end_key, false)?;
+            }
+            Request::CheckTxnStatus(check) => return self.check_status(check.clone()).await,
+            Request::Cleanup(cleanup) => return self.clean_up(cleanup).await,
+            Request::ResolveLock(resolve) => return self.resolve(context, resolve).await,
+            Request::PessimisticRollback(rollback) => return self.unlock(context, rollback).await,
+            _ => {}
+        }
+        let mut response = self.send(request.clone()).await?;
+        if let (Reply::PessimisticLock(reply), Some(own)) =
+            (&mut response.reply, self.access.keys())
+        {
+            let deadlocks = reply.errors.iter_mut().filter_map(|error| error.deadlock.as_mut());
+            deadlocks.for_each(|deadlock| hide_foreign_keys(deadlock, own));
+        }
+        Ok(response)
+    }
+
+    /// Confines a tenant's scan from `from` towards `to`. It must begin among the tenant's keys, and end
+    /// there or be open. Clients send an open scan to one region after another, some with the region's
+    /// boundary for its end. So that counts as open, and the regions behind a prefix are empty.
+    fn confine(
+        &self,
+        context: &Context,
+        kind: KeyKind,
+        from: &mut Bytes,
+        to: &mut Bytes,
+        is_reverse: bool,
+    ) -> Result<(), Stop> {
+        let Some(keys) = self.access.keys() else { return Ok(()) };
+        let (lower, upper) =
+            if is_reverse { (to.clone(), from.clone()) } else { (from.clone(), to.clone()) };
+        let check = || Ok(self.access.check_range(kind, &lower, &upper).map_err(Status::from)?);
+        let Some(own) = keys.range(kind).filter(|_| !keys.contains_range(kind, &lower, &upper))
+        else {
+            return check();
+        };
+        // This client would stop at the end of its first region.
+        if kind != KeyKind::Txn && upper.is_empty() && self.caller.scans == ScanQuirk::StopsOrWraps
+        {
+            return check();
+        }
+        let (id, epoch) = (RegionId(context.region_id), context.region_epoch.unwrap_or_default());
+        let region = self.storage.store().delegates().get(id).map(|known| known.descriptor());
+        let Some(region) = region.filter(|region| region.epoch.version == epoch.version) else {
+            return Err(RequestError::RegionNotFound(id).into());
+        };
+        let layout = if kind == KeyKind::Raw { KeyLayout::Plain } else { KeyLayout::Memcomparable };
+        let is_at = |key: &Bytes, boundary: &Bytes| {
+            let stored = layout.bound(key);
+            !boundary.is_empty()
+                && (stored == *boundary || stored == memcomparable::ceiling(boundary))
+        };
+        let (start, end) = (region.range.start().clone(), end_key(&region.range));
+        let (near, far) = if is_reverse { (end, start) } else { (start, end) };
+        let (begins_inside, is_past, own_end) = if is_reverse {
+            let is_inside = own.contains_below(Some(&from[..]).filter(|from| !from.is_empty()));
+            (is_inside, !from.is_empty() && *from <= *own.start(), own.start().clone())
+        } else {
+            (own.contains(from), !own.is_above(from), end_key(own))
+        };
+        // Clients of keyspaces end their scans with the keyspace.
+        let tenant = self.access.identity().and_then(|identity| identity.grant().tenant());
+        let goes_on = is_past && is_at(from, &near) && matches!(tenant, Some(Tenant::Prefix(_)));
+        if !(to.is_empty() || is_at(to, &far)) || !(begins_inside || goes_on) {
+            return check();
+        }
+        if goes_on {
+            *from = own_end.clone();
+        }
+        *to = own_end;
+        Ok(())
+    }
+
+    async fn now(&self) -> Result<Timestamp, Stop> {
+        let now = timeout(RETRY_TIMEOUT, self.storage.shared.cluster.timestamp()).await;
+        now.ok().and_then(Result::ok).ok_or_else(|| busy("placement does not respond"))
+    }
+
+    /// A status check that ends no transaction before it has expired.
+    async fn check_status(&self, asked: CheckTxnStatusRequest) -> Result<StoreResponse, Stop> {
+        let now = self.now().await?;
+        let age_ms = now.physical().saturating_sub(Timestamp(asked.lock_ts).physical());
+        let check = CheckTxnStatusRequest {
+            current_ts: now.0,
+            rollback_if_not_exist: asked.rollback_if_not_exist
+                && Duration::from_millis(age_ms) >= MIN_ABANDONED_AGE,
+            verify_is_primary: true,
+            force_sync_commit: false,
+            ..asked
+        };
+        // For such a client the store decides an expired async commit itself.
+        let caller = Caller { scans: ScanQuirk::StopsOrWraps, ..self.caller.clone() };
+        Ok(self.storage.serve(check.into(), caller).await?)
+    }
+
+    async fn clean_up(&self, cleanup: &CleanupRequest) -> Result<StoreResponse, Stop> {
+        let check = CheckTxnStatusRequest {
+            context: cleanup.context.clone(),
+            primary_key: cleanup.key.clone(),
+            lock_ts: cleanup.start_version,
+            rollback_if_not_exist: true,
+            ..Default::default()
+        };
+        let Reply::CheckTxnStatus(status) = self.check_status(check).await?.reply else {
+            unreachable!("a reply has the name of its request");
+        };
+        let locked = |lock| Box::new(KeyError { locked: Some(lock), ..Default::default() });
+        let response = CleanupResponse {
+            region_error: status.region_error,
+            error: status.error.or(status.lock_info.map(locked)),
+            commit_version: status.commit_version,
+        };
+        Ok(Reply::Cleanup(response).into())
+    }
+
+    async fn resolve(
+        &self,
+        context: Context,
+        asked: &ResolveLockRequest,
+    ) -> Result<StoreResponse, Stop> {
+        let txns = asked.txn_infos.iter().map(|info| info.txn).chain([asked.start_version]);
+        let mut search = LockSearch::new(context, txns, &asked.keys, &self.access);
+        let done = Reply::ResolveLock(ResolveLockResponse::default());
+        while let Some(locks) = self.next_locks(&mut search).await? {
+            let context = Some(search.context.clone());
+            let steps = if self.access.may_write() {
+                let keys = locks.into_iter().map(|lock| lock.key).collect();
+                vec![ResolveLockRequest { context, keys, ..asked.clone() }]
+            } else {
+                self.verified_resolutions(context, locks).await?
+            };
+            for step in steps {
+                let response = self.send(step).await?;
+                if response.reply != done {
+                    return Ok(response);
+                }
+            }
+        }
+        Ok(done.into())
+    }
+
+    /// Requests that end these locks as their primaries have ended.
+    async fn verified_resolutions(
+        &self,
+        context: Option<Context>,
+        locks: Vec<LockInfo>,
+    ) -> Result<Vec<ResolveLockRequest>, Stop> {
+        let mut transactions = BTreeMap::<_, Vec<Bytes>>::new();
+        // No read waits for a pessimistic lock.
+        for lock in locks.into_iter().filter(|lock| lock.lock_type() != Op::PessimisticLock) {
+            transactions.entry((lock.lock_version, lock.primary_lock)).or_default().push(lock.key);
+        }
+        let mut requests = Vec::new();
+        for ((start_version, primary_key), keys) in transactions {
+            // Without a present time, this changes nothing.
+            let check =
+                CheckTxnStatusRequest { primary_key, lock_ts: start_version, ..Default::default() };
+            let status =
+                timeout(RETRY_TIMEOUT, self.storage.shared.cluster.check_txn_status(check));
+            let status = status.await.ok().and_then(Result::ok);
+            let status =
+                status.ok_or_else(|| busy("the transaction's primary does not respond"))?;
+            if status.error.is_some() || status.lock_ttl != 0 {
+                return Err(Status::from(self.access.deny("may not end a live transaction")).into());
+            }
+            requests.push(ResolveLockRequest {
+                context: context.clone(),
+                start_version,
+                commit_version: status.commit_version,
+                keys,
+                ..Default::default()
+            });
+        }
+        Ok(requests)
+    }
+
+    async fn unlock(
+        &self,
+        context: Context,
+        asked: &PessimisticRollbackRequest,
+    ) -> Result<StoreResponse, Stop> {
+        let mut search = LockSearch::new(context, [asked.start_version], &[], &self.access);
+        let done = Reply::PessimisticRollback(PessimisticRollbackResponse::default());
+        while let Some(locks) = self.next_locks(&mut search).await? {
+            let keys = locks.into_iter().map(|lock| lock.key).collect();
+            let context = Some(search.context.clone());
+            let response =
+                self.send(PessimisticRollbackRequest { context, keys, ..asked.clone() }).await?;
+            if response.reply != done {
+                return Ok(response);
+            }
+        }
+        Ok(done.into())
+    }
+
+    /// The next locks of a search, at least one; `None` at its end.
+    async fn next_locks(&self, search: &mut LockSearch) -> Result<Option<Vec<LockInfo>>, Stop> {
+        while let Some(start_key) = search.next.take() {
+            let scan = ScanLockRequest {
+                context: Some(search.context.clone()),
+                max_version: search.txns.iter().copied().max().unwrap_or(0),
+                start_key,
+                end_key: search.end.clone(),
+                limit: LOCKS_PER_STEP,
+            };
+            let Reply::ScanLock(mut found) = self.send(scan).await?.reply else {
+                unreachable!("a reply has the name of its request");
+            };
+            match (found.region_error, found.error) {
+                (Some(error), _) => return Err(Stop::Region(error)),
+                (_, Some(error)) if error.locked.is_some() => {
+                    return Err(busy("a lock is in flight"));
+                }
+                (_, Some(error)) => return Err(Status::invalid_argument(error.abort).into()),
+                (None, None) => {}
+            }
+            let last = found.locks.last().filter(|_| found.locks.len() == LOCKS_PER_STEP as usize);
+            search.next = last.map(|last| successor(&last.key));
+            found.locks.retain(|lock| search.txns.contains(&lock.lock_version));
+            if !found.locks.is_empty() {
+                return Ok(Some(found.locks));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// A search for the locks of some transactions in one region.
+struct LockSearch {
+    context: Context,
+    txns: HashSet<u64>,
+    /// Where it goes on; `None` at its end.
+    next: Option<Bytes>,
+    end: Bytes,
+}
+
+impl LockSearch {
+    /// From the first to the last of `keys`. Without keys, among all that the caller may use.
+    fn new(
+        context: Context,
+        txns: impl IntoIterator<Item = u64>,
+        keys: &[Bytes],
+        access: &Access,
+    ) -> LockSearch {
+        let (next, end) = match (keys.iter().min().zip(keys.iter().max()), access.keys()) {
+            (Some((first, last)), _) => (Some(first.clone()), successor(last)),
+            (None, Some(own)) => {
+                let own = own.range(KeyKind::Txn);
+                (own.map(|own| own.start().clone()), own.map(end_key).unwrap_or_default())
+            }
+            (None, None) => (Some(Bytes::new()), Bytes::new()),
+        };
+        let context = Context { write_tag: None, ..context };
+        LockSearch { context, txns: txns.into_iter().collect(), next, end }
+    }
+}
+
+fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+/// A cycle of waits may pass through other tenants' keys.
+fn hide_foreign_keys(deadlock: &mut Deadlock, own: &KeyScope) {
+    let waits = deadlock.wait_chain.iter_mut().map(|wait| (&mut wait.key, &mut wait.key_hash));
+    for (key, hash) in waits.chain([(&mut deadlock.deadlock_key, &mut deadlock.deadlock_key_hash)])
+    {
+        if !own.contains(KeyKind::Txn, key) {
+            (*key, *hash) = (Bytes::new(), 0);
+        }
+    }
+}
