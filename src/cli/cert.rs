@@ -56,7 +56,7 @@ enum CertCommand {
         /// Adds a new CA, which signs from now on; the old one is trusted until `drop-old-ca`
         #[arg(long)]
         rotate: bool,
-        /// How long the CA is valid [default: 3650d]
+        /// How long the CA is valid [default: 10y]
         #[arg(long, value_name = "DURATION", value_parser = lifetime)]
         lifetime: Option<Duration>,
     },
@@ -130,7 +130,7 @@ struct IssueArguments {
     /// Writes to this folder, with everything else that the holder needs, and without the CA's key
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// How long the certificate is valid [default: 1825d, or as long as the CA]
+    /// How long the certificate is valid [default: 5y, or as long as the CA]
     #[arg(long, value_name = "DURATION", value_parser = lifetime)]
     lifetime: Option<Duration>,
     /// Replaces the certificate and key of this name
@@ -236,8 +236,11 @@ fn failure(message: String) -> CliError {
 fn lifetime(typed: &str) -> Result<Duration, String> {
     const LIFETIMES: std::ops::RangeInclusive<Duration> =
         Duration::from_secs(1)..=Duration::from_secs(36_525 * 86_400);
-    let parsed = parse_duration(typed).filter(|time| LIFETIMES.contains(time));
-    parsed.ok_or_else(|| "write a time from 1s up to 100 years, such as 12h or 365d".to_owned())
+    let years = ["years", "year", "y"].iter().find_map(|unit| typed.trim().strip_suffix(unit));
+    let years = years.and_then(|years| years.trim().parse::<u16>().ok());
+    let parsed = years.map(|years| Duration::from_secs(u64::from(years) * 365 * 86_400));
+    let parsed = parsed.or_else(|| parse_duration(typed)).filter(|time| LIFETIMES.contains(time));
+    parsed.ok_or_else(|| "write a time from 1s up to 100 years, such as 12h, 90d or 2y".to_owned())
 }
 
 /// A host in its canonical spelling. A port is dropped, because a certificate has none.
