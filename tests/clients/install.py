@@ -4,6 +4,7 @@ A missing toolchain or a failed download raises `Unavailable`, which the suite r
 A program that does not compile is a failure.
 """
 
+import functools
 import pathlib
 import re
 import shutil
@@ -29,6 +30,7 @@ def fetch(command: list[str], directory: pathlib.Path) -> str:
     return done.stdout
 
 
+@functools.cache
 def go_tests(cache: pathlib.Path, modfile: str, tags: str) -> pathlib.Path:
     """The test binary of `go/`, with the client version that `modfile` names."""
     source, binary = HERE / "go", cache / f"{modfile}.test"
@@ -57,6 +59,7 @@ def go_ycsb(cache: pathlib.Path) -> tuple[pathlib.Path, pathlib.Path]:
     return build / "go-ycsb", module / "workloads"
 
 
+@functools.cache
 def java(cache: pathlib.Path) -> list[str]:
     """The command that starts the program in `java/`."""
     build = cache / "java"

@@ -2,6 +2,7 @@
 
 Every program gets a new cluster, and asks for faults as `control.py` describes. A client that
 cannot be installed is reported as skipped. The exit status is 1 if anything failed.
+Clients whose names end with -tls get a cluster with mutual TLS.
 """
 
 import argparse
@@ -20,8 +21,10 @@ from collections.abc import Callable, Iterator
 
 import control
 import install
+import secure
 import ycsb
 from cluster import NODES, Cluster
+from secure_cluster import SecureCluster
 
 PROGRAM_TIMEOUT_SECONDS = 900
 
@@ -43,17 +46,34 @@ def program(*command: str | pathlib.Path) -> Callable[[Cluster], None]:
     def run(cluster: Cluster) -> None:
         with control.serve(cluster) as variables:
             environment = os.environ | variables
+            environment.pop("ESKER_CERTS_DIR", None)
+            if isinstance(cluster, SecureCluster):
+                environment["ESKER_CERTS_DIR"] = str(cluster.certs)
             subprocess.run(command, env=environment, timeout=PROGRAM_TIMEOUT_SECONDS, check=True)
 
     return run
 
 
-def go(options: Options, modfile: str = "go.mod", tags: str = "") -> Iterator[Test]:
+def go_tests(options: Options, modfile: str, tags: str) -> Iterator[Test]:
     binary = install.go_tests(options.cache, modfile, tags)
     flags = ["-test.v", f"-test.short={options.short}"]
     for name in subprocess.check_output([binary, "-test.list=."], text=True).split():
         if not (options.short and name.startswith("TestLong")):
             yield name, program(binary, f"-test.run=^{name}$", *flags)
+
+
+def go(options: Options, modfile: str = "go.mod", tags: str = "") -> Iterator[Test]:
+    return (test for test in go_tests(options, modfile, tags) if "Secure" not in test[0])
+
+
+def go_tls(options: Options, modfile: str = "go.mod", tags: str = "") -> Iterator[Test]:
+    for name, test in go_tests(options, modfile, tags):
+        if "Secure" in name or (name.endswith("UnderFaults") and not options.short):
+            yield name, test
+
+
+def go_2_0_4_tls(options: Options) -> Iterator[Test]:
+    return go_tls(options, "v2.0.4.mod", "v2.0.4")
 
 
 def go_2_0_4(options: Options) -> Iterator[Test]:
@@ -73,18 +93,39 @@ def python(options: Options) -> Iterator[Test]:
     yield "model", program(install.python(options.cache), install.HERE / "python_model.py")
 
 
+def tools(_: Options) -> Iterator[Test]:
+    yield "curl", secure.check_curl
+    yield "openssl s_client", secure.check_s_client
+
+
+def other_ca(_: Options) -> Iterator[Test]:
+    yield "certificates of OpenSSL", secure.check_other_ca
+
+
 CLIENTS: dict[str, Callable[[Options], Iterator[Test]]] = {
     "go": go,
     "go-2.0.4": go_2_0_4,
     "go-ycsb": go_ycsb,
     "java": java,
     "python": python,
+    "go-tls": go_tls,
+    "go-2.0.4-tls": go_2_0_4_tls,
+    "java-tls": java,
+    "tools-tls": tools,
+    "other-ca-tls": other_ca,
 }
 
 
 @contextlib.contextmanager
-def new_cluster(esker: str) -> Iterator[Cluster]:
-    with Cluster(esker) as cluster:
+def new_cluster(esker: str, client: str = "") -> Iterator[Cluster]:
+    if client == "other-ca-tls":
+        # The test makes the certificates, and starts the nodes.
+        with SecureCluster(esker, issue=False) as cluster:
+            yield cluster
+        return
+    with SecureCluster(esker) if client.endswith("-tls") else Cluster(esker) as cluster:
+        if isinstance(cluster, SecureCluster):
+            secure.issue_clients(cluster)
         cluster.start(*range(NODES))
         yield cluster
 
@@ -105,9 +146,9 @@ def run_client(client: str, esker: str, options: Options, only: str) -> Iterator
         print(f"clients: {client} {name}")
         began, outcome = time.monotonic(), "passed"
         try:
-            with new_cluster(esker) as cluster:
+            with new_cluster(esker, client) as cluster:
                 test(cluster)
-        except (AssertionError, subprocess.SubprocessError):
+        except (AssertionError, OSError, subprocess.SubprocessError):
             traceback.print_exc()
             outcome = "failed"
         yield outcome, f"{client} {name} ({time.monotonic() - began:.0f} s)"

@@ -3,6 +3,8 @@
 // ../suite runs each top-level test on a new cluster of three processes, and leaves out those
 // named TestLong… in its short form. go.mod names the newest client. v2.0.4.mod and the build tag
 // v2.0.4 select the old one; newest_test.go and oldest_test.go hold all that differs.
+//
+// Tests named TestSecure… get a cluster with TLS, and those named …UnderFaults get both kinds.
 package clients
 
 import (
@@ -32,6 +34,7 @@ const (
 var (
 	ctx       = context.Background()
 	placement = strings.Split(os.Getenv("ESKER_PLACEMENT"), ",")
+	scheme    = "http://"
 )
 
 func TestMain(m *testing.M) {
@@ -45,6 +48,16 @@ func TestMain(m *testing.M) {
 		panic(err)
 	}
 	log.ReplaceGlobals(logger, properties)
+	if certsDir != "" {
+		// The clients under test have the role client. Only an administrator makes keyspaces.
+		config.UpdateGlobal(func(c *config.Config) { c.Security = security("app") })
+		admin := security("admin")
+		settings, err := admin.ToTLSConfig()
+		if err != nil {
+			panic(err)
+		}
+		http.DefaultTransport, scheme = &http.Transport{TLSClientConfig: settings}, "https://"
+	}
 	os.Exit(m.Run())
 }
 
@@ -105,7 +118,7 @@ var (
 // newKeyspace creates a keyspace. The mode is 'r' for raw keys and 'x' for transactions.
 func newKeyspace(t *testing.T, name string, mode byte) space {
 	t.Helper()
-	text, err := post("http://"+placement[0]+"/pd/api/v2/keyspaces", fmt.Sprintf(`{"name": %q}`, name))
+	text, err := post(scheme+placement[0]+"/pd/api/v2/keyspaces", fmt.Sprintf(`{"name": %q}`, name))
 	check(t, err)
 	var created struct{ ID uint32 }
 	check(t, json.Unmarshal(text, &created))
@@ -124,6 +137,7 @@ func (s space) splitRoute(key string) string {
 
 func newRawClient(t *testing.T, s space, options ...rawkv.ClientOpt) *rawkv.Client {
 	t.Helper()
+	options = append(options, rawkv.WithSecurity(config.GetGlobalConfig().Security))
 	client, err := rawkv.NewClientWithOpts(ctx, placement, append(rawOptions(s), options...)...)
 	check(t, err)
 	t.Cleanup(func() { client.Close() })

@@ -21,11 +21,23 @@ final class Cluster {
   private final String placement = variable("ESKER_PLACEMENT");
   private final String control = variable("ESKER_CONTROL");
 
+  /** The folder of the clients' certificates; null for a plain cluster. */
+  private final String certs = System.getenv("ESKER_CERTS_DIR");
+
   private static String variable(String name) {
     return Objects.requireNonNull(System.getenv(name), name + " is not set; use make test-clients");
   }
 
+  boolean isSecure() {
+    return certs != null;
+  }
+
   TiSession connect(boolean raw, ApiVersion api) {
+    return connect(raw, api, "app");
+  }
+
+  /** With TLS, the session presents the certificate of {@code user}. */
+  TiSession connect(boolean raw, ApiVersion api, String user) {
     TiConfiguration settings =
         raw ? TiConfiguration.createRawDefault(placement) : TiConfiguration.createDefault(placement);
     settings.setApiVersion(api);
@@ -35,6 +47,12 @@ final class Cluster {
     settings.setRawKVWriteTimeoutInMS(OPERATION_TIMEOUT_MS);
     settings.setRawKVBatchReadTimeoutInMS(OPERATION_TIMEOUT_MS);
     settings.setRawKVBatchWriteTimeoutInMS(OPERATION_TIMEOUT_MS);
+    if (isSecure()) {
+      settings.setTlsEnable(true);
+      settings.setTrustCertCollectionFile(certs + "/ca.crt");
+      settings.setKeyCertChainFile(certs + "/client." + user + ".crt");
+      settings.setKeyFile(certs + "/client." + user + ".key");
+    }
     return TiSession.create(settings);
   }
 

@@ -41,6 +41,9 @@ public final class Main {
   }
 
   private void run(Random random, boolean full) throws Exception {
+    if (cluster.isSecure()) {
+      Rights.check(cluster);
+    }
     for (ApiVersion api : ApiVersion.values()) {
       workloads.add(new RawWorkload(cluster, api, random));
       workloads.add(new TxnWorkload(cluster, api, random));
