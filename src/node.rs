@@ -9,6 +9,7 @@ mod config;
 mod corruption;
 mod critical_task;
 pub(crate) mod descriptors;
+mod directory;
 pub(crate) mod health;
 pub(crate) mod migration;
 mod probes;

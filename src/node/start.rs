@@ -35,6 +35,7 @@ use tonic::service::Routes;
 use super::address::{self, Address};
 use super::config::Machine;
 use super::descriptors::{self, Share};
+use super::directory::ClusterDirectory;
 use super::migration::{self, Folder};
 use super::probes::ProbePort;
 use super::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption, critical_task};
@@ -219,6 +220,8 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     }
     let member_slot = members.clone();
     let member_slot = member_slot.map(|members| Arc::new(MemberSlot::new(members, dialer.clone())));
+    let lookups = ClusterDirectory::new(starting.client.clone(), member_slot.as_ref());
+    starting.guard.set_directory(lookups);
     serve(&mut starting, &directory, listener, share, member_slot.clone(), &builder);
     let (failed, member_failed) = oneshot::channel();
     if let (Some(members), Some(member), Some(member_slot)) = (members, member, member_slot) {

@@ -13,6 +13,7 @@
 //! | [`reads`] | time slices, threads and response quota for reads that take long or return much |
 //! | [`split`] | the request to split a region |
 //! | `boundaries`, `relay` | requests and replies of clients that know a region by rounded boundaries |
+//! | `restricted` | requests of tenants and read-only clients |
 //! | [`keys`] | under which key a client's key is stored |
 //! | [`target`] | which region a request is for, and what its client knows of that region |
 //! | [`error`] | why a request was not carried out, and how its client learns of that |
@@ -27,6 +28,7 @@ mod pairs;
 pub mod raw;
 pub mod reads;
 mod relay;
+mod restricted;
 pub mod split;
 mod sweep;
 pub mod target;
@@ -37,6 +39,7 @@ use std::sync::Arc;
 use esker_model::StoreId;
 use esker_raftstore::StoreHandle;
 use esker_rpc::admission::responses::ResponsePermit;
+use esker_rpc::auth::Access;
 use esker_rpc::service::{
     Caller, Procedure, Reply, Request, ResponseFuture, StoreResponse, StoreService,
 };
@@ -282,6 +285,15 @@ impl StoreService for Storage {
 
     fn remembers_writes(&self) -> bool {
         true
+    }
+
+    fn handle_restricted(
+        &self,
+        request: Request,
+        caller: Caller,
+        access: &Access,
+    ) -> ResponseFuture {
+        restricted::serve(self, request, caller, access)
     }
 
     fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
