@@ -21,6 +21,8 @@ pub const MAX_KEYSPACES: usize = 16_384;
 /// The highest id. An id has three bytes in a key, and the id after it has to fit as well, because the
 /// key space ends there.
 pub const MAX_KEYSPACE_ID: u32 = (1 << 24) - 2;
+/// The keys of this id hold the data of etcd's API. No key space gets it, or a higher one.
+const RESERVED_ID: u32 = (1 << 24) - 3;
 /// Characters of a name.
 pub const MAX_NAME_CHARS: usize = 64;
 /// Settings of one key space, and the bytes of each of their parts.
@@ -104,6 +106,15 @@ fn may_follow(from: KeyspaceState, to: KeyspaceState) -> bool {
             (from, to),
             (Enabled, Disabled) | (Disabled, Enabled | Archived) | (Archived, Tombstone)
         )
+}
+
+fn check_name(name: &str) -> Result<(), KeyspaceError> {
+    let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    if (1..=MAX_NAME_CHARS).contains(&name.len()) && name.bytes().all(is_fit) {
+        Ok(())
+    } else {
+        Err(KeyspaceError::BadName { name: name.chars().take(MAX_NAME_CHARS).collect() })
+    }
 }
 
 fn check_settings(settings: &HashMap<String, String>) -> Result<(), KeyspaceError> {
@@ -191,17 +202,13 @@ impl Keyspaces {
         config: HashMap<String, String>,
         now_s: i64,
     ) -> Result<KeyspaceMeta, KeyspaceError> {
-        let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        if !(1..=MAX_NAME_CHARS).contains(&name.len()) || !name.bytes().all(is_fit) {
-            let name = name.chars().take(MAX_NAME_CHARS).collect();
-            return Err(KeyspaceError::BadName { name });
-        }
+        check_name(name)?;
         if let Some(id) = self.by_name.get(name) {
             return Err(KeyspaceError::Exists { name: name.to_owned(), id: *id });
         }
         check_settings(&config)?;
         let id = self.by_id.last_key_value().map_or(DEFAULT_ID, |(id, _)| id + 1);
-        if self.by_id.len() >= MAX_KEYSPACES || id > MAX_KEYSPACE_ID {
+        if self.by_id.len() >= MAX_KEYSPACES || id >= RESERVED_ID {
             return Err(KeyspaceError::TooMany);
         }
         self.check_capacity(KeyspaceMeta {
@@ -212,6 +219,49 @@ impl Keyspaces {
             state_changed_at: now_s,
             config,
         })
+    }
+
+    /// Those key spaces of a backup that are to be stored, with their ids. One that exists under the same name and
+    /// id stays as it is, but for `DEFAULT`, which gets the settings that it lacks.
+    ///
+    /// # Errors
+    /// Why none is to be stored, for the user.
+    pub fn check_restore(&self, restored: Vec<KeyspaceMeta>) -> Result<Vec<KeyspaceMeta>, String> {
+        let mut all = Keyspaces::resume(self.from(DEFAULT_ID).cloned().collect());
+        let mut changed = Vec::new();
+        for mut keyspace in restored {
+            let (id, name) = (keyspace.id.unwrap_or(DEFAULT_ID), keyspace.name.clone());
+            let refused =
+                |why: String| format!("key space {name} with id {id} cannot be restored: {why}");
+            match (all.get(id), all.by_name.get(&name)) {
+                (Some(known), _) if known.name != name => {
+                    return Err(refused(format!("key space {} has that id here", known.name)));
+                }
+                (Some(known), _) if id == DEFAULT_ID => {
+                    keyspace.config.extend(known.config.clone());
+                    if keyspace.config == known.config {
+                        continue;
+                    }
+                    keyspace = KeyspaceMeta { config: keyspace.config, ..known.clone() };
+                }
+                (Some(_), _) => continue,
+                (None, Some(other)) => return Err(refused(format!("it has id {other} here"))),
+                (None, None) if id >= RESERVED_ID => {
+                    return Err(refused("the id is reserved".into()));
+                }
+                (None, None) if all.by_id.len() >= MAX_KEYSPACES => {
+                    return Err(refused(KeyspaceError::TooMany.to_string()));
+                }
+                (None, None) => {}
+            }
+            let checked = check_name(&name)
+                .and_then(|()| check_settings(&keyspace.config))
+                .and_then(|()| all.check_capacity(keyspace));
+            let keyspace = checked.map_err(|error| refused(error.to_string()))?;
+            all.put(keyspace.clone());
+            changed.push(keyspace);
+        }
+        Ok(changed)
     }
 
     /// A key space in another state, as it is to be stored. `None` if it is in that state.
@@ -289,6 +339,21 @@ mod tests {
             keyspaces.put(new);
         }
         keyspaces
+    }
+
+    #[test]
+    fn a_restore_keeps_ids_and_refuses_those_of_other_key_spaces() {
+        let backed_up: Vec<_> = with(&["one", "two"]).from(DEFAULT_ID).cloned().collect();
+        let only_two = with(&[]).check_restore(backed_up[2..].to_vec()).unwrap();
+        assert_eq!((only_two[0].name.as_str(), only_two[0].id), ("two", Some(2)));
+        assert_eq!(with(&["one"]).check_restore(backed_up.clone()).unwrap(), backed_up[2..]);
+        let refusal = |names: &[&str], restored: &[KeyspaceMeta]| {
+            with(names).check_restore(restored.to_vec()).unwrap_err()
+        };
+        assert!(refusal(&["other"], &backed_up).ends_with("key space other has that id here"));
+        assert!(refusal(&["two"], &backed_up[2..]).ends_with("it has id 1 here"));
+        let reserved = KeyspaceMeta { id: Some(RESERVED_ID), ..backed_up[1].clone() };
+        assert!(refusal(&[], &[reserved]).ends_with("the id is reserved"));
     }
 
     #[test]

@@ -36,6 +36,7 @@ use tracing::debug;
 use self::gc_state::GcState;
 use self::upgrade_state::UpgradeState;
 pub use self::write_lock::WriteGuard;
+use crate::backup::BackupState;
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
 use crate::global_config::GlobalConfig;
@@ -109,6 +110,7 @@ pub struct Facts {
     pub external_timestamp: u64,
     pub keyspaces: Keyspaces,
     pub global_config: GlobalConfig,
+    pub backup: BackupState,
     /// Counts changes of the key spaces and of the settings, for those who watch them.
     pub changes: watch::Sender<u64>,
 }

@@ -30,10 +30,12 @@
 //! | [`tso::clock_guard`] | how time goes on in timestamps, whatever the clocks do | none |
 //! | [`keyspaces`], [`global_config`], [`etcd`] | the key spaces, and the settings and pairs that clients share | none |
 //! | [`gc`] | how far automatic garbage collection may go, and when | none |
+//! | [`backup`] | the last backup, unfinished restores, deleted ranges and holds on merges | none |
 //! | [`state`] | what is durable, and the key space that it is in | behind a trait |
 //! | [`leader`] | one leader term: loads, keeps windows, schedules, ends | yes |
 //! | [`server`] | gRPC and HTTP | yes |
 
+pub mod backup;
 pub mod cluster;
 pub mod etcd;
 pub mod gc;

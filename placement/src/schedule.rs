@@ -53,6 +53,7 @@ use esker_model::{
 };
 
 use self::tuning::Tuning;
+use crate::backup::MergeHolds;
 use crate::map::{Liveness, RegionMap, Store, StoreConfig, StoreHealth, StoreMap, StoreState};
 use crate::operator::{OperatorKind, OperatorSet};
 use crate::rules::{ChosenReplicas, Rule, Rules};
@@ -117,6 +118,8 @@ pub struct ScheduleConfig {
     pub low_space_permille: u64,
     /// What users have decided of the schedulers and the stores.
     pub tuning: Tuning,
+    /// The ranges in which restores keep small regions from being merged.
+    pub merge_holds: MergeHolds,
 }
 
 impl Default for ScheduleConfig {
@@ -149,6 +152,7 @@ impl Default for ScheduleConfig {
             region_max: 144 << 20,
             low_space_permille: 950,
             tuning: Tuning::default(),
+            merge_holds: MergeHolds::default(),
         }
     }
 }

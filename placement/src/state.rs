@@ -3,15 +3,17 @@
 //!
 //! Durable are the cluster's id and version, whether it is bootstrapped, the stores, the bounds of the windows of
 //! ids and timestamps, the GC safe points, the rules for replicas, how many replicas operators have chosen for some
-//! regions, what users have decided of the schedulers, the key spaces, and the settings and pairs that clients
-//! share. Heartbeats are not durable. Of the regions there are [`records`], on which nothing depends: see
+//! regions, what users have decided of the schedulers, the key spaces, the settings and pairs that clients
+//! share, and the state of [`crate::backup`].
+//!
+//! Heartbeats are not durable. Of the regions there are [`records`], on which nothing depends: see
 //! [`crate::map`].
 
 pub mod records;
 
 use bytes::Bytes;
 use esker_model::{ClusterVersion, MemberId};
-use esker_rpc::proto::{esker as wire, keyspacepb, metapb, mvccpb};
+use esker_rpc::proto::{bulkpb, esker as wire, keyspacepb, metapb, mvccpb};
 use futures_util::future::BoxFuture;
 use prost::Message;
 use thiserror::Error;
@@ -142,6 +144,7 @@ const KEYSPACE: &[u8] = b"pd/keyspace/";
 const CONFIG_REVISION: &[u8] = b"pd/global_config/revision";
 const CONFIG_ITEM: &[u8] = b"pd/global_config/item/";
 const ETCD_PAIR: &[u8] = b"pd/etcd/";
+const BACKUP: &[u8] = b"pd/backup";
 
 /// The prefix under which the cluster's id alone is found.
 pub const CLUSTER_ID_PREFIX: &[u8] = CLUSTER_ID;
@@ -232,6 +235,7 @@ pub struct DurableState {
     pub config_revision: u64,
     /// What clients have put by etcd's protocol.
     pub etcd: Vec<mvccpb::KeyValue>,
+    pub backup: bulkpb::State,
 }
 
 /// One durable fact to be written.
@@ -260,6 +264,7 @@ pub enum Fact {
     /// `None` for a setting that is gone.
     ConfigItem(String, Option<Bytes>),
     EtcdPair(mvccpb::KeyValue),
+    Backup(bulkpb::State),
 }
 
 impl Fact {
@@ -304,6 +309,7 @@ impl Fact {
             }
             Self::ConfigRevision(revision) => put(CONFIG_REVISION, &revision.to_be_bytes()),
             Self::EtcdPair(pair) => put(&[ETCD_PAIR, &pair.key].concat(), &pair.encode_to_vec()),
+            Self::Backup(state) => put(BACKUP, &state.encode_to_vec()),
             Self::ConfigItem(name, value) => {
                 let key = [CONFIG_ITEM, name.as_bytes()].concat();
                 match value {
@@ -364,6 +370,10 @@ impl DurableState {
             GC_HISTORY_START => self.gc_history_start = Some(number(payload)?),
             RULES => {
                 self.rules = wire::PlacementRules::decode(Bytes::copy_from_slice(payload))
+                    .map_err(|error| error.to_string())?;
+            }
+            BACKUP => {
+                self.backup = bulkpb::State::decode(Bytes::copy_from_slice(payload))
                     .map_err(|error| error.to_string())?;
             }
             EXTERNAL_TIMESTAMP => self.external_timestamp = number(payload)?,
@@ -499,6 +509,7 @@ mod tests {
             global_config: vec![(setting, value)],
             config_revision: 12,
             etcd: vec![pair],
+            backup: bulkpb::State::default(),
         };
         assert_eq!(DurableState::decode(pairs), Ok(expected));
     }

@@ -22,6 +22,9 @@ use esker_model::RegionId;
 use esker_raftstore::{RequestError, SizeScanError, StoreError};
 use esker_rpc::admission::responses::QuotaExhausted;
 use esker_rpc::convert::Malformed;
+use esker_rpc::proto::bulkpb::{
+    ExportResponse, IngestResponse, RawExportResponse, RawIngestResponse, RawPinResponse,
+};
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::ScanQuirk;
@@ -233,6 +236,11 @@ refusable! {
         MvccGetByKeyResponse,
         MvccGetByStartTsResponse,
         GetLockWaitInfoResponse,
+        ExportResponse,
+        IngestResponse,
+        RawExportResponse,
+        RawIngestResponse,
+        RawPinResponse,
     }
     no_text {
         RawBatchGetResponse,

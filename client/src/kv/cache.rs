@@ -19,7 +19,7 @@ pub const MAX_CACHED_REGIONS: usize = 1 << 16;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Route {
     pub(crate) region: Region,
-    pub(super) leader: Peer,
+    pub(crate) leader: Peer,
     /// Peers in a row that could not be reached since placement was last asked.
     failures: usize,
     /// When a peer first said that the region has no leader, and when one last did.

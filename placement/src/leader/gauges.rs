@@ -76,6 +76,7 @@ impl LeaderState {
         self.sample_stores(&mut samples);
         self.sample_regions(&mut samples).await;
         self.sample_gc(&mut samples).await;
+        self.sample_backup(&mut samples).await;
         samples
     }
 
@@ -126,6 +127,18 @@ impl LeaderState {
         }
         samples.set("esker_cluster_regions_unavailable", unavailable as f64);
         samples.set("esker_cluster_regions_under_replicated", under_replicated as f64);
+    }
+
+    async fn sample_backup(&self, samples: &mut Samples) {
+        let Ok(facts) = tokio::time::timeout(FACTS_TIMEOUT, self.facts.lock()).await else {
+            return;
+        };
+        samples.set("esker_restores_unfinished", facts.backup.restores().len() as f64);
+        // A cluster that has never been backed up has no age, and sets off no alert.
+        if let Some(last) = facts.backup.last_backup() {
+            let age_ms = self.time_ms().saturating_sub(Timestamp(last.ts).physical());
+            samples.set("esker_backup_age_seconds", age_ms as f64 / 1e3);
+        }
     }
 
     async fn sample_gc(&self, samples: &mut Samples) {

@@ -17,6 +17,7 @@ use super::gauges::Publisher;
 use super::gc_state::GcState;
 use super::upgrade_state::UpgradeState;
 use super::{Counters, Facts, LeaderState, region_cache, tombstones};
+use crate::backup::BackupState;
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
 use crate::gc::AutoGc;
@@ -226,6 +227,7 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
             external_timestamp: durable.external_timestamp,
             keyspaces: Keyspaces::resume(durable.keyspaces),
             global_config: GlobalConfig::resume(durable.global_config, durable.config_revision),
+            backup: BackupState::resume(durable.backup),
             changes: watch::Sender::new(0),
         })),
         etcd: Arc::new(EtcdPairs::resume(durable.etcd).into()),

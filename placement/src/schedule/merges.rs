@@ -283,7 +283,8 @@ pub fn small_neighbours(
 }
 
 /// Whether a region has had its range for long, was not in use lately, and was neither to be merged in
-/// vain nor changed by a user lately. A leader of placement knows that only of its own time.
+/// vain nor changed by a user lately. A leader of placement knows that only of its own time. A region that
+/// is being restored is not settled.
 fn is_settled(view: &View<'_>, report: &RegionReport) -> bool {
     let (region, cooldown_ms) = (report.region.id, view.config.merge_cooldown_ms);
     let is_past = |time, for_ms| view.now.millis_since(time) >= for_ms;
@@ -293,7 +294,9 @@ fn is_settled(view: &View<'_>, report: &RegionReport) -> bool {
     });
     // Its leader may have moved since.
     let last = view.operators.last_settled(region);
-    is_quiet && last.is_none_or(|last| is_past(last.at, cooldown_ms))
+    is_quiet
+        && last.is_none_or(|last| is_past(last.at, cooldown_ms))
+        && !view.config.merge_holds.holds(&report.region.range, view.now)
 }
 
 #[cfg(test)]

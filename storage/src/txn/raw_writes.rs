@@ -35,7 +35,7 @@ const SHARDS: usize = 32;
 const EARLY_SLOTS: usize = 1 << 12;
 
 /// Of a raw request only so many keys are looked up. A client that is mistaken is so in all of them.
-pub(super) const MAX_KEYS_LOOKED_UP: usize = 16;
+pub(crate) const MAX_KEYS_LOOKED_UP: usize = 16;
 
 #[derive(Default)]
 struct InFlight {

@@ -1,0 +1,415 @@
+//! Bulk export and ingest, and the cluster's part in backup and restore. All of it needs the admin role.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `export` | committed versions of transactional keys, at or between timestamps |
+//! | `raw` | raw pairs, from one view of each region or one cut of the cluster |
+//! | `ingest` | many writes at once, through Raft |
+//! | `regions` | the parts of a range, and splits before a load |
+//! | `state` | what placement keeps: metadata, deleted ranges, the last backup, unfinished restores |
+//!
+//! Transactional keys are those of clients, with the prefix of their keyspace. Raw keys are *stored* keys: those of a
+//! keyspace are in memcomparable form. [`keyspace_range`] gives either range.
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use esker_client::bulk::{BulkClient, BulkError, KeyModes, Space, Versions};
+//! use esker_model::KeyRange;
+//!
+//! # async fn example(from: BulkClient, to: BulkClient) -> Result<(), BulkError> {
+//! // Copies a snapshot of one cluster's transactional keys into another.
+//! let at = from.txn().timestamp().await?;
+//! from.placement().set_gc_barrier("copy", at, Duration::from_secs(3_600)).await?;
+//! let mut export = from.export_txn(KeyRange::all(), Versions::At(at));
+//! while let Some(entries) = export.next().await? {
+//!     to.ingest(Space::Txn, entries, KeyModes::Check).await?;
+//! }
+//! from.placement().delete_gc_barrier("copy").await?;
+//! # Ok(())
+//! # }
+//! ```
+
+mod export;
+mod ingest;
+mod raw;
+mod regions;
+mod state;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::limits::KEYS_TOP;
+use esker_model::{Feature, FeatureGate, KeyRange, Timestamp, memcomparable};
+use esker_rpc::backoff::Backoff;
+use esker_rpc::convert::end_key;
+use esker_rpc::display_key;
+use esker_rpc::proto::bulkpb;
+use esker_rpc::proto::esker::KeyBounds;
+use esker_rpc::proto::kvrpcpb::LockInfo;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::{ClientError, waited_since};
+use crate::{KvClient, PlacementClient, TxnClient};
+
+pub use export::{TxnExport, Versions};
+pub use ingest::KeyModes;
+pub use raw::{RawCut, RawView};
+pub use regions::MergeHold;
+pub use state::{BackupStatus, Bypass, LastBackup, Metadata, UnfinishedRestore};
+
+/// The size of a chunk of an export, unless [`BulkClient::with_chunk_bytes`] sets another.
+const DEFAULT_CHUNK_BYTES: u32 = 1 << 20;
+
+/// How long the cluster version is waited for. It advances shortly after the last node has been upgraded.
+const FEATURE_TIMEOUT: Duration = Duration::from_secs(3);
+const FEATURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often what expires is renewed. Pins last 30 s, and holds on merges a minute.
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The waits for the locks of transactions that are alive.
+const MIN_LOCK_BACKOFF: Duration = Duration::from_millis(1);
+const MAX_LOCK_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Why a bulk operation failed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BulkError {
+    /// A request failed, as that of any client may.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+
+    /// Garbage collection has passed a timestamp that was to be read.
+    #[error(
+        "timestamp {} is too old: versions up to the GC safe point {} may be gone",
+        at.0, safe_point.0
+    )]
+    TooOld {
+        /// The earliest timestamp of the request.
+        at: Timestamp,
+        /// The safe point.
+        safe_point: Timestamp,
+    },
+
+    /// A store no longer has a view of raw keys. What was read of it is not consistent with any other.
+    #[error("a view of the raw keys was lost: {reason}")]
+    ViewLost {
+        /// What became of the store.
+        reason: String,
+    },
+
+    /// Some node of the cluster runs a release without these operations.
+    #[error("{reason}")]
+    Unsupported {
+        /// The cluster version, and what to do.
+        reason: String,
+    },
+
+    /// The operation is not possible as it was asked for.
+    #[error("{reason}")]
+    Declined {
+        /// Why, for the user.
+        reason: String,
+    },
+}
+
+/// A version of a transactional key, or a raw pair.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Entry {
+    /// The key.
+    pub key: Bytes,
+    /// `None` for a deletion.
+    pub value: Option<Bytes>,
+    /// When an exported version was committed. Zero for a raw pair. An ingest ignores it.
+    pub commit_ts: Timestamp,
+    /// When a raw pair expires, in seconds since 1970.
+    pub expires_at_s: Option<u64>,
+}
+
+impl Entry {
+    /// A key with a value.
+    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Entry {
+        Entry { value: Some(value.into()), ..Entry::delete(key) }
+    }
+
+    /// The deletion of a key.
+    pub fn delete(key: impl Into<Bytes>) -> Entry {
+        Entry { key: key.into(), value: None, commit_ts: Timestamp::ZERO, expires_at_s: None }
+    }
+
+    /// The same with this commit timestamp.
+    #[must_use]
+    pub fn with_commit_ts(self, commit_ts: Timestamp) -> Entry {
+        Entry { commit_ts, ..self }
+    }
+
+    /// The same with this expiry.
+    #[must_use]
+    pub fn with_expiry(self, expires_at_s: Option<u64>) -> Entry {
+        Entry { expires_at_s, ..self }
+    }
+
+    fn from_wire(entry: bulkpb::Entry) -> Entry {
+        Entry {
+            key: entry.key,
+            value: (!entry.is_deleted).then_some(entry.value),
+            commit_ts: Timestamp(entry.commit_ts),
+            expires_at_s: Some(entry.expires_at_s).filter(|at_s| *at_s != 0),
+        }
+    }
+
+    fn into_wire(self) -> bulkpb::Entry {
+        bulkpb::Entry {
+            key: self.key,
+            is_deleted: self.value.is_none(),
+            value: self.value.unwrap_or_default(),
+            commit_ts: 0,
+            // On the wire zero means never.
+            expires_at_s: self.expires_at_s.map_or(0, |at_s| at_s.max(1)),
+        }
+    }
+}
+
+/// A column family of raw keys. Most clients use only the default one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Family {
+    /// `default`.
+    Default,
+    /// `lock`.
+    Lock,
+    /// `write`.
+    Write,
+}
+
+impl Family {
+    /// In the order in which a [`RawView`] returns them.
+    pub const ALL: [Family; 3] = [Family::Default, Family::Lock, Family::Write];
+
+    /// As clients name it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Family::Default => "default",
+            Family::Lock => "lock",
+            Family::Write => "write",
+        }
+    }
+
+    fn to_wire(self) -> i32 {
+        let family = match self {
+            Family::Default => bulkpb::Family::Default,
+            Family::Lock => bulkpb::Family::Lock,
+            Family::Write => bulkpb::Family::Write,
+        };
+        family.into()
+    }
+}
+
+/// One ordered map of keys. The same key may be in several.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Space {
+    /// The keys of transactions.
+    Txn,
+    /// The raw keys of one column family.
+    Raw(Family),
+}
+
+impl Space {
+    /// Together they have all data of a cluster.
+    pub const ALL: [Space; 4] = [
+        Space::Txn,
+        Space::Raw(Family::Default),
+        Space::Raw(Family::Lock),
+        Space::Raw(Family::Write),
+    ];
+
+    /// A bound as it is compared with those of regions.
+    fn stored(self, bound: &Bytes) -> Bytes {
+        if self == Space::Txn && !bound.is_empty() {
+            memcomparable::encode(bound)
+        } else {
+            bound.clone()
+        }
+    }
+
+    fn stored_range(self, range: &KeyRange) -> KeyRange {
+        KeyRange::new(self.stored(range.start()), range.end().map(|end| self.stored(end)))
+            .expect("encoding keeps the order of keys")
+    }
+}
+
+/// The keys of the keyspace with this id, which has up to 24 bits.
+pub fn keyspace_range(id: u32, space: Space) -> KeyRange {
+    let mode = if space == Space::Txn { b'x' } else { b'r' };
+    let first = (u32::from(mode) << 24) | (id & 0x00ff_ffff);
+    let [start, end] = [first, first + 1].map(|prefix| match space {
+        Space::Txn => Bytes::copy_from_slice(&prefix.to_be_bytes()),
+        Space::Raw(_) => memcomparable::encode(&prefix.to_be_bytes()),
+    });
+    KeyRange::new(start, Some(end)).expect("the next prefix is above this one")
+}
+
+/// A client for bulk operations. Cheap to clone: clones share the cache and the connections.
+///
+/// Each request has the deadline of the [`KvClient`] below it, and follows splits, merges and new leaders.
+#[derive(Clone)]
+pub struct BulkClient {
+    txn: TxnClient,
+    chunk_bytes: u32,
+    /// The cluster version was found to allow these operations.
+    is_supported: Arc<AtomicBool>,
+}
+
+impl BulkClient {
+    /// A client that reaches the cluster as `txn` does.
+    pub fn new(txn: TxnClient) -> Self {
+        BulkClient { txn, chunk_bytes: DEFAULT_CHUNK_BYTES, is_supported: Arc::default() }
+    }
+
+    /// The same client with exports in chunks of about this size: 1 MiB by default, and 4 MiB at most. A chunk has
+    /// at least one whole entry.
+    #[must_use]
+    pub fn with_chunk_bytes(self, chunk_bytes: u32) -> Self {
+        BulkClient { chunk_bytes, ..self }
+    }
+
+    /// The client for transactions and timestamps.
+    pub fn txn(&self) -> &TxnClient {
+        &self.txn
+    }
+
+    /// The client of placement.
+    pub fn placement(&self) -> &PlacementClient {
+        self.kv().placement()
+    }
+
+    fn kv(&self) -> &KvClient {
+        self.txn.kv()
+    }
+
+    /// The first key of a range that has a value now; `None` if the range is empty.
+    pub async fn first_key(
+        &self,
+        space: Space,
+        range: KeyRange,
+    ) -> Result<Option<Bytes>, BulkError> {
+        let client = self.clone().with_chunk_bytes(1);
+        let Space::Raw(family) = space else {
+            let snapshot = self.txn.snapshot(self.txn.timestamp().await?);
+            let mut export = client.export_txn(range, Versions::At(snapshot.timestamp()));
+            while let Some(entries) = export.next().await? {
+                if let Some(first) = entries.into_iter().next() {
+                    return Ok(Some(first.key));
+                }
+            }
+            return Ok(None);
+        };
+        client.first_raw_key(family, range).await
+    }
+
+    /// Checks that every node of the cluster serves bulk operations, and records deleted ranges.
+    async fn check_supported(&self) -> Result<(), BulkError> {
+        let until = Instant::now() + FEATURE_TIMEOUT;
+        while !self.is_supported.load(Relaxed) {
+            let version = self.placement().cluster_version().await?.version;
+            match FeatureGate::new(version).require(Feature::BulkTransfer) {
+                Ok(()) => self.is_supported.store(true, Relaxed),
+                Err(_) if Instant::now() < until => sleep(FEATURE_POLL_INTERVAL).await,
+                Err(refusal) => return Err(BulkError::Unsupported { reason: refusal.to_string() }),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn bounds(range: &KeyRange) -> KeyBounds {
+    KeyBounds { start_key: range.start().clone(), end_key: end_key(range) }
+}
+
+/// The end of a region, unless no key can lie behind it.
+fn inner_bound(end: &Bytes) -> Option<&Bytes> {
+    Some(end).filter(|end| !end.is_empty() && end[..] < KEYS_TOP[..])
+}
+
+/// How long an operation has been kept from making progress by locks.
+struct LockWait {
+    since: Instant,
+    backoff: Backoff,
+}
+
+impl LockWait {
+    fn new() -> Self {
+        LockWait {
+            since: Instant::now(),
+            backoff: Backoff::new(MIN_LOCK_BACKOFF, MAX_LOCK_BACKOFF),
+        }
+    }
+
+    /// Resolves locks for a reader at a timestamp, or for a writer, and pauses.
+    /// Returns the transactions whose locks the reader may pass.
+    async fn resolve(
+        &mut self,
+        client: &TxnClient,
+        locks: Vec<LockInfo>,
+        reader: Option<Timestamp>,
+    ) -> Result<Vec<u64>, ClientError> {
+        if let Some(lock) = locks.first().filter(|_| self.since.elapsed() >= client.kv().deadline) {
+            return Err(ClientError::LockWaitTimeout {
+                key: display_key(&lock.key),
+                other: Timestamp(lock.lock_version),
+                waited: waited_since(self.since),
+            });
+        }
+        let passed = client.resolve_for_bulk(locks, reader).await?;
+        // Also when all have ended: a lock in a store's memory stays for as long as its write takes.
+        sleep(self.backoff.step()).await;
+        Ok(passed)
+    }
+}
+
+/// Keeps something from expiring until this is dropped.
+struct Renewal {
+    _dropped: oneshot::Sender<()>,
+}
+
+impl Renewal {
+    /// Calls `send` with false at every interval, and with true after the drop.
+    fn spawn<F>(send: impl Fn(bool) -> F + Send + 'static) -> Renewal
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (_dropped, mut ended) = oneshot::channel();
+        tokio::spawn(async move {
+            loop {
+                let is_dropped = timeout(RENEW_INTERVAL, &mut ended).await.is_ok();
+                let sent = send(is_dropped);
+                sent.await;
+                if is_dropped {
+                    return;
+                }
+            }
+        });
+        Renewal { _dropped }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_keyspace_has_plain_transactional_bounds_and_encoded_raw_ones() {
+        let txn = keyspace_range(0x0102, Space::Txn);
+        assert_eq!(
+            (&txn.start()[..], &txn.end().unwrap()[..]),
+            (&b"x\0\x01\x02"[..], &b"x\0\x01\x03"[..])
+        );
+        let raw = keyspace_range(0x0102, Space::Raw(Family::Lock));
+        assert!(raw.contains(&memcomparable::encode(b"r\0\x01\x02\xff\xff\xff\xff\xff")));
+        assert!(!raw.contains(&memcomparable::encode(b"r\0\x01\x03")));
+    }
+}

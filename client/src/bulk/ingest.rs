@@ -1,0 +1,126 @@
+//! The ingest of many keys: ordinary log entries of about 256 KiB, for several regions at a time.
+
+use bytes::Bytes;
+use esker_rpc::proto::bulkpb::{self, IngestRequest, RawIngestRequest};
+
+use super::{BulkClient, BulkError, Entry, Family, LockWait, Space};
+use crate::error::ClientError;
+
+/// Bytes that share one deadline: as many as are in flight together.
+const MAX_ROUND_BYTES: usize = 4 << 20;
+
+/// What an entry counts for beside its key and value. It bounds the keys of one request.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
+
+/// How often raw entries are sent anew when their region cannot tell whether it has them.
+const MAX_RAW_ROUNDS: usize = 4;
+
+/// Whether an ingest checks that no key is both raw and transactional.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyModes {
+    /// A key that has a value of the other kind is refused, as it is by a put.
+    Check,
+    /// For data that was in a cluster as it is.
+    Ignore,
+}
+
+fn key(entry: &bulkpb::Entry) -> &Bytes {
+    &entry.key
+}
+
+fn size(entry: &bulkpb::Entry) -> usize {
+    entry.key.len() + entry.value.len() + ENTRY_OVERHEAD_BYTES
+}
+
+impl BulkClient {
+    /// Writes entries in any order. Of those with the same key the last one counts. A few MiB a call are fastest.
+    ///
+    /// The call is not atomic, and may be repeated. Transactional entries become ordinary versions at fresh
+    /// timestamps. They wait for the locks of transactions, and overwrite whatever those have committed.
+    ///
+    /// # Errors
+    /// After any error some of the entries may be written, also later.
+    pub async fn ingest(
+        &self,
+        space: Space,
+        entries: Vec<Entry>,
+        modes: KeyModes,
+    ) -> Result<(), BulkError> {
+        self.check_supported().await?;
+        let mut entries: Vec<_> = entries.into_iter().rev().map(Entry::into_wire).collect();
+        entries.sort_by(|a, b| a.key.cmp(&b.key));
+        entries.dedup_by(|earlier, last| earlier.key == last.key);
+        let (ignores_key_modes, mut entries) = (modes == KeyModes::Ignore, entries.into_iter());
+        loop {
+            let (mut round, mut bytes) = (Vec::new(), 0);
+            while bytes < MAX_ROUND_BYTES
+                && let Some(entry) = entries.next()
+            {
+                bytes += size(&entry);
+                round.push(entry);
+            }
+            match space {
+                _ if round.is_empty() => return Ok(()),
+                Space::Txn => self.ingest_txn(round, ignores_key_modes).await?,
+                Space::Raw(family) => self.ingest_raw(family, round, ignores_key_modes).await?,
+            }
+        }
+    }
+
+    async fn ingest_txn(
+        &self,
+        mut left: Vec<bulkpb::Entry>,
+        ignores_key_modes: bool,
+    ) -> Result<(), BulkError> {
+        // All attempts have the same start, by which a store knows the keys that it has written. The snapshot
+        // keeps automatic garbage collection from passing it.
+        let (mut start, mut wait) =
+            (self.txn.snapshot(self.txn.timestamp().await?), LockWait::new());
+        while !left.is_empty() {
+            let start_ts = start.timestamp().0;
+            let request =
+                |entries| IngestRequest { context: None, entries, start_ts, ignores_key_modes };
+            let sent = self.kv().fan_out(std::mem::take(&mut left), key, size, request).await;
+            if let Some(error) = sent.error {
+                return Err(error.into());
+            }
+            let (mut locks, mut is_too_old) = (Vec::new(), false);
+            for (part, response) in sent.completed {
+                if response.locks.is_empty() && response.safe_point == 0 {
+                    wait = LockWait::new();
+                    continue;
+                }
+                is_too_old |= response.safe_point != 0;
+                locks.extend(response.locks);
+                left.extend(part.items);
+            }
+            if is_too_old {
+                start = self.txn.snapshot(self.txn.timestamp().await?);
+            }
+            if !locks.is_empty() {
+                wait.resolve(&self.txn, locks, None).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn ingest_raw(
+        &self,
+        family: Family,
+        entries: Vec<bulkpb::Entry>,
+        ignores_key_modes: bool,
+    ) -> Result<(), BulkError> {
+        let family = family.to_wire();
+        let request =
+            |entries| RawIngestRequest { context: None, entries, family, ignores_key_modes };
+        let mut rounds = 1;
+        loop {
+            match self.kv().fan_out(entries.clone(), key, size, request).await.error {
+                None => return Ok(()),
+                // A tag is known to one region only, and the keys may be in others by now.
+                Some(ClientError::OutcomeUnknown { .. }) if rounds < MAX_RAW_ROUNDS => rounds += 1,
+                Some(error) => return Err(error.into()),
+            }
+        }
+    }
+}

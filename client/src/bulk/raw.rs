@@ -1,0 +1,361 @@
+//! The export of raw pairs, which have no versions: from views that the stores pin.
+//!
+//! A [`RawView`] is one region at one moment. A [`RawCut`] is all regions at the same moment: every store holds new
+//! raw writes back, and when all do, each pins views of the regions that it leads and lets the writes go on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::{KeyRange, StoreId};
+use esker_rpc::backoff::Backoff;
+use esker_rpc::convert::key_range;
+use esker_rpc::display_key;
+use esker_rpc::proto::bulkpb::raw_pin_request::Step;
+use esker_rpc::proto::bulkpb::{RawExportRequest, RawExportResponse, RawPinRequest};
+use esker_rpc::proto::esker::KeyBounds;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::{BulkClient, BulkError, Entry, Family, Renewal, bounds, inner_bound};
+use crate::KvClient;
+use crate::error::{ClientError, waited_since};
+use crate::kv::{At, NoResponse, RegionRequest, Route};
+
+/// How long a store may take to respond.
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same while other stores are paused. A pause ends by itself after 800 ms.
+const PAUSE_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// How long the store of a single view may be unreachable. Then it is faster to read the region again elsewhere.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The waits between two attempts at a cut, each of which may hold writes up, and between two at a chunk.
+const CUT_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
+const CHUNK_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+
+/// The raw pairs of a part of one region, as they were at one moment. Its store keeps them until this is dropped.
+pub struct RawView {
+    client: BulkClient,
+    range: KeyRange,
+    remainder: Option<KeyRange>,
+    store: StoreId,
+    pin: u64,
+    /// A chunk that came with the view.
+    first: Option<(Family, Vec<Entry>)>,
+    /// Where the next chunk begins.
+    position: Option<(Family, Bytes)>,
+    unreachable_timeout: Duration,
+    _renewal: Option<Arc<Renewal>>,
+}
+
+/// The raw pairs of a range as they were at one moment in all regions: see [`BulkClient::raw_cut`]. Cheap to clone.
+#[derive(Clone)]
+pub struct RawCut {
+    client: BulkClient,
+    pin: u64,
+    /// The pinned regions, in the order of their keys.
+    regions: Arc<[(KeyRange, StoreId)]>,
+    renewal: Arc<Renewal>,
+}
+
+/// The part of a range up to the end of a region, and the part behind it.
+fn divide(range: &KeyRange, region_end: Option<&Bytes>) -> (KeyRange, Option<KeyRange>) {
+    let end = region_end.and_then(inner_bound).filter(|end| range.contains(end));
+    let Some(Ok(part)) = end.map(|end| KeyRange::new(range.start().clone(), Some(end.clone())))
+    else {
+        return (range.clone(), None);
+    };
+    (part, end.and_then(|end| range.intersection(&KeyRange::from(end.clone()))))
+}
+
+/// The first key of a range that none of these sorted regions holds.
+fn first_gap(regions: &[(KeyRange, StoreId)], range: &KeyRange) -> Option<Bytes> {
+    let mut left = Some(range.clone());
+    while let Some(range) = left {
+        let Some((region, _)) = holder(regions, range.start()) else {
+            return Some(range.start().clone());
+        };
+        left = divide(&range, region.end()).1;
+    }
+    None
+}
+
+fn holder<'a>(regions: &'a [(KeyRange, StoreId)], key: &Bytes) -> Option<&'a (KeyRange, StoreId)> {
+    let above = regions.partition_point(|(region, _)| region.start() <= key);
+    regions[..above].last().filter(|(region, _)| region.contains(key))
+}
+
+/// Where the chunk after this one begins.
+fn next_position(response: &RawExportResponse) -> Result<Option<(Family, Bytes)>, BulkError> {
+    let Some(number) = response.next_family else { return Ok(None) };
+    match Family::ALL.into_iter().find(|family| family.to_wire() == number) {
+        Some(family) => Ok(Some((family, response.next_key.clone()))),
+        None => Err(BulkError::Unsupported {
+            reason: format!(
+                "a store has column family {number}: use the cluster's release of Esker"
+            ),
+        }),
+    }
+}
+
+/// Sends one step to stores at the same time. Returns those that took it, and the regions that they named, in order.
+async fn step(
+    kv: &KvClient,
+    stores: &[StoreId],
+    request: RawPinRequest,
+    timeout: Duration,
+) -> (Vec<StoreId>, Vec<(KeyRange, StoreId)>) {
+    let mut calls = Vec::with_capacity(stores.len());
+    for store in stores {
+        calls.push(kv.call_store(*store, request.clone(), timeout));
+    }
+    let (mut done, mut regions) = (Vec::new(), Vec::new());
+    for (store, response) in stores.iter().zip(join_all(calls).await) {
+        let Ok(response) = response else { continue };
+        if response.region_error.is_none() && response.error.is_empty() && !response.is_lost {
+            done.push(*store);
+            let read = |keys: KeyBounds| key_range(keys.start_key, keys.end_key).ok();
+            regions.extend(response.ranges.into_iter().filter_map(read).map(|keys| (keys, *store)));
+        }
+    }
+    regions.sort_by(|a: &(KeyRange, StoreId), b| a.0.start().cmp(b.0.start()));
+    (done, regions)
+}
+
+/// Renews a pin on these stores, and releases it in the end.
+fn renew(kv: KvClient, stores: Vec<StoreId>, pin: u64) -> Arc<Renewal> {
+    Arc::new(Renewal::spawn(move |is_dropped| {
+        let (kv, stores) = (kv.clone(), stores.clone());
+        let kind = if is_dropped { Step::Release } else { Step::Renew };
+        let request = RawPinRequest { pin, step: kind.into(), ..Default::default() };
+        async move { drop(step(&kv, &stores, request, STORE_TIMEOUT).await) }
+    }))
+}
+
+impl BulkClient {
+    /// A view of the part of a range that lies in its first region. It has every write that was acknowledged before
+    /// this call. Go on with its [`remainder`](RawView::remainder).
+    pub async fn raw_view(&self, range: KeyRange) -> Result<RawView, BulkError> {
+        self.view_from(Family::Default, range).await
+    }
+
+    async fn view_from(&self, family: Family, range: KeyRange) -> Result<RawView, BulkError> {
+        self.check_supported().await?;
+        // Each attempt has a pin of its own, so that a late one cannot be taken for the one that is read.
+        let request = |_: &Route| RawExportRequest {
+            range: Some(bounds(&range)),
+            pin: rand::random(),
+            is_first: true,
+            family: family.to_wire(),
+            max_bytes: self.chunk_bytes,
+            ..Default::default()
+        };
+        let (route, response) = self.kv().call_region_at(At::Key, range.start(), request).await?;
+        let (store, pin, position) = (route.leader.store, response.pin, next_position(&response)?);
+        let (range, remainder) = divide(&range, Some(&response.end_key));
+        Ok(RawView {
+            client: self.clone(),
+            range,
+            remainder,
+            store,
+            pin,
+            first: Some((family, response.entries.into_iter().map(Entry::from_wire).collect())),
+            _renewal: position.is_some().then(|| renew(self.kv().clone(), vec![store], pin)),
+            position,
+            unreachable_timeout: UNREACHABLE_TIMEOUT,
+        })
+    }
+
+    pub(super) async fn first_raw_key(
+        &self,
+        family: Family,
+        range: KeyRange,
+    ) -> Result<Option<Bytes>, BulkError> {
+        let mut left = Some(range);
+        while let Some(range) = left {
+            let mut view = self.view_from(family, range).await?;
+            left = view.remainder();
+            if let Some(first) =
+                view.first.take().and_then(|(_, entries)| entries.into_iter().next())
+            {
+                return Ok(Some(first.key));
+            }
+            // The chunk had only expired pairs.
+            if let Some((_, key)) = view.position.take().filter(|(next, _)| *next == family) {
+                left = KeyRange::new(key, left.as_ref().unwrap_or(&view.range).end().cloned()).ok();
+            }
+        }
+        Ok(None)
+    }
+
+    /// A cut of the raw keys of a range. There is a moment during this call such that the cut has every write that
+    /// was acknowledged before it, and none that began after it.
+    ///
+    /// Raw writes to the range wait meanwhile: for some milliseconds as a rule, and never for more than 800. Reads
+    /// and transactions go on. Stores that lead none of the range may be down.
+    pub async fn raw_cut(&self, range: KeyRange) -> Result<RawCut, BulkError> {
+        self.check_supported().await?;
+        let (started, mut backoff) = (Instant::now(), Backoff::new(CUT_BACKOFF.0, CUT_BACKOFF.1));
+        loop {
+            let gap = match self.try_cut(&range).await? {
+                Ok(cut) => return Ok(cut),
+                Err(gap) => gap,
+            };
+            if started.elapsed() >= self.kv().deadline {
+                return Err(BulkError::Client(ClientError::Deadline {
+                    call: "consistent export",
+                    key: display_key(&gap),
+                    waited: waited_since(started),
+                    reason: "its region had no leader that responded within a pause of writes"
+                        .into(),
+                }));
+            }
+            sleep(backoff.step()).await;
+        }
+    }
+
+    /// One attempt at a cut. It fails with a key that no store could pin.
+    async fn try_cut(&self, range: &KeyRange) -> Result<Result<RawCut, Bytes>, BulkError> {
+        let (kv, pin) = (self.kv(), rand::random());
+        let request = |kind: Step| RawPinRequest {
+            context: None,
+            pin,
+            step: kind.into(),
+            range: Some(bounds(range)),
+        };
+        let stores = self.placement().get_stores(true).await?;
+        let stores: Vec<_> = stores.into_iter().map(|store| StoreId(store.id)).collect();
+        // No write is held up for a store that is down, or for a cut that cannot succeed.
+        let (stores, led) = step(kv, &stores, request(Step::Prepare), STORE_TIMEOUT).await;
+        if let Some(gap) = first_gap(&led, range) {
+            return Ok(Err(gap));
+        }
+        let renewal = renew(kv.clone(), stores.clone(), pin);
+        let (paused, _) = step(kv, &stores, request(Step::Pause), PAUSE_TIMEOUT).await;
+        let (_, regions) = step(kv, &paused, request(Step::Pin), STORE_TIMEOUT).await;
+        Ok(match first_gap(&regions, range) {
+            Some(gap) => Err(gap),
+            None => Ok(RawCut { client: self.clone(), pin, regions: regions.into(), renewal }),
+        })
+    }
+}
+
+impl RawCut {
+    /// The view of the part of a range that lay in its first region. It keeps the cut from being released.
+    ///
+    /// # Errors
+    /// [`BulkError::Declined`] for a range that begins outside of the cut.
+    pub fn view(&self, range: KeyRange) -> Result<RawView, BulkError> {
+        let Some((region, store)) = holder(&self.regions, range.start()) else {
+            let reason = format!("key {} is outside of the cut", display_key(range.start()));
+            return Err(BulkError::Declined { reason });
+        };
+        let (range, remainder) = divide(&range, region.end());
+        Ok(RawView {
+            client: self.client.clone(),
+            range,
+            remainder,
+            store: *store,
+            pin: self.pin,
+            first: None,
+            position: Some((Family::Default, Bytes::new())),
+            unreachable_timeout: self.client.kv().deadline,
+            _renewal: Some(Arc::clone(&self.renewal)),
+        })
+    }
+}
+
+impl RawView {
+    /// The keys that the view covers.
+    pub fn range(&self) -> &KeyRange {
+        &self.range
+    }
+
+    /// The part of the requested range behind them.
+    pub fn remainder(&self) -> Option<KeyRange> {
+        self.remainder.clone()
+    }
+
+    /// The next chunk, which may be empty; `None` at the end. The families follow each other as in [`Family::ALL`],
+    /// and keys ascend in each. Pairs that had expired when the view was taken are left out.
+    ///
+    /// # Errors
+    /// [`BulkError::ViewLost`] if the store has stopped. Discard what the view has returned, and take another.
+    pub async fn next(&mut self) -> Result<Option<(Family, Vec<Entry>)>, BulkError> {
+        if let Some(first) = self.first.take() {
+            return Ok(Some(first));
+        }
+        let Some((family, from_key)) = self.position.clone() else { return Ok(None) };
+        let response = self.read(family, from_key).await?;
+        self.position = next_position(&response)?;
+        Ok(Some((family, response.entries.into_iter().map(Entry::from_wire).collect())))
+    }
+
+    async fn read(&self, family: Family, from_key: Bytes) -> Result<RawExportResponse, BulkError> {
+        let (kv, store) = (self.client.kv(), self.store);
+        let request = RawExportRequest {
+            context: None,
+            range: Some(bounds(&self.range)),
+            pin: self.pin,
+            is_first: false,
+            family: family.to_wire(),
+            from_key,
+            max_bytes: self.client.chunk_bytes,
+        };
+        let (started, mut backoff) =
+            (Instant::now(), Backoff::new(CHUNK_BACKOFF.0, CHUNK_BACKOFF.1));
+        loop {
+            let mut response = match kv.call_store(store, request.clone(), STORE_TIMEOUT).await {
+                Ok(response) => response,
+                Err(NoResponse::Refused(reason)) => return Err(BulkError::Declined { reason }),
+                Err(NoResponse::Unreachable(reason)) => {
+                    if started.elapsed() >= self.unreachable_timeout {
+                        return Err(BulkError::ViewLost { reason });
+                    }
+                    sleep(backoff.step()).await;
+                    continue;
+                }
+            };
+            let reason = match RawExportRequest::region_error(&mut response) {
+                Some(error)
+                    if error.server_is_busy.is_some() && started.elapsed() < kv.deadline =>
+                {
+                    sleep(backoff.step()).await;
+                    continue;
+                }
+                Some(error) => format!("store {store}: {}", error.message),
+                None if response.is_lost => {
+                    format!("store {store} was restarted, or let it expire")
+                }
+                None if response.error.is_empty() => return Ok(response),
+                None => {
+                    let reason = format!("store {store} cannot export: {}", response.error);
+                    return Err(BulkError::Declined { reason });
+                }
+            };
+            return Err(BulkError::ViewLost { reason });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use esker_model::limits::KEYS_TOP;
+
+    use super::*;
+
+    fn range(start: &'static [u8], end: &'static [u8]) -> KeyRange {
+        key_range(start.into(), end.into()).unwrap()
+    }
+
+    #[test]
+    fn a_cut_needs_every_region_of_its_range_but_the_one_above_all_keys() {
+        let regions = [range(b"", b"c"), range(b"c", b"f"), range(b"m", &KEYS_TOP)];
+        let regions = regions.map(|region| (region, StoreId(1)));
+        assert_eq!(first_gap(&regions, &range(b"a", b"f")), None);
+        assert_eq!(first_gap(&regions, &range(b"n", b"")), None);
+        assert_eq!(first_gap(&regions, &KeyRange::all()), Some("f".into()));
+        assert_eq!(first_gap(&regions, &range(b"g", b"z")), Some("g".into()));
+    }
+}

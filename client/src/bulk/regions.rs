@@ -1,0 +1,150 @@
+//! Regions, as far as bulk work needs them: the parts of a range for work in parallel, and splits before a load.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::{KeyRange, RegionId, memcomparable};
+use esker_rpc::backoff::Backoff;
+use tokio::time::{sleep, timeout};
+
+use super::{BulkClient, BulkError, Renewal, Space, bounds, inner_bound};
+use crate::AdminClient;
+use crate::error::ClientError;
+
+/// Regions that one call lists.
+const MAX_PARTS: u32 = 4_096;
+
+/// Keys of one split request, and regions that are scattered together.
+const MAX_SPLIT_KEYS: usize = 64;
+
+/// How often a split is asked for whose outcome is unknown.
+const MAX_SPLIT_ATTEMPTS: usize = 3;
+
+/// How long a group of new regions is waited for. A load can begin while they still move.
+const SCATTER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The waits until placement has heard of new regions.
+const REPORT_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(10), Duration::from_millis(200));
+
+/// Keeps small regions from being merged until it is dropped, or for a minute after its process has died.
+pub struct MergeHold {
+    _renewal: Renewal,
+}
+
+impl BulkClient {
+    /// The first parts of a range, about one for each region and at most `limit`. They follow each other without a
+    /// gap from its start, whatever placement knows. Go on from the end of the last.
+    pub async fn partition(
+        &self,
+        space: Space,
+        range: KeyRange,
+        limit: u32,
+    ) -> Result<Vec<KeyRange>, BulkError> {
+        let (stored, limit) = (space.stored_range(&range), limit.clamp(1, MAX_PARTS));
+        let regions = self.placement().scan_regions(&stored, limit).await?;
+        let (mut parts, mut start) = (Vec::new(), range.start().clone());
+        let mut reaches_end = false;
+        for found in &regions {
+            let end = found.region.range.end().and_then(inner_bound).map(|end| match space {
+                Space::Txn => memcomparable::first_key_from(end),
+                Space::Raw(_) => end.clone(),
+            });
+            let Some(end) = end.filter(|end| range.end().is_none_or(|last| end < last)) else {
+                reaches_end = true;
+                break;
+            };
+            if let Ok(part) = KeyRange::new(start.clone(), Some(end.clone())) {
+                parts.push(part);
+                start = end;
+            }
+        }
+        if reaches_end || parts.is_empty() {
+            parts.extend(KeyRange::new(start, range.end().cloned()));
+        }
+        Ok(parts)
+    }
+
+    /// Splits regions at keys, and spreads the new ones over the stores. It may be repeated. A load works without
+    /// it, so a split that a store refuses is left out, and regions that do not move in time go on moving.
+    pub async fn split_and_scatter(&self, space: Space, keys: Vec<Bytes>) -> Result<(), BulkError> {
+        let mut keys: Vec<Bytes> = keys.iter().map(|key| boundary(space, key)).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        // By their starts. The last region of one request is split again by the next.
+        let mut made = BTreeMap::new();
+        for part in keys.chunks(MAX_SPLIT_KEYS) {
+            let mut attempts = 1;
+            let regions = loop {
+                match self.kv().split_region(part.to_vec()).await {
+                    Ok(regions) => break regions,
+                    Err(ClientError::OutcomeUnknown { .. }) if attempts < MAX_SPLIT_ATTEMPTS => {
+                        attempts += 1;
+                    }
+                    Err(
+                        error @ (ClientError::Refused { .. } | ClientError::OutcomeUnknown { .. }),
+                    ) => {
+                        tracing::warn!(%error, "regions were not split before a load");
+                        break Vec::new();
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+            };
+            made.extend(
+                regions.into_iter().map(|region| (region.range.start().clone(), region.id)),
+            );
+        }
+        made.retain(|start, _| keys.binary_search(start).is_ok());
+        let made: Vec<RegionId> = made.into_values().collect();
+        for group in made.chunks(MAX_SPLIT_KEYS) {
+            match timeout(SCATTER_TIMEOUT, self.scatter(group)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::warn!(%error, "new regions were not scattered"),
+                // The next ones would take as long. Balance spreads them.
+                Err(_) => break,
+            }
+        }
+        Ok(())
+    }
+
+    async fn scatter(&self, regions: &[RegionId]) -> Result<(), ClientError> {
+        let admin = AdminClient::new(self.placement().clone());
+        let mut backoff = Backoff::new(REPORT_BACKOFF.0, REPORT_BACKOFF.1);
+        loop {
+            match admin.scatter_regions(regions, false, SCATTER_TIMEOUT).await {
+                Err(ClientError::NoSuchRegion { .. }) => sleep(backoff.step()).await,
+                scattered => return scattered.map(drop),
+            }
+        }
+    }
+
+    /// Keeps placement from merging small regions in these ranges, such as those that wait for their data.
+    pub async fn hold_merges(
+        &self,
+        ranges: Vec<(Space, KeyRange)>,
+    ) -> Result<MergeHold, BulkError> {
+        self.check_supported().await?;
+        let stored = |(space, range): (Space, KeyRange)| bounds(&space.stored_range(&range));
+        let ranges: Vec<_> = ranges.into_iter().map(stored).collect();
+        let (placement, id) = (self.placement().clone(), rand::random());
+        placement.hold_merges(id, ranges.clone()).await?;
+        let _renewal = Renewal::spawn(move |is_dropped| {
+            let (placement, ranges) =
+                (placement.clone(), if is_dropped { Vec::new() } else { ranges.clone() });
+            async move {
+                if let Err(error) = placement.hold_merges(id, ranges).await {
+                    tracing::debug!(%error, "a hold on merges was not renewed or released");
+                }
+            }
+        });
+        Ok(MergeHold { _renewal })
+    }
+}
+
+/// The boundary for a key. One that extends an encoded key would lie among the versions of that key, and keep
+/// transactions from writing it.
+fn boundary(space: Space, key: &Bytes) -> Bytes {
+    let stored = space.stored(key);
+    stored.slice(..memcomparable::length(&stored).unwrap_or(stored.len()))
+}

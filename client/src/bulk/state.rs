@@ -1,0 +1,224 @@
+//! What placement keeps for backups and restores: its metadata, the ranges whose versions were deleted, the last
+//! good backup, and the marks of unfinished restores.
+
+use bytes::Bytes;
+use esker_model::{KeyRange, Timestamp};
+use esker_rpc::convert::key_range;
+use esker_rpc::proto::bulkpb;
+use esker_rpc::proto::keyspacepb::KeyspaceMeta;
+use esker_rpc::proto::pdpb::ErrorType;
+use prost::Message;
+
+use super::{BulkClient, BulkError};
+use crate::error::ClientError;
+
+/// Rules, or settings that clients share, in one request. Placement makes each durable by itself.
+const MAX_ITEMS_PER_REQUEST: usize = 16;
+
+/// A range of transactional keys whose versions `KvDeleteRange` or `UnsafeDestroyRange` may have removed.
+///
+/// No deletion shows that in an export. The range and the time may be wider than they were, so a backup copies the
+/// range again instead of clearing it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Bypass {
+    /// The keys.
+    pub range: KeyRange,
+    /// Nothing was removed before this.
+    pub began: Timestamp,
+    /// Nothing was removed after this. It is in the future while the store has not reported the end.
+    pub ended: Timestamp,
+    /// No version that was removed had been committed between this and `began`.
+    pub newest_lost: Timestamp,
+}
+
+/// The last complete backup of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LastBackup {
+    /// The timestamp of its snapshot.
+    pub at: Timestamp,
+    /// Where it is.
+    pub location: String,
+}
+
+/// A restore that is running, or that was interrupted and has left a part of its data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnfinishedRestore {
+    /// As it was given to [`BulkClient::begin_restore`].
+    pub id: String,
+    /// What is restored.
+    pub source: String,
+    /// When it first began.
+    pub began: Timestamp,
+}
+
+/// What a cluster knows of its backups and restores.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupStatus {
+    /// `None` if it has never been backed up.
+    pub last_backup: Option<LastBackup>,
+    /// Oldest first.
+    pub restores: Vec<UnfinishedRestore>,
+}
+
+/// A cluster's keyspaces, placement rules, cluster settings, and the settings that its clients share.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Metadata(bulkpb::Metadata);
+
+impl Metadata {
+    /// A form that every later release reads.
+    pub fn encode(&self) -> Bytes {
+        self.0.encode_to_vec().into()
+    }
+
+    /// The inverse of [`encode`](Self::encode).
+    pub fn decode(encoded: Bytes) -> Result<Metadata, BulkError> {
+        bulkpb::Metadata::decode(encoded).map(Metadata).map_err(|error| BulkError::Declined {
+            reason: format!("the keyspaces, rules and settings are unreadable: {error}"),
+        })
+    }
+
+    /// By id, from `DEFAULT` on.
+    pub fn keyspaces(&self) -> &[KeyspaceMeta] {
+        &self.0.keyspaces
+    }
+
+    /// Drops the other keyspaces.
+    pub fn retain_keyspaces(&mut self, is_kept: impl Fn(&KeyspaceMeta) -> bool) {
+        self.0.keyspaces.retain(is_kept);
+    }
+}
+
+/// Placement's refusal of a request's content, in its own words.
+fn declined(error: ClientError) -> BulkError {
+    match error {
+        ClientError::PlacementRefused { kind: ErrorType::InvalidValue, message, .. } => {
+            BulkError::Declined { reason: message }
+        }
+        error => error.into(),
+    }
+}
+
+impl BulkClient {
+    /// The ranges that may have lost versions after a timestamp. Ask *after* an export: a deletion that it has met
+    /// was recorded before.
+    ///
+    /// # Errors
+    /// [`BulkError::TooOld`] below the safe point, where records are dropped.
+    pub async fn bypasses(&self, since: Timestamp) -> Result<Vec<Bypass>, BulkError> {
+        self.check_supported().await?;
+        let found = self.placement().bypasses(since.0).await?;
+        if since.0 < found.safe_point {
+            return Err(BulkError::TooOld { at: since, safe_point: Timestamp(found.safe_point) });
+        }
+        let read = |bypass: bulkpb::Bypass| {
+            let keys = bypass.range.unwrap_or_default();
+            Some(Bypass {
+                // Bounds between which no key lies have lost nothing.
+                range: key_range(keys.start_key, keys.end_key).ok()?,
+                began: Timestamp(bypass.began_ts),
+                ended: Timestamp(bypass.ended_ts),
+                newest_lost: Timestamp(bypass.newest_lost_ts),
+            })
+        };
+        Ok(found.bypasses.into_iter().filter_map(read).collect())
+    }
+
+    /// The cluster's metadata as it is now.
+    pub async fn metadata(&self) -> Result<Metadata, BulkError> {
+        self.check_supported().await?;
+        Ok(Metadata(self.placement().metadata().await?))
+    }
+
+    /// Creates the keyspaces of a backup with their ids, which are part of their keys. It may be repeated.
+    ///
+    /// # Errors
+    /// [`BulkError::Declined`] if another keyspace has one of the names or ids. None was created then.
+    pub async fn restore_keyspaces(&self, metadata: &Metadata) -> Result<(), BulkError> {
+        self.check_supported().await?;
+        let part =
+            bulkpb::Metadata { keyspaces: metadata.0.keyspaces.clone(), ..Default::default() };
+        self.placement().restore_metadata(part).await.map(drop).map_err(declined)
+    }
+
+    /// Sets the rules and settings of a backup. Returns a line for each that this cluster does not take: a rule that
+    /// its stores cannot meet, or another number of replicas. It may be repeated.
+    pub async fn restore_settings(&self, metadata: &Metadata) -> Result<Vec<String>, BulkError> {
+        self.check_supported().await?;
+        let bulkpb::Metadata { rules, settings, shared_settings, .. } = metadata.0.clone();
+        let mut parts = Vec::new();
+        if let Some(mut rules) = rules {
+            // The rules of tools are set together. Those of commands are set one by one.
+            let commanded = std::mem::take(&mut rules.rules);
+            let are_commanded = rules.layers.is_empty();
+            parts.push(bulkpb::Metadata { rules: Some(rules), ..Default::default() });
+            for some in commanded.chunks(MAX_ITEMS_PER_REQUEST).filter(|_| are_commanded) {
+                let mut part = bulkpb::Metadata::default();
+                part.rules.get_or_insert_default().rules = some.to_vec();
+                parts.push(part);
+            }
+        }
+        parts.push(bulkpb::Metadata { settings, ..Default::default() });
+        for some in shared_settings.chunks(MAX_ITEMS_PER_REQUEST) {
+            parts.push(bulkpb::Metadata { shared_settings: some.to_vec(), ..Default::default() });
+        }
+        let mut skipped = Vec::new();
+        for part in parts {
+            skipped.extend(self.placement().restore_metadata(part).await.map_err(declined)?);
+        }
+        Ok(skipped)
+    }
+
+    /// Has all timestamps from now on be later than this one, which applications may have stored in their values.
+    /// That cannot be taken back.
+    ///
+    /// # Errors
+    /// [`BulkError::Declined`] for a timestamp that is more than a year ahead.
+    pub async fn advance_clock(&self, past: Timestamp) -> Result<(), BulkError> {
+        self.check_supported().await?;
+        self.placement().advance_clock(past.0).await.map(drop).map_err(declined)
+    }
+
+    /// Marks a restore as unfinished, durably. A mark with this id stays as it is.
+    pub async fn begin_restore(&self, id: &str, source: &str) -> Result<(), BulkError> {
+        self.check_supported().await?;
+        let marked = self.placement().mark_restore(id.to_owned(), source.to_owned(), false);
+        marked.await.map(drop).map_err(declined)
+    }
+
+    /// Removes the mark of a restore, whether it exists or not.
+    pub async fn end_restore(&self, id: &str) -> Result<(), BulkError> {
+        self.check_supported().await?;
+        let marked = self.placement().mark_restore(id.to_owned(), String::new(), true);
+        marked.await.map(drop).map_err(declined)
+    }
+
+    /// Reports a complete backup of the snapshot at a timestamp. Monitoring shows `location`, so it must hold no
+    /// credentials.
+    pub async fn record_backup(&self, at: Timestamp, location: &str) -> Result<(), BulkError> {
+        self.check_supported().await?;
+        let backup = bulkpb::LastBackup { ts: at.0, location: location.to_owned() };
+        self.placement().record_backup(backup).await.map(drop).map_err(declined)
+    }
+
+    /// The last backup and the unfinished restores. Unlike the other calls, it needs no admin role.
+    pub async fn status(&self) -> Result<BackupStatus, BulkError> {
+        let status = self.placement().backup_status().await?;
+        let backup = |last: bulkpb::LastBackup| LastBackup {
+            at: Timestamp(last.ts),
+            location: last.location,
+        };
+        let restore = |bulkpb::Restore { id, source, began_ts }| UnfinishedRestore {
+            id,
+            source,
+            began: Timestamp(began_ts),
+        };
+        Ok(BackupStatus {
+            last_backup: status.last_backup.map(backup),
+            restores: status.restores.into_iter().map(restore).collect(),
+        })
+    }
+}

@@ -1,0 +1,106 @@
+//! The calls of the service `bulkpb.Backup`. [`BulkClient`](crate::bulk::BulkClient) makes them.
+
+use esker_rpc::proto::bulkpb::backup_client::BackupClient;
+use esker_rpc::proto::bulkpb::*;
+use esker_rpc::proto::esker::KeyBounds;
+use esker_rpc::proto::pdpb::ResponseHeader;
+use esker_rpc::server::MAX_MESSAGE_BYTES;
+use tonic::{Code, Response};
+
+use crate::error::ClientError;
+use crate::placement::{HasHeader, PlacementClient};
+
+impl_has_header!(
+    Done,
+    GetBypassesResponse,
+    GetMetadataResponse,
+    GetStatusResponse,
+    RestoreMetadataResponse,
+);
+
+impl PlacementClient {
+    /// For stores. Reports that versions of a range are about to be deleted, or have been. A leader of release
+    /// 0.1.0 takes no report, and needs none: no backup is made before all nodes are upgraded.
+    #[doc(hidden)]
+    pub async fn record_bypass(&self, bypass: Bypass) -> Result<(), ClientError> {
+        let recorded = self.shared.call("record_bypass", |channel, header| {
+            let request =
+                RecordBypassRequest { header: Some(header), bypass: Some(bypass.clone()) };
+            async move {
+                match BackupClient::new(channel).record_bypass(request).await {
+                    Err(status) if status.code() == Code::Unimplemented => {
+                        Ok(Response::new(Done { header: Some(ResponseHeader::default()) }))
+                    }
+                    outcome => outcome,
+                }
+            }
+        });
+        recorded.await.map(drop)
+    }
+
+    /// A leader of release 0.1.0 knows of no backup and no restore.
+    pub(crate) async fn backup_status(&self) -> Result<GetStatusResponse, ClientError> {
+        let status = self.shared.call("get_status", |channel, header| async move {
+            let request = GetStatusRequest { header: Some(header) };
+            match BackupClient::new(channel).get_status(request).await {
+                Err(status) if status.code() == Code::Unimplemented => {
+                    let header = Some(ResponseHeader::default());
+                    Ok(Response::new(GetStatusResponse { header, ..Default::default() }))
+                }
+                outcome => outcome,
+            }
+        });
+        status.await
+    }
+
+    pub(crate) async fn record_backup(&self, backup: LastBackup) -> Result<Done, ClientError> {
+        let backup = Some(backup);
+        call!(self, BackupClient::record_backup, RecordBackupRequest { backup: backup }).await
+    }
+
+    pub(crate) async fn mark_restore(
+        &self,
+        id: String,
+        source: String,
+        is_finished: bool,
+    ) -> Result<Done, ClientError> {
+        call!(
+            self,
+            BackupClient::mark_restore,
+            MarkRestoreRequest { id: id, source: source, is_finished: is_finished }
+        )
+        .await
+    }
+
+    pub(crate) async fn bypasses(&self, since: u64) -> Result<GetBypassesResponse, ClientError> {
+        call!(self, BackupClient::get_bypasses, GetBypassesRequest { since_ts: since }).await
+    }
+
+    pub(crate) async fn hold_merges(
+        &self,
+        id: u64,
+        ranges: Vec<KeyBounds>,
+    ) -> Result<Done, ClientError> {
+        call!(self, BackupClient::hold_merges, HoldMergesRequest { id: id, ranges: ranges }).await
+    }
+
+    pub(crate) async fn advance_clock(&self, past: u64) -> Result<Done, ClientError> {
+        call!(self, BackupClient::advance_clock, AdvanceClockRequest { past_ts: past }).await
+    }
+
+    pub(crate) async fn metadata(&self) -> Result<Metadata, ClientError> {
+        let response = call!(self, BackupClient::get_metadata, GetMetadataRequest {}).await?;
+        response.metadata.ok_or_else(|| super::malformed("get_metadata", "no metadata"))
+    }
+
+    /// Returns a line for each part that was not taken.
+    pub(crate) async fn restore_metadata(
+        &self,
+        part: Metadata,
+    ) -> Result<Vec<String>, ClientError> {
+        let part = Some(part);
+        let restored =
+            call!(self, BackupClient::restore_metadata, RestoreMetadataRequest { metadata: part });
+        Ok(restored.await?.skipped)
+    }
+}

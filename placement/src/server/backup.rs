@@ -1,0 +1,329 @@
+//! The gRPC service `bulkpb.Backup`: the reports of backups, restores and deleted ranges, and the metadata that a
+//! backup takes along. What the reports mean is in [`crate::backup`].
+
+use std::sync::Arc;
+
+use esker_model::{Time, Timestamp};
+use esker_rpc::convert::key_range;
+use esker_rpc::proto::bulkpb::backup_server::{Backup, BackupServer};
+use esker_rpc::proto::bulkpb::*;
+use esker_rpc::proto::keyspacepb::KeyspaceMeta;
+use esker_rpc::proto::{esker as wire, pdpb};
+use esker_rpc::server::MAX_MESSAGE_BYTES;
+use esker_rpc::version::HOLD_PATH;
+use tonic::{Request, Response, Status};
+
+use super::grpc::headers::{RequestWithHeader, ResponseWithHeader};
+use super::grpc::{global_config, pd};
+use super::{PlacementServer, Refusal, Shared, control, convert, rules, scheduling, validation};
+use crate::backup::{BackupError, BackupState};
+use crate::cluster::{Cluster, Decision};
+use crate::gc::life_time;
+use crate::keyspaces::DEFAULT_ID;
+use crate::leader::{Facts, LeaderState};
+use crate::map::StoreMap;
+use crate::operator::OperatorLimits;
+use crate::rules::layers::Layers;
+use crate::schedule::ScheduleConfig;
+use crate::schedule::settings::MAX_REPLICAS;
+use crate::state::Fact;
+
+/// `bulkpb.Backup` over one member of the placement driver.
+pub struct BackupService(Arc<Shared>);
+
+impl PlacementServer {
+    /// The service `bulkpb.Backup`, at the same address as the others.
+    pub fn backup_service(&self) -> BackupServer<BackupService> {
+        BackupServer::new(BackupService(Arc::clone(&self.shared)))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+}
+
+impl From<BackupError> for Refusal {
+    fn from(error: BackupError) -> Self {
+        Refusal::invalid(error.to_string())
+    }
+}
+
+/// Makes a change of the state durable. `edit` gets a fresh timestamp and the safe point.
+async fn change(
+    leader_state: &LeaderState,
+    edit: impl FnOnce(&mut BackupState, Timestamp, Timestamp) -> Result<(), BackupError> + Send,
+) -> Result<Done, Refusal> {
+    let now = leader_state.timestamps(1).await?;
+    let facts = leader_state.lock_facts().await;
+    let mut changed = facts.backup.clone();
+    edit(&mut changed, now, Timestamp(facts.gc_safe_point))?;
+    if changed != facts.backup {
+        let fact = Fact::Backup(changed.stored());
+        facts.commit(vec![fact], |_, facts| facts.backup = changed).await?;
+    }
+    Ok(Done::default())
+}
+
+async fn get_status(
+    leader_state: Arc<LeaderState>,
+    _: GetStatusRequest,
+) -> Result<GetStatusResponse, Refusal> {
+    let facts = leader_state.facts.lock().await;
+    let (last_backup, restores) =
+        (facts.backup.last_backup().cloned(), facts.backup.restores().to_vec());
+    Ok(GetStatusResponse { header: None, last_backup, restores })
+}
+
+async fn record_backup(
+    leader_state: Arc<LeaderState>,
+    request: RecordBackupRequest,
+) -> Result<Done, Refusal> {
+    let backup = request.backup.unwrap_or_default();
+    change(&leader_state, |state, now, _| state.record_backup(backup, now)).await
+}
+
+async fn mark_restore(
+    leader_state: Arc<LeaderState>,
+    request: MarkRestoreRequest,
+) -> Result<Done, Refusal> {
+    let MarkRestoreRequest { id, source, is_finished, .. } = request;
+    let changed = change(&leader_state, |state, now, _| {
+        if is_finished {
+            state.end_restore(&id);
+            return Ok(());
+        }
+        state.begin_restore(Restore { id, source, began_ts: now.0 })
+    });
+    changed.await
+}
+
+async fn record_bypass(
+    leader_state: Arc<LeaderState>,
+    request: RecordBypassRequest,
+) -> Result<Done, Refusal> {
+    let bypass = request.bypass.unwrap_or_default();
+    change(&leader_state, |state, now, safe_point| state.record_bypass(bypass, now, safe_point))
+        .await
+}
+
+async fn get_bypasses(
+    leader_state: Arc<LeaderState>,
+    request: GetBypassesRequest,
+) -> Result<GetBypassesResponse, Refusal> {
+    let facts = leader_state.facts.lock().await;
+    let bypasses = facts.backup.bypasses(Timestamp(request.since_ts)).cloned().collect();
+    Ok(GetBypassesResponse { header: None, bypasses, safe_point: facts.gc_safe_point })
+}
+
+async fn hold_merges(
+    leader_state: Arc<LeaderState>,
+    request: HoldMergesRequest,
+) -> Result<Done, Refusal> {
+    let ranges = request.ranges.into_iter().map(|keys| key_range(keys.start_key, keys.end_key));
+    let ranges = ranges.collect::<Result<_, _>>().map_err(validation::Malformed::from)?;
+    let now = leader_state.clock.awake();
+    leader_state.cluster.write().config.merge_holds.set(request.id, ranges, now)?;
+    Ok(Done::default())
+}
+
+async fn advance_clock(
+    leader_state: Arc<LeaderState>,
+    request: AdvanceClockRequest,
+) -> Result<Done, Refusal> {
+    control::raise_timestamps(&leader_state, request.past_ts, true).await?;
+    Ok(Done::default())
+}
+
+async fn get_metadata(
+    leader_state: Arc<LeaderState>,
+    _: GetMetadataRequest,
+) -> Result<GetMetadataResponse, Refusal> {
+    let facts = leader_state.facts.lock().await;
+    let cluster = leader_state.cluster.read();
+    let (config, site) = (&cluster.config, cluster.stores.site());
+    let rules =
+        convert::rules::stored(&config.rules, site, config.isolation.as_ref(), &facts.layers);
+    let settings = cluster.settings().into_iter().filter(|known| known.value != known.default);
+    let settings = settings.map(|known| wire::SettingValue {
+        name: known.setting.spec.name.into(),
+        value: known.value,
+    });
+    // Esker's own items are about this cluster's nodes.
+    let shared = facts.global_config.below("").filter(|(name, _)| !name.starts_with(HOLD_PATH));
+    let shared =
+        shared.map(|(name, value)| SharedSetting { name: name.clone(), value: value.clone() });
+    let metadata = Metadata {
+        keyspaces: facts.keyspaces.from(DEFAULT_ID).cloned().collect(),
+        rules: Some(rules),
+        settings: settings.collect(),
+        shared_settings: shared.collect(),
+    };
+    Ok(GetMetadataResponse { header: None, metadata: Some(metadata) })
+}
+
+async fn restore_metadata(
+    leader_state: Arc<LeaderState>,
+    request: RestoreMetadataRequest,
+) -> Result<RestoreMetadataResponse, Refusal> {
+    let Metadata { keyspaces, rules, settings, shared_settings } =
+        request.metadata.unwrap_or_default();
+    restore_keyspaces(&leader_state, keyspaces).await?;
+    let mut skipped = Vec::new();
+    if let Some(rules) = rules {
+        restore_rules(&leader_state, rules, &mut skipped).await?;
+    }
+    for setting in settings {
+        skipped.extend(restore_setting(&leader_state, setting).await?);
+    }
+    for SharedSetting { name, value } in shared_settings {
+        let (config_path, item) = name.split_at(name.rfind('/').map_or(0, |at| at + 1));
+        let change =
+            pdpb::GlobalConfigItem { name: item.into(), payload: value, ..Default::default() };
+        let config_path = config_path.to_owned();
+        let request = pdpb::StoreGlobalConfigRequest { changes: vec![change], config_path };
+        match global_config::store(Arc::clone(&leader_state), request).await {
+            Ok(_) => {}
+            Err(status) if status.code() == tonic::Code::InvalidArgument => {
+                skipped.push(format!("shared setting {name}: {}", status.message()));
+            }
+            Err(status) => return Err(Refusal::Status(status)),
+        }
+    }
+    Ok(RestoreMetadataResponse { header: None, skipped })
+}
+
+async fn restore_keyspaces(
+    leader_state: &LeaderState,
+    keyspaces: Vec<KeyspaceMeta>,
+) -> Result<(), Refusal> {
+    /// So many fit in one log entry, whatever their settings.
+    const KEYSPACES_PER_WRITE: usize = 32;
+    if keyspaces.is_empty() {
+        return Ok(());
+    }
+    let mut guard = leader_state.lock_facts().await;
+    let new = guard.keyspaces.check_restore(keyspaces).map_err(Refusal::invalid)?;
+    for part in new.chunks(KEYSPACES_PER_WRITE) {
+        let (writes, part) = (part.iter().cloned().map(Fact::Keyspace).collect(), part.to_vec());
+        let show = move |_: &LeaderState, facts: &mut Facts| {
+            part.into_iter().for_each(|keyspace| facts.keyspaces.put(keyspace));
+            facts.changes.send_modify(|count| *count += 1);
+        };
+        guard = guard.commit(writes, show).await?;
+    }
+    Ok(())
+}
+
+/// Adds the rules of a backup. Those that this cluster's stores cannot meet are named in `skipped`.
+async fn restore_rules(
+    leader_state: &Arc<LeaderState>,
+    message: wire::PlacementRules,
+    skipped: &mut Vec<String>,
+) -> Result<(), Refusal> {
+    let (commanded, site) = (message.rules.clone(), message.site.clone().unwrap_or_default());
+    let (layers, has_own_labels) = read_rules(message)?;
+    let labels = Some(site.labels).filter(|_| has_own_labels);
+    let isolation = Some(site.isolation).filter(|label| !label.is_empty());
+    if labels.is_some() || isolation.is_some() {
+        let refusal = rules::set_location_labels(leader_state, labels, isolation).await?;
+        skipped.extend(refusal.map(|why| format!("the location labels: {why}")));
+    }
+    if layers.is_empty() {
+        for rule in commanded {
+            let name = rule.name.clone();
+            let request = wire::SetRuleRequest { rule: Some(rule), ..Default::default() };
+            let why = rules::set_rule(Arc::clone(leader_state), request).await?.refusal;
+            skipped.extend((!why.is_empty()).then(|| format!("rule {name}: {why}")));
+        }
+    }
+    if layers.is_empty() && layers.ranks().is_empty() {
+        return Ok(());
+    }
+    // The rules of tools make sense only together. The number of replicas stays this cluster's.
+    let changed = rules::change_layers(leader_state, |known| {
+        for layer in layers.iter().filter(|layer| Some(*layer) != layers.default_layer()) {
+            known.set(layer.clone())?;
+        }
+        layers.ranks().iter().try_for_each(|(group, rank)| known.set_rank(group, *rank))
+    });
+    match changed.await {
+        Err(Refusal::Header(refusal)) => skipped.push(refusal.message),
+        changed => changed?,
+    }
+    Ok(())
+}
+
+/// What tools have set of stored rules, and whether their location labels are other than the usual ones.
+fn read_rules(message: wire::PlacementRules) -> Result<(Layers, bool), Refusal> {
+    let mut scratch =
+        Cluster::new(StoreMap::default(), ScheduleConfig::default(), OperatorLimits::default());
+    let usual = scratch.stores.site().labels().to_vec();
+    let layers = convert::rules::restore(message, &mut scratch, Time::from_millis(0))
+        .map_err(|error| Refusal::invalid(format!("the backup's rules are unreadable: {error}")))?;
+    Ok((layers, scratch.stores.site().labels() != usual))
+}
+
+/// Sets a setting of a backup. Returns why it was not set, if it was not.
+async fn restore_setting(
+    leader_state: &LeaderState,
+    wire::SettingValue { name, value }: wire::SettingValue,
+) -> Result<Option<String>, Refusal> {
+    if name == MAX_REPLICAS {
+        // It belongs to the shape of a cluster, and a lower one would remove replicas.
+        let here = leader_state.cluster.read().config.max_replicas as u64;
+        return Ok(
+            (here != value).then(|| format!("setting {name}: it was {value}, and stays {here}"))
+        );
+    }
+    let typed = if name == life_time::NAME { life_time::text(value) } else { value.to_string() };
+    let decision = Decision::Set { name: name.clone(), value: typed };
+    let refusal = scheduling::decide(leader_state, &decision).await?;
+    Ok(refusal.map(|why| format!("setting {name}: {why}")))
+}
+
+macro_rules! service {
+    ($($method:ident($request:ident) -> $response:ident,)*) => {
+        $(impl RequestWithHeader for $request {
+            fn header(&self) -> Option<&pdpb::RequestHeader> {
+                self.header.as_ref()
+            }
+        })*
+
+        #[tonic::async_trait]
+        impl Backup for BackupService {
+            $(async fn $method(
+                &self,
+                request: Request<$request>,
+            ) -> Result<Response<$response>, Status> {
+                pd::unary(&self.0, request, $method).await
+            })*
+        }
+    };
+}
+
+service! {
+    get_status(GetStatusRequest) -> GetStatusResponse,
+    record_backup(RecordBackupRequest) -> Done,
+    mark_restore(MarkRestoreRequest) -> Done,
+    record_bypass(RecordBypassRequest) -> Done,
+    get_bypasses(GetBypassesRequest) -> GetBypassesResponse,
+    hold_merges(HoldMergesRequest) -> Done,
+    advance_clock(AdvanceClockRequest) -> Done,
+    get_metadata(GetMetadataRequest) -> GetMetadataResponse,
+    restore_metadata(RestoreMetadataRequest) -> RestoreMetadataResponse,
+}
+
+macro_rules! responses {
+    ($($response:ident),*) => {
+        $(impl ResponseWithHeader for $response {
+            fn set_header(&mut self, header: pdpb::ResponseHeader) {
+                self.header = Some(header);
+            }
+        })*
+    };
+}
+
+responses!(
+    Done,
+    GetStatusResponse,
+    GetBypassesResponse,
+    GetMetadataResponse,
+    RestoreMetadataResponse
+);

@@ -1,0 +1,193 @@
+//! Pins: views of regions that a store keeps between the requests of a raw export, and `RawPin`, which makes,
+//! renews and releases them.
+//!
+//! Raw keys have no versions, so only an engine snapshot keeps a region as it was. A pinned view stays readable
+//! when its region splits, merges or leaves the store. It keeps overwritten data on the disk, so a pin that its
+//! client does not renew expires.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::{Epoch, KeyRange, RegionId};
+use esker_raftstore::{RegionSnapshot, RequestContext, RequestError};
+use esker_rpc::convert::{end_key, key_range};
+use esker_rpc::proto::bulkpb::raw_pin_request::Step;
+use esker_rpc::proto::bulkpb::{RawPinRequest, RawPinResponse};
+use esker_rpc::proto::esker::KeyBounds;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use crate::{Storage, StorageError};
+
+/// How long a pin lasts after its last use.
+const PIN_TTL: Duration = Duration::from_secs(30);
+
+/// Pins of one store. One may have a view of each of its regions.
+const MAX_PINS: usize = 256;
+
+/// How long leaders may take to confirm their leases before a pause, and when other stores are paused already.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(1);
+const PAUSE_TIMEOUT: Duration = Duration::from_millis(150);
+
+#[derive(Default)]
+pub struct Pins(Mutex<HashMap<u64, Pin>>);
+
+struct Pin {
+    /// In the order of their keys.
+    views: Vec<RegionSnapshot>,
+    /// The one reading of the clock by which all chunks judge expiries.
+    now_s: u64,
+    expires_at: Instant,
+    /// Its drop ends the task that waits for the expiry.
+    _released: oneshot::Sender<()>,
+}
+
+impl Pins {
+    pub fn insert(
+        self: &Arc<Self>,
+        id: u64,
+        mut views: Vec<RegionSnapshot>,
+        now_s: u64,
+    ) -> Result<(), StorageError> {
+        views.sort_by(|a, b| a.descriptor().range.start().cmp(b.descriptor().range.start()));
+        let mut pins = self.0.lock();
+        // Another view under the same id would mix two moments in one export.
+        if pins.len() >= MAX_PINS || pins.contains_key(&id) {
+            let reason = format!("the store keeps up to {MAX_PINS} views for raw exports");
+            return Err(RequestError::ServerIsBusy { reason }.into());
+        }
+        let (expires_at, (_released, released)) = (Instant::now() + PIN_TTL, oneshot::channel());
+        pins.insert(id, Pin { views, now_s, expires_at, _released });
+        tokio::spawn(Pins::expire(Arc::downgrade(self), id, expires_at, released));
+        Ok(())
+    }
+
+    /// Returns whether there is such a pin.
+    fn renew(&self, id: u64) -> bool {
+        self.0.lock().get_mut(&id).map(|pin| pin.expires_at = Instant::now() + PIN_TTL).is_some()
+    }
+
+    /// The view of a pin that holds a key, and the pin's reading of the clock.
+    pub fn view(&self, id: u64, key: &Bytes) -> Option<(RegionSnapshot, u64)> {
+        self.renew(id);
+        let pins = self.0.lock();
+        let pin = pins.get(&id)?;
+        let above = pin.views.partition_point(|view| view.descriptor().range.start() <= key);
+        let view = pin.views[..above].last().filter(|view| view.descriptor().contains(key))?;
+        Some((view.clone(), pin.now_s))
+    }
+
+    fn release(&self, id: u64) {
+        // The views are dropped outside of the lock.
+        let _released = self.0.lock().remove(&id);
+    }
+
+    async fn expire(
+        pins: Weak<Self>,
+        id: u64,
+        mut at: Instant,
+        mut released: oneshot::Receiver<()>,
+    ) {
+        while timeout_at(at, &mut released).await.is_err() {
+            let Some(pins) = pins.upgrade() else { return };
+            let renewed = pins.0.lock().get(&id).map(|pin| pin.expires_at);
+            match renewed {
+                Some(later) if later > at => at = later,
+                _ => return pins.release(id),
+            }
+        }
+    }
+}
+
+pub(crate) async fn raw_pin(
+    storage: &Storage,
+    request: RawPinRequest,
+) -> Result<RawPinResponse, StorageError> {
+    storage.check_cluster(request.context.as_ref())?;
+    let (bulk, id) = (&storage.shared.bulk, request.pin);
+    let step = Step::try_from(request.step)
+        .map_err(|_| StorageError::Refused(format!("{} is no step of a pin", request.step)))?;
+    let bounds = request.range.unwrap_or_default();
+    let range = key_range(bounds.start_key, bounds.end_key)?;
+    let mut response = RawPinResponse::default();
+    match step {
+        Step::Renew => response.is_lost = !bulk.pins.renew(id),
+        Step::Release => {
+            bulk.pause.end(id);
+            bulk.pins.release(id);
+        }
+        Step::Prepare => response.ranges = ranges(&led(storage, &range, PREPARE_TIMEOUT).await),
+        Step::Pause => {
+            let leadership = |view: RegionSnapshot| {
+                Some((view.descriptor().id, (view.descriptor().epoch, view.term()?)))
+            };
+            let views = led(storage, &range, PAUSE_TIMEOUT).await;
+            if !bulk.pause.begin(id, views.into_iter().filter_map(leadership).collect()) {
+                let reason = "another backup has paused raw writes".to_owned();
+                return Err(RequestError::ServerIsBusy { reason }.into());
+            }
+        }
+        Step::Pin => match paused_views(storage, id).await {
+            Some(views) => {
+                response.ranges = ranges(&views);
+                bulk.pins.insert(id, views, storage.now_s())?;
+            }
+            None => response.is_lost = true,
+        },
+    }
+    Ok(response)
+}
+
+fn ranges(views: &[RegionSnapshot]) -> Vec<KeyBounds> {
+    let ranges = views.iter().map(|view| &view.descriptor().range);
+    ranges
+        .map(|range| KeyBounds { start_key: range.start().clone(), end_key: end_key(range) })
+        .collect()
+}
+
+/// Views of the regions of a range that this store leads.
+async fn led(storage: &Storage, range: &KeyRange, within: Duration) -> Vec<RegionSnapshot> {
+    let mut regions = Vec::new();
+    storage.store().delegates().for_each(|delegate| {
+        let region = delegate.descriptor();
+        if delegate.leads() && region.range.overlaps(range) {
+            regions.push((region.id, region.epoch));
+        }
+    });
+    regions.sort_unstable_by_key(|(region, _)| *region);
+    views(storage, regions, Instant::now() + within).await
+}
+
+/// Views of the regions of a pause, which ends. `None` if it had ended before.
+///
+/// A region that has another range or term by now is left out: it may have taken a write that was not held back.
+async fn paused_views(storage: &Storage, id: u64) -> Option<Vec<RegionSnapshot>> {
+    let pause = &storage.shared.bulk.pause;
+    let (led, until) = pause.get(id)?;
+    let regions = led.iter().map(|(region, (epoch, _))| (*region, *epoch)).collect();
+    let mut views = views(storage, regions, until).await;
+    views.retain(|view| {
+        let region = view.descriptor();
+        let (epoch, term) = led[&region.id];
+        region.epoch.is_same_range(epoch) && view.term() == Some(term)
+    });
+    pause.end(id).then_some(views)
+}
+
+/// Linearizable views of those regions that give one in time.
+async fn views(
+    storage: &Storage,
+    regions: Vec<(RegionId, Epoch)>,
+    until: Instant,
+) -> Vec<RegionSnapshot> {
+    let mut pending = Vec::with_capacity(regions.len());
+    for (region, epoch) in regions {
+        let context = RequestContext { epoch, ..RequestContext::default() };
+        pending.push(timeout_at(until, storage.store().snapshot(region, context)));
+    }
+    join_all(pending).await.into_iter().flatten().flatten().collect()
+}
