@@ -3,6 +3,7 @@
 use std::error::Error;
 
 const SCHEMAS: &[&str] = &[
+    "proto/bulkpb.proto",
     "proto/command.proto",
     "proto/deadlock.proto",
     "proto/eraftpb.proto",

@@ -6,6 +6,7 @@
 //! | [`txn`] | transactions over any keys | the steps of their commits, to the same stores |
 //! | [`placement`] | calls | responses of the member that leads |
 //! | [`admin`] | queries and changes of an operator | responses of placement and of single stores |
+//! | [`bulk`] | ranges, and many entries at once | chunks of an export, and the steps of a restore |
 //! | [`error`] | | what a client can fail with, one line each |
 //!
 //! ```no_run
@@ -43,6 +44,7 @@
 #![warn(missing_docs)]
 
 pub mod admin;
+pub mod bulk;
 mod deprecated;
 pub mod error;
 pub mod kv;

@@ -68,6 +68,9 @@ pub enum Feature {
     ZeroStoreWeights,
     /// Raft messages on peer streams, which an older store takes for malformed HTTP.
     PeerStreams,
+    /// Bulk export and ingest, which an older store does not serve. It also deletes ranges without the record
+    /// that an incremental backup needs.
+    BulkTransfer,
 }
 
 impl Feature {
@@ -79,6 +82,7 @@ impl Feature {
             | Feature::AutomaticGc
             | Feature::AbsentLabelConstraints
             | Feature::ZeroStoreWeights
+            | Feature::BulkTransfer
             | Feature::PeerStreams => ClusterVersion::V0_2,
         }
     }
@@ -93,6 +97,7 @@ impl fmt::Display for Feature {
             Feature::AbsentLabelConstraints => "a constraint that a label is absent",
             Feature::ZeroStoreWeights => "a store weight of 0",
             Feature::PeerStreams => "a peer stream",
+            Feature::BulkTransfer => "a backup, restore or import",
         })
     }
 }

@@ -10,6 +10,7 @@
 //!
 //! A request for another cluster is an error in the response's header. The connection stays open.
 
+mod backup;
 mod control;
 pub(crate) mod convert;
 mod drain;

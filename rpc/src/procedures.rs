@@ -19,7 +19,6 @@ use crate::proto::{errorpb, tikvpb};
 
 /// The messages that the table names, whichever package they are of.
 pub(crate) mod messages {
-    #[allow(unused_imports, reason = "the table is about to name them")]
     pub(crate) use crate::proto::bulkpb::*;
     pub(crate) use crate::proto::kvrpcpb::*;
 }
@@ -94,6 +93,11 @@ macro_rules! with_procedures {
                 StoreSafeTs(StoreSafeTsRequest) -> StoreSafeTsResponse = get_store_safe_ts,
                 ClosedTimestamps(ClosedTimestampsRequest) -> ClosedTimestampsResponse
                     = get_closed_timestamps,
+                Export(ExportRequest) -> ExportResponse = export,
+                Ingest(IngestRequest) -> IngestResponse = ingest,
+                RawExport(RawExportRequest) -> RawExportResponse = raw_export,
+                RawIngest(RawIngestRequest) -> RawIngestResponse = raw_ingest,
+                RawPin(RawPinRequest) -> RawPinResponse = raw_pin,
             }
         }
     };

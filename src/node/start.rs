@@ -489,6 +489,7 @@ fn serve(
             .add_service(placement.meta_storage_service())
             .add_service(placement.members_service())
             .add_service(placement.upgrade_service())
+            .add_service(placement.backup_service())
             .add_service(placement.admin_service());
         http = http.merge(placement.http());
         starting.oracle = Some(Arc::new(OwnOracle(placement.local_timestamps())));

@@ -2,6 +2,7 @@
 
 use esker_client::{KvClient, PlacementClient, TxnClient};
 use esker_model::{NewRegion, Region, StoreId, Timestamp};
+use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo};
 use esker_rpc::proto::pdpb::SplitReason;
 use esker_rpc::service::{Reply, Request};
@@ -65,6 +66,10 @@ impl Cluster for ClusterLink {
 
     fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()> {
         request_future(async { TxnClient::new(self.0.clone()).evict(lock).await })
+    }
+
+    fn record_bypass(&self, bypass: Bypass) -> ClusterFuture<'_, ()> {
+        request_future(self.0.placement().record_bypass(bypass))
     }
 
     fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply> {

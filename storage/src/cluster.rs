@@ -1,6 +1,7 @@
 //! The interface to placement and to other stores, which a store needs to serve requests.
 
 use esker_model::{NewRegion, Region, StoreId, Timestamp};
+use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo};
 use esker_rpc::service::{Reply, Request};
 use futures_util::future::BoxFuture;
@@ -39,6 +40,9 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Commits or rolls back the async commit of this lock, on all its keys, as a client would.
     fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()>;
+
+    /// Makes it durable that versions of a range are about to be deleted, or have been.
+    fn record_bypass(&self, bypass: Bypass) -> ClusterFuture<'_, ()>;
 
     /// Sends a request to another store, once.
     fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply>;

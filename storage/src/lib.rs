@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`raw`] | requests on raw keys: one function for each, with its meaning |
 //! | `txn` | requests of transactions: locks, versions, waits, closed timestamps, garbage collection |
+//! | `bulk` | the chunks of exports, pinned views, and the pause of raw writes |
 //! | `sweep` | background scans that remove what nobody can read |
 //! | [`cluster`] | what a store needs of placement and of other stores |
 //! | [`reads`] | time slices, threads and response quota for reads that take long or return much |
@@ -21,6 +22,7 @@
 //! A new request is a function in [`raw`], `txn` or [`split`], and a line in `Storage::dispatch`.
 
 mod boundaries;
+mod bulk;
 pub mod cluster;
 pub mod error;
 pub mod keys;
@@ -67,6 +69,7 @@ struct Shared {
     reads: Arc<Reads>,
     transactions: Arc<Transactions>,
     expiries: Arc<ExpiryTracker>,
+    bulk: Arc<bulk::Bulk>,
     has_other_threads: bool,
 }
 
@@ -88,6 +91,7 @@ impl Storage {
             reads,
             transactions,
             expiries,
+            bulk: Arc::default(),
             has_other_threads: true,
         };
         Storage { shared: Arc::new(shared) }
@@ -263,6 +267,15 @@ impl Storage {
             Request::ClosedTimestamps(request) => {
                 reply!(ClosedTimestamps, txn::closed_ts::closed_timestamps(&self, request))
             }
+            Request::Export(request) => {
+                large_reply!(Export, txn::reads::export::export(&self, request, caller))
+            }
+            Request::Ingest(request) => reply!(Ingest, commands::ingest::ingest(&self, request)),
+            Request::RawExport(request) => {
+                large_reply!(RawExport, raw::export::export(&self, request, caller))
+            }
+            Request::RawIngest(request) => reply!(RawIngest, raw::ingest::ingest(&self, request)),
+            Request::RawPin(request) => reply!(RawPin, bulk::pins::raw_pin(&self, request)),
             Request::GetHealthFeedback(_) => return None,
         })
     }

@@ -5,6 +5,8 @@
 pub mod batch_get;
 pub mod checksum;
 mod cursor;
+pub(crate) mod export;
+pub(crate) mod ingest;
 pub mod scan;
 pub(crate) mod ttl;
 
@@ -93,6 +95,7 @@ async fn write(
     mutations: Vec<Mutation>,
     registration: Option<RawWrite>,
 ) -> Result<WriteResult, StorageError> {
+    storage.shared.bulk.pause.admit(target.region).await;
     let request = storage.shared.store.write(target.region, target.context, mutations);
     Ok(request.with_guard(registration).await?)
 }

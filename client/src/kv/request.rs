@@ -5,6 +5,10 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use esker_model::memcomparable;
+use esker_rpc::proto::bulkpb::{
+    ExportRequest, ExportResponse, IngestRequest, IngestResponse, RawExportRequest,
+    RawExportResponse, RawIngestRequest, RawIngestResponse,
+};
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Procedure;
@@ -115,6 +119,8 @@ write!(RawBatchPutRequest -> RawBatchPutResponse, "batch put");
 write!(RawDeleteRequest -> RawDeleteResponse, "delete");
 write!(RawBatchDeleteRequest -> RawBatchDeleteResponse, "batch delete");
 write!(RawDeleteRangeRequest -> RawDeleteRangeResponse, "delete range");
+write!(RawIngestRequest -> RawIngestResponse, "ingest");
+region_request!(RawExportRequest -> RawExportResponse, "export", Read, |r| r.error.clone());
 region_request!(RawCasRequest -> RawCasResponse, "compare and swap", Swap, |r| r.error.clone());
 // Splitting again at a key that is a boundary already changes nothing.
 region_request!(SplitRegionRequest -> SplitRegionResponse, "split", Idempotent, |r| {
@@ -147,3 +153,5 @@ transactional!(TxnHeartBeatRequest -> TxnHeartBeatResponse, "heartbeat", Step);
 transactional!(CheckTxnStatusRequest -> CheckTxnStatusResponse, "status check", Step);
 transactional!(CheckSecondaryLocksRequest -> CheckSecondaryLocksResponse, "lock check", Step);
 transactional!(ResolveLockRequest -> ResolveLockResponse, "lock resolution", Step);
+transactional!(ExportRequest -> ExportResponse, "export", Read, |r| r.error.clone());
+transactional!(IngestRequest -> IngestResponse, "ingest", Step, |r| r.error.clone());

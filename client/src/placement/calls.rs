@@ -105,6 +105,7 @@ fn with_own_version(store: Store) -> Store {
 }
 
 // Here, because they use the macros above.
+mod backup;
 mod gc;
 mod stores;
 mod version;

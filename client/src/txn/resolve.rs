@@ -190,6 +190,22 @@ impl TxnClient {
         }
     }
 
+    /// Resolves locks that an export at a timestamp has met, or without one an ingest. Returns the
+    /// transactions that commit after that timestamp, or never.
+    pub(crate) async fn resolve_for_bulk(
+        &self,
+        locks: Vec<LockInfo>,
+        reader: Option<Timestamp>,
+    ) -> Result<Vec<u64>, ClientError> {
+        let resolved = self.resolve(locks, reader.map_or(Purpose::Write, Purpose::Read)).await?;
+        let is_unseen = |resolution: &Resolution| match resolution.txn_status {
+            TxnStatus::Committed(commit) => reader.is_some_and(|at| commit > at),
+            TxnStatus::RolledBack | TxnStatus::Later => true,
+            TxnStatus::Alive | TxnStatus::Unlocked => false,
+        };
+        Ok(resolved.into_iter().filter(is_unseen).map(|unseen| unseen.lock.lock_version).collect())
+    }
+
     /// Finds out what has become of the transactions of these locks, and finishes those that are
     /// over. The future is boxed, because it is large and rarely needed.
     pub(super) fn resolve(

@@ -67,7 +67,12 @@ fn need(request: &Request) -> Need {
         | Request::RawDeleteRange(_)
         | Request::RawCompareAndSwap(_) => Need::Write,
         Request::Gc(_) => Need::SafePoint,
-        Request::UnsafeDestroyRange(_) => Need::Admin,
+        Request::UnsafeDestroyRange(_)
+        | Request::Export(_)
+        | Request::Ingest(_)
+        | Request::RawExport(_)
+        | Request::RawIngest(_)
+        | Request::RawPin(_) => Need::Admin,
         Request::ClosedTimestamps(_) => Need::Node,
     }
 }
@@ -140,6 +145,11 @@ fn check_keys(request: &Request, access: &Access) -> Result<(), Denied> {
         | Request::GetLockWaitInfo(_)
         | Request::Gc(_)
         | Request::ClosedTimestamps(_)
+        | Request::Export(_)
+        | Request::Ingest(_)
+        | Request::RawExport(_)
+        | Request::RawIngest(_)
+        | Request::RawPin(_)
         | Request::UnsafeDestroyRange(_) => Err(access.deny("may not use the keys of others")),
     }
 }

@@ -88,6 +88,10 @@ impl Cluster for NoCluster {
         unavailable()
     }
 
+    fn record_bypass(&self, _: esker_rpc::proto::bulkpb::Bypass) -> ClusterFuture<'_, ()> {
+        unavailable()
+    }
+
     fn call_store(
         &self,
         _: StoreId,

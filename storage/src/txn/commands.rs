@@ -6,6 +6,7 @@ pub mod check_secondary_locks;
 pub mod check_txn_status;
 pub mod commit;
 pub mod delete_range;
+pub mod ingest;
 pub mod pessimistic_lock;
 pub mod pessimistic_rollback;
 pub mod prewrite;

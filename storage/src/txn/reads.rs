@@ -8,6 +8,7 @@
 //!
 //! Afterwards its timestamp is compared with the safe point.
 
+pub mod export;
 pub mod get;
 pub mod mvcc_info;
 pub mod read_index;

@@ -222,4 +222,6 @@ bugs! {
     AcceptFutureSafePoint,
     /// Transactional clients are shown region boundaries that they cannot decode.
     ShowUndecodableBoundaries,
+    /// An export passes over locks, and so misses commits whose second phase is not done.
+    ExportPastLocks,
 }

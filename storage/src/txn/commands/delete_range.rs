@@ -6,27 +6,39 @@
 //! | `KvDeleteRange` | the part of the range in one region; nothing with `notify_only` |
 //! | `UnsafeDestroyRange` | the parts in all regions of which this store has a replica |
 //!
-//! Both go through the regions' logs, so replicas stay alike and none that lags brings anything back.
+//! Both go through the regions' logs, so replicas stay alike and none that lags brings anything back. They leave no
+//! version that an incremental backup could find, so placement records each deletion before it is proposed.
 
 use bytes::Bytes;
-use esker_engine::Cf;
-use esker_model::{KeyRange, Region, StoreId};
-use esker_raftstore::{Mutation, RequestError};
+use esker_engine::{Cf, KvSnapshot};
+use esker_model::limits::KEYS_TOP;
+use esker_model::memcomparable::first_key_from;
+use esker_model::{KeyRange, Region, StoreId, Timestamp};
+use esker_raftstore::state::bounds;
+use esker_raftstore::{Mutation, RequestContext, RequestError};
 use esker_rpc::backoff::Backoff;
+use esker_rpc::proto::bulkpb::Bypass;
+use esker_rpc::proto::esker::KeyBounds;
 use esker_rpc::proto::kvrpcpb::{
     DeleteRangeRequest, DeleteRangeResponse, UnsafeDestroyRangeRequest, UnsafeDestroyRangeResponse,
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::target::context_of;
+use crate::target::{Target, context_of};
+use crate::txn::clock::with_placement_timeout;
 use crate::txn::key;
+use crate::txn::lock_table::Span;
+use crate::txn::record::Write;
 use crate::{Storage, StorageError};
 
 /// How long the leader of one region is looked for, how long one attempt may take, and the pauses meanwhile.
 const REGION_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+
+/// Records that are searched for the newest version that a deletion removes. Beyond them it may be any.
+const MAX_SEARCHED_RECORDS: usize = 1 << 20;
 
 fn requested_range(start: &Bytes, end: &Bytes) -> Result<Option<KeyRange>, StorageError> {
     if !end.is_empty() && start > end {
@@ -46,12 +58,81 @@ pub(crate) async fn delete_range(
     let region = storage.view(target).await?.descriptor().clone();
     if let Some(range) = range.and_then(|range| range.intersection(&region.range)) {
         storage.persist_volatile_locks(target).await?;
-        let mutations =
-            Cf::TRANSACTIONAL.map(|cf| Mutation::DeleteRange { cf, range: range.clone() });
-        let context = esker_raftstore::RequestContext { tag: None, ..target.context };
-        storage.store().write(target.region, context, mutations.into()).await?;
+        delete_recorded(storage, target, range).await?;
     }
     Ok(DeleteRangeResponse::default())
+}
+
+/// Deletes a range of one region, between the two reports to placement.
+async fn delete_recorded(
+    storage: &Storage,
+    target: Target,
+    range: KeyRange,
+) -> Result<(), StorageError> {
+    let region = target.region;
+    let began = storage.fresh_timestamp(region).await?;
+    // As for a read, so that what commits before `began` is in the view as a version or as a lock.
+    let span = Span::Ranges(std::slice::from_ref(&range));
+    let is_settled = storage.txn().lock_table.before_read(began, span).await.is_ok();
+    let (data, searched) = (storage.view(target).await?.uncounted().clone(), range.clone());
+    let found = storage.read_long(region, move || newest_version(&data, &searched)).await?;
+    let newest_lost = match found {
+        _ if !is_settled => began,
+        Some(newest) => newest.min(began),
+        None => return Ok(()),
+    };
+    let end = range.end().filter(|end| end[..] < KEYS_TOP[..]);
+    let keys = KeyBounds {
+        start_key: first_key_from(range.start()),
+        end_key: end.map(|end| first_key_from(end)).unwrap_or_default(),
+    };
+    let bypass = Bypass {
+        range: Some(keys),
+        began_ts: began.0,
+        ended_ts: 0,
+        newest_lost_ts: newest_lost.0,
+        is_open: true,
+    };
+    let cluster = &storage.shared.cluster;
+    if with_placement_timeout(cluster.record_bypass(bypass.clone())).await.is_none() {
+        return Err(RequestError::ReadIndexNotReady(region).into());
+    }
+    let mutations = Cf::TRANSACTIONAL.map(|cf| Mutation::DeleteRange { cf, range: range.clone() });
+    let context = RequestContext { tag: None, ..target.context };
+    let written = storage.store().write(region, context, mutations.into()).await;
+    // A record that stays open only makes backups more cautious.
+    if !matches!(written, Err(RequestError::Undetermined(_))) {
+        with_placement_timeout(cluster.record_bypass(Bypass { is_open: false, ..bypass })).await;
+    }
+    Ok(written.map(drop)?)
+}
+
+/// A bound on the commit timestamps of the puts and deletions in a range. `None` if it holds no record at all.
+fn newest_version(data: &KvSnapshot, range: &KeyRange) -> Result<Option<Timestamp>, StorageError> {
+    let (start, end) = bounds(range);
+    let first = |cf| {
+        let mut records = data.iter_uncached(cf, start, end);
+        records.seek_to_first();
+        records
+    };
+    if first(Cf::Lock).valid()? {
+        return Ok(Some(Timestamp::MAX));
+    }
+    let mut newest = first(Cf::Value).valid()?.then_some(Timestamp::ZERO);
+    let mut records = first(Cf::Write);
+    for _ in 0..MAX_SEARCHED_RECORDS {
+        if !records.valid()? {
+            return Ok(newest);
+        }
+        // A deletion must also remove records that make no sense.
+        let version = key::parts(records.key()).and_then(|(stored, ts)| {
+            let changes_data = Write::decode(stored, records.value())?.0.changes_data();
+            Ok(if changes_data { ts } else { Timestamp::ZERO })
+        });
+        newest = newest.max(Some(version.unwrap_or(Timestamp::MAX)));
+        records.next();
+    }
+    Ok(Some(Timestamp::MAX))
 }
 
 pub(crate) async fn unsafe_destroy_range(

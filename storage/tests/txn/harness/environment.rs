@@ -12,6 +12,7 @@ use esker_model::{
     Time, Timestamp, memcomparable,
 };
 use esker_raftstore::{Envelope, Outbox, RegionSnapshotSource, SnapshotReceiver};
+use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, Context, LockInfo};
 use esker_rpc::service::{Caller, Procedure, Reply, Request, StoreService};
 use esker_storage::Storage;
@@ -80,6 +81,8 @@ pub struct Environment {
     /// Requests that stores have sent each other, and snapshots that have arrived.
     pub asked: AtomicU64,
     pub snapshots: AtomicU64,
+    /// What stores have reported of deleted ranges.
+    pub bypasses: Mutex<Vec<Bypass>>,
 }
 
 impl Environment {
@@ -289,6 +292,10 @@ impl Cluster for Link {
         let (done, ended) = oneshot::channel();
         *self.env.to_end.lock() = Some((lock, done));
         Box::pin(async { ended.await.map_err(|_| "nobody has ended it".into()) })
+    }
+
+    fn record_bypass(&self, bypass: Bypass) -> ClusterFuture<'_, ()> {
+        Box::pin(ready(self.env.placement().map(|()| self.env.bypasses.lock().push(bypass))))
     }
 
     fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply> {
