@@ -14,6 +14,7 @@ use super::trust::{self, Authorities, Revocations, Trust, Usage};
 use super::x509::{self, Parsed, RevocationList};
 use super::{Certificate, TlsError};
 use crate::auth::{Role, RoleTable};
+use crate::text::to_utf8;
 
 /// A certificate with its intermediate CAs, and the key that matches it.
 #[derive(Debug)]
@@ -35,7 +36,7 @@ impl Pair {
             return Err(TlsError(format!("{name} {}", trust::VERSION_1)));
         }
         let pem = contents.key.bytes.as_ref().map_err(TlsError::clone)?;
-        let key = PrivateKeyDer::from_pem_slice(x509::without_bom(pem)).map_err(|_| {
+        let key = PrivateKeyDer::from_pem_slice(&to_utf8(pem)).map_err(|_| {
             TlsError(if pem.windows(9).any(|word| word == b"ENCRYPTED") {
                 format!("{key_name} is encrypted; decrypt it with `openssl pkey`")
             } else {

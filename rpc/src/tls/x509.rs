@@ -12,6 +12,7 @@ use x509_parser::prelude::{
 };
 
 use super::{Certificate, TlsError};
+use crate::text::to_utf8;
 
 /// The most characters of a name that a message shows. Anybody can present a certificate.
 const MAX_NAME_CHARS: usize = 256;
@@ -120,15 +121,10 @@ impl Certificate {
     }
 }
 
-/// A PEM file without the byte order mark that some editors write.
-pub(super) fn without_bom(pem: &[u8]) -> &[u8] {
-    pem.strip_prefix(b"\xef\xbb\xbf").unwrap_or(pem)
-}
-
 /// The certificates of a PEM file: at least one. An error continues a sentence about the file.
 pub(super) fn certificates(pem: &[u8]) -> Result<Vec<(CertificateDer<'static>, Parsed)>, String> {
     let mut all = Vec::new();
-    for der in CertificateDer::pem_slice_iter(without_bom(pem)) {
+    for der in CertificateDer::pem_slice_iter(&to_utf8(pem)) {
         let der = der.map_err(|_| "is malformed or incomplete PEM".to_owned())?;
         let parsed = Parsed::new(&der)?;
         all.push((der, parsed));
@@ -151,7 +147,7 @@ impl RevocationList {
     /// The lists of a file in PEM or DER. An error continues a sentence about the file.
     pub(super) fn parse_all(bytes: &[u8]) -> Result<Vec<RevocationList>, String> {
         let lists: Result<Vec<_>, _> =
-            CertificateRevocationListDer::pem_slice_iter(without_bom(bytes)).collect();
+            CertificateRevocationListDer::pem_slice_iter(&to_utf8(bytes)).collect();
         let lists = lists.map_err(|_| "is malformed or incomplete PEM".to_owned())?;
         if !lists.is_empty() {
             return lists.iter().map(|der| Self::parse(der).map(|(list, _)| list)).collect();
