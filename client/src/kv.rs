@@ -43,6 +43,7 @@ use crate::error::{ClientError, waited_since};
 use crate::placement::PlacementClient;
 
 pub(crate) use attempt::At;
+pub(crate) use attempt::feed::FeedError;
 pub(crate) use cache::Route;
 pub(crate) use dedup::{WriteState, unknown};
 pub(crate) use direct::NoResponse;

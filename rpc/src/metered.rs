@@ -13,8 +13,11 @@ use metrics::request::{Failure, Method, Service, Timer};
 use metrics::{Distribution, Scope};
 use tonic::Status;
 
+use crate::auth::Access;
+use crate::feed::FeedFuture;
 use crate::procedures::with_procedures;
 use crate::proto::errorpb;
+use crate::proto::feedpb::FeedRequest;
 use crate::service::{
     Caller, Reply, Request, ResponseFuture, StoreResponse, StoreService, is_refusal,
 };
@@ -114,9 +117,25 @@ impl<S: StoreService> StoreService for Metered<S> {
         self.store.remembers_writes()
     }
 
+    /// It is not timed, because a poll waits by design.
+    fn feed(&self, request: FeedRequest, caller: Caller) -> FeedFuture {
+        Box::pin(self.scope.wrap(self.store.feed(request, caller)))
+    }
+
     fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
         let timer = method_of(&request).begin(self.scope);
         let response = self.scope.run(|| self.store.handle(request, caller));
+        Box::pin(Timed { response, timer })
+    }
+
+    fn handle_restricted(
+        &self,
+        request: Request,
+        caller: Caller,
+        access: &Access,
+    ) -> ResponseFuture {
+        let timer = method_of(&request).begin(self.scope);
+        let response = self.scope.run(|| self.store.handle_restricted(request, caller, access));
         Box::pin(Timed { response, timer })
     }
 }

@@ -11,6 +11,7 @@ mod calls;
 mod chunked;
 mod connections;
 mod dispatch;
+mod feed;
 mod in_flight;
 mod java;
 mod opening;
@@ -49,6 +50,7 @@ pub use connections::{
     MAX_CLOSING_CONNECTIONS, PREFACE_TIMEOUT,
 };
 pub use dispatch::Dispatch;
+pub use feed::FeedService;
 pub use socket::{LISTEN_BACKLOG, listen};
 pub use tikv::{TikvService, is_tikv_client};
 

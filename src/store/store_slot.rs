@@ -9,6 +9,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use esker_model::{RegionId, StoreId};
 use esker_raftstore::RequestError;
+use esker_rpc::auth::Access;
+use esker_rpc::feed::FeedFuture;
+use esker_rpc::proto::feedpb::FeedRequest;
 use esker_rpc::proto::kvrpcpb::RawScanResponse;
 use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, ScanQuirk, StoreService};
 use esker_storage::Storage;
@@ -50,19 +53,46 @@ impl StoreService for StoreSlot {
         true
     }
 
-    fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
-        let response = match (&*self.service.load(), request) {
-            (Some(service), request) => return service.handle(request, caller),
-            // Published clients repeat other requests after `UNAVAILABLE`, but not a scan. They get
-            // the response of an open store that does not lead, and look elsewhere.
-            (None, Request::RawScan(scan)) if caller.scans != ScanQuirk::IgnoresRegionErrors => {
-                let region = RegionId(scan.context.map_or(0, |context| context.region_id));
-                let error = RequestError::NotLeader { region, leader: None };
-                let region_error = Some(error.to_proto().into());
-                Ok(Reply::RawScan(RawScanResponse { region_error, ..Default::default() }).into())
-            }
-            (None, _) => Err(not_open()),
-        };
-        Box::pin(std::future::ready(response))
+    fn feed(&self, request: FeedRequest, caller: Caller) -> FeedFuture {
+        match &*self.service.load() {
+            Some(service) => service.feed(request, caller),
+            None => Box::pin(std::future::ready(Err(not_open()))),
+        }
     }
+
+    fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
+        match &*self.service.load() {
+            Some(service) => service.handle(request, caller),
+            None => closed(request, &caller),
+        }
+    }
+
+    fn handle_restricted(
+        &self,
+        request: Request,
+        caller: Caller,
+        access: &Access,
+    ) -> ResponseFuture {
+        match &*self.service.load() {
+            Some(service) => service.handle_restricted(request, caller, access),
+            // Nothing is served, so nothing needs to be confined.
+            None => closed(request, &caller),
+        }
+    }
+}
+
+/// The response while the store is not open.
+fn closed(request: Request, caller: &Caller) -> ResponseFuture {
+    let response = match request {
+        // Published clients repeat other requests after `UNAVAILABLE`, but not a scan. They get
+        // the response of an open store that does not lead, and look elsewhere.
+        Request::RawScan(scan) if caller.scans != ScanQuirk::IgnoresRegionErrors => {
+            let region = RegionId(scan.context.map_or(0, |context| context.region_id));
+            let error = RequestError::NotLeader { region, leader: None };
+            let region_error = Some(error.to_proto().into());
+            Ok(Reply::RawScan(RawScanResponse { region_error, ..Default::default() }).into())
+        }
+        _ => Err(not_open()),
+    };
+    Box::pin(std::future::ready(response))
 }

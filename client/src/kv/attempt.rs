@@ -1,6 +1,8 @@
 //! The retry loop of a request to one region. A request flows in, and its response or a final error
 //! flows out. Region errors update the region cache and decide whether and when to retry.
 
+pub(super) mod feed;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

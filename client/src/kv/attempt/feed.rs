@@ -1,0 +1,130 @@
+//! The transport of a watch: lookups of regions, and steps of the change feed at one store. Each is
+//! tried once. Its failure corrects the region cache, and says how much of the watch must begin again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::StoreId;
+use esker_rpc::admission::responses::MAX_RESPONSE_MESSAGE_BYTES;
+use esker_rpc::channel::describe;
+use esker_rpc::proto::errorpb;
+use esker_rpc::proto::feedpb::feed_client::FeedClient;
+use esker_rpc::proto::feedpb::{FeedRequest, FeedResponse};
+use esker_rpc::proto::kvrpcpb::Context;
+use esker_rpc::service::Caller;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::Transport;
+use crate::error::{Cause, ClientError, ErrorKind};
+use crate::kv::{Failure, KvClient, Route};
+
+/// Why a step of a watch has failed.
+#[derive(Clone, Debug)]
+pub(crate) enum FeedError {
+    /// The watch ends.
+    Final(ClientError),
+    /// The store has no capacity for the watch now.
+    Full(ClientError),
+    /// The session at the store is lost, or in an unknown state.
+    Session(String),
+    /// The span must be looked up again.
+    Span(String),
+}
+
+impl From<Failure> for FeedError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Again(retry) => FeedError::Span(retry.reason),
+            Failure::Final(error) if error.kind() == ErrorKind::Unavailable => {
+                FeedError::Span(error.to_string())
+            }
+            Failure::Final(error) => FeedError::Final(error),
+        }
+    }
+}
+
+fn feed_error(store: StoreId, status: &Status) -> FeedError {
+    let refused = |kind: ErrorKind, why: &str| -> ClientError {
+        Cause::new(kind, format!("store {store} cannot serve the watch: {why}")).into()
+    };
+    match status.code() {
+        Code::Unimplemented => FeedError::Final(refused(
+            ErrorKind::IncompatibleVersion,
+            "its release has no change feed; upgrade all stores",
+        )),
+        Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
+            FeedError::Final(refused(ErrorKind::Refused, status.message()))
+        }
+        Code::DataLoss => FeedError::Final(refused(ErrorKind::Corruption, status.message())),
+        Code::ResourceExhausted => FeedError::Full(refused(ErrorKind::Refused, status.message())),
+        _ => FeedError::Session(format!("store {store}: {}", describe(status))),
+    }
+}
+
+impl Route {
+    /// The store that is taken to lead the region.
+    pub(crate) fn store(&self) -> StoreId {
+        self.leader.store
+    }
+
+    /// The context of a request to that store.
+    pub(crate) fn context(&self) -> Context {
+        Context {
+            region_id: self.region.id.0,
+            region_epoch: Some(self.region.epoch.into()),
+            peer: Some(self.leader.into()),
+            ..Context::default()
+        }
+    }
+}
+
+impl KvClient {
+    /// The region that holds a routing key.
+    pub(crate) async fn locate_span(&self, key: &Bytes) -> Result<Arc<Route>, FeedError> {
+        Ok(self.route(key).await?)
+    }
+
+    /// Sends a step to the store that it names, by a function call if that is in this process.
+    pub(crate) async fn send_feed_step(
+        &self,
+        request: FeedRequest,
+        limit: Duration,
+    ) -> Result<FeedResponse, FeedError> {
+        let store = StoreId(request.store_id);
+        let send = async {
+            let transport = match self.open_transport(store) {
+                Some(transport) => transport,
+                None => {
+                    let connected = self.connect_transport(store).await;
+                    connected.map_err(|error| FeedError::Session(error.reason()))?
+                }
+            };
+            let response = match transport {
+                Transport::Local(_, service) => {
+                    service.feed(request, Caller::default()).await.map(|(response, _)| response)
+                }
+                Transport::Remote(connection) => {
+                    let mut client = FeedClient::new(connection.channel())
+                        .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES);
+                    client.step(request).await.map(tonic::Response::into_inner)
+                }
+            };
+            response.map_err(|status| feed_error(store, &status))
+        };
+        timeout(limit, send).await.unwrap_or_else(|_| {
+            Err(FeedError::Session(format!("store {store}: no response within {limit:?}")))
+        })
+    }
+
+    /// The store of a route does not respond, so the next lookup names another.
+    pub(crate) fn note_silent_store(&self, route: &Arc<Route>) {
+        self.retry_on_next_peer(route, String::new());
+    }
+
+    /// The store of a route does not lead its region, or the region has changed.
+    pub(crate) fn note_region_error(&self, route: &Arc<Route>, error: errorpb::Error) -> FeedError {
+        self.handle_region_error("watch", route, error).into()
+    }
+}

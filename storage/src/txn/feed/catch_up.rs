@@ -1,0 +1,241 @@
+//! The catch-up scan: what the keys of a span held before it began. For raw keys that is their
+//! values, and for transactional keys their versions after a timestamp, oldest first.
+//!
+//! A scan proceeds in bounded steps, each on a new view. So a slow client pins no data, and the keys
+//! that a scan has passed get their changes while it goes on.
+
+use bytes::Bytes;
+use esker_engine::{Cf, KvIter, KvSnapshot};
+use esker_model::{KeyRange, Timestamp};
+use esker_raftstore::raw_value::StoredValue;
+use esker_raftstore::state::bounds;
+use esker_rpc::display_key;
+use esker_rpc::feed::Keys;
+use esker_rpc::proto::feedpb::{Change, ChangeKind};
+
+use crate::StorageError;
+use crate::txn::key::{self, Key};
+use crate::txn::reader::Reader;
+use crate::txn::record::{Write, WriteKind};
+
+/// A response takes no further change once it has so many bytes.
+pub(super) const MAX_RESPONSE_BYTES: usize = 1 << 20;
+
+/// The records that one poll scans, which takes some milliseconds.
+const MAX_SCANNED_RECORDS: usize = 16 << 10;
+
+/// The versions of a key that are passed one by one. A seek passes further ones.
+const MAX_STEPS_BEFORE_SEEK: usize = 8;
+
+/// Where a scan goes on.
+#[derive(Clone, Debug)]
+pub(super) struct Cursor {
+    /// A stored key, without a timestamp.
+    pub key: Bytes,
+    /// That key's versions up to here have been sent.
+    pub after: Timestamp,
+}
+
+/// The part of a span that is left to scan.
+pub(super) struct Scan {
+    pub span: u64,
+    pub range: KeyRange,
+    pub since: Timestamp,
+    pub cursor: Cursor,
+}
+
+/// One step of a scan.
+pub(super) struct Scanned {
+    pub span: u64,
+    pub changes: Vec<Change>,
+    /// `None` at the end of the span.
+    pub cursor: Option<Cursor>,
+}
+
+/// Makes the changes of one response, and knows when it is full.
+pub(super) struct Decoder {
+    pub keys: Keys,
+    pub wants_previous: bool,
+    /// Later versions are left out.
+    pub until: Timestamp,
+    /// The wall clock, in seconds.
+    pub now_s: u64,
+    pub bytes: usize,
+    pub records: usize,
+}
+
+/// The change of a raw key to this stored value.
+pub(super) fn raw_change(
+    kind: ChangeKind,
+    key: Bytes,
+    stored: &Bytes,
+) -> Result<Change, StorageError> {
+    let StoredValue { value, expires_at } = StoredValue::read(stored)
+        .map_err(|error| StorageError::Corrupt(format!("key {}: {error}", display_key(&key))))?;
+    let (value, expires_at) = (stored.slice(stored.len() - value.len()..), expires_at.unwrap_or(0));
+    Ok(Change { kind: kind.into(), key, value, expires_at, ..Change::default() })
+}
+
+impl Decoder {
+    pub fn is_full(&self) -> bool {
+        self.bytes >= MAX_RESPONSE_BYTES || self.records >= MAX_SCANNED_RECORDS
+    }
+
+    /// Counts a change of the response.
+    pub fn count(&mut self, change: &Change) {
+        let previous = change.previous.as_ref().map_or(0, Bytes::len);
+        self.bytes += size_of::<Change>() + change.key.len() + change.value.len() + previous;
+    }
+
+    /// Whether [`version`](Self::version) needs a view for this record.
+    pub fn needs_view(&self, record: &[u8], stored: &[u8]) -> bool {
+        Write::decode(record, stored).is_ok_and(|(write, short)| {
+            write.changes_data()
+                && (self.wants_previous || write.kind == WriteKind::Put && short.is_none())
+        })
+    }
+
+    /// The change that a record stands for. There is none for a rollback or a lock, nor for a version
+    /// whose long value has gone with it: the deletion of its range follows.
+    pub fn version(
+        &self,
+        view: Option<&KvSnapshot>,
+        record: &[u8],
+        stored: &[u8],
+    ) -> Result<Option<Change>, StorageError> {
+        let (key, commit_ts) = key::parts(record)?;
+        let (write, short) = Write::decode(record, stored)?;
+        if !write.changes_data() || commit_ts > self.until {
+            return Ok(None);
+        }
+        let key = Key::of_stored(key)?;
+        let reader = || Reader::new(view.expect("the caller has asked whether it is needed"));
+        let (kind, value) = match (write.kind, short) {
+            (WriteKind::Put, Some(value)) => (ChangeKind::Put, Bytes::copy_from_slice(value)),
+            (WriteKind::Put, None) if reader().write_at(&key, commit_ts)?.is_none() => {
+                return Ok(None);
+            }
+            (WriteKind::Put, None) => {
+                let own = Bytes::copy_from_slice;
+                (ChangeKind::Put, reader().with_value(&key.stored, write.start_ts, None, own)?)
+            }
+            _ => (ChangeKind::Delete, Bytes::new()),
+        };
+        let mut previous = None;
+        if self.wants_previous {
+            let mut older = reader().versions(&key, commit_ts.previous());
+            previous = older.next_put()?.map(|put| older.value(put)).transpose()?;
+        }
+        let (kind, start_ts, commit_ts) = (kind.into(), write.start_ts.0, commit_ts.0);
+        Ok(Some(Change {
+            kind,
+            key: key.plain,
+            value,
+            previous,
+            start_ts,
+            commit_ts,
+            expires_at: 0,
+        }))
+    }
+
+    /// Goes on with these scans in turn, until the response is full.
+    pub fn scan(
+        &mut self,
+        view: &KvSnapshot,
+        scans: Vec<Scan>,
+    ) -> Result<Vec<Scanned>, StorageError> {
+        let mut steps = Vec::new();
+        for scan in scans {
+            if self.is_full() {
+                break;
+            }
+            let mut changes = Vec::new();
+            let cursor = match self.keys {
+                Keys::Raw => self.scan_values(view, &scan, &mut changes)?,
+                Keys::Transactional => self.scan_versions(view, &scan, &mut changes)?,
+            };
+            steps.push(Scanned { span: scan.span, changes, cursor });
+        }
+        Ok(steps)
+    }
+
+    fn scan_values(
+        &mut self,
+        view: &KvSnapshot,
+        scan: &Scan,
+        changes: &mut Vec<Change>,
+    ) -> Result<Option<Cursor>, StorageError> {
+        let (start, end) = bounds(&scan.range);
+        let mut pairs = view.iter_uncached(Cf::Default, start, end);
+        pairs.seek(&scan.cursor.key);
+        while pairs.valid()? {
+            let key = Bytes::copy_from_slice(pairs.key());
+            if self.is_full() {
+                return Ok(Some(Cursor { key, after: scan.since }));
+            }
+            self.records += 1;
+            let stored = Bytes::copy_from_slice(pairs.value());
+            let change = raw_change(ChangeKind::Existing, key, &stored)?;
+            if change.expires_at == 0 || self.now_s < change.expires_at {
+                self.count(&change);
+                changes.push(change);
+            }
+            pairs.next();
+        }
+        Ok(None)
+    }
+
+    fn scan_versions(
+        &mut self,
+        view: &KvSnapshot,
+        scan: &Scan,
+        changes: &mut Vec<Change>,
+    ) -> Result<Option<Cursor>, StorageError> {
+        let (start, end) = bounds(&scan.range);
+        // One goes from key to key. The other goes back through a key's records, which lie newest first.
+        let mut keys = view.iter_uncached(Cf::Write, start, end);
+        let mut records = view.iter(Cf::Write, start, end);
+        keys.seek(&scan.cursor.key);
+        while keys.valid()? {
+            let (stored, newest) = key::parts(keys.key())?;
+            let key = Bytes::copy_from_slice(stored);
+            let mut after = if key == scan.cursor.key { scan.cursor.after } else { scan.since };
+            let mut is_positioned = false;
+            loop {
+                if self.is_full() {
+                    return Ok(Some(Cursor { key, after }));
+                }
+                self.records += 1;
+                if after >= newest.min(self.until) {
+                    break;
+                }
+                if std::mem::replace(&mut is_positioned, true) {
+                    records.prev();
+                } else {
+                    records.seek_for_prev(&key::at(&key, after.next()));
+                }
+                let is_there = records.valid()?;
+                assert!(is_there, "both iterators have the key's newest record");
+                after = key::parts(records.key())?.1;
+                if let Some(change) = self.version(Some(view), records.key(), records.value())? {
+                    self.count(&change);
+                    changes.push(change);
+                }
+            }
+            pass_versions(&mut keys, &key)?;
+        }
+        Ok(None)
+    }
+}
+
+/// Moves from a record of this stored key to the first record of the next key.
+fn pass_versions(records: &mut KvIter, stored: &[u8]) -> Result<(), StorageError> {
+    for _ in 0..MAX_STEPS_BEFORE_SEEK {
+        records.next();
+        if !records.valid()? || !records.key().starts_with(stored) {
+            return Ok(());
+        }
+    }
+    records.seek(&key::at(stored, Timestamp::ZERO));
+    Ok(())
+}

@@ -1,0 +1,252 @@
+//! The resolver: it gives spans their resolved timestamps, and ends those that are not led here.
+//!
+//! A round does what a read of all watched keys at a fresh timestamp does. It raises `max_ts`, waits
+//! for memory locks, checks the leases and takes a view. Whatever commits at that timestamp or before
+//! then has its version or its lock in the view. So a span is resolved up to the timestamp, or up to
+//! the start of its oldest lock. That is queued after every change that the view shows.
+//!
+//! A quiescent leader keeps its lease, so a round wakes no region.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_engine::{Cf, KvEngine, KvSnapshot};
+use esker_model::{KeyRange, Region, RegionId, StoreId, Time, Timestamp};
+use esker_mutants::bug;
+use esker_raftstore::ReadDelegate;
+use esker_raftstore::state::bounds;
+use esker_rpc::feed::Keys;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::sessions::{Item, Resolution, Session, Span};
+use crate::txn::key::Key;
+use crate::txn::lock_table;
+use crate::txn::record::Lock;
+use crate::{Storage, StorageError};
+
+/// The time between two rounds, and between two resolved timestamps of a session in commit order.
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The time between two resolved timestamps of any other session.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shortest pause between two rounds, when new spans wait for one.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+
+/// A pause is so many times as long as the scan of locks took, up to [`RESOLVE_INTERVAL`].
+const PAUSE_FACTOR: u32 = 25;
+
+/// How long a round waits for memory locks, and for writes of the engine.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// How long a span lasts while a part of it has no lease here and no other known leader.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A lock of a transaction that started so long ago is reported, and the client asks what became of it.
+const OLD_LOCK_MS: u64 = 1_000;
+
+/// The locks that one round reports to one session, and the bytes of their keys.
+const MAX_OLD_LOCKS: usize = 4096;
+const MAX_OLD_LOCK_BYTES: usize = 512 << 10;
+
+/// A replica, and its region when it was last seen.
+#[derive(Clone)]
+pub(super) struct Replica {
+    delegate: Arc<ReadDelegate>,
+    pub region: Arc<Region>,
+}
+
+impl Replica {
+    pub fn new(delegate: Arc<ReadDelegate>, region: Arc<Region>) -> Replica {
+        Replica { delegate, region }
+    }
+
+    /// Whether it still has the data of that range.
+    pub fn has_data(&self, engine: &KvEngine) -> bool {
+        let view = self.delegate.view_here(engine);
+        view.is_some_and(|(view, _)| view.descriptor().epoch.is_same_range(self.region.epoch))
+    }
+
+    /// Whether it has every write to that range that was acknowledged before `now`.
+    fn leads(&self, now: Time) -> bool {
+        self.delegate.holds_lease(now)
+            && self.delegate.descriptor().epoch.is_same_range(self.region.epoch)
+    }
+
+    fn follows_another(&self, here: StoreId) -> bool {
+        self.delegate.leader().is_some_and(|leader| leader != here)
+    }
+}
+
+/// Whether these replicas, in key order, have all keys of the range and lead.
+fn lead_all(replicas: &[Replica], range: &KeyRange, now: Time) -> bool {
+    let mut ranges = replicas.iter().map(|replica| replica.region.range.clone());
+    let join = |whole: KeyRange, next: KeyRange| {
+        (whole.end() == Some(next.start())).then(|| whole.spanning(&next))
+    };
+    let whole = ranges.next().and_then(|first| ranges.try_fold(first, join));
+    whole.is_some_and(|whole| whole.contains_range(range))
+        && replicas.iter().all(|replica| replica.leads(now))
+}
+
+/// The spans of one session that a round resolves, in key order.
+struct Due {
+    session: u64,
+    spans: Vec<(u64, KeyRange)>,
+}
+
+impl Storage {
+    /// Runs rounds while there are sessions, for ever.
+    pub(super) async fn resolve_feeds(&self) {
+        let feeds = self.feeds();
+        feeds.added.notified().await;
+        loop {
+            let is_idle = {
+                let mut sessions = feeds.sessions.lock();
+                sessions.prune(self.store().delegates().tap());
+                sessions.all.is_empty()
+            };
+            if is_idle {
+                feeds.added.notified().await;
+                continue;
+            }
+            self.end_unled_spans();
+            let scan_time = self.resolve_spans().await.unwrap_or_default();
+            let pause = (scan_time * PAUSE_FACTOR).clamp(MIN_PAUSE, RESOLVE_INTERVAL);
+            sleep(pause).await;
+            let _ = timeout(ROUND_INTERVAL.saturating_sub(pause), feeds.added.notified()).await;
+        }
+    }
+
+    /// Finds the replicas of spans again after splits and merges, and ends spans that are not led here.
+    fn end_unled_spans(&self) {
+        let (here, now, instant) =
+            (self.store().store_id(), self.store().clock().now(), Instant::now());
+        let mut all_replicas = None;
+        for session in self.feeds().sessions.lock().all.values_mut() {
+            let mut ended = Vec::new();
+            for (id, span) in &mut session.spans {
+                if !lead_all(&span.replicas, &span.range, now) {
+                    let all = all_replicas.get_or_insert_with(|| self.sorted_replicas());
+                    let first =
+                        all.partition_point(|it| !it.region.range.is_above(span.range.start()));
+                    let overlaps = |it: &&Replica| it.region.range.overlaps(&span.range);
+                    span.replicas = all[first..].iter().take_while(overlaps).cloned().collect();
+                    if !lead_all(&span.replicas, &span.range, now) {
+                        let has_moved = span.replicas.iter().any(|it| it.follows_another(here));
+                        if has_moved || instant >= span.led_at + LEADERLESS_TIMEOUT {
+                            ended.push(*id);
+                        }
+                        continue;
+                    }
+                }
+                span.led_at = instant;
+            }
+            ended.into_iter().for_each(|id| session.end(id));
+        }
+    }
+
+    /// The store's replicas in key order. Those of a merge overlap for a moment.
+    fn sorted_replicas(&self) -> Vec<Replica> {
+        let mut replicas = Vec::new();
+        self.store().delegates().for_each(|delegate| {
+            replicas.push(Replica::new(delegate.clone(), delegate.descriptor()));
+        });
+        replicas.retain(|replica| replica.region.is_initialized());
+        replicas.sort_unstable_by(|a, b| {
+            (a.region.range.start(), a.region.id).cmp(&(b.region.range.start(), b.region.id))
+        });
+        replicas
+    }
+
+    /// Resolves the sessions that are due. Returns how long the scan of locks took; `None` where nothing
+    /// was resolved.
+    async fn resolve_spans(&self) -> Option<Duration> {
+        let (sessions, began) = (&self.feeds().sessions, Instant::now());
+        let is_due = |session: &Session| {
+            session.name.keys == Keys::Transactional && session.resolve_at <= began
+        };
+        if !sessions.lock().all.values().any(is_due) {
+            return None;
+        }
+        let (ts, table) = (self.fresh_timestamps(1).await?, &self.txn().lock_table);
+        let all = [KeyRange::all()];
+        let _ = timeout(WRITE_TIMEOUT, table.before_read(ts, lock_table::Span::Ranges(&all))).await;
+        let (unapplied, now) = (table.unapplied(ts), self.store().clock().now());
+        // The table names one key of each command, so a whole region waits for it.
+        let is_blocked = |it: &Replica| unapplied.iter().any(|key: &Bytes| it.region.contains(key));
+        let is_ready = |span: &Span| {
+            lead_all(&span.replicas, &span.range, now) && !span.replicas.iter().any(is_blocked)
+        };
+        let mut due = Vec::new();
+        for session in sessions.lock().all.values_mut().filter(|session| is_due(session)) {
+            let spans = session.starts.values().map(|id| (*id, &session.spans[id]));
+            let spans = spans.filter(|(_, span)| is_ready(span));
+            let spans: Vec<_> = spans.map(|(id, span)| (id, span.range.clone())).collect();
+            if spans.len() == session.spans.len() && !session.options.is_ordered {
+                session.resolve_at = began + RESOLVE_INTERVAL - ROUND_INTERVAL / 2;
+            }
+            due.push(Due { session: session.name.id, spans });
+        }
+        let (engine, scan_began) = (self.store().engine().clone(), Instant::now());
+        let scan = move || {
+            let view = engine.snapshot();
+            let each = due.iter().map(|due| Ok((due.session, resolve(&view, &due.spans, ts)?)));
+            each.collect::<Result<Vec<_>, StorageError>>()
+        };
+        let resolutions = self.read_long(RegionId(0), scan).await.ok()?;
+        let scan_time = scan_began.elapsed();
+        // A lock may be missing from the view because of a commit that is not queued yet.
+        timeout(WRITE_TIMEOUT, self.store().delegates().tap().settle()).await.ok()?;
+        self.dispatch_changes().await;
+        let mut sessions = sessions.lock();
+        for (id, resolution) in resolutions {
+            if let Some(session) = sessions.all.get_mut(&id)
+                && !resolution.spans.is_empty()
+            {
+                session.push(Item::Resolved(Box::new(resolution)));
+            }
+        }
+        Some(scan_time)
+    }
+}
+
+/// Resolves spans, which are in key order, by the locks in a view that was taken for `ts`.
+fn resolve(
+    view: &KvSnapshot,
+    spans: &[(u64, KeyRange)],
+    ts: Timestamp,
+) -> Result<Resolution, StorageError> {
+    let mut resolution = Resolution::default();
+    let Some(((_, first), (_, last))) = spans.first().zip(spans.last()) else {
+        return Ok(resolution);
+    };
+    let whole = first.spanning(last);
+    let (start, end) = bounds(&whole);
+    let (mut locks, mut old_bytes) = (view.iter(Cf::Lock, start, end), 0);
+    locks.seek_to_first();
+    for (id, range) in spans {
+        if locks.valid()? && *locks.key() < range.start()[..] {
+            locks.seek(range.start());
+        }
+        let mut resolved = ts;
+        while locks.valid()? && range.is_above(locks.key()) {
+            let mut lock = Lock::decode(locks.key(), locks.value())?;
+            if lock.changes_data() && !bug!(ResolvePastLocks) {
+                resolved = resolved.min(lock.start_ts);
+                if lock.start_ts.physical() + OLD_LOCK_MS <= ts.physical()
+                    && resolution.old_locks.len() < MAX_OLD_LOCKS
+                    && old_bytes < MAX_OLD_LOCK_BYTES
+                {
+                    lock.secondaries.clear();
+                    old_bytes += locks.key().len() + lock.primary.len();
+                    resolution.old_locks.push(lock.info(&Key::of_stored(locks.key())?.plain));
+                }
+            }
+            locks.next();
+        }
+        resolution.spans.push((*id, resolved));
+    }
+    Ok(resolution)
+}

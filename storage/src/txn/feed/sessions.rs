@@ -1,0 +1,386 @@
+//! The sessions of a store's change feed. Tapped changes flow in, and wait in the queue of each
+//! session that has a span for them. A session whose queue meets a bound is dropped whole, which its
+//! client learns at its next request.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Included, Unbounded};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use bytes::Bytes;
+use esker_engine::Cf;
+use esker_model::{KeyRange, Timestamp};
+use esker_raftstore::{Tap, Tapped};
+use esker_rpc::admission::responses::ConnectionQuota;
+use esker_rpc::feed::{Keys, SESSION_TIMEOUT};
+use esker_rpc::proto::feedpb::Open;
+use esker_rpc::proto::kvrpcpb::LockInfo;
+use prost::Message;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::catch_up::Cursor;
+use super::index::IntervalTree;
+use super::resolver::Replica;
+
+const MAX_SESSIONS: usize = 4096;
+
+/// Each poll takes one of the connection's concurrent calls, and must leave most for other requests.
+const MAX_SESSIONS_PER_CONNECTION: usize = 1024;
+
+/// The memory of all spans, which admits about 100,000 with short keys.
+const MAX_SPAN_BYTES: usize = 32 << 20;
+
+/// What a span takes beside its keys.
+const SPAN_OVERHEAD_BYTES: usize = 256;
+
+/// The queue of one session. It holds the largest entry of a log.
+const MAX_SESSION_QUEUE_BYTES: usize = 16 << 20;
+
+/// All queues. A change that several hold counts once.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
+
+/// The capacity that an empty queue keeps.
+const IDLE_QUEUE_ITEMS: usize = 64;
+
+/// How a request names its session. Its range is that of the client's keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Name {
+    pub id: u64,
+    pub keys: Keys,
+    pub range: KeyRange,
+}
+
+/// A change that queues share.
+pub(super) struct SharedChange {
+    pub change: Tapped,
+    total_bytes: Arc<AtomicUsize>,
+}
+
+impl Drop for SharedChange {
+    fn drop(&mut self) {
+        self.total_bytes.fetch_sub(self.change.bytes(), Relaxed);
+    }
+}
+
+/// One round of the resolver, for one session.
+#[derive(Default)]
+pub(super) struct Resolution {
+    pub spans: Vec<(u64, Timestamp)>,
+    pub old_locks: Vec<LockInfo>,
+}
+
+/// What waits in a queue. The numbers are ids of spans.
+pub(super) enum Item {
+    Change(u64, Arc<SharedChange>),
+    Resolved(Box<Resolution>),
+    Ended(u64),
+}
+
+impl Item {
+    /// The memory that no other queue shares.
+    fn own_bytes(&self) -> usize {
+        let Item::Resolved(resolution) = self else { return 2 * size_of::<Item>() };
+        let lock_bytes = |lock: &LockInfo| size_of::<LockInfo>() + lock.encoded_len();
+        size_of::<Resolution>()
+            + size_of_val(&resolution.spans[..])
+            + resolution.old_locks.iter().map(lock_bytes).sum::<usize>()
+    }
+
+    pub fn bytes(&self) -> usize {
+        match self {
+            Item::Change(_, shared) => self.own_bytes() + shared.change.bytes(),
+            _ => self.own_bytes(),
+        }
+    }
+}
+
+pub(super) struct Span {
+    /// Of stored keys.
+    pub range: KeyRange,
+    pub since: Timestamp,
+    /// Where the catch-up scan goes on; `None` after it.
+    pub cursor: Option<Cursor>,
+    /// The last resolved timestamp that a poll has returned.
+    pub resolved: Option<Timestamp>,
+    /// The replicas that had its keys when it was last checked.
+    pub replicas: Vec<Replica>,
+    /// When all of them last led.
+    pub led_at: Instant,
+}
+
+impl Span {
+    pub fn new(range: KeyRange, since: Timestamp, cursor: Option<Cursor>, of: Replica) -> Span {
+        Span { range, since, cursor, resolved: None, replicas: vec![of], led_at: Instant::now() }
+    }
+
+    fn bytes(&self) -> usize {
+        SPAN_OVERHEAD_BYTES + 2 * self.range.start().len() + self.range.end().map_or(0, Bytes::len)
+    }
+}
+
+pub(super) struct Session {
+    pub name: Name,
+    pub options: Open,
+    connection: Option<Arc<ConnectionQuota>>,
+    pub spans: BTreeMap<u64, Span>,
+    /// The spans by their starts. No two overlap.
+    pub starts: BTreeMap<Bytes, u64>,
+    /// The spans whose scans have not ended, oldest first. Some may be gone.
+    pub unscanned: VecDeque<u64>,
+    span_bytes: usize,
+    pub queue: VecDeque<Item>,
+    queued_bytes: usize,
+    own_bytes: usize,
+    /// Wakes its poll.
+    pub news: Arc<Notify>,
+    pub is_polled: bool,
+    /// When the resolver is to turn to it.
+    pub resolve_at: Instant,
+    used_at: Instant,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.news.notify_one();
+    }
+}
+
+impl Session {
+    pub fn push(&mut self, item: Item) {
+        if self.queue.is_empty() {
+            self.news.notify_one();
+        }
+        self.count(&item);
+        self.queue.push_back(item);
+    }
+
+    /// Returns an item that a poll has taken and not used.
+    pub fn put_back(&mut self, item: Item) {
+        self.count(&item);
+        self.queue.push_front(item);
+    }
+
+    fn count(&mut self, item: &Item) {
+        self.queued_bytes += item.bytes();
+        self.own_bytes += item.own_bytes();
+    }
+
+    pub fn pop(&mut self) -> Option<Item> {
+        let Some(item) = self.queue.pop_front() else {
+            self.queue.shrink_to(IDLE_QUEUE_ITEMS);
+            return None;
+        };
+        self.queued_bytes -= item.bytes();
+        self.own_bytes -= item.own_bytes();
+        Some(item)
+    }
+
+    /// Drops a span, and tells the client.
+    pub fn end(&mut self, id: u64) {
+        if let Some(span) = self.spans.remove(&id) {
+            self.starts.remove(span.range.start());
+            self.span_bytes -= span.bytes();
+            self.push(Item::Ended(id));
+        }
+    }
+
+    fn span_of(&self, key: &[u8]) -> Option<u64> {
+        let (_, id) = self.starts.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        self.spans[id].range.contains(key).then_some(*id)
+    }
+
+    fn spans_in(&self, range: &KeyRange) -> Vec<u64> {
+        let below_end = match range.end() {
+            Some(end) => self.starts.range::<Bytes, _>(..end),
+            None => self.starts.range::<Bytes, _>(..),
+        };
+        let ids = below_end.rev().map(|(_, id)| *id);
+        ids.take_while(|id| self.spans[id].range.overlaps(range)).collect()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Sessions {
+    pub all: BTreeMap<u64, Session>,
+    /// The raw and the transactional sessions by their stored ranges. Some may be gone.
+    raw: IntervalTree,
+    transactional: IntervalTree,
+    /// Whether the trees and the tap have ranges of sessions that are gone.
+    has_stale_ranges: bool,
+    shared_bytes: Arc<AtomicUsize>,
+}
+
+pub(super) fn no_session() -> Status {
+    Status::not_found("the store has dropped the watch's session, which fell behind or was idle")
+}
+
+impl Sessions {
+    /// Adds a session. The caller updates the tap.
+    pub fn open(
+        &mut self,
+        name: Name,
+        options: Open,
+        connection: Option<Arc<ConnectionQuota>>,
+    ) -> Result<(), Status> {
+        if self.all.contains_key(&name.id) {
+            return Err(Status::already_exists("a session has this id"));
+        }
+        let too_many = |what: &str, limit: usize| {
+            Status::resource_exhausted(format!(
+                "{what} has {limit} watches, which is the limit: close some, or watch fewer and wider ranges"
+            ))
+        };
+        if self.all.len() >= MAX_SESSIONS {
+            return Err(too_many("the store", MAX_SESSIONS));
+        }
+        if let Some(connection) = &connection {
+            let others = self.all.values().filter_map(|session| session.connection.as_ref());
+            if others.filter(|other| Arc::ptr_eq(other, connection)).count()
+                >= MAX_SESSIONS_PER_CONNECTION
+            {
+                return Err(too_many("the connection", MAX_SESSIONS_PER_CONNECTION));
+            }
+        }
+        let (id, now) = (name.id, Instant::now());
+        let session = Session {
+            name,
+            options,
+            connection,
+            spans: BTreeMap::new(),
+            starts: BTreeMap::new(),
+            unscanned: VecDeque::new(),
+            span_bytes: 0,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            own_bytes: 0,
+            news: Arc::default(),
+            is_polled: false,
+            resolve_at: now,
+            used_at: now,
+        };
+        self.all.insert(id, session);
+        Ok(())
+    }
+
+    /// The session of a request, which keeps it alive.
+    pub fn touch(&mut self, name: &Name) -> Result<&mut Session, Status> {
+        let session = self.all.get_mut(&name.id).filter(|session| session.name == *name);
+        let session = session.ok_or_else(no_session)?;
+        session.used_at = Instant::now();
+        Ok(session)
+    }
+
+    pub fn remove(&mut self, id: u64) {
+        self.has_stale_ranges |= self.all.remove(&id).is_some();
+    }
+
+    pub fn subscribe(&mut self, name: &Name, id: u64, span: Span) -> Result<(), Status> {
+        let used: usize = self.all.values().map(|session| session.span_bytes).sum();
+        if used + span.bytes() > MAX_SPAN_BYTES {
+            return Err(Status::resource_exhausted(
+                "the store's watches cover too many regions: close some, or watch narrower ranges",
+            ));
+        }
+        let session = self.touch(name)?;
+        if session.spans.contains_key(&id) || !session.spans_in(&span.range).is_empty() {
+            return Err(Status::already_exists(
+                "the session has a span with this id or these keys",
+            ));
+        }
+        if span.cursor.is_some() {
+            // Spans that end before their scans must not gather.
+            if session.unscanned.len() > 2 * session.spans.len() {
+                session.unscanned.retain(|id| session.spans.contains_key(id));
+            }
+            session.unscanned.push_back(id);
+        }
+        session.span_bytes += span.bytes();
+        session.starts.insert(span.range.start().clone(), id);
+        session.spans.insert(id, span);
+        session.resolve_at = Instant::now();
+        session.news.notify_one();
+        Ok(())
+    }
+
+    /// Makes the tap and the trees follow the sessions.
+    pub fn update_tap(&mut self, tap: &Tap) {
+        let ranges = |keys: Keys| -> Vec<(KeyRange, u64)> {
+            let names = self.all.values().map(|session| &session.name);
+            let names = names.filter(|name| name.keys == keys);
+            names.map(|name| (keys.stored_range(&name.range), name.id)).collect()
+        };
+        let (raw, transactional) = (ranges(Keys::Raw), ranges(Keys::Transactional));
+        let bare = |ranges: &[(KeyRange, u64)]| -> Vec<KeyRange> {
+            ranges.iter().map(|(range, _)| range.clone()).collect()
+        };
+        tap.watch(bare(&raw), bare(&transactional));
+        self.raw = IntervalTree::new(raw.into_iter());
+        self.transactional = IntervalTree::new(transactional.into_iter());
+        self.has_stale_ranges = false;
+    }
+
+    /// Drops the sessions whose clients are gone or too slow, and ceases to tap their ranges.
+    pub fn prune(&mut self, tap: &Tap) {
+        let (count, now) = (self.all.len(), Instant::now());
+        self.all.retain(|_, session| now < session.used_at + SESSION_TIMEOUT);
+        self.enforce_bounds();
+        if self.has_stale_ranges || self.all.len() != count {
+            self.update_tap(tap);
+        }
+        metrics::gauge!("esker_feed_sessions").set(self.all.len() as f64);
+        metrics::gauge!("esker_feed_queued_bytes").set(self.queued_bytes() as f64);
+    }
+
+    /// Queues changes for the sessions that have a span for them.
+    pub fn dispatch(&mut self, changes: Vec<Tapped>) {
+        for change in changes {
+            self.shared_bytes.fetch_add(change.bytes(), Relaxed);
+            let shared = Arc::new(SharedChange { change, total_bytes: self.shared_bytes.clone() });
+            let (tree, key) = match &shared.change {
+                Tapped::Put { cf: Cf::Write, key, .. } => (&self.transactional, key),
+                Tapped::Put { key, .. } | Tapped::Delete { key, .. } => (&self.raw, key),
+                Tapped::DeleteRange { cf, range } => {
+                    let keys = if *cf == Cf::Write { Keys::Transactional } else { Keys::Raw };
+                    for session in self.all.values_mut().filter(|it| it.name.keys == keys) {
+                        for span in session.spans_in(range).into_iter().rev() {
+                            session.push(Item::Change(span, shared.clone()));
+                        }
+                    }
+                    continue;
+                }
+                Tapped::Lost(range) => {
+                    for session in self.all.values_mut() {
+                        session.spans_in(range).into_iter().for_each(|span| session.end(span));
+                    }
+                    continue;
+                }
+            };
+            tree.find(key, |id| {
+                if let Some(session) = self.all.get_mut(&id)
+                    && let Some(span) = session.span_of(key)
+                {
+                    session.push(Item::Change(span, shared.clone()));
+                }
+            });
+        }
+        self.enforce_bounds();
+    }
+
+    fn queued_bytes(&self) -> usize {
+        let own: usize = self.all.values().map(|session| session.own_bytes).sum();
+        own + self.shared_bytes.load(Relaxed)
+    }
+
+    /// Drops the sessions that are furthest behind, until the others are within the bounds.
+    fn enforce_bounds(&mut self) {
+        while let Some((bytes, id)) = self.all.iter().map(|(id, it)| (it.queued_bytes, *id)).max()
+            && (bytes > MAX_SESSION_QUEUE_BYTES
+                || bytes > 0 && self.queued_bytes() > MAX_QUEUED_BYTES)
+        {
+            metrics::counter!("esker_feed_overflows_total").increment(1);
+            self.remove(id);
+        }
+    }
+}
