@@ -36,6 +36,7 @@ measure() {
 measure "${command[@]}" --soak 30
 measure "${MAKE:-make}" --no-print-directory bench-micro
 measure "$CARGO" build --release
+measure benches/tls.py "$(scripts/cargo-target-dir.sh)/release/esker" --seconds 10 --rounds 8
 measure tests/clients/suite "$(scripts/cargo-target-dir.sh)/release/esker" --compare-ycsb 10000
 for scaled in processes:10 idle:17 memory:20 gc_space:60; do
     measure env "ESKER_TEST_SCALE=${scaled#*:}" \

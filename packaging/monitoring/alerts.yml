@@ -95,6 +95,27 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors.'
           description: Raise its limit of open files.
+      # A node without TLS reports 0.
+      - alert: EskerCertificateExpiring
+        expr: (esker_tls_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days.
+          description: Renew it. See "Changing certificates" in the manual.
+      - alert: EskerCertificateExpiresToday
+        expr: (esker_tls_expiry_timestamp_seconds > 0) - time() < 86400
+        labels: {severity: critical}
+        annotations:
+          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within a day, or has expired.
+          description: Renew it now. Nobody can connect to a node whose certificate has expired.
+      - alert: EskerCertificateNotReloaded
+        expr: esker_tls_reload_failing > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} cannot use a changed TLS file.'
+          description: Its log names the file and the cause.
   - name: esker-storage
     rules:
       - alert: EskerDiskLow
