@@ -7,7 +7,7 @@ use clap::Args;
 use esker_rpc::channel::Dialer;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use indicatif::HumanBytes;
+use indicatif::{HumanBytes, HumanDuration};
 
 use super::cluster::ClusterArguments;
 use super::error::CliError;
@@ -108,6 +108,14 @@ fn render(status: &Status, address: &str, is_secure: bool) -> String {
     };
     parts.push(format!("regions  {regions}"));
     let mut text = parts.join("\n\n");
+    match &status.last_backup {
+        Some(last) => {
+            let age = HumanDuration(Duration::from_millis(last.age_ms));
+            text += &format!("\nbackup   {age} ago, to {}", last.location);
+        }
+        None if status.regions.is_some() => text += "\nbackup   none yet",
+        None => {}
+    }
     if cfg!(feature = "console") {
         text += &if is_secure {
             "\nconsole  `esker console` serves it to a browser".to_owned()

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use esker_model::StoreId;
+use esker_model::{StoreId, Timestamp};
 use esker_placement::map::{self, Liveness, StoreMap};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,27 @@ pub struct Status {
     pub stores: Vec<Store>,
     /// `None` without a leader.
     pub regions: Option<RegionCounts>,
+    /// `None` without a leader, and for a cluster that has never been backed up.
+    #[serde(default)]
+    pub last_backup: Option<LastBackup>,
+    #[serde(default)]
+    pub unfinished_restores: Vec<UnfinishedRestore>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct LastBackup {
+    /// Of its snapshot. In decimal, as the cluster's id.
+    pub timestamp: String,
+    pub age_ms: u64,
+    pub location: String,
+}
+
+/// A restore that is running, or was interrupted.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct UnfinishedRestore {
+    pub id: String,
+    pub source: String,
+    pub age_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -163,7 +184,10 @@ pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
         context.paused = paused.map(|scheduler| scheduler.name()).collect();
         context.paused.sort_unstable();
     }
+    let (last_backup, unfinished_restores) = backups(leader).await;
     let status = Status {
+        last_backup,
+        unfinished_restores,
         reported_by: console.parts.address.clone(),
         cluster_id: Some(leader.state.cluster_id.to_string()),
         cluster_version: Some(leader.state.features.version().to_string()),
@@ -173,6 +197,23 @@ pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
         ..Status::default()
     };
     verdict::judge(status, &context)
+}
+
+async fn backups(leader: &Leader) -> (Option<LastBackup>, Vec<UnfinishedRestore>) {
+    let facts = leader.state.facts.lock().await;
+    let now_ms = leader.state.time_ms();
+    let age_ms = |ts| now_ms.saturating_sub(Timestamp(ts).physical());
+    let last = facts.backup.last_backup().map(|last| LastBackup {
+        timestamp: last.ts.to_string(),
+        age_ms: age_ms(last.ts),
+        location: printable(&last.location),
+    });
+    let restores = facts.backup.restores().iter().map(|restore| UnfinishedRestore {
+        id: printable(&restore.id),
+        source: printable(&restore.source),
+        age_ms: age_ms(restore.began_ts),
+    });
+    (last, restores.collect())
 }
 
 /// The status as a node knows it that gets none from a leader.

@@ -7,6 +7,8 @@ use super::status::{Member, Problem, RegionCounts, Severity, Status, Store, Stor
 const MAX_NAMED: usize = 4;
 /// A disk with a smaller free share gets a notice, in hundredths.
 const LOW_SPACE_PERCENT: u64 = 10;
+/// An older last backup gets a notice: a daily one has been missed.
+const MAX_BACKUP_AGE_MS: u64 = 26 * 3_600_000;
 /// The address that commands take without `--placement`.
 const DEFAULT_PLACEMENT: &str = "127.0.0.1:2379";
 
@@ -57,6 +59,7 @@ pub fn judge(mut status: Status, context: &Context) -> Status {
             disks(&mut found, &status.stores);
             region_faults(&mut found, regions, &status.stores, context);
             notices(&mut found, &status.stores, context);
+            backups(&mut found, &status);
         }
         None => missing_leader(&mut found, &status.members),
     }
@@ -255,6 +258,20 @@ fn notices(found: &mut Findings, stores: &[Store], context: &Context) {
             format!("garbage collection is {} behind, held by {holder}", duration(*delay_ms));
         let todo = "Old versions fill the disks meanwhile. End what holds it:";
         found.add((Severity::Notice, "gc_held"), what, todo, "gc --show");
+    }
+}
+
+fn backups(found: &mut Findings, status: &Status) {
+    for restore in &status.unfinished_restores {
+        let what = format!("the restore {} from {} is unfinished", restore.id, restore.source);
+        let todo = "Its keys are incomplete. Unless it is running, run its command again to resume \
+                    it, or with --abort to give it up.";
+        found.add((Severity::Warning, "restore_unfinished"), what, todo, "");
+    }
+    if let Some(last) = status.last_backup.as_ref().filter(|it| it.age_ms > MAX_BACKUP_AGE_MS) {
+        let what = format!("the last backup is {} old", duration(last.age_ms));
+        let command = format!("backup create {}", quoted(&last.location));
+        found.add((Severity::Notice, "backup_old"), what, "Take another:", &command);
     }
 }
 

@@ -4,7 +4,7 @@
 // `console/api/`, and `actions(parameters)` are the controls beside its title.
 
 import { h, update } from "./dom.js";
-import { clock, sentence } from "./format.js";
+import { ago, clock, sentence } from "./format.js";
 import heat from "./heat.js";
 import overview, { TONES } from "./overview.js";
 import placement from "./placement.js";
@@ -121,7 +121,9 @@ function render() {
   update(element("about"),
     h("dl", null,
       fact("Node", location.host), fact("Cluster", status?.cluster_id),
-      fact("Version", status?.cluster_version), fact("Updated", updated && clock(updated))),
+      fact("Version", status?.cluster_version),
+      fact("Backup", status?.regions && (status.last_backup ? ago(status.last_backup.age_ms) : "none yet")),
+      fact("Updated", updated && clock(updated))),
     h("div.controls", null,
       h("a", { href: route("") }, badge(TONES[verdict] ?? "neutral", sentence(verdict ?? "connecting"))),
       h("button.plain", { id: "theme", onclick: nextTheme, "aria-label": `Theme: ${theme()}` }, icon("theme"), sentence(theme()))));
