@@ -108,6 +108,8 @@ pub use esker_backup as backup;
 #[doc(inline)]
 pub use esker_client as client;
 #[doc(inline)]
+pub use esker_client::watch;
+#[doc(inline)]
 pub use esker_client::{
     AdminClient, ClientError, KvClient, PlacementClient, Snapshot, Transaction, TxnClient,
     TxnOptions,

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`kv`] | operations on keys | their results, from the stores that lead the regions |
 //! | [`txn`] | transactions over any keys | the steps of their commits, to the same stores |
+//! | [`watch`] | a range of keys | its changes, from the stores that lead its regions |
 //! | [`placement`] | calls | responses of the member that leads |
 //! | [`admin`] | queries and changes of an operator | responses of placement and of single stores |
 //! | [`bulk`] | ranges, and many entries at once | chunks of an export, and the steps of a restore |
@@ -50,6 +51,7 @@ pub mod error;
 pub mod kv;
 pub mod placement;
 pub mod txn;
+pub mod watch;
 
 pub use admin::AdminClient;
 pub use error::{ClientError, ErrorKind};

@@ -33,6 +33,7 @@ mod resolve;
 mod second_phase;
 mod snapshot;
 mod transaction;
+mod watch;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

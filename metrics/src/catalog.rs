@@ -90,6 +90,9 @@ pub static CATALOG: &[Family] = &[
         "esker_apply_forgotten_writes_total",
         "Retried writes refused because their first attempt is too old.",
     ),
+    gauge("esker_feed_sessions", "Watches that this store serves."),
+    gauge("esker_feed_queued_bytes", "Changes that wait for their watchers."),
+    counter("esker_feed_overflows_total", "Queues of the change feed that were dropped when full."),
     summary("esker_engine_kv_write_seconds", "Time of one write to the KV engine.")
         .with_histogram("esker_engine_kv_write_duration_seconds"),
     counter("esker_engine_kv_write_bytes_total", "Bytes written to the KV engine."),

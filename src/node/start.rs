@@ -464,6 +464,7 @@ fn serve(
     let service = TikvService::new(starting.requests.clone()).with_request_quota(config.requests());
     let mut routes = Routes::new(service.into_server())
         .add_service(TransportService::new(starting.ingress.clone()).into_server())
+        .add_service(server::FeedService::server(starting.requests.clone()))
         .add_service(AdminServer::new(admin))
         .add_service(FoundingServer::new(MembershipService(member.clone())))
         .add_service(starting.health.server());

@@ -42,6 +42,8 @@ use esker_model::StoreId;
 use esker_raftstore::StoreHandle;
 use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::auth::Access;
+use esker_rpc::feed::FeedFuture;
+use esker_rpc::proto::feedpb::FeedRequest;
 use esker_rpc::service::{
     Caller, Procedure, Reply, Request, ResponseFuture, StoreResponse, StoreService,
 };
@@ -100,6 +102,10 @@ impl Storage {
     /// What a store does for its data without being asked: it ends deadlocks, closes timestamps, and removes old
     /// versions and expired values. It never completes, and is to be dropped before the store stops.
     pub async fn run_background_tasks(self) {
+        futures_util::future::join(self.maintain_data(), self.run_feeds()).await;
+    }
+
+    async fn maintain_data(&self) {
         tokio::join!(
             self.detect_deadlocks(),
             self.close_timestamps(),
@@ -294,6 +300,10 @@ fn split_permit<T>(
 impl StoreService for Storage {
     fn store_id(&self) -> StoreId {
         self.shared.store.store_id()
+    }
+
+    fn feed(&self, request: FeedRequest, caller: Caller) -> FeedFuture {
+        self.serve_feed(request, caller)
     }
 
     fn remembers_writes(&self) -> bool {

@@ -18,6 +18,7 @@
 //! | `oracle` | what is known of other stores' reads and of the safe point |
 //! | `lock_wait`, `deadlock` | requests that wait for a lock, and cycles among them |
 //! | `closed_ts` | up to which timestamp a replica can be read without its leader |
+//! | `feed` | the change feed of watches, for raw keys too |
 //! | `gc` | the removal of versions that nobody can read |
 //! | `key_mode` | that no key is both raw and transactional |
 //! | `raw_writes` | raw writes in flight, which commands on the same key wait for |
@@ -29,6 +30,7 @@ mod clock;
 pub(crate) mod closed_ts;
 pub(crate) mod commands;
 pub(crate) mod deadlock;
+mod feed;
 pub(crate) mod gc;
 mod key;
 mod key_error;
@@ -68,6 +70,7 @@ pub(crate) struct Transactions {
     raw_writes: Arc<raw_writes::RawWrites>,
     waits: Arc<lock_wait::WaitQueues>,
     closed: closed_ts::ClosedTsTracker,
+    feeds: Arc<feed::Feeds>,
     /// Until a store has met a transaction, it does nothing for them in the background.
     is_used: AtomicBool,
 }

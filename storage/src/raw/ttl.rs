@@ -50,7 +50,7 @@ pub(crate) struct ExpiryTracker {
 
 impl ExpiryTracker {
     /// The region has a value that expires then.
-    pub(super) fn record(&self, region: RegionId, at_s: u64) {
+    pub(crate) fn record(&self, region: RegionId, at_s: u64) {
         self.are_used.store(true, Relaxed);
         self.first
             .lock()

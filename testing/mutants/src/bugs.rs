@@ -222,6 +222,10 @@ bugs! {
     AcceptFutureSafePoint,
     /// Transactional clients are shown region boundaries that they cannot decode.
     ShowUndecodableBoundaries,
+    /// A change feed resolves a timestamp although a lock may still commit before it.
+    ResolvePastLocks,
+    /// A watch that subscribes again does not catch up on what it has missed.
+    ResumeWatchWithoutScan,
     /// An export passes over locks, and so misses commits whose second phase is not done.
     ExportPastLocks,
 }
