@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io;
 
+use esker_client::bulk::BulkError;
 use esker_client::error::Cause;
 use esker_client::{ClientError, ErrorKind};
 
@@ -16,6 +17,9 @@ pub enum Error {
     /// The cluster failed or refused a request.
     #[error(transparent)]
     Client(#[from] ClientError),
+    /// The cluster cannot export or ingest as it was asked to.
+    #[error(transparent)]
+    Bulk(BulkError),
     /// Anything else. The message names the file or line.
     #[error(transparent)]
     Other(#[from] Cause),
@@ -26,6 +30,9 @@ impl Error {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::Client(error) => error.kind(),
+            Error::Bulk(BulkError::ViewLost { .. }) => ErrorKind::Unavailable,
+            Error::Bulk(BulkError::Unsupported { .. }) => ErrorKind::IncompatibleVersion,
+            Error::Bulk(_) => ErrorKind::Refused,
             Error::Other(cause) => cause.kind,
         }
     }
@@ -48,5 +55,27 @@ impl Error {
     /// An error of kind [`ErrorKind::InvalidInput`].
     pub fn invalid(message: impl Into<String>) -> Self {
         Error::new(ErrorKind::InvalidInput, message)
+    }
+
+    /// Whether the cluster may do better at another attempt, such as after a store has failed.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(
+            self.kind(),
+            ErrorKind::Unavailable | ErrorKind::OutcomeUnknown | ErrorKind::Conflict
+        )
+    }
+
+    /// Whether one file is at fault, and not the way to it.
+    pub(crate) fn is_about_a_file(&self) -> bool {
+        matches!(self.kind(), ErrorKind::NotFound | ErrorKind::Corruption | ErrorKind::NewerFormat)
+    }
+}
+
+impl From<BulkError> for Error {
+    fn from(error: BulkError) -> Self {
+        match error {
+            BulkError::Client(error) => Error::Client(error),
+            error => Error::Bulk(error),
+        }
     }
 }

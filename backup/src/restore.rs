@@ -1,0 +1,236 @@
+//! Restores a backup: checks the files and the target, marks the cluster, splits and scatters, writes,
+//! verifies, and removes the mark.
+//!
+//! The chain is merged here, so the cluster gets one value for each key, at a fresh timestamp. Nothing
+//! is written to the location. The mark is the only state: a run that finds its own compares each piece
+//! with the cluster, and writes those that lack something. It never overwrites a value that differs.
+
+mod choose;
+mod piece;
+mod split;
+
+use std::sync::Arc;
+
+use choose::Target;
+use esker_client::bulk::BulkClient;
+use esker_client::{ErrorKind, TxnClient};
+use esker_model::Timestamp;
+use esker_rpc::text::display_key;
+use piece::Piece;
+
+use crate::scan::Session;
+use crate::tasks::run_all;
+use crate::time::describe;
+use crate::{
+    Error, KeyKind, Location, Progress, RateLimit, Result, Scope, Selection, Totals, scope,
+};
+
+/// What [`restore`] restores, and how. The default is all of the newest backup, without a rate limit.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// The backup, with the chain that it builds on. By default the newest that is not incomplete.
+    pub id: Option<String>,
+    /// The timestamp whose transactional data is wanted: any from a full backup's to its last
+    /// increment's. Raw keys are those of the last backup that is not after it.
+    pub at: Option<Timestamp>,
+    /// The keys to restore, as far as the backup has them.
+    pub selection: Selection,
+    /// Leaves the cluster's rules and settings as they are. So does a restore of only some keys.
+    pub skip_settings: bool,
+    /// Goes on although a deletion of a range took versions of this timestamp before a backup had them.
+    pub allow_gaps: bool,
+    /// The limit on what is written to the cluster, and read back.
+    pub rate: RateLimit,
+    /// Where the restore counts its work.
+    pub progress: Progress,
+}
+
+/// A restore that is complete and verified.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The newest backup that was read.
+    pub id: String,
+    /// The timestamp, in the source cluster, of the transactional data.
+    pub timestamp: Timestamp,
+    /// The keys that were restored.
+    pub scope: Scope,
+    /// Their records and bytes. Raw pairs that had expired count, and were not written.
+    pub totals: Totals,
+    /// Whether it continues an interrupted run.
+    pub is_resumed: bool,
+    /// What the user should know, a line each.
+    pub notes: Vec<String>,
+}
+
+fn session(client: &TxnClient, options: &RestoreOptions) -> Session {
+    let (rate, progress) = (options.rate.clone(), options.progress.clone());
+    Session { client: BulkClient::new(client.clone()), rate, progress }
+}
+
+/// Restores a backup into a cluster of any shape, or resumes that. Dropping the future interrupts it.
+/// Clients must keep out of the restored keys until it returns.
+///
+/// # Errors
+/// [`ErrorKind::AlreadyExists`] if the target holds a key, and [`ErrorKind::DataLoss`] for a gap. Both
+/// change nothing. Once writing has begun, an error leaves the cluster marked: call again with the same
+/// options to resume, or [`abort_restore`].
+pub async fn restore(
+    client: &TxnClient,
+    location: &Location,
+    options: &RestoreOptions,
+) -> Result<Restored> {
+    let session = session(client, options);
+    session.progress.begin("checking", None);
+    let (target, mut notes) = Box::pin(choose::choose(&session, location, options)).await?;
+    notes.extend(check_gaps(&target, options.allow_gaps)?);
+    let (mark, is_resumed) = (target.mark(), is_marked(&session, &target).await?);
+    if !is_resumed {
+        check_empty(&session, &target.scope).await?;
+    }
+    let pieces = split::pieces(&target).await?;
+    let mut metadata = target.newest().read_metadata(location).await?;
+    metadata.retain_keyspaces(|keyspace| target.scope.overlaps_keyspace(keyspace.id()));
+
+    let client = &session.client;
+    client.restore_keyspaces(&metadata).await?;
+    client.begin_restore(&mark, &location.to_string()).await?;
+    // Applications may have stored timestamps in their values.
+    client.advance_clock(target.newest().header.timestamp).await?;
+    if target.scope.is_everything() && !options.skip_settings {
+        notes.extend(client.restore_settings(&metadata).await?);
+    }
+    let target = Arc::new(target);
+    let totals = Box::pin(write_and_verify(&session, &target, &pieces, is_resumed)).await?;
+    client.end_restore(&mark).await?;
+    let (id, scope) = (target.newest().header.id.clone(), target.scope.clone());
+    Ok(Restored { id, timestamp: target.at, scope, totals, is_resumed, notes })
+}
+
+async fn write_and_verify(
+    session: &Session,
+    target: &Arc<Target>,
+    pieces: &[Piece],
+    is_resumed: bool,
+) -> Result<Totals> {
+    session.progress.begin("splitting", None);
+    let ranges = target.scope.ranges().into_iter().map(|(kind, range)| (kind.space(), range));
+    let ranges: Vec<_> = ranges.collect();
+    let _merges = session.client.hold_merges(ranges).await?;
+    for kind in KeyKind::ALL {
+        let keys = split::keys(pieces, kind);
+        if !keys.is_empty() {
+            session.client.split_and_scatter(kind.space(), keys).await?;
+        }
+    }
+
+    let (workers, total) = (target.chain.workers(), pieces.iter().map(Piece::weight).sum());
+    session.progress.begin("writing", Some(total));
+    let write =
+        |at: usize| pieces[at].clone().write(session.clone(), Arc::clone(target), is_resumed);
+    let digests = run_all(workers, pieces.len(), write).await?;
+
+    session.progress.begin("verifying", Some(total));
+    let verify =
+        |at: usize| pieces[at].clone().verify(session.clone(), Arc::clone(target), digests[at]);
+    run_all(workers, pieces.len(), verify).await?;
+    Ok(digests.iter().map(|digest| digest.totals).sum())
+}
+
+/// Gives an unfinished restore up: deletes all keys that it was to restore, whoever wrote them, and
+/// removes its mark. Keyspaces and settings stay. Returns what was deleted.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`] unless a restore with these options is unfinished. Nothing is deleted then.
+pub async fn abort_restore(
+    client: &TxnClient,
+    location: &Location,
+    options: &RestoreOptions,
+) -> Result<Totals> {
+    let session = session(client, options);
+    let (target, _) = Box::pin(choose::choose(&session, location, options)).await?;
+    if !is_marked(&session, &target).await? {
+        return Err(Error::new(
+            ErrorKind::NotFound,
+            format!(
+                "no restore of the backup {} with these options is unfinished, and nothing was deleted",
+                target.newest().header.id
+            ),
+        ));
+    }
+    session.progress.begin("deleting", None);
+    let mut totals = Totals::default();
+    for (kind, range) in target.scope.ranges() {
+        totals = totals + Box::pin(Piece { kind, range, bytes: 0 }.delete(&session)).await?;
+    }
+    session.client.end_restore(&target.mark()).await?;
+    Ok(totals)
+}
+
+/// Removes the mark of an unfinished restore, and leaves its partial data. For a restore whose backup
+/// is gone. `mark` is its id in `esker status`.
+pub async fn unmark_restore(client: &TxnClient, mark: &str) -> Result<()> {
+    let client = BulkClient::new(client.clone());
+    let marks: Vec<String> = client.status().await?.restores.into_iter().map(|it| it.id).collect();
+    if marks.iter().all(|other| other != mark) {
+        let marks = if marks.is_empty() { "none".to_owned() } else { marks.join(", ") };
+        let message = format!("no restore `{mark}` is unfinished; the cluster has: {marks}");
+        return Err(Error::new(ErrorKind::NotFound, message));
+    }
+    Ok(client.end_restore(mark).await?)
+}
+
+async fn is_marked(session: &Session, target: &Target) -> Result<bool> {
+    let mark = target.mark();
+    Ok(session.client.status().await?.restores.iter().any(|restore| restore.id == mark))
+}
+
+/// Refuses a timestamp whose data a backup may lack, or returns a note for each gap.
+fn check_gaps(target: &Target, are_allowed: bool) -> Result<Vec<String>> {
+    let Some(range) = target.scope.range(KeyKind::Txn) else { return Ok(Vec::new()) };
+    let gaps = target.chain.gaps(range, target.at);
+    let lines = gaps.iter().map(|gap| {
+        format!(
+            "the keys {} were deleted with their history at about {}, and the backup may lack what \
+             they held at {}",
+            scope::describe(gap.range()),
+            describe(gap.ended),
+            target.at.0
+        )
+    });
+    let lines: Vec<String> = lines.collect();
+    match lines.first() {
+        Some(line) if !are_allowed => Err(Error::new(
+            ErrorKind::DataLoss,
+            format!(
+                "{line}: restore an earlier backup or a later timestamp, or take what the backups \
+                 have of these keys with --allow-gaps"
+            ),
+        )),
+        _ => Ok(lines),
+    }
+}
+
+async fn check_empty(session: &Session, scope: &Scope) -> Result<()> {
+    for (kind, range) in scope.ranges() {
+        for &space in kind.spaces() {
+            let Some(key) = session.client.first_key(space, range.clone()).await? else { continue };
+            let advice = match session.client.status().await?.restores.first() {
+                Some(other) => format!(
+                    "the restore {} from {} is unfinished: run its command again, with --abort to \
+                     give it up",
+                    other.id, other.source
+                ),
+                None => "restore into an empty cluster, or choose empty keys with --keyspace, or \
+                         --from and --to"
+                    .to_owned(),
+            };
+            let key = display_key(&key);
+            let message =
+                format!("the target holds data, such as the {kind} key `{key}`; {advice}");
+            return Err(Error::new(ErrorKind::AlreadyExists, message));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,170 @@
+//! Finds the chain, the timestamp and the keys that a restore's options stand for.
+//!
+//! It never falls back on an older backup in silence: an unreadable newer one is an error, and an
+//! incomplete one a note.
+
+use esker_client::ErrorKind;
+use esker_model::Timestamp;
+
+use super::RestoreOptions;
+use crate::catalog::{find, list, none_complete};
+use crate::chain::{Chain, read_manifest};
+use crate::format::{Header, Manifest, encode_document, sha256};
+use crate::scan::Session;
+use crate::time::describe;
+use crate::{Backup, Error, Location, Result, Scope, State};
+
+/// What a restore writes.
+pub(super) struct Target {
+    pub chain: Chain,
+    pub at: Timestamp,
+    pub scope: Scope,
+}
+
+impl Target {
+    pub fn newest(&self) -> &Manifest {
+        self.chain.layers.last().expect("a loaded chain has a backup")
+    }
+
+    /// The id of the restore's mark. Two runs have the same if they write the same data.
+    pub fn mark(&self) -> String {
+        let header = &self.newest().header;
+        let digest = sha256(&encode_document(&(header.cluster_id, self.at.0, &self.scope)));
+        format!("{}-{}", header.id, &digest[..8])
+    }
+}
+
+/// Returns the target, and notes about the choice.
+pub(super) async fn choose(
+    session: &Session,
+    location: &Location,
+    options: &RestoreOptions,
+) -> Result<(Target, Vec<String>)> {
+    let backups = list(location).await?;
+    let mut candidates: Vec<&Backup> = backups.iter().filter(|it| it.is_finished()).collect();
+    if let Some(id) = &options.id {
+        let named = find(location, &backups, id)?;
+        named.check(location)?;
+        candidates = vec![named];
+        while let Some(parent) = candidates[0].parent().filter(|_| options.at.is_some()) {
+            candidates.insert(0, find(location, &backups, parent)?);
+        }
+    }
+    let mut headers: Vec<&Header> = candidates.iter().flat_map(|it| &it.header).collect();
+    if headers.is_empty() {
+        return Err(none_complete(location, &backups));
+    }
+    let selected = match &options.selection.keyspace {
+        Some(name) => {
+            let (cluster_id, id) = find_keyspace(location, &headers, name).await?;
+            headers.retain(|header| header.cluster_id == cluster_id);
+            options.selection.resolve(Some(id))?
+        }
+        None => options.selection.resolve(None)?,
+    };
+    let fitting = fitting(location, &headers, &selected, options.at)?;
+
+    // A newer backup may have appeared since a restore was interrupted.
+    let marks = session.client.status().await?.restores;
+    for (header, scope) in fitting.iter().rev() {
+        if marks.iter().any(|mark| mark.id.starts_with(&header.id)) {
+            let target = load(location, header, scope, options).await?;
+            if marks.iter().any(|mark| mark.id == target.mark()) {
+                return Ok((target, Vec::new()));
+            }
+        }
+    }
+    let (header, scope) = fitting.last().expect("none is an error");
+    if let Some((other, _)) = fitting.iter().rfind(|(_, other)| other.ranges() != scope.ranges()) {
+        return Err(Error::invalid(format!(
+            "{location} holds backups of different keys: {} has {}, and {} has {}; choose one with --id",
+            header.id, header.scope, other.id, other.scope
+        )));
+    }
+    let mut notes = Vec::new();
+    if options.id.is_none() && options.at.is_none() {
+        for newer in backups.iter().filter(|backup| backup.id() > header.id.as_str()) {
+            match (newer.state(), newer.problem()) {
+                (State::Unreadable, Some(problem)) => {
+                    let advice = format!("restore the backup before it with --id {}", header.id);
+                    return Err(Error::new(problem.kind(), format!("{problem}; {advice}")));
+                }
+                (State::Incomplete, _) => {
+                    notes.push(format!("the newer backup {} is incomplete", newer.id()));
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok((load(location, header, scope, options).await?, notes))
+}
+
+async fn load(
+    location: &Location,
+    header: &Header,
+    scope: &Scope,
+    options: &RestoreOptions,
+) -> Result<Target> {
+    let chain = Chain::load(location, &header.id).await?;
+    Ok(Target { chain, at: options.at.unwrap_or(header.timestamp), scope: scope.clone() })
+}
+
+/// The cluster and the id of a keyspace, from the newest backup that has it.
+async fn find_keyspace(location: &Location, headers: &[&Header], name: &str) -> Result<(u64, u32)> {
+    for header in headers.iter().rev() {
+        let (manifest, _) = read_manifest(location, &header.id).await?;
+        let metadata = manifest.read_metadata(location).await?;
+        if let Some(keyspace) = metadata.keyspaces().iter().find(|it| it.name == name) {
+            return Ok((header.cluster_id, keyspace.id()));
+        }
+    }
+    let message = format!("the backup has no keyspace `{name}`: `esker backup show` lists them");
+    Err(Error::new(ErrorKind::NotFound, message))
+}
+
+/// The backups that have some of the selected keys at the timestamp, each with those keys. At least one.
+fn fitting<'a>(
+    location: &Location,
+    headers: &[&'a Header],
+    selected: &Scope,
+    at: Option<Timestamp>,
+) -> Result<Vec<(&'a Header, Scope)>> {
+    let with_keys = headers.iter().filter_map(|it| Some((*it, it.scope.intersection(selected)?)));
+    let mut fitting: Vec<(&Header, Scope)> = with_keys.collect();
+    if fitting.is_empty() {
+        let message = format!("no backup in {location} covers {selected}");
+        return Err(Error::new(ErrorKind::NotFound, message));
+    }
+    let Some(at) = at else { return Ok(fitting) };
+    let spans = restorable(&fitting);
+    fitting.retain(|(header, _)| {
+        (header.since().map_or(header.timestamp, Timestamp::next)..=header.timestamp).contains(&at)
+    });
+    if fitting.is_empty() {
+        return Err(Error::new(
+            ErrorKind::NotFound,
+            format!("no backup in {location} reaches {}; they restore to {spans}", describe(at)),
+        ));
+    }
+    Ok(fitting)
+}
+
+/// The timestamps that the newest few chains restore to, in words.
+fn restorable(backups: &[(&Header, Scope)]) -> String {
+    const MAX_NAMED_CHAINS: usize = 3;
+    let mut spans: Vec<(Timestamp, Timestamp)> = Vec::new();
+    for (header, _) in backups {
+        match spans.iter_mut().find(|(_, last)| Some(*last) == header.since()) {
+            Some((_, last)) => *last = header.timestamp,
+            None => spans.push((header.since().unwrap_or(header.timestamp), header.timestamp)),
+        }
+    }
+    let text = |&(first, last): &(Timestamp, Timestamp)| {
+        if first == last {
+            return describe(first);
+        }
+        format!("any timestamp from {} to {}", describe(first), describe(last))
+    };
+    let newest = &spans[spans.len().saturating_sub(MAX_NAMED_CHAINS)..];
+    newest.iter().map(text).collect::<Vec<_>>().join(", or ")
+}

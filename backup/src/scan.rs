@@ -1,0 +1,151 @@
+//! Reads a range of a cluster within the rate limit, and compares it with a chain.
+//!
+//! An increment stores the differences of raw keys, and a restore proves that there are none.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use esker_client::bulk::{BulkClient, Entry, RawCut, RawView, Space, TxnExport, Versions};
+use esker_model::{KeyRange, Timestamp};
+
+use crate::chain::{Chain, Merged};
+use crate::format::data::size_of;
+use crate::{KeyKind, Progress, RateLimit, Result};
+
+/// What a response counts for in the rate limit at least. The store may have read much, and found
+/// nothing new.
+const MIN_CHUNK_BYTES: u64 = 16 << 10;
+
+/// A client of the cluster, with the limit and the counts of one operation.
+#[derive(Clone)]
+pub(crate) struct Session {
+    pub client: BulkClient,
+    pub rate: RateLimit,
+    pub progress: Progress,
+}
+
+impl Session {
+    /// Counts records, and waits until they are within the rate limit. Returns their bytes.
+    pub async fn charge(&self, entries: &[Entry]) -> u64 {
+        let bytes = bytes_of(entries);
+        self.progress.add(entries.len() as u64, bytes);
+        self.rate.acquire(bytes.max(MIN_CHUNK_BYTES)).await;
+        bytes
+    }
+
+    pub async fn now(&self) -> Result<Timestamp> {
+        Ok(self.client.txn().timestamp().await?)
+    }
+
+    pub fn scan_txn(&self, range: &KeyRange, versions: Versions) -> Scan {
+        let export = self.client.export_txn(range.clone(), versions);
+        Scan { session: self.clone(), cursor: Cursor::Txn(Box::new(export)) }
+    }
+
+    /// Each region's keys are of one moment. With a cut, all regions' are of the same.
+    pub fn scan_raw(&self, range: &KeyRange, cut: Option<Arc<RawCut>>) -> Scan {
+        let cursor = Cursor::Raw { cut, view: None, remainder: Some(range.clone()) };
+        Scan { session: self.clone(), cursor }
+    }
+}
+
+pub(crate) fn bytes_of(entries: &[Entry]) -> u64 {
+    entries.iter().map(size_of).sum::<usize>() as u64
+}
+
+/// The records of a range. Those of each space ascend.
+pub(crate) struct Scan {
+    session: Session,
+    cursor: Cursor,
+}
+
+enum Cursor {
+    Txn(Box<TxnExport>),
+    Raw { cut: Option<Arc<RawCut>>, view: Option<Box<RawView>>, remainder: Option<KeyRange> },
+}
+
+impl Scan {
+    pub async fn next(&mut self) -> Result<Option<(Space, Vec<Entry>)>> {
+        let chunk = match &mut self.cursor {
+            Cursor::Txn(export) => export.next().await?.map(|entries| (Space::Txn, entries)),
+            Cursor::Raw { cut, view, remainder } => loop {
+                if let Some(open) = view {
+                    if let Some((family, entries)) = open.next().await? {
+                        break Some((Space::Raw(family), entries));
+                    }
+                    *remainder = open.remainder();
+                    *view = None;
+                }
+                let Some(range) = remainder.take() else { break None };
+                *view = Some(Box::new(match cut {
+                    Some(cut) => cut.view(range)?,
+                    None => self.session.client.raw_view(range).await?,
+                }));
+            },
+        };
+        if let Some((_, entries)) = &chunk {
+            self.session.charge(entries).await;
+        }
+        Ok(chunk)
+    }
+}
+
+/// A key that a cluster and a chain disagree on.
+pub(crate) enum Difference {
+    /// Only the chain has this record.
+    Stored(Entry),
+    /// The cluster has this record, and the chain has none or another.
+    Live(Entry),
+}
+
+/// The differences between a scan and a chain. Those of each space ascend.
+pub(crate) struct Comparison {
+    /// `None` after its end.
+    scan: Option<Scan>,
+    space: Space,
+    live: VecDeque<Entry>,
+    stored: Vec<(Space, Merged)>,
+}
+
+impl Comparison {
+    pub fn new(scan: Scan, chain: &Chain, kind: KeyKind, range: &KeyRange, at: Timestamp) -> Self {
+        let stored = kind.spaces().iter().map(|&space| (space, chain.read(space, range, at)));
+        Comparison {
+            scan: Some(scan),
+            space: kind.space(),
+            live: VecDeque::new(),
+            stored: stored.collect(),
+        }
+    }
+
+    pub async fn next(&mut self) -> Result<Option<(Space, Difference)>> {
+        while let Some(scan) = &mut self.scan {
+            let Some(live) = self.live.pop_front() else {
+                match scan.next().await? {
+                    Some((space, entries)) => (self.space, self.live) = (space, entries.into()),
+                    None => self.scan = None,
+                }
+                continue;
+            };
+            let space = self.space;
+            let at = self.stored.iter().position(|(stored, _)| *stored == space);
+            let merged = &mut self.stored[at.expect("a scan has the spaces of its kind")].1;
+            match merged.next_up_to(Some(&live.key[..])).await? {
+                Some(stored) if stored.key < live.key => {
+                    self.live.push_front(live);
+                    return Ok(Some((space, Difference::Stored(stored))));
+                }
+                Some(stored)
+                    if stored.value == live.value && stored.expires_at_s == live.expires_at_s => {}
+                _ => return Ok(Some((space, Difference::Live(live)))),
+            }
+        }
+        while let Some((space, merged)) = self.stored.last_mut() {
+            if let Some(stored) = merged.next_up_to(None).await? {
+                return Ok(Some((*space, Difference::Stored(stored))));
+            }
+            self.stored.pop();
+        }
+        Ok(None)
+    }
+}

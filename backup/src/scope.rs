@@ -1,0 +1,263 @@
+//! Which keys an operation covers: the user's [`Selection`], the [`Scope`] of ranges that it stands
+//! for, and arithmetic on sorted ranges.
+
+use std::fmt;
+
+use bytes::Bytes;
+use esker_client::bulk::{Family, Space, keyspace_range};
+use esker_model::{KeyRange, memcomparable};
+use esker_rpc::text::display_key;
+use serde::{Deserialize, Serialize};
+
+use crate::format::Span;
+use crate::{Error, Result};
+
+/// The two kinds of keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum KeyKind {
+    /// Keys of transactions.
+    Txn,
+    /// Raw keys, of all column families.
+    Raw,
+}
+
+impl KeyKind {
+    pub(crate) const ALL: [KeyKind; 2] = [KeyKind::Txn, KeyKind::Raw];
+
+    pub(crate) fn spaces(self) -> &'static [Space] {
+        match self {
+            KeyKind::Txn => &[Space::Txn],
+            KeyKind::Raw => {
+                &[Space::Raw(Family::Default), Space::Raw(Family::Lock), Space::Raw(Family::Write)]
+            }
+        }
+    }
+
+    /// A space whose keys lie in the regions as all keys of this kind do.
+    pub(crate) fn space(self) -> Space {
+        self.spaces()[0]
+    }
+}
+
+impl fmt::Display for KeyKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            KeyKind::Txn => "transactional",
+            KeyKind::Raw => "raw",
+        })
+    }
+}
+
+/// The keys to back up or restore. The default is all of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Selection {
+    /// Only the keyspace of this name.
+    pub keyspace: Option<String>,
+    /// Only this range of keys, as clients write them: within the keyspace, if there is one.
+    pub range: KeyRange,
+    /// Only keys of this kind.
+    pub kind: Option<KeyKind>,
+}
+
+impl Selection {
+    /// All keys of one keyspace.
+    pub fn keyspace(name: impl Into<String>) -> Self {
+        Selection { keyspace: Some(name.into()), ..Self::default() }
+    }
+
+    /// The raw and transactional keys of a range.
+    pub fn range(range: KeyRange) -> Self {
+        Selection { range, ..Self::default() }
+    }
+
+    /// The selected ranges, given the id of the keyspace if one is selected.
+    pub(crate) fn resolve(&self, keyspace_id: Option<u32>) -> Result<Scope> {
+        let range = |kind: KeyKind| -> Result<Option<Span>> {
+            if self.kind.is_some_and(|only| only != kind) {
+                return Ok(None);
+            }
+            let Some(id) = keyspace_id else { return Ok(Some(Span(self.range.clone()))) };
+            let bound = |key: &Bytes| -> Bytes {
+                let prefixed = |mode: u8| [&[mode][..], &id.to_be_bytes()[1..], &key[..]].concat();
+                match kind {
+                    KeyKind::Txn => prefixed(b'x').into(),
+                    KeyKind::Raw => memcomparable::encode(&prefixed(b'r')),
+                }
+            };
+            let whole = keyspace_range(id, kind.space());
+            let end = self.range.end().map(bound).or_else(|| whole.end().cloned());
+            let range = KeyRange::new(bound(self.range.start()), end);
+            Ok(Some(Span(range.map_err(|error| Error::invalid(error.to_string()))?)))
+        };
+        let (txn, raw) = (range(KeyKind::Txn)?, range(KeyKind::Raw)?);
+        Ok(Scope { keyspace: self.keyspace.clone(), txn, raw })
+    }
+}
+
+/// The keys that a backup or a restore covers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scope {
+    keyspace: Option<String>,
+    txn: Option<Span>,
+    raw: Option<Span>,
+}
+
+impl Scope {
+    /// The keyspace that the ranges lie in, if one was selected.
+    pub fn keyspace(&self) -> Option<&str> {
+        self.keyspace.as_deref()
+    }
+
+    /// The covered keys of one kind, with their keyspace's prefix. Raw keys are stored keys.
+    pub fn range(&self, kind: KeyKind) -> Option<&KeyRange> {
+        let span = match kind {
+            KeyKind::Txn => &self.txn,
+            KeyKind::Raw => &self.raw,
+        };
+        span.as_ref().map(|span| &span.0)
+    }
+
+    /// Whether all keys of both kinds are covered.
+    pub fn is_everything(&self) -> bool {
+        KeyKind::ALL.iter().all(|kind| self.range(*kind) == Some(&KeyRange::all()))
+    }
+
+    pub(crate) fn ranges(&self) -> Vec<(KeyKind, KeyRange)> {
+        KeyKind::ALL.iter().filter_map(|&kind| Some((kind, self.range(kind)?.clone()))).collect()
+    }
+
+    pub(crate) fn intersection(&self, other: &Scope) -> Option<Scope> {
+        let common = |kind| self.range(kind)?.intersection(other.range(kind)?).map(Span);
+        let (txn, raw) = (common(KeyKind::Txn), common(KeyKind::Raw));
+        let keyspace = self.keyspace.clone().or_else(|| other.keyspace.clone());
+        (txn.is_some() || raw.is_some()).then_some(Scope { keyspace, txn, raw })
+    }
+
+    pub(crate) fn overlaps_keyspace(&self, id: u32) -> bool {
+        self.ranges().iter().any(|(kind, range)| range.overlaps(&keyspace_range(id, kind.space())))
+    }
+
+    /// The range as the user wrote it, without the keyspace's prefix.
+    fn client_range(&self) -> Option<KeyRange> {
+        const PREFIX_BYTES: usize = 4;
+        let (kind, range) = self.ranges().into_iter().next()?;
+        if self.keyspace.is_none() {
+            return Some(range);
+        }
+        let plain = |bound: &Bytes| match kind {
+            KeyKind::Txn => bound.clone(),
+            KeyKind::Raw => memcomparable::first_key_from(bound),
+        };
+        let (start, end) = (plain(range.start()), range.end().map(plain));
+        let strip = |key: Bytes| key.slice(PREFIX_BYTES.min(key.len())..);
+        KeyRange::new(strip(start), end.map(strip).filter(|end| !end.is_empty())).ok()
+    }
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let range = self.client_range().filter(|range| *range != KeyRange::all());
+        if range.is_none() {
+            f.write_str("all ")?;
+        }
+        match &self.ranges()[..] {
+            [(kind, _)] => write!(f, "{kind} keys")?,
+            _ => f.write_str("keys")?,
+        }
+        if let Some(range) = range {
+            write!(f, " {}", describe(&range))?;
+        }
+        self.keyspace.iter().try_for_each(|name| write!(f, " of keyspace {name}"))
+    }
+}
+
+/// A range in words, such as ``from `a` up to `b` ``.
+pub(crate) fn describe(range: &KeyRange) -> String {
+    let start = display_key(range.start());
+    match range.end() {
+        Some(end) => format!("from `{start}` up to `{}`", display_key(end)),
+        None => format!("from `{start}` on"),
+    }
+}
+
+/// The same keys, as sorted ranges that neither overlap nor touch.
+pub(crate) fn coalesce(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+    ranges.sort_by(|one, other| one.start().cmp(other.start()));
+    let mut merged: Vec<KeyRange> = Vec::new();
+    for range in ranges {
+        match merged.last_mut() {
+            Some(last) if last.end().is_none_or(|end| end >= range.start()) => {
+                *last = last.spanning(&range);
+            }
+            _ => merged.push(range),
+        }
+    }
+    merged
+}
+
+/// The keys of `ranges` that are not in `hole`.
+pub(crate) fn subtract(ranges: &[KeyRange], hole: &KeyRange) -> Vec<KeyRange> {
+    let below = KeyRange::new(Bytes::new(), Some(hole.start().clone())).ok();
+    let above = hole.end().map(|end| KeyRange::from(end.clone()));
+    let sides = [below, above];
+    let outside = ranges
+        .iter()
+        .flat_map(|range| sides.iter().flatten().filter_map(move |side| side.intersection(range)));
+    outside.collect()
+}
+
+/// The consecutive ranges into which ascending keys divide a range. Keys outside it are ignored.
+pub(crate) fn divide(range: &KeyRange, keys: impl IntoIterator<Item = Bytes>) -> Vec<KeyRange> {
+    let (mut parts, mut start) = (Vec::new(), range.start().clone());
+    for key in keys.into_iter().filter(|key| range.contains(key)) {
+        if let Ok(part) = KeyRange::new(start.clone(), Some(key.clone())) {
+            parts.push(part);
+            start = key;
+        }
+    }
+    parts.extend(KeyRange::new(start, range.end().cloned()));
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn range((start, length): (u8, u8)) -> KeyRange {
+        let key = |byte: u8| Bytes::from(vec![byte]);
+        KeyRange::new(key(start), (length > 0).then(|| key(start + length))).expect("not empty")
+    }
+
+    proptest! {
+        #[test]
+        fn ranges_are_merged_and_subtracted_as_sets_of_keys(
+            ranges in prop::collection::vec((0..20_u8, 0..6_u8).prop_map(range), 0..5),
+            hole in (0..20_u8, 0..6_u8).prop_map(range),
+        ) {
+            let left = subtract(&coalesce(ranges.clone()), &hole);
+            prop_assert!(left.windows(2).all(|two| two[0].end().is_some_and(|end| end < two[1].start())));
+            for key in 0..30 {
+                let has = |ranges: &[KeyRange]| ranges.iter().any(|range| range.contains(&[key]));
+                prop_assert_eq!(has(&left), has(&ranges) && !hole.contains(&[key]));
+            }
+        }
+    }
+
+    #[test]
+    fn a_range_in_a_keyspace_is_described_as_its_clients_write_it() {
+        let mut selection = Selection::keyspace("shop");
+        let scope = selection.resolve(Some(7)).expect("valid");
+        assert_eq!(scope.to_string(), "all keys of keyspace shop");
+        for kind in KeyKind::ALL {
+            assert_eq!(scope.range(kind), Some(&keyspace_range(7, kind.space())));
+        }
+        (selection.range, selection.kind) = (range((b'a', 2)), Some(KeyKind::Raw));
+        let scope = selection.resolve(Some(7)).expect("valid");
+        assert_eq!(scope.to_string(), "raw keys from `a` up to `c` of keyspace shop");
+    }
+}

@@ -1,0 +1,74 @@
+//! Writes one part: its data files as they fill, and then its index.
+//!
+//! Each attempt at a slice has a folder of its own, so no file is ever written twice, and a folder
+//! with an index is whole.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry as Slot;
+
+use esker_client::bulk::Entry;
+
+use crate::format::data::FileBuilder;
+use crate::format::{Header, INDEX, Index, Part, Section, Span, encode_document, sha256};
+use crate::{Location, Result};
+
+/// A file ends at this weight. It is built in memory, and written by one request.
+const FILE_BYTES: usize = 8 << 20;
+
+pub(crate) struct PartWriter<'a> {
+    location: &'a Location,
+    header: &'a Header,
+    folder: String,
+    open: BTreeMap<Section, FileBuilder>,
+    index: Index,
+}
+
+impl<'a> PartWriter<'a> {
+    pub fn new(location: &'a Location, header: &'a Header, slice: usize, range: Span) -> Self {
+        PartWriter {
+            location,
+            header,
+            folder: format!("{slice:03}-{:08x}", rand::random::<u32>()),
+            open: BTreeMap::new(),
+            index: Index { slice, range, files: Vec::new() },
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Appends a record to a section, in ascending order.
+    pub async fn push(&mut self, section: Section, entry: &Entry) -> Result<()> {
+        let builder = match self.open.entry(section) {
+            Slot::Occupied(slot) => slot.into_mut(),
+            Slot::Vacant(slot) => slot.insert(FileBuilder::new()?),
+        };
+        builder.push(entry)?;
+        if builder.weight() >= FILE_BYTES {
+            self.flush(section).await?;
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self, section: Section) -> Result<()> {
+        let name = format!("{:06}.data", self.index.files.len());
+        let Some(builder) = self.open.get_mut(&section) else { return Ok(()) };
+        if let Some((file, content)) = builder.finish(name, section)? {
+            self.location.write(&self.header.path(&self.folder, &file.name), content).await?;
+            self.index.files.push(file);
+        }
+        Ok(())
+    }
+
+    pub async fn finish(mut self) -> Result<Part> {
+        let sections: Vec<Section> = self.open.keys().copied().collect();
+        for section in sections {
+            self.flush(section).await?;
+        }
+        let document = encode_document(&self.index);
+        let part = Part::new(self.folder, sha256(&document), &self.index);
+        self.location.write(&self.header.path(&part.folder, INDEX), document).await?;
+        Ok(part)
+    }
+}
