@@ -11,6 +11,7 @@
 //! Progress is drawn on a terminal only; without one, the wait for a drain prints a line every few
 //! seconds.
 
+mod backup;
 mod cert;
 mod cluster;
 mod cluster_version;
@@ -91,6 +92,7 @@ enum Command {
     Kv(kv::KvArguments),
     Txn(txn::TxnArguments),
     Gc(gc::GcArguments),
+    Backup(backup::BackupArguments),
     Ycsb(ycsb::YcsbArguments),
     Debug(debug::DebugArguments),
     Completions(completions::CompletionsArguments),
@@ -199,6 +201,7 @@ fn execute(arguments: Arguments) -> Result<(), CliError> {
         Command::Kv(arguments) => wait_for(arguments.execute()),
         Command::Txn(arguments) => wait_for(arguments.execute()),
         Command::Gc(arguments) => wait_for(arguments.execute()),
+        Command::Backup(arguments) => wait_for(arguments.execute()),
         Command::Ycsb(arguments) => wait_for(arguments.execute()),
         Command::Completions(arguments) => arguments.execute(),
         Command::Manpages(arguments) => arguments.execute(),
