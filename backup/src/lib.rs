@@ -7,6 +7,7 @@
 //! | take a full or an incremental backup | [`create()`] |
 //! | restore one, whole or in part, to any timestamp that it covers | [`restore()`] |
 //! | look at backups and remove old ones, without a cluster | [`list`], [`show`], [`verify()`], [`prune()`] |
+//! | import and export JSON Lines and CSV, or import from TiKV | [`text`] |
 //! | watch and slow down long work | [`Progress`], [`RateLimit`] |
 //!
 //! ```no_run
@@ -50,6 +51,7 @@ mod restore;
 mod scan;
 mod scope;
 mod tasks;
+pub mod text;
 mod time;
 mod verify;
 mod writer;

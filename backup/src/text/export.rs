@@ -1,0 +1,193 @@
+//! The export of a range. Chunks flow in from the stores in the order of their keys, and the lines
+//! of one are written while the next is read.
+
+use std::io::Write;
+
+use bytes::Bytes;
+use esker_client::bulk::{BulkClient, BulkError, Entry, Family, Versions};
+use esker_client::{KvClient, TxnClient};
+use esker_model::{KeyRange, Timestamp};
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use super::field::Encoding;
+use super::scope::Scope;
+use super::write::Style;
+use super::{Format, Row, joined};
+use crate::{Error, ErrorKind, Progress, RateLimit, Result};
+
+/// The chunks, of about 1 MiB, that wait to be written.
+const MAX_QUEUED_CHUNKS: usize = 2;
+
+/// How often in a row a region's view may be lost before it has given a pair.
+const MAX_LOST_VIEWS: u32 = 5;
+
+/// What [`export`] reads, and how it writes. The default is all raw keys as JSON Lines.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ExportOptions {
+    /// Whether the keys are transactional.
+    pub txn: bool,
+    /// The name of the keyspace to read.
+    pub keyspace: Option<String>,
+    /// The first key.
+    pub from: Bytes,
+    /// Where the range ends, exclusive. Empty for no end.
+    pub to: Bytes,
+    /// The timestamp at which transactional keys are read, in place of the present.
+    pub at: Option<Timestamp>,
+    /// JSON Lines or CSV.
+    pub format: Format,
+    /// What separates the cells of CSV in place of a comma: `;`, `|` or a tab.
+    pub delimiter: Option<u8>,
+    /// The encoding of keys. Text is escaped in CSV, and in JSON gives way to base64 where it is
+    /// not UTF-8.
+    pub key_encoding: Encoding,
+    /// The same for values.
+    pub value_encoding: Encoding,
+    /// The limit on reading.
+    pub rate_limit: RateLimit,
+    /// Where the export counts its work.
+    pub progress: Progress,
+}
+
+/// What an export wrote.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Exported {
+    /// The pairs.
+    pub pairs: u64,
+    /// The bytes of their keys and values.
+    pub bytes: u64,
+    /// The raw pairs that were left out because they are not in the default column family.
+    pub other_families: u64,
+    /// The timestamp at which transactional keys were read.
+    #[serde(skip)]
+    pub at: Option<Timestamp>,
+}
+
+/// Writes the pairs of a range to `output` in the order of their keys, on a thread that may block.
+///
+/// Transactional keys are one snapshot. Raw keys keep their expiry, and each region is read at a
+/// moment of its own.
+///
+/// # Errors
+/// After an error `output` holds only a part of the range.
+pub async fn export(
+    client: &KvClient,
+    output: impl Write + Send + 'static,
+    options: &ExportOptions,
+) -> Result<Exported> {
+    if options.at.is_some() && !options.txn {
+        return Err(Error::invalid("raw keys have no versions, and cannot be read at a timestamp"));
+    }
+    let scope = Scope::find(client.placement(), options.txn, options.keyspace.as_deref()).await?;
+    let range = scope.bulk_range(&options.from, &options.to)?;
+    let style = Style {
+        format: options.format,
+        delimiter: options.delimiter.unwrap_or(b','),
+        key_encoding: options.key_encoding,
+        value_encoding: options.value_encoding,
+        has_expiry: !options.txn,
+    };
+    let (sender, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    let writer = tokio::task::spawn_blocking(move || write_chunks(output, style, chunks));
+    options.progress.begin("exporting", None);
+    let bulk = BulkClient::new(TxnClient::new(client.clone()));
+    let mut reader = Reader { bulk, scope, options, sender, counts: Exported::default() };
+    let read =
+        if options.txn { reader.read_txn(range).await } else { reader.read_raw(range).await };
+    let Reader { counts, sender, .. } = reader;
+    drop(sender);
+    // A writer that has failed is the reason why the reader stopped.
+    joined(writer.await).and(read).map(|()| counts)
+}
+
+fn write_chunks(
+    mut output: impl Write,
+    style: Style,
+    mut chunks: mpsc::Receiver<Vec<Row>>,
+) -> Result<()> {
+    let failed = |error: std::io::Error| Error::io("write the export", &error);
+    // An export that fails at once leaves no header, which would look like an empty range.
+    let mut header = style.header()?;
+    while let Some(rows) = chunks.blocking_recv() {
+        output.write_all(&std::mem::take(&mut header)).map_err(failed)?;
+        output.write_all(&style.lines(&rows)?).map_err(failed)?;
+    }
+    output.flush().map_err(failed)
+}
+
+struct Reader<'a> {
+    bulk: BulkClient,
+    scope: Scope,
+    options: &'a ExportOptions,
+    sender: mpsc::Sender<Vec<Row>>,
+    counts: Exported,
+}
+
+impl Reader<'_> {
+    async fn read_txn(&mut self, range: KeyRange) -> Result<()> {
+        let now = self.bulk.txn().timestamp().await?;
+        let at = self.options.at.unwrap_or(now);
+        if at > now {
+            return Err(Error::invalid(format!("the timestamp {} is in the future", at.0)));
+        }
+        self.counts.at = Some(at);
+        // It keeps garbage collection behind the timestamp.
+        let _hold = self.bulk.txn().snapshot(at);
+        let mut chunks = self.bulk.export_txn(range, Versions::At(at));
+        while let Some(entries) = chunks.next().await? {
+            self.send(entries).await?;
+        }
+        self.send(Vec::new()).await
+    }
+
+    async fn read_raw(&mut self, range: KeyRange) -> Result<()> {
+        let (mut left, mut lost_views) = (Some(range), 0);
+        while let Some(range) = left.take() {
+            let mut view = self.bulk.raw_view(range.clone()).await?;
+            let mut last_key = None;
+            left = loop {
+                match view.next().await {
+                    Ok(None) => {
+                        lost_views = 0;
+                        break view.remainder();
+                    }
+                    Ok(Some((Family::Default, entries))) => {
+                        if let Some(last) = entries.last() {
+                            (last_key, lost_views) = (Some(last.key.clone()), 0);
+                        }
+                        self.send(entries).await?;
+                    }
+                    Ok(Some((_, entries))) => self.counts.other_families += entries.len() as u64,
+                    // Lines cannot be taken back, so the next view begins after them.
+                    Err(BulkError::ViewLost { .. }) if lost_views < MAX_LOST_VIEWS => {
+                        lost_views += 1;
+                        let Some(last) = last_key else { break Some(range) };
+                        let start = [&last[..], &[0]].concat().into();
+                        break KeyRange::new(start, range.end().cloned()).ok();
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+            };
+        }
+        self.send(Vec::new()).await
+    }
+
+    async fn send(&mut self, entries: Vec<Entry>) -> Result<()> {
+        let scope = self.scope;
+        let row = |entry: Entry| {
+            let key = scope.client_key(entry.key)?;
+            Some(Row { key, value: entry.value?, expires_at_s: entry.expires_at_s })
+        };
+        let rows: Vec<Row> = entries.into_iter().filter_map(row).collect();
+        let (pairs, bytes): (u64, u64) = (rows.len() as u64, rows.iter().map(Row::bytes).sum());
+        self.counts.pairs += pairs;
+        self.counts.bytes += bytes;
+        self.options.progress.add(pairs, bytes);
+        self.options.rate_limit.acquire(bytes).await;
+        let sent = self.sender.send(rows).await;
+        sent.map_err(|_| Error::new(ErrorKind::Closed, "the export's output is closed"))
+    }
+}

@@ -1,0 +1,136 @@
+//! The writing half of every import. Batches of ascending rows flow in, and bulk requests flow out,
+//! several at a time. After a failure it knows up to which key everything was written.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use esker_client::bulk::{BulkClient, Entry, KeyModes};
+use esker_client::{KvClient, TxnClient};
+use esker_rpc::text::Printable;
+use tokio::task::JoinHandle;
+
+use super::field::now_s;
+use super::import::Imported;
+use super::scope::Scope;
+use super::{Row, joined, with_outcome};
+use crate::{Error, Progress, RateLimit, Result};
+
+/// The size at which a batch is full, with [`ROW_OVERHEAD_BYTES`] for each row.
+pub(super) const BATCH_BYTES: u64 = 2 << 20;
+pub(super) const ROW_OVERHEAD_BYTES: u64 = 64;
+
+/// The data for which a region is made in advance: two thirds of the default size of a region.
+pub(super) const REGION_BYTES: u64 = 64 << 20;
+
+const MAX_BATCHES_IN_FLIGHT: usize = 3;
+
+struct Batch {
+    task: JoinHandle<Result<()>>,
+    last_key: Bytes,
+    pairs: u64,
+    bytes: u64,
+}
+
+impl Drop for Batch {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+pub(super) struct Ingester {
+    pub bulk: BulkClient,
+    scope: Scope,
+    rate_limit: RateLimit,
+    progress: Progress,
+    in_flight: VecDeque<Batch>,
+    has_sent: bool,
+    /// Every row up to this key is written.
+    written_up_to: Option<Bytes>,
+    counts: Imported,
+}
+
+impl Ingester {
+    pub fn new(client: &KvClient, scope: Scope, rate: &RateLimit, progress: &Progress) -> Self {
+        Ingester {
+            bulk: BulkClient::new(TxnClient::new(client.clone())),
+            scope,
+            rate_limit: rate.clone(),
+            progress: progress.clone(),
+            in_flight: VecDeque::new(),
+            has_sent: false,
+            written_up_to: None,
+            counts: Imported::default(),
+        }
+    }
+
+    /// Makes regions that begin at these keys, and spreads them over the stores. That only saves
+    /// time: regions also split as they grow.
+    pub async fn split_at(&self, keys: Vec<Bytes>) {
+        let keys = keys.into_iter().map(|key| self.scope.bulk_key(key)).collect();
+        if let Err(error) = self.bulk.split_and_scatter(self.scope.space(), keys).await {
+            tracing::warn!(%error, "regions were not split ahead of an import");
+        }
+    }
+
+    /// Begins to write rows whose keys are above all earlier ones.
+    pub async fn push(&mut self, mut rows: Vec<Row>) -> Result<()> {
+        let Some(last_key) = rows.last().map(|row| row.key.clone()) else { return Ok(()) };
+        let (now_s, given) = (now_s(), rows.len() as u64);
+        rows.retain(|row| row.expires_at_s.is_none_or(|expiry| expiry > now_s));
+        let (pairs, bytes) = (rows.len() as u64, rows.iter().map(Row::bytes).sum());
+        self.counts.expired += given - pairs;
+        self.wait_until(MAX_BATCHES_IN_FLIGHT - 1).await?;
+        self.rate_limit.acquire(bytes).await;
+        let (bulk, scope) = (self.bulk.clone(), self.scope);
+        let entry =
+            |row: Row| Entry::put(scope.bulk_key(row.key), row.value).with_expiry(row.expires_at_s);
+        let entries: Vec<Entry> = rows.into_iter().map(entry).collect();
+        let task = tokio::spawn(async move {
+            bulk.ingest(scope.space(), entries, KeyModes::Check).await.map_err(Error::from)
+        });
+        self.has_sent = true;
+        self.in_flight.push_back(Batch { task, last_key, pairs, bytes });
+        Ok(())
+    }
+
+    async fn wait_until(&mut self, in_flight: usize) -> Result<()> {
+        while self.in_flight.len() > in_flight
+            && let Some(mut batch) = self.in_flight.pop_front()
+        {
+            if let Err(error) = joined((&mut batch.task).await) {
+                // What later batches write lies behind a gap.
+                self.in_flight.clear();
+                return Err(error);
+            }
+            self.counts.pairs += batch.pairs;
+            self.counts.bytes += batch.bytes;
+            self.progress.add(batch.pairs, batch.bytes);
+            self.written_up_to = Some(batch.last_key.clone());
+        }
+        Ok(())
+    }
+
+    /// Waits for the last batches. An error says what was written, and ends with `advice`, which is
+    /// given the last key before the first that may be missing.
+    pub async fn finish(
+        mut self,
+        pushed: Result<()>,
+        advice: impl FnOnce(Option<&Bytes>) -> String,
+    ) -> Result<Imported> {
+        let flushed = self.wait_until(0).await;
+        let Err(error) = pushed.and(flushed) else { return Ok(self.counts) };
+        if !self.has_sent {
+            return Err(with_outcome(&error, "nothing was written"));
+        }
+        let written = match &self.written_up_to {
+            None => "some pairs may have been written".to_owned(),
+            Some(key) => format!(
+                "the {} pairs up to the key `{}` were written, and perhaps some after it",
+                self.counts.pairs,
+                Printable(key)
+            ),
+        };
+        let advice = advice(self.written_up_to.as_ref());
+        Err(with_outcome(&error, format_args!("{written}: {advice}")))
+    }
+}

@@ -1,0 +1,108 @@
+//! Which keys an import or export is about, and the translation between the keys of their clients
+//! and those of bulk requests.
+
+use bytes::Bytes;
+use esker_client::bulk::{Family, Space};
+use esker_client::proto::pdpb::ErrorType;
+use esker_client::{ClientError, PlacementClient};
+use esker_model::{KeyRange, memcomparable};
+
+use crate::{Error, ErrorKind, Result};
+
+/// A byte for raw or transactional, and three of the keyspace's id.
+pub(super) const KEYSPACE_PREFIX_BYTES: usize = 4;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Scope {
+    pub is_txn: bool,
+    pub keyspace: Option<u32>,
+}
+
+impl Scope {
+    pub async fn find(
+        placement: &PlacementClient,
+        is_txn: bool,
+        keyspace: Option<&str>,
+    ) -> Result<Self> {
+        let keyspace = match keyspace {
+            None => None,
+            // TiKV has this one in releases that cannot look a keyspace up.
+            Some("DEFAULT") => Some(0),
+            Some(name) => match placement.load_keyspace(name).await {
+                Ok(Some(found)) => Some(found.id),
+                Ok(None)
+                | Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) => {
+                    let at = placement.leader_address();
+                    let why = format!(
+                        "the cluster at {at} has no keyspace `{name}`: /pd/api/v2/keyspaces lists \
+                         and creates them"
+                    );
+                    return Err(Error::new(ErrorKind::NotFound, why));
+                }
+                Err(error) => return Err(error.into()),
+            },
+        };
+        Ok(Scope { is_txn, keyspace })
+    }
+
+    pub fn space(self) -> Space {
+        if self.is_txn { Space::Txn } else { Space::Raw(Family::Default) }
+    }
+
+    fn prefix(self) -> Option<u32> {
+        let mode = if self.is_txn { b'x' } else { b'r' };
+        self.keyspace.map(|id| (u32::from(mode) << 24) + id)
+    }
+
+    /// A client's key as it is in a request of TiKV's protocol.
+    pub fn prefixed(self, key: Bytes) -> Bytes {
+        match self.prefix() {
+            Some(prefix) => [&prefix.to_be_bytes()[..], &key[..]].concat().into(),
+            None => key,
+        }
+    }
+
+    /// The reverse of [`prefixed`](Self::prefixed).
+    pub fn unprefixed(self, key: Bytes) -> Bytes {
+        key.slice(self.keyspace.map_or(0, |_| KEYSPACE_PREFIX_BYTES.min(key.len()))..)
+    }
+
+    /// The prefixed bounds of a client's range. An empty end is none.
+    pub fn prefixed_bounds(self, from: &Bytes, to: &Bytes) -> Result<(Bytes, Bytes)> {
+        if !to.is_empty() && from >= to {
+            return Err(Error::invalid("the range is empty: it begins with its smaller key"));
+        }
+        let end = match self.prefix() {
+            Some(prefix) if to.is_empty() => Bytes::copy_from_slice(&(prefix + 1).to_be_bytes()),
+            _ => self.prefixed(to.clone()),
+        };
+        Ok((self.prefixed(from.clone()), end))
+    }
+
+    fn is_encoded(self) -> bool {
+        !self.is_txn && self.keyspace.is_some()
+    }
+
+    fn stored(self, prefixed: Bytes) -> Bytes {
+        if self.is_encoded() { memcomparable::encode(&prefixed) } else { prefixed }
+    }
+
+    /// A client's key as it is in a bulk request. The order of keys stays.
+    pub fn bulk_key(self, key: Bytes) -> Bytes {
+        self.stored(self.prefixed(key))
+    }
+
+    /// The reverse of [`bulk_key`](Self::bulk_key). `None` for a key that no client of the keyspace
+    /// has written, or can read.
+    pub fn client_key(self, key: Bytes) -> Option<Bytes> {
+        let key = if self.is_encoded() { memcomparable::decode(&key)?.into() } else { key };
+        Some(self.unprefixed(key))
+    }
+
+    /// A client's range as it is in a bulk request.
+    pub fn bulk_range(self, from: &Bytes, to: &Bytes) -> Result<KeyRange> {
+        let (start, end) = self.prefixed_bounds(from, to)?;
+        let end = (!end.is_empty()).then(|| self.stored(end));
+        KeyRange::new(self.stored(start), end).map_err(|error| Error::invalid(error.to_string()))
+    }
+}

@@ -1,0 +1,227 @@
+//! `esker import` and `esker export` against clusters. The forms of files are tested in the crate
+//! `esker-backup`.
+
+use std::io::Cursor;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker::backup::text::{self, ExportOptions, ImportOptions, Input};
+use esker::client::kv::KeyTtl;
+use esker::{Cluster, ClusterOptions, KvClient, TxnClient};
+use serde_json::{Value, json};
+use tikv_client::{Config, RawClient};
+
+use crate::common::process::{ESKER, Finished, run, run_binary};
+
+struct Site {
+    cluster: Cluster,
+    kv: KvClient,
+    txn: TxnClient,
+    directory: tempfile::TempDir,
+}
+
+impl Site {
+    async fn start() -> Self {
+        let options = ClusterOptions { stores: 1, ..ClusterOptions::default() };
+        let cluster = Cluster::start(options).await.expect("the cluster starts");
+        let kv = cluster.client().await.expect("a client");
+        let directory = tempfile::tempdir().expect("a directory");
+        Site { cluster, txn: TxnClient::new(kv.clone()), kv, directory }
+    }
+
+    fn address(&self) -> &str {
+        self.cluster.placement_address()
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.directory.path().join(name).display().to_string()
+    }
+
+    fn file(&self, name: &str, text: &str) -> String {
+        std::fs::write(self.path(name), text).expect("the file is written");
+        self.path(name)
+    }
+
+    async fn run(&self, command: &[&str]) -> Finished {
+        run(&[command, &["--placement", self.address()]].concat()).await
+    }
+
+    async fn json(&self, command: &[&str]) -> Value {
+        let finished = self.run(&[command, &["--json"]].concat()).await;
+        assert!(finished.status.success(), "{command:?}: {finished:?}");
+        serde_json::from_str(&finished.output).expect("it is JSON")
+    }
+
+    async fn error(&self, command: &[&str]) -> String {
+        let finished = self.run(command).await;
+        assert_eq!(finished.status.code(), Some(1), "{command:?}: {finished:?}");
+        finished.errors
+    }
+
+    async fn raw_pairs(&self) -> Vec<(Bytes, Bytes)> {
+        self.kv.scan("", "", u32::MAX).await.expect("a scan")
+    }
+
+    async fn txn_pairs(&self) -> Vec<(Bytes, Bytes)> {
+        let now = self.txn.timestamp().await.expect("a timestamp");
+        self.txn.snapshot(now).scan("", "", u32::MAX).await.expect("a scan")
+    }
+
+    async fn assert_expires_in_an_hour(&self, key: &'static str) {
+        let ttl = self.kv.get_ttl(key).await.expect("a time to live");
+        let hour = Duration::from_secs(3_480)..=Duration::from_secs(3_602);
+        assert!(matches!(ttl, KeyTtl::Left(left) if hour.contains(&left)), "{ttl:?}");
+    }
+
+    /// TiKV's own client, in the default keyspace.
+    async fn keyspace_client(&self) -> RawClient {
+        let config = Config::default().with_default_keyspace();
+        RawClient::new_with_config(vec![self.address()], config).await.expect("a client")
+    }
+}
+
+fn pairs(pairs: &[(&'static str, &'static str)]) -> Vec<(Bytes, Bytes)> {
+    pairs.iter().map(|(key, value)| (Bytes::from(*key), Bytes::from(*value))).collect()
+}
+
+/// Every byte as a key and in a value, and text that spreadsheets act on.
+fn awkward_pairs() -> Vec<(Bytes, Bytes)> {
+    let bytes = (0..=u8::MAX).map(|byte| (vec![byte, 0].into(), vec![byte, b',', byte].into()));
+    let text = pairs(&[("=1+1", "@SUM(A1)"), ("key", "value"), ("lines", "a\r\nb"), ("none", "")]);
+    bytes.chain(text).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_row_of_a_key_wins_and_a_malformed_row_writes_nothing() {
+    let site = Site::start().await;
+    site.kv.put("b", "old").await.expect("a put");
+    let csv =
+        site.file("1.csv", "\u{FEFF}Value;Key;TTL\r\n1;c;\r\n;;\r\n2;b;1h\r\n3;a;\r\n4;c;\r\n");
+    let broken = site.file("broken.csv", "key,value\nx,1\ny\n");
+    let error = site.error(&["import", &csv, &broken]).await;
+    assert!(
+        error.contains("broken.csv, line 3") && error.contains("nothing was written"),
+        "{error}"
+    );
+    assert_eq!(site.raw_pairs().await, pairs(&[("b", "old")]));
+
+    let lines = "{\"key\":\"a\",\"value\":{\"n\":5}}\n\
+                 {\"key\":\"d\",\"value\":\"6\",\"expires_at\":\"2001-01-01T00:00:00Z\"}\n";
+    let lines = site.file("2.jsonl", lines);
+    for dry_run in [&["--dry-run"][..], &[]] {
+        assert_eq!(site.raw_pairs().await.len(), 1);
+        let counts = site.json(&[&["import", &csv, &lines], dry_run].concat()).await;
+        let counts = json!([counts["pairs"], counts["duplicates"], counts["expired"]]);
+        assert_eq!(counts, json!([3, 2, 1]));
+    }
+    assert_eq!(site.raw_pairs().await, pairs(&[("a", "{\"n\":5}"), ("b", "2"), ("c", "4")]));
+    site.assert_expires_in_an_hour("b").await;
+
+    let error = site.error(&["import", "--txn", &csv]).await;
+    assert!(error.contains("1.csv, line 4") && error.contains("transactional"), "{error}");
+    let error = site.error(&["import", "--keyspace", "none", &csv]).await;
+    assert!(error.contains("no keyspace `none`"), "{error}");
+    site.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exported_raw_keys_are_imported_exactly_from_files_and_pipes() {
+    let (source, target) = tokio::join!(Site::start(), Site::start());
+    source.kv.batch_put(awkward_pairs()).await.expect("the pairs are written");
+    source.kv.put_with_ttl("session", "ann", 3_600).await.expect("a put");
+    source.kv.split_region(vec!["A".into(), "m".into()]).await.expect("a split");
+    let expected = source.raw_pairs().await;
+    for (name, encoding) in [("a.csv", "text"), ("b.tsv", "base64"), ("c.jsonl", "hex")] {
+        let file = source.path(name);
+        let exported = source.json(&["export", &file, "--encoding", encoding]).await;
+        assert_eq!(exported["pairs"], expected.len());
+        target.json(&["import", &file]).await;
+        assert_eq!(target.raw_pairs().await, expected, "{name}");
+        target.assert_expires_in_an_hour("session").await;
+        target.kv.delete_range("", "").await.expect("the keys are deleted");
+    }
+    let (from, to) = (source.address(), target.address());
+    let pipe = format!("'{ESKER}' export --placement {from} | '{ESKER}' import --placement {to}");
+    let finished = run_binary(Path::new("sh"), &["-c", &pipe], &[]).await;
+    assert!(finished.status.success(), "{finished:?}");
+    assert_eq!(target.raw_pairs().await, expected);
+
+    let finished = source.run(&["export", "--format", "csv", "--prefix", "=1"]).await;
+    assert_eq!(finished.output, "key_escaped,value_escaped,expires_at\n\\x3D1+1,\\x40SUM(A1),\n");
+    tokio::join!(source.cluster.stop(), target.cluster.stop());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactional_keys_are_exported_at_a_timestamp_and_a_failure_keeps_the_old_file() {
+    let site = Site::start().await;
+    let mut options = ImportOptions::default();
+    options.txn = true;
+    let input = Input::reader("memory", Cursor::new("b,2\na,1\n"));
+    let imported = text::import(&site.kv, vec![input], &options).await.expect("an import");
+    assert_eq!(imported.pairs, 2);
+    let before = site.txn.timestamp().await.expect("a timestamp");
+    site.txn.delete("a").await.expect("a commit");
+    assert_eq!(site.txn_pairs().await, pairs(&[("b", "2")]));
+
+    let mut options = ExportOptions::default();
+    (options.txn, options.at) = (true, Some(before));
+    let path = site.path("old.jsonl");
+    let file = std::fs::File::create(&path).expect("a file");
+    text::export(&site.kv, file, &options).await.expect("an export");
+    let future = (before.0 * 2).to_string();
+    let error = site.error(&["export", &path, "--txn", "--at", &future]).await;
+    assert!(error.contains("in the future") && error.contains("was not written"), "{error}");
+    let expected = "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":\"2\"}\n";
+    assert_eq!(std::fs::read_to_string(&path).expect("the file"), expected);
+    assert_eq!(site.directory.path().read_dir().expect("the directory").count(), 1);
+    site.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_is_copied_by_tikvs_protocol_with_its_expiry_or_at_one_timestamp() {
+    let (source, target) = tokio::join!(Site::start(), Site::start());
+    let copy = ["import", "--from-tikv", source.address()];
+    source.kv.batch_put(awkward_pairs()).await.expect("the pairs are written");
+    source.kv.put_with_ttl("session", "ann", 3_600).await.expect("a put");
+    source.kv.split_region(vec!["m".into(), "t/2".into()]).await.expect("a split");
+    for key in ["t/1", "t/3", "u"] {
+        source.txn.put(key, "old").await.expect("a commit");
+    }
+    let at = source.txn.timestamp().await.expect("a timestamp").0;
+    source.txn.put("t/1", "new").await.expect("a commit");
+
+    target.json(&copy).await;
+    assert_eq!(target.raw_pairs().await, source.raw_pairs().await);
+    target.assert_expires_in_an_hour("session").await;
+    let old = ["--txn", "--prefix", "t/", "--at", &at.to_string()];
+    assert_eq!(target.json(&[&copy[..], &old].concat()).await["source_ts"], at);
+    assert_eq!(target.txn_pairs().await, pairs(&[("t/1", "old"), ("t/3", "old")]));
+    target.json(&[&copy[..], &["--txn"]].concat()).await;
+    assert_eq!(target.txn_pairs().await, source.txn_pairs().await);
+    let state = source.kv.placement().gc_state().await.expect("the state of collection");
+    assert_eq!(state.gc_barriers, []);
+
+    let error = source.error(&copy).await;
+    assert!(error.contains("the source is the target"), "{error}");
+    tokio::join!(source.cluster.stop(), target.cluster.stop());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_keys_of_a_keyspace_are_those_that_its_clients_see() {
+    let (source, target) = tokio::join!(Site::start(), Site::start());
+    let (writer, reader) = tokio::join!(source.keyspace_client(), target.keyspace_client());
+    source.kv.put("outside", "0").await.expect("a put");
+    writer.put_with_ttl("a".to_owned(), "1", 3_600).await.expect("a put");
+    let file = source.file("more.csv", "key,value\na long key,2\n");
+    source.json(&["import", "--keyspace", "DEFAULT", &file]).await;
+
+    let copy = ["import", "--keyspace", "DEFAULT", "--from-tikv", source.address()];
+    assert_eq!(target.json(&copy).await["pairs"], 2);
+    assert_eq!(reader.get("a long key".to_owned()).await.expect("a get"), Some(b"2".to_vec()));
+    let ttl = reader.get_key_ttl_secs("a".to_owned()).await.expect("a time to live");
+    assert!(ttl.is_some_and(|seconds| seconds > 3_000), "{ttl:?}");
+    let finished = target.run(&["export", "--keyspace", "DEFAULT", "--prefix", "a "]).await;
+    assert_eq!(finished.output, "{\"key\":\"a long key\",\"value\":\"2\"}\n");
+    tokio::join!(source.cluster.stop(), target.cluster.stop());
+}
