@@ -20,7 +20,9 @@ mod config;
 mod console;
 mod debug;
 mod error;
+mod export;
 mod gc;
+mod import;
 mod interrupt;
 mod key;
 mod kv;
@@ -91,6 +93,8 @@ enum Command {
     ClusterVersion(cluster_version::ClusterVersionArguments),
     Kv(kv::KvArguments),
     Txn(txn::TxnArguments),
+    Import(import::ImportArguments),
+    Export(export::ExportArguments),
     Gc(gc::GcArguments),
     Backup(backup::BackupArguments),
     Ycsb(ycsb::YcsbArguments),
@@ -200,6 +204,8 @@ fn execute(arguments: Arguments) -> Result<(), CliError> {
         Command::ClusterVersion(arguments) => wait_for(arguments.execute()),
         Command::Kv(arguments) => wait_for(arguments.execute()),
         Command::Txn(arguments) => wait_for(arguments.execute()),
+        Command::Import(arguments) => wait_for(arguments.execute()),
+        Command::Export(arguments) => wait_for(arguments.execute()),
         Command::Gc(arguments) => wait_for(arguments.execute()),
         Command::Backup(arguments) => wait_for(arguments.execute()),
         Command::Ycsb(arguments) => wait_for(arguments.execute()),

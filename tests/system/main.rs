@@ -24,6 +24,7 @@ mod habits;
 mod histories;
 mod http;
 mod idle;
+mod import_export;
 mod large_region;
 mod logs;
 mod manual;
