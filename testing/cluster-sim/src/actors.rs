@@ -3,6 +3,7 @@
 
 pub mod hot_keys;
 mod transact;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,7 +18,8 @@ use esker_rpc::service::{Caller, Reply, Request, StoreResponse, StoreService as 
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::OnceCell;
+use tokio::sync::watch::Receiver;
 use tokio::time::Instant;
 
 use crate::history::{History, Operation, Ticket, Value, decode, encode, text};
@@ -79,7 +81,7 @@ pub struct Work {
     pub client: Arc<OnceCell<KvClient>>,
     pub env: Environment,
     pub issued: Arc<Mutex<Issued>>,
-    pub stopped: watch::Receiver<bool>,
+    pub stopped: Receiver<bool>,
     pub seed: u64,
     /// How far two wall clocks may be apart.
     pub skew: Duration,
@@ -206,6 +208,7 @@ impl Client<'_> {
             Actor::Transact { workload, pause_ms } => self.transact(workload, pause_ms).await,
             Actor::CollectCarelessly { pause_ms } => self.collect_carelessly(pause_ms).await,
             Actor::Collect { pause_ms } => self.collect(pause_ms).await,
+            Actor::Watch { is_raw } => self.watch(is_raw).await,
         }
     }
 

@@ -16,6 +16,7 @@
 //! - the history of every key is linearizable ([`history`]); scans, times to live, timestamps and
 //!   ids are as promised ([`actors`]);
 //! - transactions have snapshot isolation, and leave no lock that cannot be resolved ([`transactions`]);
+//! - with [observers](plan::Plan::with_observers), what a watcher replays is what the cluster has;
 //! - no safe point is in the future, or passes an unresolved lock ([`safe_points`]);
 //! - what a message between stores promises is in its sender's log ([`wire`]);
 //! - no store or member runs with less of its log than it had synced ([`wal_fault`]);

@@ -16,7 +16,7 @@ use esker_model::{RegionId, StoreId};
 use esker_raftstore::{Parts, Store, StoreConfig, StoreError};
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::admin_server::AdminServer;
-use esker_rpc::server::TikvService;
+use esker_rpc::server::{FeedService, TikvService};
 use esker_storage::{ReadLimits, Storage};
 use futures_util::StreamExt as _;
 use rand::RngExt as _;
@@ -351,7 +351,12 @@ impl Machine {
     fn start_store(&mut self, env: &Environment) {
         let service = TikvService::new(self.store_slot.clone()).into_server();
         let admin = AdminService { store: self.store_slot.clone(), directory: self.disk.path() };
-        self.serve(env, Routes::new(service).add_service(AdminServer::new(admin)));
+        let mut routes = Routes::new(service).add_service(AdminServer::new(admin));
+        // A route takes random numbers, which would change the traces of other plans.
+        if env.observers {
+            routes = routes.add_service(FeedService::server(self.store_slot.clone()));
+        }
+        self.serve(env, routes);
         let (sender, started) = oneshot::channel();
         let dialer = Dialer::new(env.network.from(self.host));
         let endpoints = env.members.clone();

@@ -40,6 +40,9 @@ struct Arguments {
     /// Clients of the seed that do nothing
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',', requires = "seed")]
     without_actors: Vec<usize>,
+    /// Adds clients that watch and back up all keys, and check their copies
+    #[arg(long)]
+    observers: bool,
     /// How many seeds run at once [default: one for each core]
     #[arg(long)]
     threads: Option<usize>,
@@ -85,7 +88,7 @@ fn run_one(arguments: &Arguments, seed: u64) -> io::Result<bool> {
         faults: arguments.without_faults.iter().copied().collect(),
         actors: arguments.without_actors.iter().copied().collect(),
     };
-    let job = Job { seed, omissions, bug: arguments.bug.clone() };
+    let job = Job { seed, omissions, observers: arguments.observers, bug: arguments.bug.clone() };
     let mut out = io::stdout().lock();
     let plan = job.plan().map_err(io::Error::other)?;
     if arguments.trace {
@@ -118,7 +121,11 @@ fn run_many(arguments: &Arguments) -> io::Result<bool> {
     runner.keep_going = arguments.all;
     let last = arguments.from.saturating_add(arguments.seeds);
     let jobs: Vec<Job> = (arguments.from..last)
-        .map(|seed| Job { bug: arguments.bug.clone(), ..Job::of(seed) })
+        .map(|seed| Job {
+            observers: arguments.observers,
+            bug: arguments.bug.clone(),
+            ..Job::of(seed)
+        })
         .collect();
     let (begin, mut progress) = (Instant::now(), Progress::default());
     let result =

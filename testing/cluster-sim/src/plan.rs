@@ -1,5 +1,6 @@
 //! The plan that a seed generates: the cluster, its clients and its faults.
 
+mod observers;
 mod transactions;
 
 use std::collections::BTreeSet;
@@ -48,6 +49,10 @@ pub enum Actor {
     /// The same without resolving locks: see [`crate::safe_points`].
     CollectCarelessly {
         pause_ms: u64,
+    },
+    /// Watches all keys of one kind, and compares them with the cluster's.
+    Watch {
+        is_raw: bool,
     },
 }
 
@@ -145,6 +150,8 @@ pub struct Plan {
     pub length_ms: u64,
     /// One thing happens after another, and what must come of it is checked: see [`crate::scenario`].
     pub is_scenario: bool,
+    /// Whether it has [observers](Self::with_observers).
+    pub observers: bool,
     /// What is broken on purpose in all that is simulated.
     #[cfg(feature = "mutants")]
     pub bug: Option<esker_mutants::Bug>,
@@ -213,6 +220,7 @@ impl Plan {
             faults: faults.collect(),
             length_ms: LENGTH_MS,
             is_scenario: true,
+            observers: false,
             #[cfg(feature = "mutants")]
             bug: None,
         }
@@ -336,6 +344,7 @@ impl Plan {
             faults: Vec::new(),
             length_ms: LENGTH_MS,
             is_scenario: false,
+            observers: false,
             #[cfg(feature = "mutants")]
             bug: None,
         };

@@ -40,6 +40,8 @@ pub struct Omissions {
 pub struct Job {
     pub seed: u64,
     pub omissions: Omissions,
+    /// See [`Plan::with_observers`].
+    pub observers: bool,
     /// A mistake to make on purpose, by its name.
     pub bug: Option<String>,
 }
@@ -57,7 +59,18 @@ pub struct Report {
 
 impl Job {
     pub fn of(seed: u64) -> Job {
-        Job { seed, omissions: Omissions::default(), bug: None }
+        Job { seed, omissions: Omissions::default(), observers: false, bug: None }
+    }
+
+    /// The same with observers.
+    pub fn observed(seed: u64) -> Job {
+        Job { observers: true, ..Job::of(seed) }
+    }
+
+    /// Its plan without omissions.
+    pub fn whole_plan(&self) -> Plan {
+        let plan = Plan::of(self.seed);
+        if self.observers { plan.with_observers() } else { plan }
     }
 
     /// What is run.
@@ -65,7 +78,7 @@ impl Job {
     /// # Errors
     /// When this build knows no such mistake.
     pub fn plan(&self) -> Result<Plan, String> {
-        let plan = Plan::of(self.seed).without(&self.omissions.faults, &self.omissions.actors);
+        let plan = self.whole_plan().without(&self.omissions.faults, &self.omissions.actors);
         let Some(name) = &self.bug else { return Ok(plan) };
         #[cfg(feature = "mutants")]
         if let Some(bug) = esker_mutants::Bug::named(name) {
@@ -86,6 +99,9 @@ impl Job {
                 let list: Vec<String> = list.iter().map(usize::to_string).collect();
                 arguments.extend([name.to_owned(), list.join(",")]);
             }
+        }
+        if self.observers {
+            arguments.push("--observers".to_owned());
         }
         if let Some(bug) = &self.bug {
             arguments.extend(["--bug".to_owned(), bug.clone()]);

@@ -17,7 +17,7 @@ pub fn shrink(
     let Some((invariant, _)) = report.violation.clone() else { return (job, report) };
     let mut best = (job, report);
     let mut attempts = 0;
-    let plan = crate::plan::Plan::of(best.0.seed);
+    let plan = best.0.whole_plan();
     let (faults, actors) = (plan.faults.len(), plan.actors.len());
     let mut attempt = |best: &mut (Job, Report), omissions: Omissions| -> bool {
         attempts += 1;

@@ -50,6 +50,8 @@ pub struct Environment {
     pub transactions: Arc<Mutex<esker_histories::History>>,
     /// The directory that all disks are in; another one each time.
     pub root: PathBuf,
+    /// Whether the plan has observers, whose services the machines then serve.
+    pub observers: bool,
 }
 
 pub struct World {
@@ -88,6 +90,7 @@ impl World {
             history: Arc::new(Mutex::new(History::new(plan.positions))),
             transactions: Arc::default(),
             root: root.to_owned(),
+            observers: plan.observers,
         };
         let operator = crate::operator::Operator::new(&env);
         // A disk that is lost while a region comes down to two voters may take data with it.

@@ -30,10 +30,15 @@ fn seeds_for(bug: Bug) -> Vec<u64> {
     }
 }
 
+/// Whether only observers can see the bug.
+fn needs_observers(bug: Bug) -> bool {
+    matches!(bug, Bug::ResolvePastLocks | Bug::ResumeWatchWithoutScan)
+}
+
 /// The violation that a seed ends in with this bug, or with none.
-fn violation(seed: u64, bug: Option<Bug>) -> Option<String> {
+fn violation((seed, observers): (u64, bool), bug: Option<Bug>) -> Option<String> {
     const MAX_DETAIL_CHARS: usize = 120;
-    let job = Job { bug: bug.map(|bug| format!("{bug:?}")), ..Job::of(seed) };
+    let job = Job { observers, bug: bug.map(|bug| format!("{bug:?}")), ..Job::of(seed) };
     let report = job.run(Path::new(env!("CARGO_BIN_EXE_esker-simulator"))).expect("a process");
     report.violation.map(|(invariant, detail)| {
         let line = detail.lines().next().unwrap_or_default();
@@ -42,12 +47,13 @@ fn violation(seed: u64, bug: Option<Bug>) -> Option<String> {
 }
 
 /// The first seed that fails with the bug and passes without it. `passes` caches the latter.
-fn find(bug: Bug, passes: &Mutex<BTreeMap<u64, bool>>) -> Option<String> {
+fn find(bug: Bug, passes: &Mutex<BTreeMap<(u64, bool), bool>>) -> Option<String> {
     seeds_for(bug).into_iter().find_map(|seed| {
-        let found = violation(seed, Some(bug))?;
-        let cached = passes.lock().get(&seed).copied();
-        let passed = cached.unwrap_or_else(|| violation(seed, None).is_none());
-        passes.lock().insert(seed, passed);
+        let run = (seed, needs_observers(bug));
+        let found = violation(run, Some(bug))?;
+        let cached = passes.lock().get(&run).copied();
+        let passed = cached.unwrap_or_else(|| violation(run, None).is_none());
+        passes.lock().insert(run, passed);
         passed.then(|| format!("seed {seed}: {found}"))
     })
 }

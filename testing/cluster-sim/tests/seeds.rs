@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 
+use esker_simulator::journal::Counts;
 use esker_simulator::runner::{Job, Runner};
 
 /// Seeds of the short test.
@@ -53,6 +54,11 @@ const IN_A_HUNDRED: [(&str, u64); 39] = [
     ("future safe points refused", 5),
 ];
 
+/// Seeds of the short test with observers, and what takes effect in them.
+const OBSERVED_SEEDS: u64 = 4;
+const OBSERVED: [&str; 3] =
+    ["resolved timestamps checked", "raw changes watched", "gaps announced"];
+
 fn program() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_esker-simulator"))
 }
@@ -74,26 +80,52 @@ fn two_thousand_clusters_keep_their_invariants() {
     run_seeds(2_000);
 }
 
+#[test]
+fn observers_have_what_the_cluster_has() {
+    run_observed(OBSERVED_SEEDS);
+}
+
+#[test]
+#[ignore = "long"]
+fn observers_of_two_thousand_clusters_have_what_these_have() {
+    run_observed(2_000);
+}
+
 fn run_seeds(count: u64) {
-    let jobs: Vec<Job> = esker_testing::seeds(count).map(Job::of).collect();
+    let (seeds, counts) = run(count, Job::of);
+    for (what, least) in IN_A_HUNDRED.iter().filter(|_| seeds >= 100) {
+        let count = counts.get(*what).copied().unwrap_or(0);
+        assert!(count * 100 >= least * seeds, "{count} {what} in {seeds} seeds");
+    }
+}
+
+fn run_observed(count: u64) {
+    let (seeds, counts) = run(count, Job::observed);
+    for what in OBSERVED.iter().filter(|_| seeds >= OBSERVED_SEEDS) {
+        assert!(counts.contains_key(*what), "no {what} in {seeds} seeds");
+    }
+}
+
+/// Returns how many seeds have run, and what took effect in them.
+fn run(count: u64, job: fn(u64) -> Job) -> (u64, Counts) {
+    let jobs: Vec<Job> = esker_testing::seeds(count).map(job).collect();
     let seeds = jobs.len() as u64;
     match Runner::new(program()).run(&jobs, |_| {}) {
         Ok(summary) => {
             println!("{summary:?}");
             // Clients that get nothing done would see nothing wrong.
             assert!(summary.operations > seeds * 500, "hardly anything was done: {summary:?}");
-            for (what, least) in IN_A_HUNDRED.iter().filter(|_| seeds >= 100) {
-                let count = summary.counts.get(*what).copied().unwrap_or(0);
-                assert!(count * 100 >= least * seeds, "{count} {what} in {seeds} seeds");
-            }
+            (seeds, summary.counts)
         }
         Err(broken) => {
             let (job, report) = *broken;
             let (invariant, what) = report.violation.expect("an invariant was violated");
             panic!(
                 "seed {} violated an invariant: {invariant}\n{what}\nreplay and shrink it: cargo run -p \
-                 esker-simulator -- --from {} --seeds 1",
-                job.seed, job.seed
+                 esker-simulator -- --from {} --seeds 1{}",
+                job.seed,
+                job.seed,
+                if job.observers { " --observers" } else { "" }
             );
         }
     }

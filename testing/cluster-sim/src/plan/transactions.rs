@@ -17,9 +17,17 @@ impl Plan {
     /// merged and moved.
     pub(super) fn transact(&mut self, seed: u64) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x7a45);
-        if rng.random_bool(0.5) {
-            return;
+        if !rng.random_bool(0.5) {
+            self.add_moving_workload(rng);
         }
+    }
+
+    /// Adds one to a plan of the other half.
+    pub(super) fn transact_always(&mut self, seed: u64) {
+        self.add_moving_workload(&mut ChaCha8Rng::seed_from_u64(seed ^ 0x0b5e));
+    }
+
+    fn add_moving_workload(&mut self, rng: &mut ChaCha8Rng) {
         let positions = self.add_workload(rng, 100);
         for _ in 0..rng.random_range(2..8) {
             let at = rng.random_range(WARM_UP_MS..LENGTH_MS);
