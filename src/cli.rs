@@ -45,6 +45,7 @@ mod txn;
 mod value;
 mod version;
 mod view;
+mod watch;
 mod ycsb;
 
 #[cfg(test)]
@@ -95,6 +96,7 @@ enum Command {
     Txn(txn::TxnArguments),
     Import(import::ImportArguments),
     Export(export::ExportArguments),
+    Watch(watch::WatchArguments),
     Gc(gc::GcArguments),
     Backup(backup::BackupArguments),
     Ycsb(ycsb::YcsbArguments),
@@ -206,6 +208,7 @@ fn execute(arguments: Arguments) -> Result<(), CliError> {
         Command::Txn(arguments) => wait_for(arguments.execute()),
         Command::Import(arguments) => wait_for(arguments.execute()),
         Command::Export(arguments) => wait_for(arguments.execute()),
+        Command::Watch(arguments) => wait_for(arguments.execute()),
         Command::Gc(arguments) => wait_for(arguments.execute()),
         Command::Backup(arguments) => wait_for(arguments.execute()),
         Command::Ycsb(arguments) => wait_for(arguments.execute()),
