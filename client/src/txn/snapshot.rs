@@ -36,6 +36,7 @@ pub struct Snapshot {
     at: Timestamp,
     stale: bool,
     on_followers: bool,
+    keys_only: bool,
     isolation: IsolationLevel,
     _hold: Arc<Hold>,
 }
@@ -48,6 +49,7 @@ impl Snapshot {
             at,
             stale: false,
             on_followers: false,
+            keys_only: false,
             isolation: IsolationLevel::Si,
             _hold,
         }
@@ -71,6 +73,12 @@ impl Snapshot {
     #[must_use]
     pub fn on_followers(self) -> Self {
         Snapshot { on_followers: true, ..self }
+    }
+
+    /// The same snapshot, whose scans return empty values. That saves reading and sending them.
+    #[must_use]
+    pub fn keys_only(self) -> Self {
+        Snapshot { keys_only: true, ..self }
     }
 
     /// Reads that never wait: they pass over all locks. So they may see a part of a transaction,
@@ -187,6 +195,7 @@ impl Snapshot {
                 end_key: scan.end.clone(),
                 reverse: scan.reverse,
                 limit: wanted,
+                key_only: self.keys_only,
                 version: self.at.0,
                 ..Default::default()
             };

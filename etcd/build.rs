@@ -1,0 +1,20 @@
+//! Compiles etcd's schemas in `proto/` to messages and clients. The server reads and writes them itself.
+
+use std::error::Error;
+
+const SCHEMAS: [&str; 4] = [
+    "proto/etcdserverpb.proto",
+    "proto/mvccpb.proto",
+    "proto/v3electionpb.proto",
+    "proto/v3lockpb.proto",
+];
+
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo::rerun-if-changed=proto");
+    tonic_prost_build::configure()
+        .bytes(".")
+        .build_server(false)
+        .include_file("schemas.rs")
+        .compile_fds(protox::compile(SCHEMAS, ["proto"])?)?;
+    Ok(())
+}

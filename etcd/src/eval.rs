@@ -1,0 +1,9 @@
+//! The meaning of requests, as etcd 3.7 has it. Requests and a [`View`](crate::view::View) flow in.
+//! Responses, changes and the rows to commit flow out. Rows are read only through the view.
+
+pub mod batch;
+mod count;
+mod lease;
+pub mod range;
+mod txn;
+pub mod validate;

@@ -1,0 +1,276 @@
+//! The stored form of etcd's data: transactional keys, here called rows, of one reserved keyspace.
+//!
+//! | table | row | content |
+//! |---|---|---|
+//! | `a` | lease, key | nothing: the key is attached to the lease |
+//! | `e` | lease | a [`LeaseRecord`] |
+//! | `h` | key, its `mod_revision` | a version that was overwritten or deleted, and when |
+//! | `k` | key | the current version |
+//! | `l` | revision, number | the [`LogEntry`]s of one batch, up to that revision |
+//! | `m` | | the [`Head`] |
+//!
+//! A value is stored once: the log only names versions. Contents are protobuf messages, and the head has
+//! the format's version.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use esker_model::memcomparable;
+use esker_rpc::display_key;
+use prost::Message;
+
+use crate::error::{Error, Result};
+use crate::proto::mvccpb::KeyValue;
+use crate::span::Span;
+
+/// The keyspace that holds etcd's data. Placement neither lists it nor gives out its id.
+pub const KEYSPACE_ID: u32 = 0xff_fffd;
+
+/// The longest key. Its memcomparable form, a revision and the prefix fit into a key of Esker.
+pub const MAX_KEY_BYTES: usize = 7 << 10;
+
+/// The only format so far.
+const FORMAT: u32 = 1;
+
+const ATTACHMENTS: u8 = b'a';
+const LEASES: u8 = b'e';
+const HISTORY: u8 = b'h';
+const PAIRS: u8 = b'k';
+const LOG: u8 = b'l';
+const HEAD: u8 = b'm';
+
+/// The keyspace's four bytes, and the table.
+const PREFIX_BYTES: usize = 5;
+const NUMBER_BYTES: usize = 8;
+
+/// A row's key and content.
+pub type Row = (Bytes, Bytes);
+
+/// The state of the whole store. Every commit writes it, which orders the commits.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Head {
+    #[prost(uint32, tag = "1")]
+    pub format: u32,
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// The oldest revision that can be read.
+    #[prost(sint64, tag = "3")]
+    pub compacted: i64,
+    /// The size of the largest row that was ever written. It bounds the size of a scan's response.
+    #[prost(uint64, tag = "4")]
+    pub max_row_bytes: u64,
+}
+
+impl Head {
+    /// The head of a store that was never written.
+    pub const EMPTY: Head = Head { format: FORMAT, revision: 1, compacted: -1, max_row_bytes: 0 };
+
+    pub fn read(row: &Row) -> Result<Head> {
+        let head: Head = decode(row)?;
+        match head.format {
+            FORMAT if head.revision > 0 && head.compacted <= head.revision => Ok(head),
+            0 | FORMAT => Err(unreadable(&row.0)),
+            format => Err(Error::Precondition(format!(
+                "etcd's keyspace has format {format}, and this release reads {FORMAT}: run a later release"
+            ))),
+        }
+    }
+}
+
+/// A version without its key.
+#[derive(Message)]
+struct Version {
+    #[prost(int64, tag = "1")]
+    create_revision: i64,
+    #[prost(int64, tag = "2")]
+    mod_revision: i64,
+    #[prost(int64, tag = "3")]
+    version: i64,
+    #[prost(int64, tag = "4")]
+    lease: i64,
+    /// The revision that overwrote or deleted it.
+    #[prost(int64, optional, tag = "5")]
+    superseded: Option<i64>,
+    #[prost(bytes = "bytes", tag = "6")]
+    value: Bytes,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct LeaseRecord {
+    /// In seconds.
+    #[prost(int64, tag = "1")]
+    pub ttl: i64,
+    /// When it expires, in the time of timestamps. `None` while it is being renewed.
+    #[prost(uint64, optional, tag = "2")]
+    pub deadline_ms: Option<u64>,
+    /// The prefix to which the caller that granted it was confined.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub owner: Bytes,
+}
+
+/// One change of one key.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct LogEntry {
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: Bytes,
+    #[prost(bool, tag = "3")]
+    pub is_delete: bool,
+    /// The `mod_revision` of the version that it supersedes.
+    #[prost(int64, optional, tag = "4")]
+    pub previous: Option<i64>,
+    /// The size of its event in memory.
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
+}
+
+#[derive(Message)]
+pub struct LogRecord {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: Vec<LogEntry>,
+}
+
+fn keyspace(id: u32) -> [u8; 4] {
+    let [_, high, middle, low] = id.to_be_bytes();
+    [b'x', high, middle, low]
+}
+
+/// The keyspace's first key and the one behind its last, as regions have their bounds.
+pub fn region_bounds() -> [Bytes; 2] {
+    [KEYSPACE_ID, KEYSPACE_ID + 1].map(|id| memcomparable::encode(&keyspace(id)))
+}
+
+fn row(table: u8, first: &[u8], second: &[u8]) -> Bytes {
+    [&keyspace(KEYSPACE_ID)[..], &[table][..], first, second].concat().into()
+}
+
+fn table_end(table: u8) -> Bytes {
+    row(table + 1, b"", b"")
+}
+
+/// A bound that separates all stored keys as `bound` does, and is not too long for the stores.
+fn shortened(bound: &[u8]) -> &[u8] {
+    &bound[..bound.len().min(MAX_KEY_BYTES + 1)]
+}
+
+fn unreadable(row: &[u8]) -> Error {
+    Error::Corrupt(format!("the row {} cannot be read", display_key(row)))
+}
+
+pub fn decode<M: Message + Default>((key, content): &Row) -> Result<M> {
+    M::decode(content.clone()).map_err(|_| unreadable(key))
+}
+
+pub fn head_row() -> Bytes {
+    row(HEAD, b"", b"")
+}
+
+pub fn pair_row(key: &[u8]) -> Bytes {
+    row(PAIRS, shortened(key), b"")
+}
+
+pub fn pair_rows(span: &Span) -> Range<Bytes> {
+    pair_row(&span.start)..span.end.as_deref().map_or_else(|| table_end(PAIRS), pair_row)
+}
+
+/// The key in a row of current versions.
+pub fn pair_key(row: &[u8]) -> &[u8] {
+    &row[PREFIX_BYTES..]
+}
+
+pub fn version_row(key: &[u8], mod_revision: i64) -> Bytes {
+    row(HISTORY, &memcomparable::encode(shortened(key)), &mod_revision.to_be_bytes())
+}
+
+pub fn version_rows(span: &Span) -> Range<Bytes> {
+    let end = span.end.as_deref().map_or_else(|| table_end(HISTORY), |end| version_row(end, 0));
+    version_row(&span.start, 0)..end
+}
+
+/// The key in a row of the history.
+pub fn version_key(row: &[u8]) -> Result<Vec<u8>> {
+    let encoded = row.get(PREFIX_BYTES..row.len().saturating_sub(NUMBER_BYTES));
+    encoded.and_then(memcomparable::decode).ok_or_else(|| unreadable(row))
+}
+
+pub fn encode_version(pair: &KeyValue, superseded: Option<i64>) -> Bytes {
+    let KeyValue { create_revision, mod_revision, version, lease, .. } = *pair;
+    let value = pair.value.clone();
+    Version { create_revision, mod_revision, version, lease, superseded, value }
+        .encode_to_vec()
+        .into()
+}
+
+/// A version of `key`, and the revision that superseded it. It is a copy, so that a pair which is kept
+/// does not keep a store's whole response alive.
+pub fn decode_version(key: &[u8], row: &Row) -> Result<(KeyValue, Option<i64>)> {
+    let Version { create_revision, mod_revision, version, lease, superseded, value } = decode(row)?;
+    let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(&value));
+    Ok((KeyValue { key, create_revision, mod_revision, version, value, lease }, superseded))
+}
+
+pub fn decode_pair(row: &Row) -> Result<KeyValue> {
+    Ok(decode_version(pair_key(&row.0), row)?.0)
+}
+
+/// The row of a batch's `number`th log record, whose last entry has this revision.
+pub fn log_row(last: i64, number: u32) -> Bytes {
+    row(LOG, &last.to_be_bytes(), &number.to_be_bytes())
+}
+
+/// The log records that have entries from a revision on.
+pub fn log_rows(from: i64) -> Range<Bytes> {
+    log_row(from.max(0), 0)..table_end(LOG)
+}
+
+pub fn lease_row(lease: i64) -> Bytes {
+    row(LEASES, &lease.to_be_bytes(), b"")
+}
+
+pub fn lease_rows() -> Range<Bytes> {
+    row(LEASES, b"", b"")..table_end(LEASES)
+}
+
+pub fn lease_id(row: &[u8]) -> Result<i64> {
+    row[PREFIX_BYTES..].try_into().map(i64::from_be_bytes).map_err(|_| unreadable(row))
+}
+
+pub fn attachment_row(lease: i64, key: &[u8]) -> Bytes {
+    row(ATTACHMENTS, &lease.to_be_bytes(), key)
+}
+
+pub fn attachment_rows(lease: i64) -> Range<Bytes> {
+    let Span { start, end } = Span::prefix(&attachment_row(lease, b""));
+    start..end.expect("the keyspace's first byte is not the highest")
+}
+
+/// The key in a row of [`attachment_rows`].
+pub fn attachment_key(row: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&row[PREFIX_BYTES + NUMBER_BYTES..])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_row_and_bound_fits_into_a_key_of_the_stores() {
+        let long = vec![0xff; 1 << 20];
+        let rows =
+            [version_row(&long, 1), pair_row(&long), attachment_row(1, &long[..MAX_KEY_BYTES])];
+        assert!(rows.iter().all(|row| row.len() < esker_model::limits::MAX_KEY_BYTES));
+    }
+
+    #[test]
+    fn a_later_format_is_refused_and_so_is_a_corrupt_head() {
+        let read = |content: Vec<u8>| Head::read(&(head_row(), content.into()));
+        assert_eq!(read(Head::EMPTY.encode_to_vec()), Ok(Head::EMPTY));
+        let later = read(Head { format: 2, ..Head::EMPTY }.encode_to_vec());
+        assert!(later.unwrap_err().to_string().contains("run a later release"));
+        for corrupt in [vec![], vec![0xff; 9], Head { revision: 0, ..Head::EMPTY }.encode_to_vec()]
+        {
+            assert!(matches!(read(corrupt), Err(Error::Corrupt(_))));
+        }
+    }
+}

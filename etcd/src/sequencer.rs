@@ -1,0 +1,310 @@
+//! The sequencer: the one writer of etcd's keyspace, on placement's leader.
+//!
+//! Commands flow in, and leave in batches as transactions of the stores (`run`). Reads do not queue: they
+//! are served from the cache or from a view of the last commit.
+//!
+//! It guarantees that
+//!
+//! - a response is linearizable. It is made from committed state, and then placement's lease confirms
+//!   that no other sequencer exists;
+//! - a sequencer never outlives a doubt. When a commit fails, or the stored head is not its own, it closes,
+//!   and the next one starts from what the stores have.
+
+mod reclaim;
+mod run;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use esker_rpc::quota::Permit;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
+use tokio::time::Instant;
+use tonic::async_trait;
+
+pub use self::run::start;
+use crate::error::{Error, Result};
+use crate::eval::batch::{Batch, Command, Outcome};
+use crate::eval::range::{self, header};
+use crate::eval::validate::is_read_only;
+use crate::layout;
+use crate::log::pair_bytes;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{
+    LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseStatus, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
+};
+use crate::proto::mvccpb::KeyValue;
+use crate::quotas::{Budget, Quotas};
+use crate::span::Span;
+use crate::state::State;
+use crate::storage::{Scan, Storage};
+use crate::view::View;
+
+/// Commands that wait for a batch. Further ones are refused.
+const MAX_QUEUED_COMMANDS: usize = 1 << 14;
+
+/// Reads that scan the stores at the same time. Further ones wait.
+const MAX_CONCURRENT_SCANS: usize = 32;
+
+/// One leader term of placement.
+#[async_trait]
+pub trait Term: Send + Sync {
+    /// Whether this member leads under a lease, right now.
+    fn is_current(&self) -> bool;
+
+    /// The same, after a moment's wait for a lease that is late.
+    async fn confirm(&self) -> bool;
+
+    /// Completes when the term is over.
+    async fn ended(&self);
+
+    /// The pairs that placement kept for etcd's clients before the keyspace was in use.
+    async fn earlier_pairs(&self) -> Vec<KeyValue>;
+}
+
+/// The result of a command that is committed.
+#[derive(Debug)]
+pub struct Reply {
+    pub revision: i64,
+    pub outcome: Outcome,
+    pub permit: Permit,
+}
+
+struct Job {
+    command: Command,
+    /// The prefix to which its caller is confined.
+    prefix: Bytes,
+    /// `None` if nobody waits for it.
+    reply: Option<oneshot::Sender<Result<Reply>>>,
+}
+
+/// How far a sequencer has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// The keyspace is empty and has no head, so nothing fences other writers.
+    Unclaimed,
+    Claimed,
+    Closed,
+}
+
+pub struct Sequencer {
+    storage: Arc<dyn Storage>,
+    term: Arc<dyn Term>,
+    pub quotas: Arc<Quotas>,
+    pub state: Mutex<State>,
+    /// The latest call that waits with each key of a lock or an election.
+    pub candidates: Mutex<HashMap<Bytes, Arc<()>>>,
+    queue: mpsc::Sender<Job>,
+    scans: Semaphore,
+    phase: watch::Sender<Phase>,
+    /// The compacted revision, and the one up to which rows have been deleted.
+    compacted: watch::Sender<i64>,
+    reclaimed: watch::Sender<i64>,
+}
+
+impl Sequencer {
+    pub fn is_closed(&self) -> bool {
+        *self.phase.borrow() == Phase::Closed
+    }
+
+    pub async fn closed(&self) {
+        // The sender is a field of `self`, so the wait ends only with a value.
+        let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Closed).await;
+    }
+
+    /// Confirms what has been read from memory before this call.
+    async fn confirm(&self) -> Result<()> {
+        let leads = self.term.is_current() || self.term.confirm().await;
+        if leads && !self.is_closed() { Ok(()) } else { Err(Error::LeaderChanged) }
+    }
+
+    /// Ensures that the state is as new as the keyspace. An empty one may have been restored into.
+    pub async fn sync(&self) -> Result<()> {
+        let phase = *self.phase.borrow();
+        match phase {
+            Phase::Unclaimed => self.submit(Command::Sync, &Bytes::new()).await.map(drop),
+            Phase::Claimed => Ok(()),
+            Phase::Closed => Err(Error::LeaderChanged),
+        }
+    }
+
+    /// A view of the last commit, with the permit to scan it.
+    pub async fn view(&self) -> (View, Option<SemaphorePermit<'_>>) {
+        let permit = self.scans.acquire().await.ok();
+        (self.view_of(&self.state.lock()), permit)
+    }
+
+    fn view_of(&self, state: &State) -> View {
+        View::new(Arc::clone(&self.storage), state.at, state.head)
+    }
+
+    fn enqueue(&self, job: Job) -> Result<()> {
+        self.queue.try_send(job).map_err(|refused| match refused {
+            mpsc::error::TrySendError::Full(_) => Error::TooManyRequests,
+            mpsc::error::TrySendError::Closed(_) => Error::LeaderChanged,
+        })
+    }
+
+    /// Has a valid command evaluated and committed, for a caller that is confined to `prefix`.
+    pub async fn submit(&self, command: Command, prefix: &Bytes) -> Result<Reply> {
+        let (reply, replied) = oneshot::channel();
+        self.enqueue(Job { command, prefix: prefix.clone(), reply: Some(reply) })?;
+        replied.await.unwrap_or(Err(Error::LeaderFailed))
+    }
+
+    /// Queues a request before this returns, and waits for nothing.
+    pub fn submit_detached(&self, request: Request) -> Result<()> {
+        self.enqueue(Job { command: Command::Kv(request), prefix: Bytes::new(), reply: None })
+    }
+
+    /// Serves a valid request of the service `KV`.
+    pub async fn kv(&self, request: &Request, prefix: &Bytes) -> Result<(Response, Permit)> {
+        if !is_read_only(request) {
+            return match self.submit(Command::Kv(request.clone()), prefix).await? {
+                Reply { outcome: Outcome::Kv(response), permit, .. } => Ok((response, permit)),
+                other => unreachable!("{other:?} is no outcome of a request"),
+            };
+        }
+        self.sync().await?;
+        let mut read = self.read(request, prefix).await;
+        if let Err(Error::Storage(_)) = read {
+            // A safe point that was moved explicitly may have passed the view. A batch renews it.
+            self.submit(Command::Sync, prefix).await?;
+            read = self.read(request, prefix).await;
+        }
+        self.confirm().await?;
+        read
+    }
+
+    async fn read(&self, request: &Request, prefix: &Bytes) -> Result<(Response, Permit)> {
+        let mut budget = Budget::new(&self.quotas);
+        if let Request::RequestRange(range) = request
+            && range.range_end.is_empty()
+            && range.revision <= 0
+        {
+            let response = self.get(range).await?;
+            budget.charge(response.kvs.iter().map(pair_bytes).sum())?;
+            return Ok((Response::ResponseRange(response), budget.into_permit()));
+        }
+        let evaluated = Box::pin(async {
+            let (view, _scanning) = self.view().await;
+            let mut batch = Batch::new(view, &self.state, Instant::now(), 0);
+            batch.kv(request, prefix, &mut budget).await
+        });
+        let response = evaluated.await?;
+        Ok((response, budget.into_permit()))
+    }
+
+    /// The current version of one key.
+    async fn get(&self, request: &RangeRequest) -> Result<RangeResponse> {
+        let (miss, view) = {
+            let mut state = self.state.lock();
+            match state.cache.get(&request.key) {
+                Ok(pair) => return Ok(range::single(request, state.head.revision, pair)),
+                Err(miss) => (miss, self.view_of(&state)),
+            }
+        };
+        let pair = view.pair(&request.key).await?;
+        self.state.lock().cache.fill(miss, &request.key, pair.clone());
+        Ok(range::single(request, view.head.revision, pair))
+    }
+
+    /// The current revision.
+    pub async fn revision(&self) -> Result<i64> {
+        self.sync().await?;
+        let revision = self.state.lock().head.revision;
+        self.confirm().await.map(|()| revision)
+    }
+
+    /// Completes when the versions that a compaction at `revision` has made obsolete are deleted.
+    pub async fn reclaimed(&self, revision: i64) -> Result<()> {
+        let mut reclaimed = self.reclaimed.subscribe();
+        tokio::select! {
+            _ = reclaimed.wait_for(|reclaimed| *reclaimed >= revision) => Ok(()),
+            () = self.closed() => Err(Error::LeaderFailed),
+        }
+    }
+
+    /// Revokes a lease, and returns the revision after that.
+    pub async fn revoke(&self, id: i64, prefix: &Bytes) -> Result<i64> {
+        loop {
+            let reply = self.submit(Command::Revoke(id), prefix).await?;
+            if !matches!(reply.outcome, Outcome::Partial) {
+                return Ok(reply.revision);
+            }
+        }
+    }
+
+    pub async fn keep_alive(&self, id: i64, prefix: &Bytes) -> Result<LeaseKeepAliveResponse> {
+        let (renewed, revision) = {
+            let mut state = self.state.lock();
+            let is_known = state.leases.get(id).is_some() || *self.phase.borrow() != Phase::Claimed;
+            let renewed =
+                if is_known { state.leases.renew(id, prefix, Instant::now()) } else { Some(0) };
+            (renewed, state.head.revision)
+        };
+        let (ttl, revision) = match renewed {
+            Some(ttl) => self.confirm().await.map(|()| (ttl, revision))?,
+            None => match self.submit(Command::Renew(id), prefix).await {
+                Ok(Reply { outcome: Outcome::Lease { ttl, .. }, revision, .. }) => (ttl, revision),
+                Ok(other) => unreachable!("{other:?} is no outcome of a renewal"),
+                Err(Error::LeaseNotFound) => (0, self.revision().await?),
+                Err(error) => return Err(error),
+            },
+        };
+        Ok(LeaseKeepAliveResponse { header: header(revision), id, ttl })
+    }
+
+    pub async fn time_to_live(
+        &self,
+        request: LeaseTimeToLiveRequest,
+        prefix: &[u8],
+    ) -> Result<(LeaseTimeToLiveResponse, Permit)> {
+        self.sync().await?;
+        let _scanning = self.scans.acquire().await;
+        let (lease, view) = {
+            let state = self.state.lock();
+            (state.leases.get(request.id).cloned(), self.view_of(&state))
+        };
+        self.confirm().await?;
+        let mut budget = Budget::new(&self.quotas);
+        let (header, id) = (header(view.head.revision), request.id);
+        let mut response = LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
+        let Some(lease) = lease else { return Ok((response, budget.into_permit())) };
+        if !lease.is_open_to(prefix) {
+            return Err(Error::PermissionDenied);
+        }
+        response.ttl = lease.deadline.saturating_duration_since(Instant::now()).as_secs() as i64;
+        response.granted_ttl = lease.ttl;
+        let mut attached = view.rows(layout::attachment_rows(id), Scan::Keys, usize::MAX);
+        let visible = Span::prefix(prefix);
+        while request.keys
+            && let Some((row, _)) = attached.next().await?
+        {
+            budget.charge(row.len() + size_of::<Bytes>())?;
+            response
+                .keys
+                .extend(Some(layout::attachment_key(&row)).filter(|key| visible.contains(key)));
+        }
+        Ok((response, budget.into_permit()))
+    }
+
+    /// The leases of a caller, from the one that expires first.
+    pub async fn leases(&self, prefix: &[u8]) -> Result<(LeaseLeasesResponse, Permit)> {
+        self.sync().await?;
+        let (mut leases, revision) = {
+            let state = self.state.lock();
+            let open = state.leases.iter().filter(|(_, lease)| lease.is_open_to(prefix));
+            (open.map(|(id, lease)| (lease.deadline, *id)).collect::<Vec<_>>(), state.head.revision)
+        };
+        let mut budget = Budget::new(&self.quotas);
+        budget.charge(size_of_val(&leases[..]))?;
+        self.confirm().await?;
+        leases.sort_unstable();
+        let leases = leases.into_iter().map(|(_, id)| LeaseStatus { id }).collect();
+        Ok((LeaseLeasesResponse { header: header(revision), leases }, budget.into_permit()))
+    }
+}

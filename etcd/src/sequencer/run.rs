@@ -1,0 +1,337 @@
+//! The sequencer's task: the takeover, and the loop of batches.
+//!
+//! **Fencing.** Every commit writes the head. A batch takes its start timestamp, then confirms placement's
+//! lease, then commits. A later sequencer writes the head before it serves, so after that timestamp. The
+//! batch therefore either commits first, and the later sequencer reads it, or conflicts.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::{
+    Job, MAX_CONCURRENT_SCANS, MAX_QUEUED_COMMANDS, Phase, Reply, Sequencer, Term, reclaim,
+};
+use crate::error::{Error, Result};
+use crate::eval::batch::{Batch, Command, Effects};
+use crate::eval::validate::visit_keys;
+use crate::layout::{self, Head};
+use crate::quotas::{Budget, Quotas};
+use crate::state::State;
+use crate::state::cache::Cache;
+use crate::state::leases::Lease;
+use crate::state::recent::Recent;
+use crate::storage::{Scan, Storage};
+use crate::view::View;
+
+/// A batch takes no further command when it has so many, or changes of this size.
+const MAX_BATCH_COMMANDS: usize = 1024;
+const MAX_BATCH_BYTES: usize = 2 << 20;
+
+/// Leases that one batch records or revokes by itself. Each revocation reads from the stores.
+const MAX_DUE_LEASES: usize = 128;
+
+/// A batch reads ahead no further keys when it has this many bytes.
+const MAX_PREFETCH_BYTES: usize = 8 << 20;
+
+/// An idle sequencer compares the stored head with its own so often. That also keeps its views above the
+/// safe point.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the last batch may take after its term, so that its callers learn the outcome.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A caller, and what it is told when its batch has committed.
+type Pending = (Option<oneshot::Sender<Result<Reply>>>, Result<Reply>);
+
+/// The task of a sequencer. Dropping it closes the sequencer.
+pub struct Task {
+    sequencer: Arc<Sequencer>,
+    queue: mpsc::Receiver<Job>,
+    /// Taken from the queue, and not evaluated.
+    waiting: VecDeque<Job>,
+    /// Evaluated, and not committed.
+    pending: Vec<Pending>,
+    /// Whether the present batch may have been committed.
+    is_in_doubt: bool,
+}
+
+/// Takes over the keyspace. An empty one is left untouched until the first write.
+pub async fn start(
+    storage: Arc<dyn Storage>,
+    term: Arc<dyn Term>,
+    quotas: Arc<Quotas>,
+) -> Result<(Arc<Sequencer>, Task)> {
+    let at = storage.begin().await?.start();
+    let stored = storage.get(at, vec![layout::head_row()]).await?.pop();
+    let head = stored.as_ref().map(Head::read).transpose()?;
+    let (sender, queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
+    let sequencer = Arc::new(Sequencer {
+        state: Mutex::new(State::new(head.unwrap_or(Head::EMPTY), at, &quotas)),
+        storage,
+        term,
+        quotas,
+        candidates: Mutex::default(),
+        queue: sender,
+        scans: Semaphore::new(MAX_CONCURRENT_SCANS),
+        phase: watch::Sender::new(if head.is_some() { Phase::Claimed } else { Phase::Unclaimed }),
+        compacted: watch::Sender::new(Head::EMPTY.compacted),
+        reclaimed: watch::Sender::new(Head::EMPTY.compacted),
+    });
+    let (waiting, pending, is_in_doubt) = Default::default();
+    let mut task = Task { sequencer: Arc::clone(&sequencer), queue, waiting, pending, is_in_doubt };
+    if head.is_some() || !sequencer.term.earlier_pairs().await.is_empty() {
+        task.claim().await?;
+        sequencer.load_leases().await?;
+    }
+    Ok((sequencer, task))
+}
+
+impl Task {
+    /// Runs until the term ends, or with an error until another sequencer has to start.
+    pub async fn run(mut self) -> Result<()> {
+        let sequencer = Arc::clone(&self.sequencer);
+        let ended = async {
+            sequencer.term.ended().await;
+            sequencer.close();
+            sleep(DRAIN_TIMEOUT).await;
+        };
+        tokio::select! {
+            result = self.run_batches() => result,
+            () = ended => Ok(()),
+            never = reclaim::run(&sequencer) => match never {},
+        }
+    }
+
+    async fn run_batches(&mut self) -> Result<()> {
+        let sequencer = Arc::clone(&self.sequencer);
+        while !sequencer.is_closed() {
+            let (due, evicted) = {
+                let mut state = sequencer.state.lock();
+                (state.leases.next_due(), state.cache.evicted.take())
+            };
+            if let Some(evicted) = evicted {
+                tokio::task::spawn_blocking(move || drop(evicted));
+            }
+            if self.waiting.is_empty() {
+                let sync = Instant::now() + SYNC_INTERVAL;
+                tokio::select! {
+                    biased;
+                    job = self.queue.recv() => self.waiting.extend(job),
+                    () = sequencer.closed() => break,
+                    () = sleep_until(due.map_or(sync, |due| due.min(sync))) => {}
+                }
+            }
+            self.run_batch().await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the head, which fences every earlier sequencer.
+    async fn claim(&mut self) -> Result<()> {
+        let sequencer = Arc::clone(&self.sequencer);
+        sequencer.storage.reserve().await?;
+        let commit = sequencer.storage.begin().await?;
+        let view = sequencer.checked_view(commit.start(), &[]).await?;
+        let mut batch =
+            Batch::new(view, &sequencer.state, Instant::now(), commit.start().physical());
+        if *sequencer.phase.borrow() == Phase::Unclaimed {
+            batch.import(sequencer.term.earlier_pairs().await);
+        }
+        let mut effects = batch.finish(true);
+        sequencer.confirm().await?;
+        let at = commit.commit(std::mem::take(&mut effects.writes)).await?;
+        sequencer.publish(effects, at);
+        sequencer.phase.send_if_modified(|phase| {
+            let is_first = *phase == Phase::Unclaimed;
+            *phase = if is_first { Phase::Claimed } else { *phase };
+            is_first
+        });
+        Ok(())
+    }
+
+    async fn run_batch(&mut self) -> Result<()> {
+        let sequencer = Arc::clone(&self.sequencer);
+        while self.waiting.len() < MAX_BATCH_COMMANDS
+            && let Ok(job) = self.queue.try_recv()
+        {
+            self.waiting.push_back(job);
+        }
+        // A caller that has gone has been told that the outcome is unknown, if anything.
+        self.waiting.retain(|job| !job.reply.as_ref().is_some_and(oneshot::Sender::is_closed));
+        let is_unclaimed = *sequencer.phase.borrow() == Phase::Unclaimed;
+        if is_unclaimed && self.waiting.iter().any(|job| !matches!(job.command, Command::Sync)) {
+            self.claim().await?;
+        }
+
+        let commit = sequencer.storage.begin().await?;
+        let mut keys = Vec::new();
+        for job in &self.waiting {
+            if let Command::Kv(request) = &job.command {
+                visit_keys(request, &mut |key, end| {
+                    keys.extend(end.is_empty().then(|| Bytes::copy_from_slice(key)));
+                });
+            }
+        }
+        let view = sequencer.checked_view(commit.start(), &keys).await?;
+        let now = Instant::now();
+        // Taken before the commands, so that a renewal among them is not overwritten.
+        let due = sequencer.state.lock().leases.take_due(now, MAX_DUE_LEASES);
+        let mut batch = Batch::new(view, &sequencer.state, now, commit.start().physical());
+        while batch.bytes() < MAX_BATCH_BYTES
+            && let Some(job) = self.waiting.front()
+        {
+            let mut budget = Budget::new(&sequencer.quotas);
+            let outcome = match batch.execute(&job.command, &job.prefix, &mut budget).await {
+                Err(error @ Error::Storage(_)) => return Err(error),
+                outcome => outcome,
+            };
+            let (revision, permit) = (batch.revision(), budget.into_permit());
+            let reply = self.waiting.pop_front().and_then(|job| job.reply);
+            self.pending.push((reply, outcome.map(|outcome| Reply { revision, outcome, permit })));
+        }
+        // A renewal that still waits may be for a lease that is due.
+        let is_renewed = |id: i64| {
+            self.waiting
+                .iter()
+                .any(|job| matches!(job.command, Command::Renew(lease) if lease == id))
+        };
+        let due: Vec<(i64, Lease)> = due.into_iter().filter(|(id, _)| !is_renewed(*id)).collect();
+        let max_bytes = batch.bytes() + MAX_BATCH_BYTES;
+        for (id, lease) in due {
+            if batch.has_changed_lease(id) {
+                continue;
+            }
+            if lease.deadline > now {
+                batch.set_lease(id, Some(lease));
+            } else if batch.bytes() < max_bytes {
+                let mut budget = Budget::new(&sequencer.quotas);
+                batch.execute(&Command::Revoke(id), &Bytes::new(), &mut budget).await?;
+            }
+        }
+
+        let mut effects = batch.finish(false);
+        sequencer.confirm().await?;
+        let mut at = commit.start();
+        if !effects.writes.is_empty() {
+            self.is_in_doubt = true;
+            let committed = commit.commit(std::mem::take(&mut effects.writes)).await;
+            self.is_in_doubt = matches!(committed, Err(Error::OutcomeUnknown(_)));
+            at = committed?;
+            metrics::counter!("esker_etcd_batches_total").increment(1);
+        }
+        sequencer.publish(effects, at);
+        for (reply, result) in self.pending.drain(..) {
+            let _ = reply.map(|reply| reply.send(result));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.sequencer.close();
+        self.queue.close();
+        while let Ok(job) = self.queue.try_recv() {
+            self.waiting.push_back(job);
+        }
+        let evaluated = if self.is_in_doubt { Error::LeaderFailed } else { Error::LeaderChanged };
+        for reply in self.pending.drain(..).filter_map(|(reply, _)| reply) {
+            let _ = reply.send(Err(evaluated.clone()));
+        }
+        for reply in self.waiting.drain(..).filter_map(|job| job.reply) {
+            let _ = reply.send(Err(Error::LeaderChanged));
+        }
+    }
+}
+
+impl Sequencer {
+    /// The view of a batch, which knows the current versions of `keys`. Fails unless the stored head is this
+    /// sequencer's.
+    async fn checked_view(&self, at: Timestamp, keys: &[Bytes]) -> Result<View> {
+        let (mut view, missing) = {
+            let mut state = self.state.lock();
+            let mut view = View::new(Arc::clone(&self.storage), at, state.head);
+            let missing = view.take_cached(&mut state.cache, keys);
+            (view, missing)
+        };
+        let mut parts = missing.chunks(view.max_rows() - 1);
+        let first = parts.next().unwrap_or_default();
+        let rows =
+            |keys: &[Bytes]| keys.iter().map(|key| layout::pair_row(key)).collect::<Vec<_>>();
+        let mut found = view.stored(&[rows(first), vec![layout::head_row()]].concat()).await?;
+        let stored =
+            found.remove_entry(&layout::head_row()).as_ref().map(Head::read).transpose()?;
+        let phase = *self.phase.borrow();
+        if phase == Phase::Closed {
+            return Err(Error::LeaderChanged);
+        }
+        if stored != (phase == Phase::Claimed).then_some(view.head) {
+            return Err(Error::Storage("another writer has changed the keyspace".to_owned()));
+        }
+        view.take_stored(first.to_vec(), &found)?;
+        let mut bytes = 0;
+        for part in parts {
+            bytes += found.values().map(Bytes::len).sum::<usize>();
+            if bytes > MAX_PREFETCH_BYTES {
+                break;
+            }
+            found = view.stored(&rows(part)).await?;
+            view.take_stored(part.to_vec(), &found)?;
+        }
+        Ok(view)
+    }
+
+    async fn load_leases(&self) -> Result<()> {
+        let now_ms = self.storage.begin().await?.start().physical();
+        let view = self.view_of(&self.state.lock());
+        let (mut rows, mut records) =
+            (view.rows(layout::lease_rows(), Scan::Ascending, usize::MAX), Vec::new());
+        while let Some(row) = rows.next().await? {
+            records.push((layout::lease_id(&row.0)?, layout::decode(&row)?));
+        }
+        let (now, mut state) = (Instant::now(), self.state.lock());
+        for (id, record) in records {
+            state.leases.set(id, Some(Lease::resumed(record, now, now_ms)));
+        }
+        Ok(())
+    }
+
+    /// Shows a batch that is committed.
+    fn publish(&self, effects: Effects, at: Timestamp) {
+        let Effects { head, changes, leases, .. } = effects;
+        let mut state = self.state.lock();
+        if self.is_closed() {
+            return;
+        }
+        state.apply(head, at, &changes);
+        leases.into_iter().for_each(|(id, lease)| state.leases.set(id, lease));
+        set_gauges(head.revision, state.leases.iter().len(), state.subscribers.watches);
+        drop(state);
+        self.compacted
+            .send_if_modified(|known| std::mem::replace(known, head.compacted) != head.compacted);
+    }
+
+    /// Ends every stream, and frees the memory that a stalled one would keep.
+    fn close(&self) {
+        if self.phase.send_replace(Phase::Closed) == Phase::Closed {
+            return;
+        }
+        let mut state = self.state.lock();
+        state.subscribers.wake_all();
+        (state.cache, state.recent) = (Cache::new(0), Recent::new(i64::MAX, 0));
+        (state.counts, state.leases) = Default::default();
+        set_gauges(0, 0, 0);
+    }
+}
+
+fn set_gauges(revision: i64, leases: usize, watches: usize) {
+    metrics::gauge!("esker_etcd_revision").set(revision as f64);
+    metrics::gauge!("esker_etcd_leases").set(leases as f64);
+    metrics::gauge!("esker_etcd_watches").set(watches as f64);
+}

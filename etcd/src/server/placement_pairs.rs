@@ -1,0 +1,74 @@
+//! Which calls placement serves from its own pairs.
+//!
+//! TiKV's Go clients keep their safe point there by etcd's protocol. That must work without a store, and
+//! must not make a cluster use the keyspace, so those keys stay in placement. Before the keyspace can be
+//! used, placement also serves plain reads and puts of other keys. The first sequencer imports them.
+
+use esker_placement::etcd::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+
+use super::calls::Call;
+use crate::error::{Error, Result};
+use crate::eval::validate::visit_keys;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{PutRequest, RangeRequest};
+
+const RESERVED: &str = "/tidb/store/gcworker/";
+
+/// Clients in a keyspace put this and its id before their keys.
+const KEYSPACES: &[u8] = b"/keyspaces/tidb/";
+
+pub fn is_reserved(key: &[u8]) -> bool {
+    let key = key
+        .strip_prefix(KEYSPACES)
+        .map_or(key, |id| &id[id.iter().take_while(|byte| byte.is_ascii_digit()).count()..]);
+    key.starts_with(RESERVED.as_bytes())
+}
+
+/// The key of a call that asks for nothing beyond what placement's pairs can do.
+pub fn plain_key(call: &Call) -> Option<&[u8]> {
+    match call {
+        Call::Kv(Request::RequestRange(range)) => {
+            let is_plain = matches!(
+                range,
+                RangeRequest {
+                    sort_order: 0 | 1,
+                    sort_target: 0,
+                    min_mod_revision: 0,
+                    max_mod_revision: 0,
+                    min_create_revision: 0,
+                    max_create_revision: 0,
+                    ..
+                }
+            );
+            is_plain.then_some(&range.key[..])
+        }
+        Call::Kv(Request::RequestPut(put)) => {
+            let is_plain = matches!(
+                put,
+                PutRequest {
+                    lease: 0,
+                    prev_kv: false,
+                    ignore_value: false,
+                    ignore_lease: false,
+                    ..
+                }
+            );
+            let fits = put.key.len() <= MAX_KEY_BYTES && put.value.len() <= MAX_VALUE_BYTES;
+            (is_plain && fits).then_some(&put.key[..])
+        }
+        _ => None,
+    }
+}
+
+/// Refuses a request that would give a reserved key a second value in the keyspace.
+pub fn check_not_named(request: &Request) -> Result<()> {
+    let mut is_named = false;
+    visit_keys(request, &mut |key, _| is_named |= is_reserved(key));
+    if is_named {
+        return Err(Error::Unsupported(format!(
+            "placement keeps the keys under {RESERVED}: use a plain Range or Put, with a value of up to \
+             {MAX_VALUE_BYTES} bytes"
+        )));
+    }
+    Ok(())
+}

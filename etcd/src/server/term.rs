@@ -1,0 +1,167 @@
+//! The sequencers of a member: one at a time, while it leads placement and the keyspace is wanted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use esker_client::TxnClient;
+use esker_model::{ClusterVersion, KeyRange};
+use esker_placement::leader::LeaderState;
+use esker_rpc::repeat::Repeated;
+use tokio::time::sleep;
+use tonic::async_trait;
+
+use super::{Leading, Shared, placement_pairs};
+use crate::error::{Error, Result};
+use crate::layout;
+use crate::proto::mvccpb::KeyValue;
+use crate::sequencer::{self, Term};
+
+/// How soon a leader checks again for something that is not announced.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The pause between two sequencers of one term.
+const RESTART_DELAY: Duration = Duration::from_millis(50);
+
+#[async_trait]
+impl Term for LeaderState {
+    fn is_current(&self) -> bool {
+        LeaderState::is_current(self)
+    }
+
+    async fn confirm(&self) -> bool {
+        self.current().await.is_ok()
+    }
+
+    async fn ended(&self) {
+        LeaderState::ended(self).await;
+    }
+
+    async fn earlier_pairs(&self) -> Vec<KeyValue> {
+        let pairs = self.etcd.lock().await;
+        let movable =
+            pairs.range(b"", b"\0").filter(|pair| !placement_pairs::is_reserved(&pair.key));
+        let movable = movable.map(|pair| KeyValue {
+            key: pair.key.clone(),
+            create_revision: pair.create_revision,
+            mod_revision: pair.mod_revision,
+            version: pair.version,
+            value: pair.value.clone(),
+            lease: 0,
+        });
+        movable.collect()
+    }
+}
+
+/// Checks that the keyspace can be used. A leader of an earlier release would serve placement's pairs instead.
+pub fn check_usable(leader: &LeaderState) -> Result<()> {
+    let version = leader.features.version();
+    if !leader.is_bootstrapped() {
+        return Err(Error::Storage("no store has started yet".to_owned()));
+    }
+    if version < ClusterVersion::V0_2 {
+        return Err(Error::Precondition(format!(
+            "etcd's API needs cluster version {}, and the cluster is at {version}: finish the upgrade (see \
+             `esker cluster-version`)",
+            ClusterVersion::V0_2
+        )));
+    }
+    Ok(())
+}
+
+/// The bytes in the keyspace's own regions, as their leaders estimate them.
+pub fn keyspace_bytes(leader: &LeaderState) -> u64 {
+    let [start, end] = layout::region_bounds();
+    let Ok(keyspace) = KeyRange::new(start, Some(end)) else { return 0 };
+    let regions = leader.cluster.read().regions.scan(&keyspace, usize::MAX);
+    let own = regions.iter().filter(|report| keyspace.contains_range(&report.region.range));
+    own.map(|report| report.approximate_size).sum()
+}
+
+/// Completes if a region begins with the keyspace, which shows without a request that it has been used. Its
+/// leases must then expire, also while no client calls.
+async fn was_used(leader: &LeaderState) {
+    let ([start, _], mut changes) = (layout::region_bounds(), leader.map_changes());
+    loop {
+        let begins = leader
+            .cluster
+            .read()
+            .regions
+            .by_key(&start)
+            .map(|it| *it.region.range.start() == start);
+        match begins {
+            Some(true) => return,
+            Some(false) => std::future::pending().await,
+            None => _ = changes.changed().await,
+        }
+    }
+}
+
+pub async fn run(shared: Arc<Shared>, client: TxnClient) {
+    let client = Arc::new(client);
+    loop {
+        shared.placement.serving().await;
+        match shared.placement.leader_state() {
+            Some(leader) => lead(&shared, &leader, &client).await,
+            None => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Returns when the term has ended.
+async fn lead(shared: &Shared, leader: &Arc<LeaderState>, client: &Arc<TxnClient>) {
+    let mut failures = Repeated::new();
+    loop {
+        let starting = async {
+            let mut is_wanted = shared.is_wanted.subscribe();
+            tokio::select! {
+                _ = is_wanted.wait_for(|is_wanted| *is_wanted) => {}
+                () = was_used(leader) => {}
+            }
+            while check_usable(leader).is_err() {
+                sleep(POLL_INTERVAL).await;
+            }
+            drop(shared.placement_calls.write().await);
+            sequencer::start(client.clone(), leader.clone(), Arc::clone(&shared.quotas)).await
+        };
+        let started = tokio::select! {
+            biased;
+            () = LeaderState::ended(leader) => return,
+            started = starting => started,
+        };
+        *shared.failure.lock() = started.as_ref().err().cloned();
+        let result = match started {
+            Ok((sequencer, task)) => {
+                let (cluster_id, term) = (leader.cluster_id, leader.term);
+                let _leading = Published::new(shared, Leading { sequencer, cluster_id, term });
+                task.run().await
+            }
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(()) => return,
+            Err(Error::LeaderChanged) => {}
+            Err(error) => {
+                if let Some(times) = failures.failed(std::time::Instant::now()) {
+                    tracing::warn!(times, "the etcd sequencer starts again: {error}");
+                }
+            }
+        }
+        sleep(RESTART_DELAY).await;
+    }
+}
+
+/// Shows a sequencer to calls until it is dropped.
+struct Published<'a>(&'a Shared);
+
+impl<'a> Published<'a> {
+    fn new(shared: &'a Shared, leading: Leading) -> Published<'a> {
+        shared.leading.send_replace(Some(leading));
+        Published(shared)
+    }
+}
+
+impl Drop for Published<'_> {
+    fn drop(&mut self) {
+        self.0.leading.send_replace(None);
+    }
+}

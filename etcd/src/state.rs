@@ -1,0 +1,60 @@
+//! What the sequencer keeps in memory. All of it describes one committed revision, and a commit changes
+//! all of it under one lock. There is no I/O, and the time is an argument.
+
+pub mod cache;
+pub mod counts;
+pub mod leases;
+pub mod recent;
+pub mod subscribers;
+
+use std::sync::Arc;
+
+use esker_model::Timestamp;
+
+use self::cache::Cache;
+use self::counts::Counts;
+use self::leases::Leases;
+use self::recent::Recent;
+use self::subscribers::Subscribers;
+use crate::layout::Head;
+use crate::log::Change;
+use crate::quotas::Quotas;
+
+pub struct State {
+    pub head: Head,
+    /// A timestamp at which the stores have this head.
+    pub at: Timestamp,
+    pub cache: Cache,
+    pub counts: Counts,
+    pub leases: Leases,
+    pub recent: Recent,
+    pub subscribers: Subscribers,
+}
+
+impl State {
+    pub fn new(head: Head, at: Timestamp, quotas: &Quotas) -> State {
+        State {
+            head,
+            at,
+            cache: Cache::new(quotas.cache_bytes),
+            counts: Counts::default(),
+            leases: Leases::default(),
+            recent: Recent::new(head.revision + 1, quotas.recent_bytes),
+            subscribers: Subscribers::default(),
+        }
+    }
+
+    /// Takes in a commit.
+    pub fn apply(&mut self, head: Head, at: Timestamp, changes: &[Arc<Change>]) {
+        assert!(head.revision >= self.head.revision, "the revision never falls");
+        (self.head, self.at) = (head, at);
+        for change in changes {
+            let pair = (!change.is_delete()).then(|| change.pair.clone());
+            self.cache.write(change.pair.key.clone(), pair);
+            self.counts.apply(change);
+            self.recent.push(Arc::clone(change));
+        }
+        self.recent.trim();
+        self.subscribers.wake(changes);
+    }
+}

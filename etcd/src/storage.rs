@@ -1,0 +1,108 @@
+//! The storage of rows: snapshot reads and optimistic transactions. It is all the I/O of the sequencer.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use esker_client::{Transaction, TxnClient, TxnOptions};
+use esker_model::Timestamp;
+use tonic::async_trait;
+
+use crate::error::Result;
+use crate::layout::{self, Row};
+
+/// Rows to write, and with `None` rows to delete.
+pub type Writes = BTreeMap<Bytes, Option<Bytes>>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scan {
+    Ascending,
+    Descending,
+    /// Ascending, without the contents.
+    Keys,
+}
+
+#[async_trait]
+pub trait Storage: Send + Sync {
+    /// Those of the rows that exist, in order.
+    async fn get(&self, at: Timestamp, rows: Vec<Bytes>) -> Result<Vec<Row>>;
+
+    /// Up to `limit` rows of a range that is not empty.
+    async fn scan(
+        &self,
+        at: Timestamp,
+        rows: Range<Bytes>,
+        scan: Scan,
+        limit: u32,
+    ) -> Result<Vec<Row>>;
+
+    async fn begin(&self) -> Result<Box<dyn Commit>>;
+
+    /// Gives the keyspace regions of its own.
+    async fn reserve(&self) -> Result<()>;
+}
+
+/// A transaction that has begun.
+#[async_trait]
+pub trait Commit: Send {
+    fn start(&self) -> Timestamp;
+
+    /// Fails if one of the rows was written after the start.
+    async fn commit(self: Box<Self>, writes: Writes) -> Result<Timestamp>;
+}
+
+#[async_trait]
+impl Storage for TxnClient {
+    async fn get(&self, at: Timestamp, rows: Vec<Bytes>) -> Result<Vec<Row>> {
+        let snapshot = self.snapshot(at);
+        if let [row] = &rows[..] {
+            let content = snapshot.get(row.clone()).await?;
+            return Ok(content.map(|content| (row.clone(), content)).into_iter().collect());
+        }
+        Ok(snapshot.batch_get(rows).await?)
+    }
+
+    async fn scan(
+        &self,
+        at: Timestamp,
+        rows: Range<Bytes>,
+        scan: Scan,
+        limit: u32,
+    ) -> Result<Vec<Row>> {
+        let snapshot = self.snapshot(at);
+        Ok(match scan {
+            Scan::Ascending => snapshot.scan(rows.start, rows.end, limit).await?,
+            Scan::Descending => snapshot.scan_reverse(rows.end, rows.start, limit).await?,
+            Scan::Keys => snapshot.keys_only().scan(rows.start, rows.end, limit).await?,
+        })
+    }
+
+    async fn begin(&self) -> Result<Box<dyn Commit>> {
+        // The head orders the commits, so they need no second timestamp.
+        let options = TxnOptions { causal: true, ..TxnOptions::default() };
+        Ok(Box::new(TxnClient::begin(self, options).await?))
+    }
+
+    async fn reserve(&self) -> Result<()> {
+        self.kv().split_region(layout::region_bounds().to_vec()).await?;
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Commit for Transaction {
+    fn start(&self) -> Timestamp {
+        self.start_ts()
+    }
+
+    async fn commit(self: Box<Self>, writes: Writes) -> Result<Timestamp> {
+        let mut transaction = *self;
+        for (row, content) in writes {
+            match content {
+                Some(content) => transaction.put(row, content).await?,
+                None => transaction.delete(row).await?,
+            }
+        }
+        Ok(Transaction::commit(transaction).await?)
+    }
+}

@@ -1,0 +1,269 @@
+//! Views: etcd's keys at one timestamp of the stores, with the writes of a batch on top.
+//!
+//! Rows flow in, and pairs of any revision that is not compacted flow out. A pair at an older revision
+//! is the current version if that is old enough, and otherwise the version of the history that was current then.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+
+use crate::error::Result;
+use crate::layout::{self, Head, Row};
+use crate::proto::mvccpb::KeyValue;
+use crate::span::{Span, successor};
+use crate::state::cache::Cache;
+use crate::storage::{Scan, Storage, Writes};
+
+/// Rows of one read from the stores, and what they hold at worst.
+const MAX_READ_ROWS: u64 = 1024;
+const MAX_READ_BYTES: u64 = 32 << 20;
+
+/// What one read of a scan aims at, by the size of the rows before it.
+const USUAL_READ_BYTES: usize = 1 << 20;
+
+/// Rows of a scan's first read, unless fewer are needed.
+const FIRST_READ_ROWS: usize = 128;
+
+/// After so many older versions of one key, a scan of the history seeks the right one.
+const MAX_STEPPED_VERSIONS: usize = 64;
+
+pub struct View {
+    storage: Arc<dyn Storage>,
+    at: Timestamp,
+    pub head: Head,
+    /// Rows that are not committed yet.
+    pub writes: Writes,
+    /// Current versions as they are in the stores, by key. They save reads.
+    known: HashMap<Bytes, Option<KeyValue>>,
+}
+
+impl View {
+    /// `head` is what the stores have at `at`.
+    pub fn new(storage: Arc<dyn Storage>, at: Timestamp, head: Head) -> View {
+        View { storage, at, head, writes: Writes::new(), known: HashMap::new() }
+    }
+
+    /// How many rows one read may ask for.
+    pub fn max_rows(&self) -> usize {
+        (MAX_READ_BYTES / self.head.max_row_bytes.max(1)).clamp(2, MAX_READ_ROWS) as usize
+    }
+
+    /// Those of the rows that are in the stores.
+    pub async fn stored(&self, rows: &[Bytes]) -> Result<HashMap<Bytes, Bytes>> {
+        let mut found = HashMap::new();
+        for part in rows.chunks(self.max_rows()) {
+            found.extend(self.storage.get(self.at, part.to_vec()).await?);
+        }
+        Ok(found)
+    }
+
+    /// Takes what the cache has of the keys, and returns the others. The cache is at the view's timestamp.
+    pub fn take_cached(&mut self, cache: &mut Cache, keys: &[Bytes]) -> Vec<Bytes> {
+        let mut missing = Vec::new();
+        for key in keys {
+            match cache.get(key) {
+                Ok(pair) => _ = self.known.insert(key.clone(), pair),
+                Err(_) => missing.push(key.clone()),
+            }
+        }
+        missing
+    }
+
+    /// Takes the result of [`View::stored`] for the rows of these keys.
+    pub fn take_stored(&mut self, keys: Vec<Bytes>, found: &HashMap<Bytes, Bytes>) -> Result<()> {
+        for key in keys {
+            let row = layout::pair_row(&key);
+            let row = found.get(&row).map(|content| (row, content.clone()));
+            self.known.insert(key, row.as_ref().map(layout::decode_pair).transpose()?);
+        }
+        Ok(())
+    }
+
+    /// The current version of a key.
+    pub async fn pair(&self, key: &[u8]) -> Result<Option<KeyValue>> {
+        let row = layout::pair_row(key);
+        let found = match (self.writes.get(&row), self.known.get(key)) {
+            (Some(written), _) => written.clone().map(|content| (row, content)),
+            (None, Some(known)) => return Ok(known.clone()),
+            (None, None) => self.storage.get(self.at, vec![row]).await?.pop(),
+        };
+        found.as_ref().map(layout::decode_pair).transpose()
+    }
+
+    /// The version of a key at a revision.
+    pub async fn pair_at(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
+        match self.pair(key).await? {
+            Some(pair) if pair.mod_revision <= revision => Ok(Some(pair)),
+            _ if revision >= self.head.revision => Ok(None),
+            _ => self.superseded_at(key, revision).await,
+        }
+    }
+
+    /// The version in the history that was current at a revision.
+    async fn superseded_at(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
+        let rows = layout::version_row(key, 0)..layout::version_row(key, revision + 1);
+        let Some(row) = self.rows(rows, Scan::Descending, 1).next().await? else { return Ok(None) };
+        let (pair, superseded) = layout::decode_version(key, &row)?;
+        Ok((superseded > Some(revision)).then_some(pair))
+    }
+
+    /// The rows of a range, of which the caller expects to take `expected`.
+    pub fn rows(&self, left: Range<Bytes>, scan: Scan, expected: usize) -> Rows<'_> {
+        let limit = match scan {
+            Scan::Keys => expected.min(MAX_READ_ROWS as usize),
+            _ => expected.min(FIRST_READ_ROWS).min(self.max_rows()),
+        };
+        Rows { view: self, left, scan, limit: limit.max(1), expected, read: VecDeque::new() }
+    }
+
+    /// The pairs of a span at a revision, in key order.
+    pub fn pairs(&self, span: &Span, revision: i64, expected: usize) -> Pairs<'_> {
+        let current = self.rows(layout::pair_rows(span), Scan::Ascending, expected);
+        let history = (revision < self.head.revision)
+            .then(|| self.rows(layout::version_rows(span), Scan::Ascending, expected));
+        Pairs { current, history, revision, key: span.key().cloned(), stepped: 0 }
+    }
+
+    /// The current pairs of a span, from the last.
+    pub fn pairs_descending(&self, span: &Span, expected: usize) -> Pairs<'_> {
+        let current = self.rows(layout::pair_rows(span), Scan::Descending, expected);
+        Pairs { current, history: None, revision: self.head.revision, key: None, stepped: 0 }
+    }
+}
+
+/// A cursor over rows.
+pub struct Rows<'a> {
+    view: &'a View,
+    /// What has not been read.
+    left: Range<Bytes>,
+    scan: Scan,
+    /// Rows of the next read.
+    limit: usize,
+    /// Rows that the caller still expects to take.
+    expected: usize,
+    read: VecDeque<Row>,
+}
+
+impl Rows<'_> {
+    pub async fn next(&mut self) -> Result<Option<Row>> {
+        self.peek().await?;
+        Ok(self.read.pop_front())
+    }
+
+    async fn peek(&mut self) -> Result<Option<&Row>> {
+        while self.read.is_empty() && !self.left.is_empty() {
+            self.read_more().await?;
+        }
+        Ok(self.read.front())
+    }
+
+    /// Drops the rows of an ascending scan that are below `row`.
+    fn skip_to(&mut self, row: Bytes) {
+        while self.read.pop_front_if(|(next, _)| *next < row).is_some() {}
+        if self.left.start < row {
+            self.left.start = row;
+        }
+    }
+
+    async fn read_more(&mut self) -> Result<()> {
+        let View { storage, at, writes, .. } = self.view;
+        let stored = storage.scan(*at, self.left.clone(), self.scan, self.limit as u32).await?;
+        let mut covered = self.left.clone();
+        match stored.last().filter(|_| stored.len() == self.limit) {
+            Some((last, _)) if self.scan == Scan::Descending => {
+                (covered.start, self.left.end) = (last.clone(), last.clone());
+            }
+            Some((last, _)) => {
+                covered.end = successor(last);
+                self.left.start = covered.end.clone();
+            }
+            None => self.left.start = self.left.end.clone(),
+        }
+        let bytes: usize = stored.iter().map(|(row, content)| row.len() + content.len()).sum();
+        let usual = USUAL_READ_BYTES.saturating_mul(stored.len()) / bytes.max(1);
+        let most =
+            if self.scan == Scan::Keys { MAX_READ_ROWS as usize } else { self.view.max_rows() };
+        self.expected = self.expected.saturating_sub(stored.len());
+        let wanted = if self.expected > 0 { self.expected } else { self.limit * 2 };
+        self.limit = wanted.min(usual).min(most).max(1);
+
+        let mut written = writes.range(covered).peekable();
+        if written.peek().is_none() {
+            self.read.extend(stored);
+            return Ok(());
+        }
+        let mut merged: BTreeMap<Bytes, Bytes> = stored.into_iter().collect();
+        for (row, content) in written {
+            match content {
+                Some(content) => merged.insert(row.clone(), content.clone()),
+                None => merged.remove(row),
+            };
+        }
+        match self.scan {
+            Scan::Descending => self.read.extend(merged.into_iter().rev()),
+            Scan::Ascending | Scan::Keys => self.read.extend(merged),
+        }
+        Ok(())
+    }
+}
+
+/// A cursor over the pairs of one revision.
+pub struct Pairs<'a> {
+    current: Rows<'a>,
+    /// `None` at the latest revision.
+    history: Option<Rows<'a>>,
+    revision: i64,
+    /// The span's only key, until it has been read.
+    key: Option<Bytes>,
+    /// Versions in a row that were superseded before the revision.
+    stepped: usize,
+}
+
+impl Pairs<'_> {
+    pub async fn next(&mut self) -> Result<Option<KeyValue>> {
+        let (view, revision) = (self.current.view, self.revision);
+        if let Some(key) = self.key.take() {
+            (self.current.left, self.history) = (Range::default(), None);
+            return view.pair_at(&key, revision).await;
+        }
+        loop {
+            let old = match &mut self.history {
+                Some(history) => history.peek().await?.cloned(),
+                None => None,
+            };
+            let old_key = old.as_ref().map(|(row, _)| layout::version_key(row)).transpose()?;
+            let is_current_next = self.current.peek().await?.is_some_and(|(row, _)| {
+                old_key.as_ref().is_none_or(|old| *layout::pair_key(row) < old[..])
+            });
+            if is_current_next && let Some(row) = self.current.read.pop_front() {
+                match layout::decode_pair(&row)? {
+                    pair if pair.mod_revision <= revision => return Ok(Some(pair)),
+                    _ => continue,
+                }
+            }
+            let (Some(row), Some(key), Some(history)) = (old, old_key, &mut self.history) else {
+                return Ok(None);
+            };
+            let (pair, superseded) = layout::decode_version(&key, &row)?;
+            let found = if superseded > Some(revision) {
+                (pair.mod_revision <= revision).then_some(pair)
+            } else if self.stepped < MAX_STEPPED_VERSIONS {
+                history.read.pop_front();
+                let next = history.read.front().map(|(row, _)| layout::version_key(row));
+                let is_same = next.is_none_or(|next| next.is_ok_and(|next| next == key));
+                self.stepped = if is_same { self.stepped + 1 } else { 0 };
+                continue;
+            } else {
+                view.superseded_at(&key, revision).await?
+            };
+            self.stepped = 0;
+            history.skip_to(layout::version_row(&key, i64::MAX));
+            if found.is_some() {
+                return Ok(found);
+            }
+        }
+    }
+}

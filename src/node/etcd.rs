@@ -1,0 +1,57 @@
+//! etcd's API on a placement member. Without the feature `etcd`, that is only what TiKV's Go clients need.
+
+use std::sync::Arc;
+
+use esker_client::TxnClient;
+use esker_placement::{PlacementServer, ReplicatedState};
+use esker_rpc::channel::Dialer;
+use tokio::task::JoinHandle;
+use tonic::service::Routes;
+
+use super::NodeConfig;
+
+#[cfg(feature = "etcd")]
+pub(super) struct Etcd(esker_etcd::EtcdServer);
+
+#[cfg(feature = "etcd")]
+impl Etcd {
+    /// Adds the services to `routes`.
+    pub fn serve(
+        routes: Routes,
+        placement: &PlacementServer,
+        member: Arc<dyn ReplicatedState>,
+        dialer: Dialer,
+        config: &NodeConfig,
+    ) -> (Routes, Etcd) {
+        let memory = config.effective().into_iter().find(|(name, _)| *name == "memory-mib");
+        let bytes = usize::try_from(memory.map_or(0, |(_, mib)| mib << 20)).unwrap_or(usize::MAX);
+        let server = esker_etcd::EtcdServer::new(placement.clone(), member, dialer, bytes);
+        (routes.into_axum_router().merge(server.router()).into(), Etcd(server))
+    }
+
+    /// Starts the sequencer's task.
+    pub fn start(self, client: TxnClient) -> Option<JoinHandle<()>> {
+        Some(super::critical_task::spawn("the etcd sequencer", self.0.run(client)))
+    }
+}
+
+#[cfg(not(feature = "etcd"))]
+pub(super) struct Etcd;
+
+#[cfg(not(feature = "etcd"))]
+impl Etcd {
+    pub fn serve(
+        routes: Routes,
+        placement: &PlacementServer,
+        _: Arc<dyn ReplicatedState>,
+        _: Dialer,
+        _: &NodeConfig,
+    ) -> (Routes, Etcd) {
+        let routes = routes.add_service(placement.etcd_kv_service());
+        (routes.add_service(placement.etcd_cluster_service()), Etcd)
+    }
+
+    pub fn start(self, _: TxnClient) -> Option<JoinHandle<()>> {
+        None
+    }
+}
