@@ -1,0 +1,329 @@
+// Package etcd tests Esker's implementation of etcd's API from outside, with real processes and
+// unmodified clients. With -target etcd the same tests run against etcd, which tests the tests.
+package etcd
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+)
+
+var (
+	eskerPath     = flag.String("esker", "", "the esker to test")
+	etcdPath      = flag.String("etcd", "", "the etcd to compare with")
+	etcdctlPath   = flag.String("etcdctl", "", "etcd's command line")
+	kubernetesDir = flag.String("kubernetes", "", "the folder of kube-apiserver and kubectl")
+	target        = flag.String("target", esker, "what is tested: esker or etcd")
+	firstSeed     = flag.Uint64("seed", 1, "the first seed")
+	seeds         = flag.Int("seeds", 0, "the number of seeds; 0 for each test's default")
+	objects       = flag.Int("objects", 0, "the objects that kubectl creates; 0 for the default")
+	speedTime     = flag.Duration("speed", 0, "only measures, for so long in each round")
+	loadMiB       = flag.Int("load-mib", 0, "only writes so much data")
+)
+
+const (
+	esker = "esker"
+	etcd  = "etcd"
+	// How long anything may take that must happen. Several tests share two cores.
+	maxWait = 90 * time.Second
+	members = 3
+	// The budget of each node, which is what it chooses itself in a container of 2 GiB.
+	memoryBudgetMiB = 1024
+)
+
+func TestMain(m *testing.M) {
+	flag.Parse()
+	if *eskerPath == "" || (*target != esker && *target != etcd) {
+		fmt.Fprintln(os.Stderr, "run these tests with tests/etcd/run.sh ESKER [-target etcd]")
+		os.Exit(2)
+	}
+	if *speedTime > 0 || *loadMiB > 0 {
+		_ = flag.Set("test.run", "^TestMeasure")
+	}
+	os.Exit(m.Run())
+}
+
+// size returns the flag's value if it was given, or the default of a short or a full run.
+func size(given, short, full int) int {
+	switch {
+	case given > 0:
+		return given
+	case testing.Short():
+		return short
+	}
+	return full
+}
+
+// result lets a call and its check share a line: try(call()).of(t).
+type result[T any] struct {
+	value T
+	err   error
+}
+
+func try[T any](value T, err error) result[T] { return result[T]{value, err} }
+
+func (r result[T]) of(t testing.TB) T {
+	t.Helper()
+	must(t, r.err)
+	return r.value
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func equal[T comparable](t testing.TB, what string, got, want T) {
+	t.Helper()
+	if got != want {
+		t.Fatalf("%s: got %v, want %v", what, got, want)
+	}
+}
+
+// bounded returns a context that ends with the test, or after maxWait.
+func bounded(t testing.TB) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), maxWait)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+// eventually repeats attempt, for two seconds at most each time, until it succeeds.
+func eventually(t testing.TB, what string, attempt func(context.Context) error) {
+	t.Helper()
+	for deadline := time.Now().Add(maxWait); ; time.Sleep(50 * time.Millisecond) {
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		err := attempt(ctx)
+		cancel()
+		if err == nil {
+			return
+		}
+		if time.Now().After(deadline) {
+			t.Fatalf("waiting for %s: %v", what, err)
+		}
+	}
+}
+
+var lastPort = func() *atomic.Int32 {
+	port := new(atomic.Int32)
+	port.Store(rand.Int32N(20_000))
+	return port
+}()
+
+// freeAddress is below the ports of outgoing connections, so it stays free while its node is down.
+func freeAddress() string {
+	for {
+		address := fmt.Sprintf("127.0.0.1:%d", 12_000+lastPort.Add(1)%20_000)
+		if listener, err := net.Listen("tcp", address); err == nil {
+			listener.Close()
+			return address
+		}
+	}
+}
+
+// command is a child that inherits no setting, and that does not outlive the tests.
+func command(ctx context.Context, path string, args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(ctx, path, args...)
+	cmd.Env = []string{"PATH=" + os.Getenv("PATH")}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	return cmd
+}
+
+// A process is a server that can be killed and started again.
+type process struct {
+	t    testing.TB
+	argv []string
+	log  string
+	cmd  *exec.Cmd
+	pid  atomic.Int64
+}
+
+func startProcess(t testing.TB, log string, argv ...string) *process {
+	p := &process{t: t, argv: argv, log: log}
+	p.start()
+	t.Cleanup(func() {
+		p.kill()
+		text, _ := os.ReadFile(log)
+		if bytes.Contains(text, []byte("panicked at")) {
+			t.Errorf("%s has a panic", filepath.Base(log))
+		}
+		if t.Failed() {
+			t.Logf("the end of %s:\n%s", filepath.Base(log), text[max(0, len(text)-2_500):])
+		}
+	})
+	return p
+}
+
+func (p *process) start() {
+	log := try(os.OpenFile(p.log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)).of(p.t)
+	defer log.Close()
+	p.cmd = command(context.Background(), p.argv[0], p.argv[1:]...)
+	p.cmd.Stdout, p.cmd.Stderr = log, log
+	must(p.t, p.cmd.Start())
+	p.pid.Store(int64(p.cmd.Process.Pid))
+}
+
+func (p *process) kill() {
+	if p.cmd == nil {
+		return
+	}
+	_ = p.cmd.Process.Kill()
+	_ = p.cmd.Wait()
+	if p.cmd.ProcessState.Exited() {
+		p.t.Errorf("%s ended by itself: %v", filepath.Base(p.log), p.cmd.ProcessState)
+	}
+	p.cmd = nil
+}
+
+func (p *process) signal(signal syscall.Signal) { must(p.t, p.cmd.Process.Signal(signal)) }
+
+// peakMiB is the most memory that the process has had.
+func (p *process) peakMiB() int {
+	status := try(os.ReadFile(fmt.Sprintf("/proc/%d/status", p.pid.Load()))).of(p.t)
+	_, line, found := strings.Cut(string(status), "VmHWM:")
+	if !found {
+		p.t.Fatalf("%s has ended", filepath.Base(p.log))
+	}
+	return try(strconv.Atoi(strings.Fields(line)[0])).of(p.t) >> 10
+}
+
+type clusterOptions struct {
+	// esker or etcd; -target by default.
+	system string
+	// Three by default.
+	nodes int
+	// Whether the nodes reach each other through a network that can be partitioned.
+	hasProxies bool
+	eskerFlags []string
+	tls        *tls.Config
+}
+
+type cluster struct {
+	t     testing.TB
+	nodes []*process
+	// Where clients reach each node, past the proxies.
+	endpoints []string
+	network   *network
+	tls       *tls.Config
+	// A client of each node alone.
+	direct []*clientv3.Client
+}
+
+func startCluster(t testing.TB, options clusterOptions) *cluster {
+	if options.system == "" {
+		options.system = *target
+	}
+	if options.nodes == 0 {
+		options.nodes = members
+	}
+	c := &cluster{t: t, tls: options.tls, network: newNetwork(t)}
+	dir := t.TempDir()
+	var listens, advertised, peers []string
+	for i := range options.nodes {
+		c.endpoints = append(c.endpoints, freeAddress())
+		listens = append(listens, c.endpoints[i])
+		if options.system == etcd {
+			listens[i] = freeAddress()
+		}
+		advertised = append(advertised, listens[i])
+		if options.hasProxies {
+			advertised[i] = c.network.proxy(i, listens[i])
+		}
+		peers = append(peers, fmt.Sprintf("n%d=http://%s", i, advertised[i]))
+	}
+	for i, endpoint := range c.endpoints {
+		data := filepath.Join(dir, fmt.Sprintf("%s-%d", options.system, i))
+		argv := append([]string{*eskerPath, "start", "--data-dir", data, "--listen", endpoint,
+			"--advertise", advertised[i], "--join", strings.Join(advertised, ","),
+			"--set", fmt.Sprint("memory-mib=", memoryBudgetMiB)}, options.eskerFlags...)
+		if options.system == etcd {
+			argv = []string{*etcdPath, "--name", fmt.Sprintf("n%d", i), "--data-dir", data,
+				"--listen-client-urls", "http://" + endpoint, "--advertise-client-urls", "http://" + endpoint,
+				"--listen-peer-urls", "http://" + listens[i],
+				"--initial-advertise-peer-urls", "http://" + advertised[i],
+				"--initial-cluster", strings.Join(peers, ","), "--log-level", "error",
+				"--quota-backend-bytes", "8589934592", "--watch-progress-notify-interval", "5s"}
+		}
+		c.nodes = append(c.nodes, startProcess(t, data+".log", argv...))
+		c.direct = append(c.direct, c.clientOf(endpoint))
+	}
+	c.network.attach(c.nodes)
+	c.awaitAll()
+	return c
+}
+
+func (c *cluster) client() *clientv3.Client { return c.clientOf(c.endpoints...) }
+
+func (c *cluster) clientOf(endpoints ...string) *clientv3.Client {
+	return connect(c.t, c.tls, endpoints...)
+}
+
+func connect(t testing.TB, config *tls.Config, endpoints ...string) *clientv3.Client {
+	client := try(clientv3.New(clientv3.Config{
+		Endpoints: endpoints, TLS: config, Logger: zap.NewNop(), MaxCallSendMsgSize: 16 << 20,
+	})).of(t)
+	t.Cleanup(func() { client.Close() })
+	return client
+}
+
+// awaitAll returns when every node serves a linearizable read.
+func (c *cluster) awaitAll() {
+	for i := range c.nodes {
+		c.await(i)
+	}
+}
+
+func (c *cluster) await(node int) {
+	client := c.direct[node]
+	eventually(c.t, fmt.Sprintf("node %d", node), func(ctx context.Context) error {
+		client.ActiveConnection().ResetConnectBackoff()
+		_, err := client.Get(ctx, "health")
+		return err
+	})
+}
+
+// leader is the node that says that it leads. In Esker that is the leader of placement.
+func (c *cluster) leader() (leader int) {
+	eventually(c.t, "a leader", func(ctx context.Context) error {
+		for i, client := range c.direct {
+			if c.nodes[i].cmd == nil {
+				continue
+			}
+			status, err := client.Status(ctx, c.endpoints[i])
+			if err == nil && status.Leader == status.Header.MemberId {
+				leader = i
+				return nil
+			}
+		}
+		return fmt.Errorf("no node says that it leads")
+	})
+	return leader
+}
+
+// restart kills nodes, starts them again, and waits until all serve.
+func (c *cluster) restart(nodes ...int) {
+	for _, i := range nodes {
+		c.nodes[i].kill()
+	}
+	for _, i := range nodes {
+		c.nodes[i].start()
+	}
+	c.awaitAll()
+}
