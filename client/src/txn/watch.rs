@@ -55,7 +55,7 @@ impl TxnClient {
     }
 
     /// Finishes the transactions of these locks, unless they are alive.
-    pub(crate) async fn resolve_abandoned(&self, locks: Vec<LockInfo>) -> Result<(), ClientError> {
+    pub(crate) async fn resolve_for_watch(&self, locks: Vec<LockInfo>) -> Result<(), ClientError> {
         self.resolve(locks, Purpose::Write).await.map(drop)
     }
 }

@@ -241,7 +241,7 @@ impl Driver {
         {
             let client = client.clone();
             self.tasks.spawn(async move {
-                if let Err(error) = client.resolve_abandoned(locks).await {
+                if let Err(error) = client.resolve_for_watch(locks).await {
                     tracing::debug!(%error, "locks that hold a watch back were not resolved");
                 }
                 Done::LocksResolved
