@@ -26,6 +26,9 @@ use super::key::Text;
 use super::output::note;
 use crate::node::Address;
 
+/// The heading of the options that every subcommand takes.
+const HEADING: &str = "Certificates";
+
 /// The longest common name that X.509 allows.
 const MAX_NAME_BYTES: usize = 64;
 
@@ -36,13 +39,14 @@ const MAX_NAME_BYTES: usize = 64;
                         esker cert create-client admin --role admin --certs-dir certs")]
 pub struct CertArguments {
     /// The folder with the certificates (required)
-    #[arg(long, global = true, value_name = "DIR", env = CERTS_VARIABLE, hide_env_values = true)]
+    #[arg(long, global = true, value_name = "DIR", env = CERTS_VARIABLE, hide_env_values = true,
+          help_heading = HEADING)]
     certs_dir: Option<PathBuf>,
     /// The CA's private key, which no node or client needs [default: DIR/ca.key]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
     ca_key: Option<PathBuf>,
     /// Prints JSON, for programs
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = HEADING)]
     json: bool,
     #[command(subcommand)]
     command: CertCommand,

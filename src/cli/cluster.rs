@@ -1,6 +1,6 @@
 //! The arguments that select a cluster and the output format, and the clients made from them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -78,6 +78,11 @@ impl ClusterArguments {
         Ok(self.dialer.get_or_init(|| Dialer::with_tls(tls)).clone())
     }
 
+    /// ` --certs-dir DIR` for a command that is suggested to the user; `None` without TLS.
+    pub fn certs_flag(&self) -> Option<String> {
+        self.certs_dir.as_deref().map(|path| format!(" --certs-dir {}", quoted(path)))
+    }
+
     /// A client of the placement driver.
     pub async fn connect(&self) -> Result<PlacementClient, CliError> {
         self.connect_within(CONNECT_DEADLINE).await
@@ -103,6 +108,9 @@ impl ClusterArguments {
             Ok(client) => return Ok(client),
             Err(error) => error,
         };
+        if let Some(error) = tls_failure(&error.to_string()) {
+            return Err(error);
+        }
         let members = self.placement.len();
         if members > 1 && matches!(error, ClientError::PlacementUnreachable { .. }) {
             return Err(CliError::ConnectToMembers { error, members });
@@ -115,6 +123,21 @@ impl ClusterArguments {
         }
         Err(CliError::Connect(error))
     }
+}
+
+/// The error of a connection that failed over TLS. The cluster runs then, so the usual advice is wrong.
+pub fn tls_failure(reason: &str) -> Option<CliError> {
+    let is_about_tls = reason.contains("certificate") || reason.contains("TLS");
+    is_about_tls.then(|| CliError::Server(format!("cannot connect: {reason}").into()))
+}
+
+/// A path as one word of a shell.
+pub fn quoted(path: &Path) -> String {
+    let text = path.display().to_string();
+    if text.chars().all(|it| it.is_alphanumeric() || "/._-@".contains(it)) {
+        return text;
+    }
+    format!("'{}'", text.replace('\'', "'\\''"))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 use super::cert::{self, folder::Folder};
+use super::cluster::quoted;
 use super::error::CliError;
 use super::interrupt::Interrupt;
 use super::process::{block_on, raise_descriptors, read_settings};
@@ -135,13 +136,4 @@ fn banner(cluster: &Cluster, options: &PlaygroundOptions, certs: Option<&Path>) 
          Ctrl-C stops the cluster.\n"
     );
     text
-}
-
-/// A path as one word of a shell.
-fn quoted(path: &Path) -> String {
-    let text = path.display().to_string();
-    if text.chars().all(|it| it.is_alphanumeric() || "/._-@".contains(it)) {
-        return text;
-    }
-    format!("'{}'", text.replace('\'', "'\\''"))
 }

@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use indicatif::{HumanBytes, HumanDuration};
 
-use super::cluster::ClusterArguments;
+use super::cluster::{ClusterArguments, tls_failure};
 use super::error::CliError;
 use super::output::{Align, print, print_json, table};
 use crate::console::peers;
@@ -32,11 +32,11 @@ pub struct StatusArguments {
 impl StatusArguments {
     pub async fn execute(self) -> Result<(), CliError> {
         let (address, status) = fetch(&self.cluster).await?;
-        let is_secure = self.cluster.certificate()?.is_some();
+        let certs_flag = self.cluster.certs_flag();
         let printed = if self.cluster.json {
             print_json(&status)
         } else {
-            print(&render(&status, &address, is_secure))
+            print(&render(&status, &address, certs_flag.as_deref()))
         };
         // A script that reads only the first line still gets the verdict.
         match status.verdict {
@@ -63,7 +63,9 @@ pub async fn fetch(cluster: &ClusterArguments) -> Result<(String, Status), CliEr
             Err(reason) => reasons.push(reason),
         }
     }
-    partial.ok_or_else(|| failure.unwrap_or_else(|| CliError::NoNode(reasons.join("; "))))
+    let reasons = reasons.join("; ");
+    let failure = failure.or_else(|| tls_failure(&reasons));
+    partial.ok_or_else(|| failure.unwrap_or(CliError::NoNode(reasons)))
 }
 
 /// The inner error is that of a server that responds, but gives no status.
@@ -86,9 +88,9 @@ fn refusal(code: StatusCode, body: &[u8]) -> Option<String> {
     body["error"].as_str().filter(|_| code.is_client_error()).map(str::to_owned)
 }
 
-fn render(status: &Status, address: &str, is_secure: bool) -> String {
+fn render(status: &Status, address: &str, certs_flag: Option<&str>) -> String {
     let mut parts = vec![status.summary.clone()];
-    parts.extend(status.problems.iter().map(problem));
+    parts.extend(status.problems.iter().map(|it| problem(it, certs_flag.unwrap_or_default())));
     let left = |name| (name, Align::Left);
     parts.push(table(&["MEMBER", "ADDRESS", "STATE"].map(left), status.members.iter().map(member)));
     if !status.stores.is_empty() {
@@ -117,7 +119,7 @@ fn render(status: &Status, address: &str, is_secure: bool) -> String {
         None => {}
     }
     if cfg!(feature = "console") {
-        text += &if is_secure {
+        text += &if certs_flag.is_some() {
             "\nconsole  `esker console` serves it to a browser".to_owned()
         } else {
             format!("\nconsole  http://{address}/")
@@ -127,13 +129,13 @@ fn render(status: &Status, address: &str, is_secure: bool) -> String {
     text.replace(|it: char| it.is_control() && it != '\n', "\u{FFFD}")
 }
 
-fn problem(problem: &Problem) -> String {
+fn problem(problem: &Problem, certs_flag: &str) -> String {
     let severity = match problem.severity {
         Severity::Critical => "critical",
         Severity::Warning => "warning",
         Severity::Notice => "notice",
     };
-    let command = problem.command.as_ref().map(|command| format!("\n    {command}"));
+    let command = problem.command.as_ref().map(|command| format!("\n    {command}{certs_flag}"));
     format!("{severity}: {}\n  {}{}", problem.message, problem.remedy, command.unwrap_or_default())
 }
 

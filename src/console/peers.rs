@@ -37,6 +37,11 @@ pub async fn exchange(
 ) -> Result<(StatusCode, Bytes), String> {
     let read = async {
         let response = forward_http(dialer, address, request, within).await?;
+        // A port that requires TLS refuses plain HTTP/2 as gRPC does.
+        let call = tonic::Status::from_header_map(response.headers());
+        if let Some(refusal) = call.filter(|it| it.code() == tonic::Code::Unauthenticated) {
+            return Err(format!("{address}: {}", refusal.message()));
+        }
         // An earlier release takes an unknown path for a gRPC method.
         let is_grpc = response.headers().contains_key("grpc-status");
         let status = if is_grpc { StatusCode::NOT_FOUND } else { response.status() };

@@ -89,7 +89,7 @@ def main() -> None:
 
         other = Volume(arguments.juicefs, cluster, "payroll", "tenant")
         refused = other.attempt("status", other.metadata)
-        assert refused.returncode != 0 and "`tenant`" in refused.stdout, refused.stdout
+        assert refused.returncode != 0 and "denied: tenant " in refused.stdout, refused.stdout
         print("  the other volume is refused")
 
 

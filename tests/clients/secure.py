@@ -151,7 +151,7 @@ def check_other_ca(cluster: SecureCluster) -> None:
     cluster.start(*range(NODES))
     assert esker("billing", "kv", "put", "billing/a", "1")[0] == 0
     status, output = esker("billing", "kv", "put", "other", "1")
-    assert status == 1 and "`billing`" in output, output
+    assert status == 1 and "denied: billing " in output, output
 
     assert curl(cluster, "unlisted", "/status")[0].endswith(" 000")
     is_logged(cluster, "has no role")

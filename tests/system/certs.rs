@@ -48,6 +48,8 @@ async fn three_commands_write_the_files_of_a_node_and_a_client() {
         let key = fs::metadata(certs.dir().join(format!("{stem}.key"))).expect("it exists");
         assert_eq!(key.permissions().mode() & 0o777, 0o600, "{stem}");
     }
+    let key = fs::read_to_string(certs.dir().join("node.key")).expect("it exists");
+    assert!(key.contains("MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEH"), "it is not P-256 in PKCS#8");
     assert_eq!(certs.tls("node").check_node("localhost:1"), Ok(()));
     assert!(certs.tls("node").check_node("127.0.0.2:1").is_err());
     assert!(certs.tls(ADMIN).check_node("localhost:1").is_err());

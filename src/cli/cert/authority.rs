@@ -11,7 +11,7 @@ use std::time::Duration;
 use esker_rpc::auth::{Grant, Role};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
 };
 use time::OffsetDateTime;
 
@@ -107,7 +107,7 @@ impl Authority {
         params.not_after = OffsetDateTime::now_utc() + lifetime.unwrap_or(CA_LIFETIME);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate().map_err(cannot_sign)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
         let certificate = params.self_signed(&key).map_err(cannot_sign)?.pem();
         // The key comes first: an unwritable place for it must leave no CA that nobody can use.
         folder::write(key_path, (key.serialize_pem() + &old_keys).as_bytes(), folder::PRIVATE)?;
@@ -178,7 +178,7 @@ impl Authority {
         params.subject_alt_names = hosts.subject_alt_names;
         let grant = subject.grant.to_uri().try_into().map_err(cannot_sign)?;
         params.subject_alt_names.push(SanType::URI(grant));
-        let key = KeyPair::generate().map_err(cannot_sign)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
         let certificate = params.signed_by(&key, &signer.issuer).map_err(cannot_sign)?;
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
     }

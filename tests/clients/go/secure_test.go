@@ -33,7 +33,7 @@ func expectDenial(t *testing.T, name string, call func() error) {
 	t.Helper()
 	began := time.Now()
 	err := call()
-	if err == nil || !strings.Contains(err.Error(), "`"+name+"`") {
+	if err == nil || !strings.Contains(err.Error(), "permission denied: "+name+" ") {
 		t.Fatalf("%s was not refused by name: %v", name, err)
 	}
 	if took := time.Since(began); took > 10*time.Second {

@@ -13,7 +13,7 @@ fn config(certs: &Certs, name: &str) -> Config {
 #[track_caller]
 fn assert_denied<T: std::fmt::Debug>(outcome: tikv_client::Result<T>, name: &str) {
     let error = format!("{:?}", outcome.expect_err("the client has no such right"));
-    assert!(error.contains(name), "the refusal does not name the client: {error}");
+    assert!(error.contains(&format!("permission denied: {name} ")), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -25,7 +25,7 @@ final class Rights {
     try {
       request.run();
     } catch (RuntimeException refused) {
-      Workload.expectCause(refused, "`" + name + "`");
+      Workload.expectCause(refused, "permission denied: " + name + " ");
       Workload.expect("a refusal is final", true, System.currentTimeMillis() < deadline);
       return;
     }
