@@ -1,6 +1,7 @@
 //! The simulated clients. Each repeats one kind of operation, and records the results in the
 //! history.
 
+mod backup;
 pub mod hot_keys;
 mod transact;
 mod watch;
@@ -149,9 +150,9 @@ struct Client<'a> {
     host: Host,
     client: KvClient,
     rng: &'a mut ChaCha8Rng,
-    /// Keys that it has drawn for itself.
+    /// Keys, or ranges of keys, that it has drawn for itself.
     drawn: u32,
-    /// The hot keys have a region of their own.
+    /// Its hot keys, or the parts of its sequence, have regions of their own.
     has_own_region: bool,
     /// From its first transaction on.
     session: Option<esker_histories::Session>,
@@ -208,6 +209,7 @@ impl Client<'_> {
             Actor::Transact { workload, pause_ms } => self.transact(workload, pause_ms).await,
             Actor::CollectCarelessly { pause_ms } => self.collect_carelessly(pause_ms).await,
             Actor::Collect { pause_ms } => self.collect(pause_ms).await,
+            Actor::BackUp(task) => self.back_up(task).await,
             Actor::Watch { is_raw } => self.watch(is_raw).await,
         }
     }

@@ -260,6 +260,17 @@ impl History {
         }
     }
 
+    /// Replaces the outcome of an operation that has finished.
+    pub fn amend(&mut self, ticket: &Ticket, operation: Operation) {
+        let Some(history) = self.keys.get_mut(&ticket.key) else { return };
+        let mut actions = history.actions.iter_mut().rev();
+        if let Some((_, last @ Response(_))) =
+            actions.find(|(process, _)| *process == ticket.process)
+        {
+            *last = Response(operation);
+        }
+    }
+
     /// It was not done and will not be.
     pub fn fail(&mut self, ticket: Ticket) {
         if let Some(history) = self.keys.get_mut(&ticket.key) {

@@ -18,6 +18,7 @@
 //! - transactions have snapshot isolation, and leave no lock that cannot be resolved ([`transactions`]);
 //! - with [observers](plan::Plan::with_observers), what a watcher replays is what the cluster has;
 //! - no safe point is in the future, or passes an unresolved lock ([`safe_points`]);
+//! - with observers, every backup restores to the history at its timestamp ([`backup`]);
 //! - what a message between stores promises is in its sender's log ([`wire`]);
 //! - no store or member runs with less of its log than it had synced ([`wal_fault`]);
 //! - a store whose disk is full refuses data and takes deletes ([`full_disk`]), and load that cannot be
@@ -31,6 +32,7 @@
 //!   ([`settle`]).
 
 pub mod actors;
+pub mod backup;
 pub mod boundaries;
 pub mod clock;
 pub mod corruption;

@@ -54,6 +54,18 @@ pub enum Actor {
     Watch {
         is_raw: bool,
     },
+    BackUp(BackupTask),
+}
+
+/// What an actor does for the check of backups: see [`crate::backup`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupTask {
+    /// Backs up all keys, about so often.
+    Create { pause_ms: u64 },
+    /// Writes raw keys in several regions in a known order, which a consistent backup must keep.
+    Sequence,
+    /// Backs up and restores keys of its own.
+    Rehearse,
 }
 
 impl Actor {

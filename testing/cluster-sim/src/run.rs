@@ -203,6 +203,9 @@ async fn execute(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usi
             journal.violated("an id is given once", format!("{id}, in region {}", region.id));
         }
     }
+    if !is_broken(journal) {
+        crate::backup::conclude(&mut world).await;
+    }
     if let Err(what) = history.lock().check() {
         journal.violated("every history is linearizable", what);
     }

@@ -52,6 +52,8 @@ pub struct Environment {
     pub root: PathBuf,
     /// Whether the plan has observers, whose services the machines then serve.
     pub observers: bool,
+    /// `None` until an actor takes backups.
+    pub backups: Arc<Mutex<Option<crate::backup::Backups>>>,
 }
 
 pub struct World {
@@ -91,6 +93,7 @@ impl World {
             transactions: Arc::default(),
             root: root.to_owned(),
             observers: plan.observers,
+            backups: Arc::default(),
         };
         let operator = crate::operator::Operator::new(&env);
         // A disk that is lost while a region comes down to two voters may take data with it.

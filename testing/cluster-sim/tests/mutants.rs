@@ -32,7 +32,7 @@ fn seeds_for(bug: Bug) -> Vec<u64> {
 
 /// Whether only observers can see the bug.
 fn needs_observers(bug: Bug) -> bool {
-    matches!(bug, Bug::ResolvePastLocks | Bug::ResumeWatchWithoutScan)
+    matches!(bug, Bug::ResolvePastLocks | Bug::ExportPastLocks | Bug::ResumeWatchWithoutScan)
 }
 
 /// The violation that a seed ends in with this bug, or with none.

@@ -56,8 +56,15 @@ const IN_A_HUNDRED: [(&str, u64); 39] = [
 
 /// Seeds of the short test with observers, and what takes effect in them.
 const OBSERVED_SEEDS: u64 = 4;
-const OBSERVED: [&str; 3] =
-    ["resolved timestamps checked", "raw changes watched", "gaps announced"];
+const OBSERVED: [&str; 7] = [
+    "backups restored",
+    "backups: incremental",
+    "restores between two backups",
+    "restores under faults",
+    "resolved timestamps checked",
+    "raw changes watched",
+    "gaps announced",
+];
 
 fn program() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_esker-simulator"))

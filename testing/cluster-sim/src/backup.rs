@@ -1,0 +1,206 @@
+//! The backups of a run, and their final check: each is restored, and must be the cluster as it was.
+//!
+//! The [actors](crate::actors) take them under all faults, with the code of `esker backup`, into an object store in
+//! memory. When everything else is checked, [`conclude`] empties the cluster and restores each in turn.
+//!
+//! | keys | what a restore must bring back |
+//! |---|---|
+//! | of the workloads | a snapshot at its timestamp, which joins the history of transactions as a read |
+//! | raw | a value that each key had while the backup ran, which joins the key's history as a read |
+//! | abandoned secondaries | their values, although nobody had resolved their locks |
+//! | of the sequence | every write acknowledged before the backup; with `--consistent`, no gap below a later one |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_backup::object_store::memory::InMemory;
+use esker_backup::{Location, RestoreOptions, restore};
+use esker_client::bulk::{BulkClient, Entry, Family, KeyModes, Space};
+use esker_client::{KvClient, TxnClient};
+use esker_histories::Workload;
+use esker_histories::history::{Moment, Outcome, Record, Value};
+use esker_model::{KeyRange, Timestamp};
+
+use crate::history::{Operation, Ticket, decode, text};
+use crate::network::{CLIENTS, Host};
+use crate::operator::connect;
+use crate::world::{Environment, World};
+
+/// Who restores in the end.
+const HOST: Host = Host(CLIENTS + 88);
+/// More than any run has.
+const MAX_PAIRS: u32 = 100_000;
+
+/// The raw keys that one writer puts one after another, in turn in each of these parts. They begin as those do
+/// that have no history.
+pub const SEQUENCE_PARTS: [&str; 3] = ["t~seq/a", "t~seq/b", "t~seq/c"];
+
+pub const RESTORES: &str = "a restore brings back what the cluster had";
+
+pub type Pairs = BTreeMap<Bytes, Bytes>;
+
+/// The backups of all keys, and what their actors know.
+pub struct Backups {
+    pub location: Location,
+    pub complete: Vec<Taken>,
+    /// The writes of the sequence that were acknowledged.
+    pub sequence: u64,
+}
+
+/// A backup, from before its first attempt.
+pub struct Begun {
+    pub moment: Moment,
+    /// Reads of the raw keys, whose results are known when it is restored.
+    pub reads: Vec<Ticket>,
+    pub abandoned: Vec<Bytes>,
+    pub sequence: u64,
+    pub is_consistent: bool,
+}
+
+/// A complete backup.
+pub struct Taken {
+    pub begun: Begun,
+    pub id: String,
+    pub timestamp: Timestamp,
+    /// It is an increment on the one before it.
+    pub follows: bool,
+}
+
+impl Default for Backups {
+    fn default() -> Self {
+        Backups { location: location(), complete: Vec::new(), sequence: 0 }
+    }
+}
+
+/// An empty location.
+pub fn location() -> Location {
+    Location::new(Arc::new(InMemory::new()), "memory")
+}
+
+pub fn sequence_key(number: u64) -> Bytes {
+    format!("{}{number:05}", SEQUENCE_PARTS[number as usize % SEQUENCE_PARTS.len()]).into()
+}
+
+/// The transactional and the raw pairs of a range, by the ordinary reads.
+pub async fn contents(
+    client: &TxnClient,
+    range: &KeyRange,
+) -> esker_backup::Result<(Pairs, Pairs)> {
+    let (start, end) = (range.start().clone(), range.end().cloned().unwrap_or_default());
+    let snapshot = client.snapshot(client.timestamp().await?);
+    let txn = snapshot.scan(start.clone(), end.clone(), MAX_PAIRS).await?;
+    let raw = client.kv().scan(start, end, MAX_PAIRS).await?;
+    Ok((txn.into_iter().collect(), raw.into_iter().collect()))
+}
+
+/// Deletes all keys of a range.
+pub async fn clear(client: &TxnClient, range: &KeyRange) -> esker_backup::Result<()> {
+    let ((txn, raw), bulk) = (contents(client, range).await?, BulkClient::new(client.clone()));
+    for (space, pairs) in [(Space::Txn, txn), (Space::Raw(Family::Default), raw)] {
+        bulk.ingest(space, pairs.into_keys().map(Entry::delete).collect(), KeyModes::Ignore)
+            .await?;
+    }
+    Ok(())
+}
+
+/// Restores and checks every backup. It replaces the cluster's data, so it comes after the other checks of that.
+pub async fn conclude(world: &mut World) {
+    let env = world.env.clone();
+    let Some(Backups { location, complete, .. }) = env.backups.lock().take() else { return };
+    let checking = async {
+        let kv =
+            KvClient::new(connect(&env, HOST).await, []).with_deadline(Duration::from_secs(10));
+        let (client, mut previous) = (TxnClient::new(kv), Timestamp::ZERO);
+        for taken in complete {
+            let mut options = RestoreOptions::default();
+            options.id = Some(taken.id.clone());
+            let (txn, raw) = restored(&client, &location, &options).await?;
+            record_snapshot(&env, &txn, taken.begun.moment, taken.timestamp);
+            if let Err(what) = check(&env, &taken.begun, &txn, &raw) {
+                env.journal.violated(RESTORES, format!("backup {}: {what}", taken.id));
+            }
+            env.journal.count("backups restored");
+            if let Some(at) = commit_between(&env, previous, &taken) {
+                options.at = Some(at);
+                record_snapshot(&env, &restored(&client, &location, &options).await?.0, 0, at);
+                env.journal.count("restores between two backups");
+            }
+            previous = taken.timestamp;
+        }
+        Ok::<(), esker_backup::Error>(())
+    };
+    if let Err(error) = world.drive(checking).await {
+        env.journal.violated("every backup can be restored", error.to_string());
+    }
+}
+
+async fn restored(
+    client: &TxnClient,
+    location: &Location,
+    options: &RestoreOptions,
+) -> esker_backup::Result<(Pairs, Pairs)> {
+    clear(client, &KeyRange::all()).await?;
+    Box::pin(restore(client, location, options)).await?;
+    contents(client, &KeyRange::all()).await
+}
+
+/// The timestamp of a commit within an increment, or the one just before it.
+fn commit_between(env: &Environment, previous: Timestamp, taken: &Taken) -> Option<Timestamp> {
+    let history = env.transactions.lock();
+    let commits = history.records.iter().filter_map(|record| match record.outcome {
+        Outcome::Committed(at) if record.id.is_multiple_of(2) => Some(at),
+        Outcome::Committed(at) => Some(at.previous()),
+        _ => None,
+    });
+    let within: Vec<_> = commits.filter(|at| previous < *at && *at < taken.timestamp).collect();
+    within.get(within.len() / 2).copied().filter(|_| taken.follows)
+}
+
+/// Adds restored keys to the history of transactions, as a read of all of them at a timestamp.
+fn record_snapshot(env: &Environment, restored: &Pairs, began: Moment, at: Timestamp) {
+    let mut history = env.transactions.lock();
+    for workload in Workload::ALL {
+        let written = history.of(workload).flat_map(|record| record.writes.keys().cloned());
+        let mut keys: BTreeSet<String> = written.collect();
+        if keys.is_empty() {
+            continue;
+        }
+        keys.extend(workload.keys());
+        let mut record = Record::new(history.fresh_id(), workload, began, at);
+        record.outcome = Outcome::Read;
+        record.reads = keys.into_iter().map(|key| (key, None)).collect();
+        let (start, end) = workload.range();
+        for (key, bytes) in restored.range(Bytes::from(start)..Bytes::from(end)) {
+            match (record.reads.get_mut(&text(key)), Value::decode(bytes)) {
+                (Some(read), Some(value)) => *read = Some(value),
+                _ => history.nonsense.push(format!("{} is restored as {bytes:?}", text(key))),
+            }
+        }
+        env.journal.trace("restore", &record);
+        history.end(record);
+    }
+}
+
+fn check(env: &Environment, begun: &Begun, txn: &Pairs, raw: &Pairs) -> Result<(), String> {
+    for read in &begun.reads {
+        let found = raw.get(&read.key).map(|bytes| decode(bytes).ok_or(bytes));
+        let value =
+            found.transpose().map_err(|bytes| format!("{} is {bytes:?}", text(&read.key)))?;
+        env.history.lock().amend(read, Operation::Read(value));
+    }
+    if let Some(lost) = begun.abandoned.iter().find(|key| !txn.contains_key(*key)) {
+        return Err(format!("{} was committed before it, and is missing", text(lost)));
+    }
+    let is_of_sequence =
+        |key: &&Bytes| SEQUENCE_PARTS.iter().any(|it| key.starts_with(it.as_bytes()));
+    let count = raw.keys().filter(is_of_sequence).count() as u64;
+    let whole = if begun.is_consistent { count.max(begun.sequence) } else { begun.sequence };
+    match (0..whole).find(|number| !raw.contains_key(&sequence_key(*number))) {
+        Some(number) => {
+            Err(format!("it has {count} writes of the sequence, and lacks write {number}"))
+        }
+        None => Ok(()),
+    }
+}
