@@ -165,7 +165,7 @@ func startProcess(t testing.TB, log string, argv ...string) *process {
 			t.Errorf("%s has a panic", filepath.Base(log))
 		}
 		if t.Failed() {
-			t.Logf("the end of %s:\n%s", filepath.Base(log), text[max(0, len(text)-2_500):])
+			t.Logf("the end of %s:\n%s", filepath.Base(log), text[max(0, len(text)-6_000):])
 		}
 	})
 	return p

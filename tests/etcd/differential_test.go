@@ -13,6 +13,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
@@ -150,6 +152,36 @@ func (g generator) txn(depth int) *pb.TxnRequest {
 	return r
 }
 
+// hasMissedDuplicate says whether a transaction may put and delete a key in a way that etcd fails to
+// refuse: by a range without an end, or in two nested transactions. etcd 3.7.5 can crash after that.
+func hasMissedDuplicate(request *pb.TxnRequest) bool {
+	// With each write, whether it is nested.
+	puts, deletes := map[*pb.PutRequest]bool{}, map[*pb.DeleteRangeRequest]bool{}
+	var collect func(*pb.TxnRequest)
+	collect = func(txn *pb.TxnRequest) {
+		for _, op := range slices.Concat(txn.Success, txn.Failure) {
+			switch r := op.Request.(type) {
+			case *pb.RequestOp_RequestPut:
+				puts[r.RequestPut] = txn != request
+			case *pb.RequestOp_RequestDeleteRange:
+				deletes[r.RequestDeleteRange] = txn != request
+			case *pb.RequestOp_RequestTxn:
+				collect(r.RequestTxn)
+			}
+		}
+	}
+	collect(request)
+	for put, isPutNested := range puts {
+		for span, isDeleteNested := range deletes {
+			key, start, end := string(put.Key), string(span.Key), string(span.RangeEnd)
+			if key >= start && (end == "\x00" || isPutNested && isDeleteNested && (key == start || key < end)) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
 func (g generator) watch() *pb.WatchCreateRequest {
 	r := &pb.WatchCreateRequest{StartRevision: g.revision(70), PrevKv: g.percent(50), WatchId: pick[int64](g, 0, 7)}
 	r.Key, r.RangeEnd = g.span()
@@ -173,7 +205,11 @@ func (g generator) request() (string, proto.Message, proto.Message) {
 	case kind < 59:
 		return "KV/DeleteRange", g.delete(), &pb.DeleteRangeResponse{}
 	case kind < 87:
-		return "KV/Txn", g.txn(0), &pb.TxnResponse{}
+		for {
+			if request := g.txn(0); !hasMissedDuplicate(request) {
+				return "KV/Txn", request, &pb.TxnResponse{}
+			}
+		}
 	case kind < 89:
 		return "KV/Compact", &pb.CompactionRequest{Revision: g.revision(100), Physical: true}, &pb.CompactionResponse{}
 	case kind < 94:
@@ -343,6 +379,9 @@ func TestResponsesAgreeWithEtcd(t *testing.T) {
 			}
 			got, translated := proto.Clone(want), translate(request, reference, tested)
 			wantErr, gotErr := reference.call(t, step, method, request, want), tested.call(t, step, method, translated, got)
+			if status.Code(wantErr) == codes.Unavailable {
+				t.Fatalf("%s%s: %s: etcd has failed: %v", where, method, show(request, nil), wantErr)
+			}
 			compare(where+method, request, want, got, wantErr, gotErr)
 			if wantErr != nil {
 				refusals++

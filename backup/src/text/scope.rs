@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use esker_client::bulk::{Family, Space};
+use esker_client::proto::keyspacepb::KeyspaceMeta;
 use esker_client::proto::pdpb::ErrorType;
 use esker_client::{ClientError, PlacementClient};
 use esker_model::{KeyRange, memcomparable};
@@ -29,8 +30,8 @@ impl Scope {
             // TiKV has this one in releases that cannot look a keyspace up.
             Some("DEFAULT") => Some(0),
             Some(name) => match placement.load_keyspace(name).await {
-                Ok(Some(found)) => Some(found.id),
-                Ok(None)
+                Ok(Some(KeyspaceMeta { id: Some(id), .. })) => Some(id),
+                Ok(_)
                 | Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) => {
                     let at = placement.leader_address();
                     let why = format!(
