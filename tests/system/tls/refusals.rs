@@ -134,12 +134,12 @@ async fn a_command_with_a_bad_certificate_says_why_and_so_does_the_node() {
     let commands = cases.iter().map(async |(name, ca, issued, address, message, logged)| {
         let certs = folder(root, name, ca, &format!("client.{name}"), issued);
         let flags = ["--placement", address.as_str(), "--certs-dir", &certs, "--user", name];
-        let finished = run(&[&["get", "key"][..], &flags].concat()).await;
+        let finished = run(&[&["kv", "get", "key"][..], &flags].concat()).await;
         assert!(!finished.status.success() && finished.errors.contains(message), "{finished:?}");
         logs(node, logged).await;
     });
     let plain = async {
-        let finished = run(&["get", "key", "--placement", &node.address]).await;
+        let finished = run(&["kv", "get", "key", "--placement", &node.address]).await;
         assert!(
             !finished.status.success() && finished.errors.contains("--certs-dir"),
             "{finished:?}"
