@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use esker_placement::ReplicatedState as _;
+use esker_placement::{MemberId, ReplicatedState as _};
+use esker_rpc::auth::Access;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::founding_server::Founding;
 use esker_rpc::proto::esker::{
@@ -15,6 +16,7 @@ use esker_rpc::proto::esker::{
 };
 use tonic::{Request, Response, Status};
 
+use super::ids::store_of;
 use super::join::MemberSlot;
 use super::membership::{self, Changed, Refusal};
 use super::state::MemberState;
@@ -69,6 +71,13 @@ impl Founding for MembershipService {
         request: Request<MemberStageRequest>,
     ) -> Result<Response<MemberStage>, Status> {
         let Some(member) = &self.0 else { return Ok(Response::new(MemberStage::default())) };
+        if let (Some(sender), Some(state)) = (&request.get_ref().memory, member.state())
+            && member.group() == Some(sender.group)
+            && let Some(address) =
+                state.registry().address_of_store(store_of(MemberId(sender.member)))
+        {
+            Access::of(request.extensions()).check_address(&address)?;
+        }
         let mut stage = member.stage();
         if let (Some(durable_state), Some(seen_stamps)) =
             (request.into_inner().memory, member.seen_stamps.get())
@@ -80,6 +89,10 @@ impl Founding for MembershipService {
             stage.known = Some(observed.map_err(|error| Status::internal(error.to_string()))?);
         }
         Ok(Response::new(stage))
+    }
+
+    async fn group(&self, _: Request<MemberStageRequest>) -> Result<Response<MemberStage>, Status> {
+        Ok(Response::new(self.0.as_ref().map(|member| member.stage()).unwrap_or_default()))
     }
 
     async fn replace(

@@ -390,3 +390,28 @@ fn hide_foreign_keys(deadlock: &mut Deadlock, own: &KeyScope) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use esker_rpc::proto::deadlock::WaitForEntry;
+
+    use super::*;
+
+    #[test]
+    fn the_report_of_a_deadlock_names_no_foreign_key() {
+        let wait = |key: &'static str, key_hash| WaitForEntry {
+            key: key.into(),
+            key_hash,
+            ..Default::default()
+        };
+        let mut deadlock = Deadlock {
+            wait_chain: vec![wait("b/1", 7), wait("a/1", 8)],
+            deadlock_key: "b/1".into(),
+            deadlock_key_hash: 7,
+            ..Default::default()
+        };
+        hide_foreign_keys(&mut deadlock, &KeyScope::of_prefix(b"a/"));
+        let wait_chain = vec![wait("", 0), wait("a/1", 8)];
+        assert_eq!(deadlock, Deadlock { wait_chain, ..Default::default() });
+    }
+}

@@ -4,6 +4,8 @@
 //!
 //! `ESKER_TEST_SCALE` multiplies the cases, and `ESKER_TEST_SEED` chooses other ones.
 
+mod floods;
+mod http;
 mod tools;
 
 use std::collections::HashSet;
@@ -61,7 +63,7 @@ const MAX_IN_FLIGHT: usize = 32;
 
 /// Bytes as they are, in place of messages.
 #[derive(Clone, Copy, Default)]
-struct Raw;
+pub struct Raw;
 
 impl Codec for Raw {
     type Encode = Bytes;

@@ -143,7 +143,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
     ("meta_storagepb.MetaStorage", audited(Need::SafePoint), "Put"),
 
     // Their handlers check writes, and refuse them in etcd's words.
-    ("etcdserverpb.KV", plain(Need::Read), "Range RangeStream Put DeleteRange Txn Compact"),
+    ("etcdserverpb.KV", plain(Need::Read), "Range Put DeleteRange Txn Compact"),
     ("etcdserverpb.Watch", plain(Need::Read), "Watch"),
     ("etcdserverpb.Lease", plain(Need::Read), "LeaseGrant LeaseRevoke LeaseKeepAlive LeaseTimeToLive
         LeaseLeases"),
@@ -151,8 +151,6 @@ const METHODS: &[(&str, Rule, &str)] = &[
     ("v3electionpb.Election", plain(Need::Read), "Campaign Proclaim Leader Observe Resign"),
     ("etcdserverpb.Cluster", plain(Need::Any), "MemberList"),
     ("etcdserverpb.Maintenance", plain(Need::Any), "Status Alarm"),
-    ("etcdserverpb.Maintenance", plain(Need::Admin), "Defragment"),
-    ("etcdserverpb.Auth", plain(Need::Any), "AuthStatus Authenticate"),
 
     ("esker.Members", plain(Need::Any), "MemberStatus"),
     ("esker.Transport", plain(Need::Node), "Raft Snapshot"),

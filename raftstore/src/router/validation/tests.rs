@@ -4,7 +4,8 @@ use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::limits::MAX_EPOCH_JUMP;
 use esker_model::{Epoch, Peer, may_follow};
-use esker_raft::{Entry, GroupId, Message, Payload, PeerId, Stamp, Term};
+use esker_raft::{Entry, GroupId, Message, Payload, PeerId, SnapshotMeta, Stamp, Term};
+use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
 use esker_rpc::proto::esker::raft_message;
 use esker_rpc::proto::metapb;
 use proptest::prelude::*;
@@ -181,6 +182,77 @@ proptest! {
                     prop_assert!(Command::decode(command.clone()).is_ok());
                 }
             }
+        }
+    }
+}
+
+/// The message that begins a snapshot of `region`, with these bytes for its metadata.
+fn snapshot_head(region: &Region, data: Bytes) -> RaftMessage {
+    let configuration = crate::configuration(region);
+    let meta = Box::new(SnapshotMeta { index: LogIndex(9), term: Term(5), configuration });
+    let body = MessageBody::InstallSnapshot { meta, data };
+    let message =
+        Message { group: GroupId(7), from: PeerId(11), to: PeerId(12), term: Term(5), body };
+    let consensus =
+        Consensus { message, applied: LogIndex(0), creates: Some(region.range.clone()) };
+    let address =
+        Address { region: region.id, from: peer(11, 1), to: peer(12, 2), epoch: region.epoch };
+    address.with(Content::Consensus(Box::new(consensus)))
+}
+
+/// Bytes to put in the place of one: none, another, or several.
+type Edits = Vec<(prop::sample::Index, Vec<u8>)>;
+
+fn edits() -> impl Strategy<Value = Edits> {
+    let byte = prop_oneof![0..40u8, any::<u8>(), Just(0xFF)];
+    let bytes = prop_oneof![4 => prop::collection::vec(byte.clone(), 1), 1 => prop::collection::vec(byte, 0..11)];
+    prop::collection::vec((any::<prop::sample::Index>(), bytes), 1..4)
+}
+
+fn edited(bytes: &[u8], edits: Edits) -> Bytes {
+    let mut bytes = bytes.to_vec();
+    for (at, new) in edits {
+        let at = at.index(bytes.len());
+        drop(bytes.splice(at..=at, new));
+    }
+    bytes.into()
+}
+
+proptest! {
+    #[test]
+    fn a_snapshots_metadata_is_refused_or_describes_the_announced_region(
+        in_data in edits(), in_message in edits(),
+    ) {
+        let region = region(b"d", b"m", 3);
+        let data = SnapshotData { format: 1, region: Some((&region).into()), forgotten: 4, ..Default::default() };
+        let data = Bytes::from(prost::Message::encode_to_vec(&data));
+        let mut outer = snapshot_head(&region, data.clone());
+        prop_assert!(ValidatedMessage::check_snapshot(HERE, outer.clone()).is_ok());
+        inside(&mut outer).message = edited(&inside(&mut outer).message, in_message);
+        for message in [snapshot_head(&region, edited(&data, in_data)), outer] {
+            let Ok(arrived) = ValidatedMessage::check_snapshot(HERE, message) else { continue };
+            let Checked::Snapshot(_, found) = arrived.content else { panic!("it is no snapshot") };
+            prop_assert_eq!((found.id, &found.range, found.epoch), (region.id, &region.range, region.epoch));
+            prop_assert!(found.peer(PeerId(12)).is_some_and(|peer| peer.store == HERE));
+        }
+    }
+
+    #[test]
+    fn an_entrys_command_is_refused_or_reads_back_as_it_was_understood(edits in edits()) {
+        let (key, cf) = (Bytes::from_static(b"key"), Cf::Default);
+        let mutations = vec![
+            Mutation::Put { cf, key: key.clone(), value: Bytes::from_static(b"value") },
+            Mutation::Delete { cf, key: key.clone() },
+            Mutation::DeleteRange { cf, range: KeyRange::from(key) },
+        ];
+        let mut entry = entry(6, Epoch { conf_ver: 1, version: 3 }, mutations);
+        let Payload::Command(valid) = &entry.payload else { unreachable!("it is a command") };
+        let bytes = edited(valid, edits);
+        entry.payload = Payload::Command(bytes.clone());
+        let is_accepted = ValidatedMessage::check(HERE, append(5, vec![entry])).is_ok();
+        match Command::decode(bytes) {
+            Ok(command) => prop_assert_eq!(Command::decode(command.clone().encode()).ok(), Some(command)),
+            Err(error) => prop_assert!(!is_accepted, "apply would stop at it: {}", error),
         }
     }
 }
