@@ -204,6 +204,9 @@ pub static CATALOG: &[Family] = &[
     gauge("esker_tls_expiry_timestamp_seconds", "When the node's certificate or its CA expires.")
         .by(&[("certificate", &["node", "ca"])]),
     gauge("esker_tls_reload_failing", "1 while a changed TLS file cannot take effect."),
+    counter("esker_auth_denied_total", "Calls refused for their caller's rights.")
+        .by(&[("role", &["node", "admin", "client", "read-only", "monitor"])]),
+    counter("esker_audit_lines_lost_total", "Lines that could not be written to the audit log."),
     // Every placement member.
     counter("esker_placement_requests_total", "Requests that this placement member has completed.")
         .by(&[("method", &[])])
