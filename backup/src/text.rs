@@ -25,6 +25,7 @@ mod field;
 mod import;
 mod ingest;
 mod json;
+mod milestones;
 mod read;
 mod records;
 mod scope;

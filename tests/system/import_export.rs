@@ -12,6 +12,7 @@ use esker::{Cluster, ClusterOptions, KvClient, TxnClient};
 use serde_json::{Value, json};
 use tikv_client::{Config, RawClient};
 
+use crate::common::certs::{ADMIN, Certs};
 use crate::common::process::{ESKER, Finished, run, run_binary};
 
 struct Site {
@@ -224,4 +225,38 @@ async fn the_keys_of_a_keyspace_are_those_that_its_clients_see() {
     let finished = target.run(&["export", "--keyspace", "DEFAULT", "--prefix", "a "]).await;
     assert_eq!(finished.output, "{\"key\":\"a long key\",\"value\":\"2\"}\n");
     tokio::join!(source.cluster.stop(), target.cluster.stop());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_import_says_up_to_which_key_it_has_written() {
+    let site = Site::start().await;
+    site.kv.put("z", "raw").await.expect("a put");
+    // More than one batch lies before the key that is in use as a raw one.
+    let value = "v".repeat(1 << 20);
+    let file = site.file("large.csv", &format!("z,1\nb,{value}\na,{value}\n"));
+    let error = site.error(&["import", "--txn", &file]).await;
+    assert!(error.contains("the 2 pairs up to the key `b` were written"), "{error}");
+    let keys: Vec<Bytes> = site.txn_pairs().await.into_iter().map(|(key, _)| key).collect();
+    assert_eq!(keys, ["a", "b"]);
+    site.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_secure_cluster_is_filled_by_an_admin_and_copied_with_a_clients_certificate() {
+    let certs = Certs::new().await;
+    certs.client("app", &["--role", "client"]).await;
+    let (source, target) = tokio::join!(certs.embedded(1), Site::start());
+    let (address, file) = (source.placement_address(), target.file("pairs.csv", "a,1\n"));
+    for command in [&["import", &file][..], &["export"]] {
+        let refused = certs.command("app", address, command).await;
+        assert!(!refused.status.success() && refused.errors.contains("role"), "{refused:?}");
+        let allowed = certs.command(ADMIN, address, command).await;
+        assert!(allowed.status.success(), "{allowed:?}");
+    }
+    // That role is refused the bulk requests, which TiKV does not have.
+    let [ca, cert, key] = certs.files("app").map(|path| path.display().to_string());
+    let tls = ["--tikv-ca", &ca, "--tikv-cert", &cert, "--tikv-key", &key];
+    target.json(&[&["import", "--from-tikv", address][..], &tls].concat()).await;
+    assert_eq!(target.raw_pairs().await, pairs(&[("a", "1")]));
+    tokio::join!(source.stop(), target.cluster.stop());
 }

@@ -11,6 +11,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use super::field::Encoding;
+use super::milestones::Milestones;
 use super::scope::Scope;
 use super::write::Style;
 use super::{Format, Row, joined};
@@ -83,6 +84,7 @@ pub async fn export(
     }
     let scope = Scope::find(client.placement(), options.txn, options.keyspace.as_deref()).await?;
     let range = scope.bulk_range(&options.from, &options.to)?;
+    let bounds = scope.prefixed_bounds(&options.from, &options.to)?;
     let style = Style {
         format: options.format,
         delimiter: options.delimiter.unwrap_or(b','),
@@ -92,9 +94,11 @@ pub async fn export(
     };
     let (sender, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let writer = tokio::task::spawn_blocking(move || write_chunks(output, style, chunks));
-    options.progress.begin("exporting", None);
+    let milestones =
+        Milestones::begin("exporting", client.placement(), scope, bounds, &options.progress).await;
     let bulk = BulkClient::new(TxnClient::new(client.clone()));
-    let mut reader = Reader { bulk, scope, options, sender, counts: Exported::default() };
+    let mut reader =
+        Reader { bulk, scope, options, sender, milestones, counts: Exported::default() };
     let read =
         if options.txn { reader.read_txn(range).await } else { reader.read_raw(range).await };
     let Reader { counts, sender, .. } = reader;
@@ -123,6 +127,7 @@ struct Reader<'a> {
     scope: Scope,
     options: &'a ExportOptions,
     sender: mpsc::Sender<Vec<Row>>,
+    milestones: Milestones,
     counts: Exported,
 }
 
@@ -183,6 +188,9 @@ impl Reader<'_> {
         };
         let rows: Vec<Row> = entries.into_iter().filter_map(row).collect();
         let (pairs, bytes): (u64, u64) = (rows.len() as u64, rows.iter().map(Row::bytes).sum());
+        if let Some(last) = rows.last() {
+            self.milestones.reach(&last.key);
+        }
         self.counts.pairs += pairs;
         self.counts.bytes += bytes;
         self.options.progress.add(pairs, bytes);

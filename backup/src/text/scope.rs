@@ -88,6 +88,11 @@ impl Scope {
         if self.is_encoded() { memcomparable::encode(&prefixed) } else { prefixed }
     }
 
+    /// The form of a prefixed key that is compared with the bounds of regions.
+    pub fn routing_key(self, prefixed: Bytes) -> Bytes {
+        if self.is_txn { memcomparable::encode(&prefixed) } else { self.stored(prefixed) }
+    }
+
     /// A client's key as it is in a bulk request. The order of keys stays.
     pub fn bulk_key(self, key: Bytes) -> Bytes {
         self.stored(self.prefixed(key))

@@ -17,6 +17,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::field::now_s;
 use super::import::Imported;
 use super::ingest::{BATCH_BYTES, Ingester, REGION_BYTES};
+use super::milestones::Milestones;
 use super::scope::Scope;
 use super::{Row, with_outcome};
 use crate::{Error, ErrorKind, Progress, RateLimit, Result};
@@ -76,9 +77,8 @@ pub async fn import_from_tikv(
     let target = target.map_err(untouched)?;
     let source = Source::open(source, client, target, options).await.map_err(untouched)?;
     let mut ingester = Ingester::new(client, target, &options.rate_limit, &options.progress);
-    options.progress.begin("copying", None);
     let copied = tokio::select! {
-        copied = source.copy(&mut ingester) => copied,
+        copied = source.copy(&mut ingester, &options.progress) => copied,
         never = source.renew_safe_point() => match never {},
     };
     let advice = |written_up_to: Option<&Bytes>| {
@@ -188,7 +188,10 @@ impl Source {
         }
     }
 
-    async fn copy(&self, ingester: &mut Ingester) -> Result<()> {
+    async fn copy(&self, ingester: &mut Ingester, progress: &Progress) -> Result<()> {
+        let bounds = self.bounds.clone();
+        let mut milestones =
+            Milestones::begin("copying", &self.placement, self.scope, bounds, progress).await;
         let (mut cursor, mut limit) = (self.bounds.0.clone(), FIRST_SCAN_PAIRS);
         let mut unsplit_bytes = 0;
         loop {
@@ -213,6 +216,9 @@ impl Source {
             let fitting = BATCH_BYTES * pairs.len() as u64 / bytes.max(1);
             limit = fitting.clamp(1, MAX_SCAN_PAIRS.min(limit * 4).into()) as u32;
             let rows = self.rows(pairs).await?;
+            if let Some(last) = rows.last() {
+                milestones.reach(&last.key);
+            }
             unsplit_bytes += bytes;
             if let Some(first) = rows.first().filter(|_| unsplit_bytes > REGION_BYTES) {
                 ingester.split_at(vec![first.key.clone()]).await;
