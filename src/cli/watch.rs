@@ -1,26 +1,33 @@
 //! `esker watch`: the changes of a range of keys, one line each, until it is interrupted.
 
+mod view;
+
 use std::io::{BufWriter, Write};
 use std::time::Duration;
 
 use clap::Args;
 use esker_client::TxnClient;
-use esker_client::watch::{Change, ChangeKind, Event, Watch, WatchOptions};
+use esker_client::watch::{Event, Watch, WatchOptions};
 use esker_model::{KeyRange, Timestamp};
-use esker_rpc::convert::{bound, end_key};
+use esker_rpc::convert::bound;
 use futures_util::FutureExt;
-use serde_json::{Value, json};
+use tokio::sync::oneshot;
 
 use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::interrupt::Interrupt;
 use super::key::Text;
 use super::kv::KeyArguments;
-use super::number::whole;
+use super::number::{Moment, moment, whole};
 use super::output::note;
 
 /// How long the stores are given to learn that the watch has ended.
 const CLOSE_TIME: Duration = Duration::from_millis(20);
+
+/// How long the command may take to end after a signal.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
 /// Prints the changes of keys as they happen
 ///
@@ -34,7 +41,7 @@ const CLOSE_TIME: Duration = Duration::from_millis(20);
 /// each line is one object.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  esker watch --prefix user/\n  \
-                        esker watch --prefix user/ --since 470745613516800001 --ordered --json\n  \
+                        esker watch --prefix user/ --since -5m --ordered --json\n  \
                         esker watch --raw --from a --to m")]
 pub struct WatchArguments {
     #[command(flatten)]
@@ -42,9 +49,9 @@ pub struct WatchArguments {
     /// Watches the raw keys of `esker kv`, not those of `esker txn`
     #[arg(long, conflicts_with_all = ["since", "snapshot", "previous", "ordered"])]
     raw: bool,
-    /// Prints the commits after this timestamp, which must not be below the GC safe point
-    #[arg(long, value_name = "TS", allow_negative_numbers = true, value_parser = whole(0, u64::MAX))]
-    since: Option<u64>,
+    /// Prints the commits after a timestamp, or after a time before now such as -5m [default: now]
+    #[arg(long, value_name = "TIMESTAMP", allow_hyphen_values = true, value_parser = moment)]
+    since: Option<Moment>,
     /// Prints the pairs that exist at the start first
     #[arg(long)]
     snapshot: bool,
@@ -70,10 +77,18 @@ impl WatchArguments {
         let range = KeyRange::new(from.clone(), bound(to.clone()));
         let range = range.map_err(|_| CliError::EmptyRange { from: Text(from), to: Text(to) })?;
         let mut interrupt = Interrupt::listen().map_err(|error| CliError::Server(error.into()))?;
-        let mut out = BufWriter::new(std::io::stdout());
+        let (stop, stopped) = oneshot::channel();
+        tokio::spawn(async move {
+            interrupt.recv().await;
+            let _ = stop.send(());
+            // The command is still there if it is blocked on a pipe that nobody reads.
+            tokio::time::sleep(STOP_TIMEOUT).await;
+            std::process::exit(0);
+        });
+        let mut out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, std::io::stdout());
         let ended = tokio::select! {
             ended = self.print_events(range, &mut out) => ended,
-            _ = interrupt.recv() => Ok(()),
+            _ = stopped => Ok(()),
         };
         // The watch closes its sessions in the background. Otherwise they would last for some seconds.
         tokio::time::sleep(CLOSE_TIME).await;
@@ -86,14 +101,21 @@ impl WatchArguments {
         if self.raw {
             return Ok(kv.watch_with(range, options.snapshot(!self.changes_only)).await?);
         }
-        if let Some(since) = self.since {
-            options = options.since(Timestamp(since));
+        let client = TxnClient::new(kv);
+        match self.since {
+            Some(Moment::At(at)) => options = options.since(at),
+            Some(Moment::Ago(ago)) => {
+                let ago_ms = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
+                let now_ms = client.timestamp().await?.physical();
+                options = options.since(Timestamp::new(now_ms.saturating_sub(ago_ms), 0));
+            }
+            None => {}
         }
         let options = options
             .snapshot(self.snapshot)
             .previous_values(self.previous)
             .commit_order(self.ordered);
-        Ok(TxnClient::new(kv).watch_with(range, options).await?)
+        Ok(client.watch_with(range, options).await?)
     }
 
     async fn print_events(&self, range: KeyRange, out: &mut impl Write) -> Result<(), CliError> {
@@ -114,78 +136,13 @@ impl WatchArguments {
                 _ => 0,
             });
             let written = if self.cluster.json {
-                writeln!(out, "{}", self.json(&event))
+                view::write_json(out, &event)
             } else {
-                lines(&event).iter().try_for_each(|line| writeln!(out, "{line}"))
+                view::write_rows(out, &event)
             };
             written.map_err(CliError::Output)?;
         }
         Ok(())
-    }
-
-    fn json(&self, event: &Event) -> Value {
-        let of_range = |what: &str, range: &KeyRange| json!({ "event": what, "from": Text(range.start().clone()), "to": Text(end_key(range)) });
-        let of_change = |change: &Change| {
-            let (key, value) = (Text(change.key.clone()), change.value.clone().map(Text));
-            let mut object = json!({ "event": name(change.kind), "key": key, "value": value });
-            if self.raw {
-                object["expires_at"] = json!(change.expires_at);
-            } else {
-                object["start_ts"] = json!(change.start_ts.map(|at| at.0));
-                object["commit_ts"] = json!(change.commit_ts.map(|at| at.0));
-            }
-            if self.previous {
-                object["previous"] = json!(change.previous.clone().map(Text));
-            }
-            object
-        };
-        match event {
-            Event::Change(change) => of_change(change),
-            Event::Transaction(commit) => json!({
-                "event": "transaction",
-                "start_ts": commit.start_ts.0,
-                "commit_ts": commit.commit_ts.0,
-                "changes": commit.changes.iter().map(of_change).collect::<Vec<_>>(),
-            }),
-            Event::Resolved(at) => json!({ "event": "resolved", "resolved_ts": at.0 }),
-            Event::RangeDeleted(range) => of_range("delete-range", range),
-            Event::Gap(range) => of_range("gap", range),
-            Event::Synced => json!({ "event": "synced" }),
-            _ => json!({ "event": "unknown" }),
-        }
-    }
-}
-
-/// An event as rows, whose cells are two spaces apart.
-fn lines(event: &Event) -> Vec<String> {
-    let row = |what: &str, cells: Vec<String>| {
-        format!("{what:<12}  {}", cells.join("  ")).trim_end().to_owned()
-    };
-    let range_row = |what: &str, range: &KeyRange| {
-        row(what, vec![Text(range.start().clone()).bound(), Text(end_key(range)).bound()])
-    };
-    let change_row = |change: &Change| {
-        let mut cells: Vec<String> = change.commit_ts.iter().map(|at| at.0.to_string()).collect();
-        cells.push(Text(change.key.clone()).cell());
-        cells.extend(change.value.clone().map(|value| Text(value).bound()));
-        cells.extend(change.previous.clone().map(|value| format!("was {}", Text(value).bound())));
-        row(name(change.kind), cells)
-    };
-    match event {
-        Event::Change(change) => vec![change_row(change)],
-        Event::Transaction(commit) => {
-            let cells =
-                vec![commit.commit_ts.0.to_string(), format!("started {}", commit.start_ts.0)];
-            [row("transaction", cells)]
-                .into_iter()
-                .chain(commit.changes.iter().map(change_row))
-                .collect()
-        }
-        Event::Resolved(at) => vec![row("resolved", vec![at.0.to_string()])],
-        Event::RangeDeleted(range) => vec![range_row("delete-range", range)],
-        Event::Gap(range) => vec![range_row("gap", range)],
-        Event::Synced => vec![row("synced", Vec::new())],
-        _ => Vec::new(),
     }
 }
 
@@ -198,14 +155,4 @@ async fn next_event(watch: &mut Watch, out: &mut impl Write) -> Result<Event, Cl
     }
     out.flush().map_err(CliError::Output)?;
     Ok(watch.next().await?)
-}
-
-fn name(kind: ChangeKind) -> &'static str {
-    match kind {
-        ChangeKind::Existing => "existing",
-        ChangeKind::Put => "put",
-        ChangeKind::Delete => "delete",
-        ChangeKind::Expire => "expire",
-        _ => "unknown",
-    }
 }

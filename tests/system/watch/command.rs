@@ -28,17 +28,26 @@ async fn it_prints_commits_as_rows_or_as_json() {
 
     let objects = watch(&["--since", &since, "--ordered", "--limit", "1", "--json"]).await;
     let line = objects.output.lines().find(is_event).expect("a transaction is printed");
-    let change = |event: &str, key: &str, value: Value| json!({ "event": event, "key": key, "value": value, "start_ts": start_ts, "commit_ts": at });
-    let changes = [change("delete", "k/a", Value::Null), change("put", "k/b", json!("\\xFF"))];
-    let expected = json!({ "event": "transaction", "start_ts": start_ts, "commit_ts": at, "changes": changes });
+    let with_times = |mut object: Value| {
+        for (name, ts) in [("start_ts", start_ts), ("commit_ts", at)] {
+            object[name] = json!(ts);
+            object[format!("{name}_text")] = json!(ts.to_string());
+        }
+        object
+    };
+    let changes = [
+        with_times(json!({ "event": "delete", "key": "k/a", "value": null })),
+        with_times(json!({ "event": "put", "key": "k/b", "value": "\\xFF" })),
+    ];
+    let expected = with_times(json!({ "event": "transaction", "changes": changes }));
     assert_eq!(serde_json::from_str::<Value>(line).unwrap(), expected);
 
-    let future = watch(&["--since", &u64::MAX.to_string()]).await;
+    let future = watch(&["--since", &(at + (3_600_000 << 18)).to_string()]).await;
     assert!(
         future.status.code() == Some(1) && future.errors.contains("in the future"),
         "{future:?}"
     );
-    assert_eq!(watch(&["--raw", "--since", "1"]).await.status.code(), Some(2));
+    assert_eq!(watch(&["--raw", "--since", "-1s"]).await.status.code(), Some(2));
     cluster.stop().await;
 }
 
