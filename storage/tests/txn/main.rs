@@ -5,6 +5,7 @@
 
 mod bad_input;
 mod bugs;
+mod bulk;
 mod commit_and_resolve;
 mod faults;
 mod gc;

@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 use esker_model::{LogIndex, Region};
 use esker_raftstore::RegionStatus;
+use esker_rpc::proto::bulkpb::{
+    ExportResponse, IngestResponse, RawExportResponse, RawIngestResponse, RawPinResponse,
+};
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::{Caller, Procedure, Reply, Request, ScanQuirk, StoreService};
@@ -53,6 +56,7 @@ has_errors! {
         => |it| it.errors.clone();
     RawPutResponse RawGetResponse RawCasResponse DeleteRangeResponse UnsafeDestroyRangeResponse
     RawBatchPutResponse RawDeleteResponse RawBatchDeleteResponse
+    ExportResponse IngestResponse RawExportResponse RawIngestResponse RawPinResponse
     MvccGetByKeyResponse MvccGetByStartTsResponse GetLockWaitInfoResponse => |it| message(&it.error);
     ReadIndexResponse StoreSafeTsResponse RawScanResponse => |_it| Vec::new();
 }
