@@ -46,6 +46,7 @@ mod tikv_txn;
 mod tls;
 mod txn;
 mod upgrade;
+mod watch;
 
 /// The allocator of `esker`, with its settings, so that an embedded node takes the same memory.
 #[global_allocator]
