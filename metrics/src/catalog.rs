@@ -279,6 +279,8 @@ pub static CATALOG: &[Family] = &[
     .sampled(),
     gauge("esker_gc_lag_seconds", "How far the safe point is behind what the life time allows.")
         .sampled(),
+    gauge("esker_backup_age_seconds", "Age of the snapshot of the last complete backup.").sampled(),
+    gauge("esker_restores_unfinished", "Restores that are running or were interrupted.").sampled(),
     // The node and its process.
     gauge("esker_build_info", "Always 1; the labels name the version and commit.").sampled(),
     gauge("esker_node_ready", "1 while /readyz reports the node as ready.").sampled(),

@@ -165,6 +165,13 @@ groups:
         annotations:
           summary: The safe point of {{ $labels.job }} is {{ $value | humanizeDuration }} behind.
           description: '`esker gc --show` names what holds it back.'
+      - alert: EskerBackupOld
+        expr: max by (job) (esker_backup_age_seconds) > 93600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old.
+          description: '`esker status` names its location. Check the job that runs `esker backup create`.'
       - alert: EskerOldLock
         expr: max by (job) (esker_txn_oldest_lock_age_seconds) > 3600
         for: 10m

@@ -10,6 +10,7 @@ mod access;
 mod api;
 mod bad_input;
 mod baselines;
+mod bulk;
 mod certs;
 mod cli;
 mod connection_limits;
