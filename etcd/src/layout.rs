@@ -59,11 +59,15 @@ pub struct Head {
     /// The size of the largest row that was ever written. It bounds the size of a scan's response.
     #[prost(uint64, tag = "4")]
     pub max_row_bytes: u64,
+    /// The cluster whose sequencer wrote it. After a restore it is another one.
+    #[prost(fixed64, tag = "5")]
+    pub cluster: u64,
 }
 
 impl Head {
     /// The head of a store that was never written.
-    pub const EMPTY: Head = Head { format: FORMAT, revision: 1, compacted: -1, max_row_bytes: 0 };
+    pub const EMPTY: Head =
+        Head { format: FORMAT, revision: 1, compacted: -1, max_row_bytes: 0, cluster: 0 };
 
     pub fn read(row: &Row) -> Result<Head> {
         let head: Head = decode(row)?;

@@ -29,6 +29,8 @@ mod server;
 mod span;
 mod state;
 mod storage;
+#[cfg(test)]
+mod tests;
 mod view;
 mod watch;
 

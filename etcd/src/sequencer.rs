@@ -61,6 +61,11 @@ pub trait Term: Send + Sync {
     /// Completes when the term is over.
     async fn ended(&self);
 
+    fn cluster(&self) -> u64;
+
+    /// Whether the cluster is marked by a restore that has not finished.
+    async fn is_restoring(&self) -> bool;
+
     /// The pairs that placement kept for etcd's clients before the keyspace was in use.
     async fn earlier_pairs(&self) -> Vec<KeyValue>;
 }

@@ -224,6 +224,10 @@ impl<'a> Batch<'a> {
         }
     }
 
+    pub fn set_cluster(&mut self, cluster: u64) {
+        self.view.head.cluster = cluster;
+    }
+
     /// Adds the log and the head. With `is_forced`, the head is written even if nothing has changed.
     pub fn finish(mut self, is_forced: bool) -> Effects {
         for (row, content) in log::records(&self.changes) {

@@ -70,6 +70,7 @@ pub async fn start(
     let at = storage.begin().await?.start();
     let stored = storage.get(at, vec![layout::head_row()]).await?.pop();
     let head = stored.as_ref().map(Head::read).transpose()?;
+    check_restore(&*term, &head.unwrap_or(Head::EMPTY)).await?;
     let (sender, queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
     let sequencer = Arc::new(Sequencer {
         state: Mutex::new(State::new(head.unwrap_or(Head::EMPTY), at, &quotas)),
@@ -90,6 +91,14 @@ pub async fn start(
         sequencer.load_leases().await?;
     }
     Ok((sequencer, task))
+}
+
+/// A restore writes rows in any order, so a keyspace that this cluster has not used may be incomplete.
+async fn check_restore(term: &dyn Term, head: &Head) -> Result<()> {
+    if head.cluster != term.cluster() && term.is_restoring().await {
+        return Err(Error::Storage("a restore has not finished".to_owned()));
+    }
+    Ok(())
 }
 
 impl Task {
@@ -135,6 +144,8 @@ impl Task {
     /// Writes the head, which fences every earlier sequencer.
     async fn claim(&mut self) -> Result<()> {
         let sequencer = Arc::clone(&self.sequencer);
+        let head = sequencer.state.lock().head;
+        check_restore(&*sequencer.term, &head).await?;
         sequencer.storage.reserve().await?;
         let commit = sequencer.storage.begin().await?;
         let view = sequencer.checked_view(commit.start(), &[]).await?;
@@ -143,6 +154,7 @@ impl Task {
         if *sequencer.phase.borrow() == Phase::Unclaimed {
             batch.import(sequencer.term.earlier_pairs().await);
         }
+        batch.set_cluster(sequencer.term.cluster());
         let mut effects = batch.finish(true);
         sequencer.confirm().await?;
         let at = commit.commit(std::mem::take(&mut effects.writes)).await?;

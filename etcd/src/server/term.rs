@@ -36,6 +36,14 @@ impl Term for LeaderState {
         LeaderState::ended(self).await;
     }
 
+    fn cluster(&self) -> u64 {
+        self.cluster_id
+    }
+
+    async fn is_restoring(&self) -> bool {
+        !self.facts.lock().await.backup.restores().is_empty()
+    }
+
     async fn earlier_pairs(&self) -> Vec<KeyValue> {
         let pairs = self.etcd.lock().await;
         let movable =

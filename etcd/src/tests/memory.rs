@@ -1,0 +1,154 @@
+//! Rows in memory, with snapshots and write conflicts as the stores have them, and with faults.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tonic::async_trait;
+
+use crate::error::{Error, Result};
+use crate::layout::Row;
+use crate::storage::{Commit, Scan, Storage, Writes};
+
+/// What happens to the next commit.
+pub enum Fault {
+    /// It is applied, and its response is lost.
+    LoseResponse,
+    /// It arrives when the sender is dropped.
+    Delay(oneshot::Receiver<()>),
+}
+
+type Versions = Vec<(Timestamp, Option<Bytes>)>;
+
+pub struct Inner {
+    rows: BTreeMap<Bytes, Versions>,
+    began: Instant,
+    last: Timestamp,
+    pub fault: Option<Fault>,
+    pub rows_scanned: usize,
+    pub commits: usize,
+}
+
+#[derive(Clone)]
+pub struct Memory(Arc<Mutex<Inner>>);
+
+fn visible(row: &Bytes, versions: &Versions, at: Timestamp) -> Option<Row> {
+    let (_, content) = versions.iter().rfind(|(committed, _)| *committed <= at)?;
+    Some((row.clone(), content.clone()?))
+}
+
+impl Inner {
+    fn timestamp(&mut self) -> Timestamp {
+        self.last =
+            self.last.next().max(Timestamp::new(self.began.elapsed().as_millis() as u64, 0));
+        self.last
+    }
+
+    pub fn write(&mut self, writes: Writes) -> Timestamp {
+        let at = self.timestamp();
+        writes
+            .into_iter()
+            .for_each(|(row, content)| self.rows.entry(row).or_default().push((at, content)));
+        at
+    }
+
+    /// The rows that exist now.
+    pub fn current(&self) -> Vec<Row> {
+        self.rows.iter().filter_map(|(row, versions)| visible(row, versions, self.last)).collect()
+    }
+}
+
+impl Memory {
+    pub fn new() -> Memory {
+        let (rows, last, fault, rows_scanned, commits) = Default::default();
+        Memory(Arc::new(Mutex::new(Inner {
+            rows,
+            began: Instant::now(),
+            last,
+            fault,
+            rows_scanned,
+            commits,
+        })))
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock()
+    }
+}
+
+#[async_trait]
+impl Storage for Memory {
+    async fn get(&self, at: Timestamp, rows: Vec<Bytes>) -> Result<Vec<Row>> {
+        tokio::task::yield_now().await;
+        let inner = self.lock();
+        Ok(rows.iter().filter_map(|row| visible(row, inner.rows.get(row)?, at)).collect())
+    }
+
+    async fn scan(
+        &self,
+        at: Timestamp,
+        rows: Range<Bytes>,
+        scan: Scan,
+        limit: u32,
+    ) -> Result<Vec<Row>> {
+        tokio::task::yield_now().await;
+        let (mut inner, limit) = (self.lock(), limit as usize);
+        let found = inner.rows.range(rows).filter_map(|(row, versions)| visible(row, versions, at));
+        let found: Vec<Row> = match scan {
+            Scan::Ascending => found.take(limit).collect(),
+            Scan::Descending => found.rev().take(limit).collect(),
+            Scan::Keys => found.take(limit).map(|(row, _)| (row, Bytes::new())).collect(),
+        };
+        inner.rows_scanned += found.len();
+        Ok(found)
+    }
+
+    async fn begin(&self) -> Result<Box<dyn Commit>> {
+        let start = self.lock().timestamp();
+        Ok(Box::new(Begun { memory: self.clone(), start }))
+    }
+
+    async fn reserve(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
+struct Begun {
+    memory: Memory,
+    start: Timestamp,
+}
+
+#[async_trait]
+impl Commit for Begun {
+    fn start(&self) -> Timestamp {
+        self.start
+    }
+
+    async fn commit(self: Box<Self>, writes: Writes) -> Result<Timestamp> {
+        let fault = self.memory.lock().fault.take();
+        let is_lost = matches!(fault, Some(Fault::LoseResponse));
+        match fault {
+            Some(Fault::Delay(arrival)) => _ = arrival.await,
+            _ => tokio::task::yield_now().await,
+        }
+        let mut inner = self.memory.lock();
+        let is_newer = |row: &Bytes| {
+            inner
+                .rows
+                .get(row)
+                .and_then(|versions| versions.last())
+                .is_some_and(|(at, _)| *at > self.start)
+        };
+        if writes.keys().any(is_newer) {
+            return Err(Error::Storage("a write conflict".to_owned()));
+        }
+        inner.commits += 1;
+        let at = inner.write(writes);
+        if is_lost { Err(Error::OutcomeUnknown("the response is lost".to_owned())) } else { Ok(at) }
+    }
+}
