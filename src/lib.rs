@@ -7,6 +7,7 @@
 //! | run a whole cluster in this process, for tests and for a first look | [`Cluster`] |
 //! | read and write keys | [`KvClient`], from [`Node::client`] or [`Cluster::client`] |
 //! | read and write keys in transactions | [`TxnClient`], from [`Node::txn_client`] or [`Cluster::txn_client`] |
+//! | take locks and elect leaders, with fencing tokens | `concurrency`, behind the feature `etcd` |
 //! | look up regions and stores, take ids and timestamps | [`PlacementClient`], from [`Node::placement`] |
 //! | split regions, move their leaders, change the placement members | [`AdminClient`] |
 //! | reach a cluster that runs elsewhere | [`PlacementClient::connect`], and a client made of it |
@@ -114,6 +115,10 @@ pub use esker_client::{
     AdminClient, ClientError, KvClient, PlacementClient, Snapshot, Transaction, TxnClient,
     TxnOptions,
 };
+/// Behind the feature `etcd`.
+#[cfg(feature = "etcd")]
+#[doc(inline)]
+pub use esker_etcd::concurrency;
 /// The types that stores, placement and clients share, such as regions and ids. It is the crate
 /// `esker_model`.
 #[doc(inline)]

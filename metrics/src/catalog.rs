@@ -281,6 +281,12 @@ pub static CATALOG: &[Family] = &[
         .sampled(),
     gauge("esker_backup_age_seconds", "Age of the snapshot of the last complete backup.").sampled(),
     gauge("esker_restores_unfinished", "Restores that are running or were interrupted.").sampled(),
+    // etcd's API.
+    counter("esker_etcd_requests_total", "Calls that etcd's clients have made to this member."),
+    counter("esker_etcd_batches_total", "Batches that this member's sequencer has committed."),
+    gauge("esker_etcd_revision", "The current revision; 0 without a sequencer."),
+    gauge("esker_etcd_leases", "Leases that the sequencer holds."),
+    gauge("esker_etcd_watches", "Watches that the sequencer serves."),
     // The node and its process.
     gauge("esker_build_info", "Always 1; the labels name the version and commit.").sampled(),
     gauge("esker_node_ready", "1 while /readyz reports the node as ready.").sampled(),

@@ -36,6 +36,7 @@ use super::address::{self, Address};
 use super::config::Machine;
 use super::descriptors::{self, Share};
 use super::directory::ClusterDirectory;
+use super::etcd::Etcd;
 use super::migration::{self, Folder};
 use super::probes::ProbePort;
 use super::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption, critical_task};
@@ -101,6 +102,8 @@ struct Starting {
     oracle: Option<Arc<dyn LocalOracle>>,
     /// For the console, which serves before placement is found.
     client: Arc<OnceLock<PlacementClient>>,
+    /// Its task starts last, when the store can be called directly.
+    etcd: Option<Etcd>,
 }
 
 /// The timestamps of this node's placement member.
@@ -213,6 +216,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         member: SharedMember::default(),
         oracle: None,
         client: Arc::default(),
+        etcd: None,
     };
     if let Some(probes) = probes {
         let serving = probes.serve(starting.monitor.clone(), starting.shutdown.subscribe());
@@ -273,6 +277,10 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     }
     if let Some(error) = &node.store_failure {
         tracing::error!("only the placement member of this node runs, not its store: {error}");
+    }
+    if let Some(etcd) = starting.etcd.take() {
+        let client = node.txn_client().await?;
+        node.tasks.extend(etcd.start(client));
     }
     Ok(node)
 }
@@ -481,12 +489,14 @@ fn serve(
             starting.health.clone(),
         ))));
         let clock = Arc::new(SystemClock::new());
-        let placement = PlacementServer::new(placement, state as Arc<dyn ReplicatedState>, clock);
-        routes = routes
+        let state = state as Arc<dyn ReplicatedState>;
+        let placement = PlacementServer::new(placement, state.clone(), clock);
+        let (with_etcd, etcd) =
+            Etcd::serve(routes, &placement, state, starting.dialer.clone(), config);
+        starting.etcd = Some(etcd);
+        routes = with_etcd
             .add_service(placement.pd_service())
             .add_service(placement.keyspace_service())
-            .add_service(placement.etcd_kv_service())
-            .add_service(placement.etcd_cluster_service())
             .add_service(placement.meta_storage_service())
             .add_service(placement.members_service())
             .add_service(placement.upgrade_service())

@@ -17,6 +17,7 @@ mod connection_limits;
 mod consistency_check;
 mod data_loss;
 mod embedding;
+mod etcd;
 mod fault_isolation;
 mod first_release;
 mod formats;
