@@ -12,6 +12,8 @@
 //!
 //! Without the feature `tls` the types exist, and [`Tls::load`] fails.
 
+#![cfg_attr(not(feature = "tls"), allow(dead_code))]
+
 #[cfg(not(feature = "tls"))]
 mod absent;
 mod certificate;

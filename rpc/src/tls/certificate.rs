@@ -3,8 +3,6 @@
 use std::net::IpAddr;
 use std::time::SystemTime;
 
-use crate::channel::host;
-
 /// The fields of a certificate that identify its holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -13,16 +11,10 @@ pub struct Certificate {
     pub subject: String,
     /// The subject of the CA that signed it.
     pub issuer: String,
-    /// `None` unless the subject has exactly one.
-    pub common_name: Option<String>,
-    /// The organizational units of the subject.
-    pub units: Vec<String>,
     /// The subject alternative names that are host names.
     pub dns_names: Vec<String>,
     /// Those that are IP addresses.
     pub ip_addresses: Vec<IpAddr>,
-    /// Those that are URIs.
-    pub uris: Vec<String>,
     /// In lower-case hexadecimal, two digits a byte.
     pub serial: String,
     /// The start of its validity.
@@ -36,22 +28,6 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Whether a subject alternative name covers the host of `address` (`host` or `host:port`). A
-    /// wildcard stands for one label.
-    pub fn is_valid_for(&self, address: &str) -> bool {
-        let host = host(address);
-        if let Ok(ip) = host.parse::<IpAddr>() {
-            return self.ip_addresses.contains(&ip);
-        }
-        let host = host.strip_suffix('.').unwrap_or(host);
-        self.dns_names.iter().any(|name| match name.strip_prefix("*.") {
-            Some(domain) => host.split_once('.').is_some_and(|(label, parent)| {
-                !label.is_empty() && parent.eq_ignore_ascii_case(domain)
-            }),
-            None => name.eq_ignore_ascii_case(host),
-        })
-    }
-
     /// The host names and IP addresses that it is valid for.
     pub fn hosts(&self) -> Vec<String> {
         let names = self.dns_names.iter().map(|name| name.escape_debug().to_string());

@@ -1,7 +1,5 @@
 //! Where certificates, keys and revocation lists come from: files or bytes.
 
-#![cfg_attr(not(feature = "tls"), allow(dead_code))]
-
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::prelude::{
-    ASN1Time, AttributeTypeAndValue, CertificateRevocationList, FromDer, GeneralName,
-    ParsedExtension, X509Certificate, X509Extension, X509Name,
+    ASN1Time, CertificateRevocationList, FromDer, GeneralName, ParsedExtension, X509Certificate,
+    X509Extension, X509Name,
 };
 
 use super::{Certificate, TlsError};
@@ -57,16 +57,11 @@ impl Parsed {
     pub(super) fn new(der: &[u8]) -> Result<Parsed, String> {
         let (_, x509) = X509Certificate::from_der(der)
             .map_err(|error| format!("is no X.509 certificate ({error})"))?;
-        let text = |value: &AttributeTypeAndValue<'_>| value.as_str().ok().map(str::to_owned);
-        let common_names: Vec<_> = x509.subject().iter_common_name().map(text).collect();
         let mut certificate = Certificate {
             subject: printable(x509.subject()),
             issuer: printable(x509.issuer()),
-            common_name: <[_; 1]>::try_from(common_names).ok().and_then(|[name]| name),
-            units: x509.subject().iter_organizational_unit().filter_map(text).collect(),
             dns_names: Vec::new(),
             ip_addresses: Vec::new(),
-            uris: Vec::new(),
             serial: serial(x509.raw_serial()),
             not_before: time(x509.validity().not_before),
             not_after: time(x509.validity().not_after),
@@ -110,7 +105,6 @@ impl Certificate {
     fn add_name(&mut self, name: &GeneralName<'_>) {
         match *name {
             GeneralName::DNSName(name) => self.dns_names.push(name.to_owned()),
-            GeneralName::URI(uri) => self.uris.push(uri.to_owned()),
             GeneralName::IPAddress(bytes) => {
                 let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
                 let ip = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
