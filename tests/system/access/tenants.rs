@@ -1,7 +1,7 @@
 //! Clients that are confined to a prefix or a keyspace.
 
 use bytes::Bytes;
-use esker_client::{Pair, TxnClient};
+use esker_client::TxnClient;
 use esker_rpc::boundaries::region_error;
 use esker_rpc::proto::etcdserverpb::kv_client::KvClient as EtcdClient;
 use esker_rpc::proto::kvrpcpb::*;
@@ -182,7 +182,8 @@ async fn an_open_scan_ends_with_the_prefix_across_any_regions() {
         raw.put(format!("{key}r"), "v").await.expect("a write");
         txns.put(format!("{key}t"), "v").await.expect("a transaction");
     }
-    let keys = |pairs: Vec<Pair>| pairs.into_iter().map(|(key, _)| key).collect::<Vec<_>>();
+    let keys =
+        |pairs: Vec<(Bytes, Bytes)>| pairs.into_iter().map(|(key, _)| key).collect::<Vec<_>>();
     for splits in [&[][..], &["c", "m/3", "p"], &["m/", "m0"]] {
         if !splits.is_empty() {
             secure
