@@ -138,7 +138,7 @@ pub struct Destroyed {
     /// It happened at or before this one.
     #[serde(with = "timestamp")]
     pub ended: Timestamp,
-    /// No version that it removed is newer.
+    /// No version that it removed was committed between this timestamp and `began`.
     #[serde(with = "timestamp")]
     pub newest_lost: Timestamp,
 }

@@ -51,6 +51,8 @@ mod restore;
 mod scan;
 mod scope;
 mod tasks;
+#[cfg(test)]
+mod tests;
 pub mod text;
 mod time;
 mod verify;

@@ -1,0 +1,99 @@
+//! Pruning removes what is old, and nothing that a remaining backup needs.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use esker_client::ErrorKind;
+
+use super::*;
+use crate::format::PRUNED;
+use crate::{PruneOptions, prune};
+
+async fn removed(bucket: &Bucket, options: PruneOptions) -> Result<Vec<String>> {
+    let pruned = prune(&bucket.location, &options).await?;
+    Ok(pruned.removed.iter().map(|backup| backup.id().to_owned()).collect())
+}
+
+fn keep(count: usize) -> PruneOptions {
+    PruneOptions { keep: Some(count), ..PruneOptions::default() }
+}
+
+fn only(ids: &[&String]) -> PruneOptions {
+    PruneOptions { ids: ids.iter().map(|id| id.to_string()).collect(), ..PruneOptions::default() }
+}
+
+#[tokio::test]
+async fn a_chain_stays_until_none_of_its_backups_is_kept() {
+    let bucket = Bucket::new();
+    let first = bucket.add(1, None).await;
+    let second = bucket.add(2, Some(&first)).await;
+    let third = bucket.add(3, None).await;
+    let fourth = bucket.add(4, Some(&third)).await;
+    let files = bucket.files().await;
+
+    assert!(removed(&bucket, keep(3)).await.expect("it prunes").is_empty());
+    let dry_run = PruneOptions { dry_run: true, ..keep(1) };
+    assert_eq!(removed(&bucket, dry_run).await.expect("it plans").len(), 2);
+    let error = removed(&bucket, only(&[&third])).await.expect_err("it is needed");
+    assert!(error.to_string().contains(&format!("{fourth} builds on {third}")), "{error}");
+    assert_eq!(bucket.files().await, files);
+
+    let pruned = prune(&bucket.location, &keep(1)).await.expect("it prunes");
+    assert_eq!(
+        (pruned.kept, pruned.needed),
+        (vec![third.clone(), fourth.clone()], vec![third.clone()])
+    );
+    let left = bucket.files().await;
+    assert!(left.iter().all(|file| !file.starts_with(&first) && !file.starts_with(&second)));
+    verify(&bucket.location, None, &Progress::new()).await.expect("the others are whole");
+    removed(&bucket, only(&[&third, &fourth])).await.expect("both go");
+    assert!(bucket.files().await.is_empty());
+}
+
+#[tokio::test]
+async fn the_newest_backup_stays_however_old_it_is() {
+    let (bucket, hour) = (Bucket::new(), Duration::from_secs(3_600));
+    let ago = |hours: u32| {
+        let then =
+            (SystemTime::now() - hour * hours).duration_since(UNIX_EPOCH).expect("after 1970");
+        Timestamp::new(then.as_millis() as u64, 0).0
+    };
+    let ids = [bucket.add(ago(9), None).await, bucket.add(ago(5), None).await];
+    bucket.add(ago(3), None).await;
+    let keep_for = |time| PruneOptions { keep_for: Some(time), ..PruneOptions::default() };
+    assert!(removed(&bucket, PruneOptions::default()).await.expect("it prunes").is_empty());
+    assert_eq!(removed(&bucket, keep_for(hour * 6)).await.expect("it prunes"), ids[..1]);
+    assert_eq!(removed(&bucket, keep_for(hour)).await.expect("it prunes"), ids[1..]);
+}
+
+#[tokio::test]
+async fn a_running_increment_keeps_its_parent() {
+    let bucket = Bucket::new();
+    let parent = bucket.add(1, None).await;
+    let running = bucket.begin(2, Some(&parent)).await;
+    bucket.add(3, None).await;
+    assert!(removed(&bucket, keep(1)).await.expect("it prunes").is_empty());
+    let options = PruneOptions { incomplete: true, ..keep(1) };
+    assert_eq!(removed(&bucket, options).await.expect("it prunes"), [parent, running]);
+}
+
+#[tokio::test]
+async fn an_unreadable_backup_protects_all_earlier_ones() {
+    let bucket = Bucket::new();
+    let first = bucket.add(1, None).await;
+    let unreadable = bucket.add(2, Some(&first)).await;
+    bucket.add(3, None).await;
+    bucket.replace(&format!("{unreadable}/{MANIFEST}"), "{").await;
+    assert_eq!(removed(&bucket, keep(1)).await.expect_err("it refuses").kind(), ErrorKind::Refused);
+    removed(&bucket, only(&[&unreadable])).await.expect("it goes");
+    assert_eq!(removed(&bucket, keep(1)).await.expect("it prunes"), [first]);
+}
+
+#[tokio::test]
+async fn an_interrupted_removal_is_incomplete_and_the_next_prune_ends_it() {
+    let bucket = Bucket::new();
+    let id = bucket.add(1, None).await;
+    bucket.replace(&format!("{id}/{PRUNED}"), "").await;
+    assert_eq!(bucket.states().await, [State::Incomplete]);
+    assert_eq!(removed(&bucket, keep(1)).await.expect("it prunes"), [id]);
+    assert!(bucket.files().await.is_empty());
+}

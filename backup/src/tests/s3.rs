@@ -1,0 +1,99 @@
+//! An S3 server that throttles, fails or refuses, played by a listener on loopback. `tests/backup/run.sh`
+//! runs a real one.
+
+use esker_client::ErrorKind;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::{S3Keys, S3Options};
+
+const SECRET: &str = "not-a-real-secret";
+
+fn options(endpoint: &str) -> S3Options {
+    let (endpoint, keys) = (Some(endpoint.to_owned()), Some(S3Keys::new("test", SECRET)));
+    S3Options { endpoint, keys, ..S3Options::default() }
+}
+
+/// Writes an empty file to a server that sends these statuses and error codes, one to each request.
+async fn write_to(responses: &'static [(&'static str, &'static str)]) -> Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback has a free port");
+    let endpoint = format!("http://{}", listener.local_addr().expect("it is bound"));
+    let server = tokio::spawn(async move {
+        for (status, code) in responses {
+            let (mut stream, _) = listener.accept().await.expect("the client connects");
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") {
+                head.push(stream.read_u8().await.expect("the request has a head"));
+            }
+            assert!(
+                head.starts_with(b"PUT /bucket/a/b/file "),
+                "{}",
+                String::from_utf8_lossy(&head)
+            );
+            let body = format!("<Error>\n<Code>{code}</Code><Message>No.</Message></Error>");
+            let response = format!(
+                "HTTP/1.1 {status}\r\nETag: \"1\"\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            stream.write_all(response.as_bytes()).await.expect("the client reads");
+        }
+    });
+    let location = Location::open("s3://bucket/a/b/", &options(&endpoint))?;
+    let written = location.write("file", Bytes::new()).await;
+    server.await.expect("every response was asked for");
+    written
+}
+
+#[tokio::test]
+async fn throttling_and_a_passing_failure_are_retried() {
+    let responses = &[
+        ("503 Service Unavailable", "SlowDown"),
+        ("429 Too Many Requests", "SlowDown"),
+        ("500 Internal Server Error", "InternalError"),
+        ("200 OK", ""),
+    ];
+    write_to(responses).await.expect("the last attempt succeeds");
+    assert!(rustls::crypto::CryptoProvider::get_default().is_none());
+}
+
+#[tokio::test]
+async fn a_refusal_names_the_file_the_cause_and_the_remedy() {
+    let error = write_to(&[("403 Forbidden", "InvalidAccessKeyId")]).await.expect_err("refused");
+    let text = error.to_string();
+    assert!(
+        text.starts_with("cannot write s3://bucket/a/b/file: InvalidAccessKeyId: No; "),
+        "{text}"
+    );
+    assert!(error.kind() == ErrorKind::Refused && text.contains("AWS_ACCESS_KEY_ID"), "{text}");
+    let error = write_to(&[("404 Not Found", "NoSuchBucket")]).await.expect_err("refused");
+    assert!(error.to_string().ends_with("create the bucket first"), "{error}");
+}
+
+#[test]
+fn a_bucket_without_keys_is_refused_before_any_request() {
+    let options = S3Options { keys: None, ..options("http://127.0.0.1:1") };
+    let error = Location::open("s3://bucket", &options).expect_err("there are no keys");
+    assert!(error.to_string().contains("there are no credentials"), "{error}");
+}
+
+#[test]
+fn a_malformed_url_is_refused_without_repeating_its_secret() {
+    let options = options("http://127.0.0.1:1");
+    for url in [
+        "s3://".to_owned(),
+        format!("s3://id:{SECRET}@bucket/prefix"),
+        format!("s3://id/{SECRET}@bucket"),
+        format!("s3://bucket?secret-access-key={SECRET}"),
+        format!("s3://bucket?endpoint=http://id:{SECRET}@127.0.0.1:1"),
+        "s3://bucket?endpoint=127.0.0.1:1".to_owned(),
+        "s3://bucket/a//b".to_owned(),
+    ] {
+        let error = Location::open(&url, &options).expect_err(&url);
+        assert!(
+            error.kind() == ErrorKind::InvalidInput && !error.to_string().contains(SECRET),
+            "{error}"
+        );
+    }
+    assert!(!format!("{options:?}").contains(SECRET));
+}

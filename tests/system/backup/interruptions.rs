@@ -1,0 +1,218 @@
+//! A backup or a restore that is stopped at any step leaves nothing that looks complete, and resumes.
+
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use esker::ErrorKind;
+use esker::backup::object_store::{ObjectStore, ObjectStoreExt};
+use esker::backup::{KeyKind, Progress, Selection, State, abort_restore, list, verify};
+use esker::client::bulk::BulkClient;
+use futures_util::TryStreamExt;
+
+use super::*;
+use crate::common::eventually;
+use crate::common::process::{MAX_WAIT, Process};
+
+/// Drops `work` when it has waited `steps` times, for a response or for a task.
+async fn stop_after<T>(steps: usize, work: impl Future<Output = T>) -> Option<T> {
+    let (mut work, mut left) = (pin!(work), steps);
+    std::future::poll_fn(|context| match work.as_mut().poll(context) {
+        Poll::Ready(done) => Poll::Ready(Some(done)),
+        Poll::Pending if left == 0 => Poll::Ready(None),
+        Poll::Pending => {
+            left -= 1;
+            Poll::Pending
+        }
+    })
+    .await
+}
+
+/// Drops `work`, which must not end before, when it has done some of a step.
+async fn stop_in<T>(progress: &Progress, step: &str, work: impl Future<Output = T>) {
+    let begun = eventually(step, MAX_WAIT, async || {
+        let status = progress.status();
+        if status.step == step && status.done > 0 { Ok(()) } else { Err(format!("{status:?}")) }
+    });
+    tokio::select! {
+        () = begun => {}
+        _ = work => panic!("the rate limit did not hold it up"),
+    }
+}
+
+/// The contents of the data files of one backup, sorted.
+async fn data_of(store: &InMemory, id: &str) -> Vec<Bytes> {
+    let files: Vec<_> = store.list(Some(&id.into())).try_collect().await.unwrap();
+    let mut contents = Vec::new();
+    for file in files.iter().filter(|file| file.location.extension() == Some("data")) {
+        contents.push(store.get(&file.location).await.unwrap().bytes().await.unwrap());
+    }
+    contents.sort();
+    contents
+}
+
+async fn marks(site: &Site) -> usize {
+    BulkClient::new(site.txn.clone()).status().await.unwrap().restores.len()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_that_is_stopped_at_any_step_resumes_to_the_same_files() {
+    let source = Site::start(1).await;
+    source.json("config set merge-below-mib 0").await;
+    source.kv.split_region(vec!["k0003".into(), "k0006".into()]).await.unwrap();
+    source.fill(numbered("k", 9, 100)).await;
+    source.txn.flush().await;
+    let store = Arc::new(InMemory::new());
+    let id = source.back_up(&Location::new(store.clone(), "memory"), false).await.id;
+    let (expected, mut resumed) = (data_of(&store, &id).await, 0);
+    for steps in 0.. {
+        let store = Arc::new(InMemory::new());
+        let (location, options) = (Location::new(store.clone(), "memory"), unlimited());
+        if let Some(created) = stop_after(steps, create(&source.txn, &location, &options)).await {
+            created.expect("the backup completes");
+            break;
+        }
+        for backup in list(&location).await.unwrap() {
+            let is_whole = verify(&location, Some(backup.id()), &Progress::new()).await.is_ok();
+            assert_eq!(backup.state(), if is_whole { State::Complete } else { State::Incomplete });
+        }
+        let created = source.back_up(&location, false).await;
+        assert!(data_of(&store, &created.id).await == expected, "stopped after {steps} steps");
+        verify(&location, None, &Progress::new()).await.expect("it is whole");
+        resumed += usize::from(created.is_resumed);
+    }
+    assert!(resumed >= 3, "only {resumed} runs resumed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_is_stopped_at_any_step_is_marked_and_resumes() {
+    const MAX_STEPS: usize = 200;
+    let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
+    // Each run has keys of its own.
+    let prefix = |steps: usize| format!("k{steps:03}/");
+    source.fill((0..MAX_STEPS).flat_map(|steps| numbered(&prefix(steps), 2, 1))).await;
+    source.back_up(&location, false).await;
+    let mut resumed = 0;
+    for steps in 0..MAX_STEPS {
+        let mut options = RestoreOptions::default();
+        options.selection = Selection::range(prefixed(&prefix(steps)));
+        if let Some(restored) = stop_after(steps, restore(&target.txn, &location, &options)).await {
+            restored.expect("the restore completes");
+            assert!(resumed >= 3, "only {resumed} runs resumed");
+            return;
+        }
+        match restore(&target.txn, &location, &options).await {
+            Ok(restored) => resumed += usize::from(restored.is_resumed),
+            // The first run had removed its mark.
+            Err(error) => assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}"),
+        }
+        let counts = (target.txn_pairs().await.len(), target.raw_pairs().await.len());
+        assert_eq!(counts, (2 * steps + 2, 2 * steps + 2), "stopped after {steps} steps");
+    }
+    panic!("a restore has more than {MAX_STEPS} steps");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resumed_restore_overwrites_nothing_and_can_be_aborted() {
+    let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
+    source.fill(numbered("k", 500, 9_000)).await;
+    source.back_up(&location, false).await;
+    let mut options = RestoreOptions::default();
+    (options.selection.kind, options.rate) = (Some(KeyKind::Txn), RateLimit::new(2 << 20));
+    stop_in(&options.progress, "writing", restore(&target.txn, &location, &options)).await;
+    assert!(marks(&target).await == 1 && !target.txn_pairs().await.is_empty());
+    let other = target.restore_at(&location, None).await.unwrap_err().to_string();
+    assert!(other.contains("is unfinished"), "{other}");
+
+    options.rate = RateLimit::unlimited();
+    target.txn.put("k0001", "a client's").await.unwrap();
+    let error = restore(&target.txn, &location, &options).await.unwrap_err().to_string();
+    assert!(error.contains("key `k0001` is not as in the backup"), "{error}");
+    assert_eq!(target.txn_pairs().await[&b"k0001"[..]], "a client's");
+    abort_restore(&target.txn, &location, &options).await.unwrap();
+    assert!(marks(&target).await == 0 && target.txn_pairs().await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_command_resumes_at_its_timestamp_until_its_hold_expires() {
+    let (source, target) = tokio::join!(Site::start(1), Site::start(1));
+    source.fill(numbered("k", 200, 5_000)).await;
+    let before = source.txn_pairs().await;
+    // Returns the id of the backup that was killed.
+    let kill = async |url: &str, window: &str| {
+        let flags = ["--rate-limit", "64KiB", "--resume-within", window];
+        let words = ["backup", "create", url, "--placement", source.address()];
+        let process = Process::spawn(&[&words[..], &flags[..]].concat());
+        let location = Location::open(url, &Default::default()).unwrap();
+        let id = eventually("the backup begins", MAX_WAIT, async || {
+            let backups = list(&location).await.map_err(|error| error.to_string())?;
+            backups.first().map(|backup| backup.id().to_owned()).ok_or("no plan".to_owned())
+        });
+        let id = id.await;
+        process.kill().await;
+        id
+    };
+    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let [first, second] = folders.each_ref().map(|folder| folder.path().to_str().unwrap());
+
+    let id = kill(first, "5m").await;
+    source.txn.delete("k0000").await.unwrap();
+    source.txn.gc(source.now().await).await.unwrap();
+    assert!(target.refusal(&format!("backup restore {first}")).await.contains("is incomplete"));
+    assert_eq!(source.json(&format!("backup create {first}")).await["id"], id);
+    target.json(&format!("backup restore {first}")).await;
+    assert!(target.txn_pairs().await == before);
+
+    let id = kill(second, "1s").await;
+    eventually("the dead backup's barrier expires", MAX_WAIT, async || {
+        let barriers = source.barriers().await;
+        if barriers.is_empty() { Ok(()) } else { Err(format!("{barriers:?}")) }
+    })
+    .await;
+    assert_eq!(source.json(&format!("backup create {second}")).await["resumed"], false);
+    let pruned = source.json(&format!("backup prune {second} --incomplete")).await;
+    assert_eq!(pruned["removed"][0]["id"], id);
+    assert_eq!(std::fs::read_dir(second).unwrap().count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_begins_again_if_a_range_is_destroyed_under_it() {
+    let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
+    source.fill(numbered("k", 100, 5_000)).await;
+    let mut options = unlimited();
+    options.rate = RateLimit::new(64 << 10);
+    let planned = eventually("the backup copies", MAX_WAIT, async || {
+        if options.progress.status().step == "copying" { Ok(()) } else { Err(String::new()) }
+    });
+    tokio::select! {
+        () = planned => {}
+        _ = create(&source.txn, &location, &options) => panic!("the rate limit did not hold it up"),
+    }
+    source.destroy_range("k0010", "k0020").await;
+    let created = source.back_up(&location, false).await;
+    assert!(created.notes[0].contains("began again"), "{created:?}");
+    assert_eq!((list(&location).await.unwrap().len(), source.barriers().await.len()), (1, 0));
+    target.restore_at(&location, None).await.unwrap();
+    assert!(target.txn_pairs().await == source.txn_pairs().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pair_that_has_expired_is_left_out_and_fails_no_verification() {
+    let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
+    source.kv.put("stays", "value").await.unwrap();
+    let mut ttl = 2;
+    loop {
+        source.kv.put_with_ttl("expires", "value", ttl).await.unwrap();
+        if source.back_up(&location, false).await.totals.raw_records == 2 {
+            break;
+        }
+        // A busy machine let it expire before the backup.
+        ttl *= 2;
+    }
+    eventually("the pair expires", MAX_WAIT + Duration::from_secs(ttl), async || {
+        source.kv.get("expires").await.unwrap().map_or(Ok(()), |_| Err("it lives".to_owned()))
+    })
+    .await;
+    target.restore_at(&location, None).await.unwrap();
+    assert_eq!(target.raw_pairs().await.into_keys().collect::<Vec<_>>(), ["stays"]);
+}
