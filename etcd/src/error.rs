@@ -62,6 +62,8 @@ pub enum Error {
     MessageTooLarge { size: usize, max: usize },
     #[error("a key of {0} bytes is too long: Esker keeps etcd keys of up to {MAX_KEY_BYTES} bytes")]
     KeyTooLong(usize),
+    #[error("the client has stopped reading, and other calls need the memory of its response")]
+    Stalled,
     /// A limit that etcd does not have.
     #[error("{0}")]
     Limit(String),
@@ -103,6 +105,7 @@ impl Error {
             | Error::LeaderChanged
             | Error::Timeout
             | Error::LeaderFailed
+            | Error::Stalled
             | Error::Storage(_)
             | Error::OutcomeUnknown(_) => Code::Unavailable,
             Error::SessionExpired

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use esker_rpc::quota::{AsyncQuota, Permit, Quota};
+use tokio::sync::Notify;
 
 use crate::error::{Error, Result};
 
@@ -16,8 +17,11 @@ pub struct Quotas {
     pub requests: AsyncQuota,
     /// Large responses, from their first pair until the socket has their last byte.
     pub responses: Arc<Quota>,
+    /// Notified when a response finds no memory. Calls whose clients do not read then end.
+    pub responses_wanted: Arc<Notify>,
     /// The same for the events of watches.
     pub events: Arc<Quota>,
+    pub events_wanted: Arc<Notify>,
     /// Watches and their streams.
     pub watches: Arc<Quota>,
     /// Current versions of keys.
@@ -33,7 +37,9 @@ impl Quotas {
         Quotas {
             requests: AsyncQuota::new(32 * MIB),
             responses: Quota::new(share(8, 128)),
-            events: Quota::new(share(32, 32)),
+            responses_wanted: Arc::default(),
+            events: Quota::new(share(16, 64)),
+            events_wanted: Arc::default(),
             watches: Quota::new(share(8, 128)),
             cache_bytes: share(8, 64),
             recent_bytes: share(32, 32).min(256 * MIB),
@@ -42,20 +48,21 @@ impl Quotas {
 }
 
 /// The memory of one response while it is built and sent.
-pub struct Budget {
-    quota: Arc<Quota>,
+pub struct Budget<'a> {
+    quotas: &'a Quotas,
     permit: Permit,
     bytes: usize,
 }
 
-impl Budget {
-    pub fn new(quotas: &Quotas) -> Budget {
-        Budget { quota: Arc::clone(&quotas.responses), permit: Permit::default(), bytes: 0 }
+impl Budget<'_> {
+    pub fn new(quotas: &Quotas) -> Budget<'_> {
+        Budget { quotas, permit: Permit::default(), bytes: 0 }
     }
 
     pub fn charge(&mut self, bytes: usize) -> Result<()> {
         self.bytes += bytes;
-        let (held, limit) = (self.permit.bytes(), self.quota.limit());
+        let quota = &self.quotas.responses;
+        let (held, limit) = (self.permit.bytes(), quota.limit());
         if self.bytes <= held.max(SMALL_MESSAGE_BYTES) {
             return Ok(());
         }
@@ -65,11 +72,12 @@ impl Budget {
                 limit / MIB
             )));
         }
-        if self.quota.used() + self.bytes - held > limit {
+        if quota.used() + self.bytes - held > limit {
+            self.quotas.responses_wanted.notify_waiters();
             return Err(Error::TooManyRequests);
         }
         match held {
-            0 => self.permit = self.quota.force_acquire(self.bytes),
+            0 => self.permit = quota.force_acquire(self.bytes),
             _ => self.permit.resize(self.bytes),
         }
         Ok(())

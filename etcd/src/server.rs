@@ -7,6 +7,7 @@
 mod calls;
 mod forward;
 mod grpc;
+mod paced;
 mod placement_pairs;
 mod term;
 
@@ -39,7 +40,7 @@ use self::grpc::Requests;
 use crate::election::Caller;
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::{AlarmResponse, ResponseHeader, StatusResponse};
-use crate::quotas::Quotas;
+use crate::quotas::{Quotas, SMALL_MESSAGE_BYTES};
 use crate::rights::Rights;
 use crate::sequencer::Sequencer;
 
@@ -293,7 +294,12 @@ impl Shared {
         } else {
             timeout(WRITE_TIMEOUT, served).await.map_err(|_| Error::Timeout)??
         };
-        Ok(grpc::respond(stream::iter([Ok(message)])))
+        let (is_small, messages) =
+            (message.len() <= SMALL_MESSAGE_BYTES, stream::iter([Ok(message)]));
+        if is_small {
+            return Ok(grpc::respond(messages));
+        }
+        Ok(grpc::respond(paced::pace(messages, Arc::clone(&self.quotas.responses_wanted))))
     }
 
     /// Serves a call while this member has no sequencer.

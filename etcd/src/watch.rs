@@ -131,12 +131,13 @@ impl Watches {
     pub fn pop(&mut self) -> Option<WatchResponse> {
         while self.responses.is_empty() {
             let delivery = self.delivery.as_mut()?;
-            match delivery.next_watch() {
-                Some(id) => {
-                    let watch = self.watches.get_mut(&id).expect("requests wait for a delivery");
-                    delivery.respond(id, watch, &mut self.responses);
-                }
-                None => self.delivery = None,
+            if let Some((id, first)) = delivery.watches.pop() {
+                let watch = self.watches.get_mut(&id).expect("requests wait for a delivery");
+                delivery.respond(id, first, watch, &mut self.responses);
+            }
+            // Fragments that wait still hold its changes.
+            if delivery.watches.is_empty() && self.responses.len() <= 1 {
+                self.delivery = None;
             }
         }
         self.responses.pop_front()
@@ -272,16 +273,17 @@ impl Watches {
             return;
         }
         let state = self.sequencer.state.lock();
-        let complete =
-            state.subscribers.unread(self.id).map_or(state.head.revision, |first| first - 1);
+        let unread = state.subscribers.unread(self.id);
+        let complete = unread.map_or(state.head.revision, |first| first - 1);
         drop(state);
         let has_begun = |watch: &Watch| watch.start <= complete && watch.next <= complete + 1;
-        if self.behind.is_empty()
-            && self.progress_asked.take_if(|asked| *asked <= complete).is_some()
-            && !self.watches.is_empty()
-            && self.watches.values().all(has_begun)
-        {
-            self.responses.push_back(response(NO_WATCH, complete));
+        if self.behind.is_empty() && self.progress_asked.is_some_and(|asked| asked <= complete) {
+            let have_begun = self.watches.values().all(has_begun);
+            if have_begun && !self.watches.is_empty() {
+                self.responses.push_back(response(NO_WATCH, complete));
+            }
+            // As in etcd, a watch of a future revision leaves the request without a response.
+            self.progress_asked.take_if(|_| have_begun || unread.is_none());
         }
         if is_time {
             self.next_progress = Instant::now() + PROGRESS_INTERVAL;

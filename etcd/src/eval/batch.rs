@@ -99,7 +99,7 @@ impl<'a> Batch<'a> {
         &mut self,
         command: &Command,
         prefix: &Bytes,
-        budget: &mut Budget,
+        budget: &mut Budget<'_>,
     ) -> Result<Outcome> {
         self.undo.clear();
         (self.before, self.command_bytes) = (self.view.head, 0);

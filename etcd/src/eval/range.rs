@@ -46,7 +46,7 @@ pub async fn range(
     view: &View,
     state: Option<&Mutex<State>>,
     request: &RangeRequest,
-    budget: &mut Budget,
+    budget: &mut Budget<'_>,
 ) -> Result<RangeResponse> {
     check_revision(&view.head, request.revision.max(0))?;
     let latest = view.head.revision;

@@ -40,7 +40,7 @@ impl Batch<'_> {
         &mut self,
         request: &Request,
         prefix: &[u8],
-        budget: &mut Budget,
+        budget: &mut Budget<'_>,
     ) -> Result<Response> {
         let Request::RequestTxn(txn) = request else {
             if let Request::RequestPut(put) = request {
@@ -88,7 +88,7 @@ impl Batch<'_> {
     fn run<'s>(
         &'s mut self,
         branch: &'s Branch<'s>,
-        budget: &'s mut Budget,
+        budget: &'s mut Budget<'_>,
     ) -> BoxFuture<'s, Result<TxnResponse>> {
         Box::pin(async move {
             let mut responses = Vec::with_capacity(branch.steps.len());
@@ -103,7 +103,7 @@ impl Batch<'_> {
         })
     }
 
-    async fn single(&mut self, request: &Request, budget: &mut Budget) -> Result<Response> {
+    async fn single(&mut self, request: &Request, budget: &mut Budget<'_>) -> Result<Response> {
         Ok(match request {
             Request::RequestRange(request) => {
                 let response = range(&self.view, self.committed_state(), request, budget);
@@ -142,7 +142,7 @@ impl Batch<'_> {
         Ok(())
     }
 
-    async fn run_put(&mut self, put: &PutRequest, budget: &mut Budget) -> Result<PutResponse> {
+    async fn run_put(&mut self, put: &PutRequest, budget: &mut Budget<'_>) -> Result<PutResponse> {
         let previous = self.view.pair(&put.key).await?;
         let kept = |is_kept: bool| {
             is_kept.then(|| previous.as_ref().ok_or(Error::KeyNotFound)).transpose()
@@ -158,7 +158,7 @@ impl Batch<'_> {
     async fn run_delete(
         &mut self,
         delete: &DeleteRangeRequest,
-        budget: &mut Budget,
+        budget: &mut Budget<'_>,
     ) -> Result<DeleteRangeResponse> {
         let span = Span::new(&delete.key, &delete.range_end);
         let mut pairs = self.view.pairs(&span, self.revision(), usize::MAX);

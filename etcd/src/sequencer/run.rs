@@ -21,6 +21,7 @@ use crate::error::{Error, Result};
 use crate::eval::batch::{Batch, Command, Effects};
 use crate::eval::validate::visit_keys;
 use crate::layout::{self, Head};
+use crate::proto::mvccpb::KeyValue;
 use crate::quotas::{Budget, Quotas};
 use crate::state::State;
 use crate::state::cache::Cache;
@@ -86,8 +87,9 @@ pub async fn start(
     });
     let (waiting, pending, is_in_doubt) = Default::default();
     let mut task = Task { sequencer: Arc::clone(&sequencer), queue, waiting, pending, is_in_doubt };
-    if head.is_some() || !sequencer.term.earlier_pairs().await.is_empty() {
-        task.claim().await?;
+    let imported = if head.is_none() { sequencer.term.earlier_pairs().await } else { Vec::new() };
+    if head.is_some() || !imported.is_empty() {
+        task.claim(imported).await?;
         sequencer.load_leases().await?;
     }
     Ok((sequencer, task))
@@ -141,8 +143,8 @@ impl Task {
         Ok(())
     }
 
-    /// Writes the head, which fences every earlier sequencer.
-    async fn claim(&mut self) -> Result<()> {
+    /// Writes the head, which fences every earlier sequencer. Pairs are imported only before any call is served.
+    async fn claim(&mut self, imported: Vec<KeyValue>) -> Result<()> {
         let sequencer = Arc::clone(&self.sequencer);
         let head = sequencer.state.lock().head;
         check_restore(&*sequencer.term, &head).await?;
@@ -151,14 +153,14 @@ impl Task {
         let view = sequencer.checked_view(commit.start(), &[]).await?;
         let mut batch =
             Batch::new(view, &sequencer.state, Instant::now(), commit.start().physical());
-        if *sequencer.phase.borrow() == Phase::Unclaimed {
-            batch.import(sequencer.term.earlier_pairs().await);
+        if !imported.is_empty() {
+            batch.import(imported);
         }
         batch.set_cluster(sequencer.term.cluster());
         let mut effects = batch.finish(true);
         sequencer.confirm().await?;
         let at = commit.commit(std::mem::take(&mut effects.writes)).await?;
-        sequencer.publish(effects, at);
+        sequencer.publish(effects, at, Duration::ZERO);
         sequencer.phase.send_if_modified(|phase| {
             let is_first = *phase == Phase::Unclaimed;
             *phase = if is_first { Phase::Claimed } else { *phase };
@@ -178,7 +180,7 @@ impl Task {
         self.waiting.retain(|job| !job.reply.as_ref().is_some_and(oneshot::Sender::is_closed));
         let is_unclaimed = *sequencer.phase.borrow() == Phase::Unclaimed;
         if is_unclaimed && self.waiting.iter().any(|job| !matches!(job.command, Command::Sync)) {
-            self.claim().await?;
+            self.claim(Vec::new()).await?;
         }
 
         let commit = sequencer.storage.begin().await?;
@@ -237,7 +239,7 @@ impl Task {
             at = committed?;
             metrics::counter!("esker_etcd_batches_total").increment(1);
         }
-        sequencer.publish(effects, at);
+        sequencer.publish(effects, at, now.elapsed());
         for (reply, result) in self.pending.drain(..) {
             let _ = reply.map(|reply| reply.send(result));
         }
@@ -314,15 +316,17 @@ impl Sequencer {
         Ok(())
     }
 
-    /// Shows a batch that is committed.
-    fn publish(&self, effects: Effects, at: Timestamp) {
+    /// Shows a batch that is committed, `delay` after it was evaluated.
+    fn publish(&self, effects: Effects, at: Timestamp, delay: Duration) {
         let Effects { head, changes, leases, .. } = effects;
         let mut state = self.state.lock();
         if self.is_closed() {
             return;
         }
         state.apply(head, at, &changes);
-        leases.into_iter().for_each(|(id, lease)| state.leases.set(id, lease));
+        for (id, lease) in leases {
+            state.leases.set(id, lease.map(|lease| lease.delayed(delay)));
+        }
         set_gauges(head.revision, state.leases.iter().len(), state.subscribers.watches);
         drop(state);
         self.compacted

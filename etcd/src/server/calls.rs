@@ -9,7 +9,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use super::grpc::{self, Requests, decode, encoded};
-use super::placement_pairs;
+use super::{paced, placement_pairs};
 use crate::election::{Caller, Observer};
 use crate::error::{Error, Result};
 use crate::eval::batch::{Command, Outcome};
@@ -288,7 +288,8 @@ fn watch(
     requests: Requests,
     stamp: Stamp,
 ) -> Result<BoxStream<'static, Result<Bytes>>> {
-    let quota = Arc::clone(&caller.sequencer.quotas.events);
+    let quotas = &caller.sequencer.quotas;
+    let (quota, wanted) = (Arc::clone(&quotas.events), Arc::clone(&quotas.events_wanted));
     let watches = Watches::new(caller.sequencer, caller.rights, requests.decoded())?;
     let next = move |mut watches: Watches| {
         let quota = Arc::clone(&quota);
@@ -304,7 +305,7 @@ fn watch(
             Ok::<_, Error>(Some((grpc::held(buffer, permit), watches)))
         }
     };
-    Ok(stream::try_unfold(watches, next).boxed())
+    Ok(paced::pace(stream::try_unfold(watches, next), wanted))
 }
 
 fn keep_alive(

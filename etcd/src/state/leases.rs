@@ -71,6 +71,11 @@ impl Lease {
         Lease { ttl, owner, deadline, is_recorded: true, due: deadline }
     }
 
+    /// The same lease, later by the time that its commit took. Clients count from the response.
+    pub fn delayed(self, by: Duration) -> Lease {
+        Lease { deadline: self.deadline + by, due: self.due + by, ..self }
+    }
+
     /// Its row at this moment.
     pub fn record(&self, now: Instant, now_ms: u64) -> LeaseRecord {
         let left = self.deadline.saturating_duration_since(now).as_millis() as u64;

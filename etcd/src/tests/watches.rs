@@ -110,7 +110,7 @@ async fn a_consumer_that_does_not_read_takes_no_memory_and_misses_nothing() {
     let events = &leader.sequencer.quotas.events;
     assert_eq!(events.used(), 0);
     let mut responses = vec![stream.watches.next().await.unwrap()];
-    assert!((1..2 << 20).contains(&events.used()));
+    assert!(responses[0].events.len() < 100, "a response has about a MiB");
     responses.extend(stream.drain().await);
     assert_eq!(revisions(&responses), (2..502).collect::<Vec<_>>());
     leader.compact(100).await;

@@ -31,24 +31,23 @@ pub(super) struct Delivery {
     /// The indexes of the changes, in the order of their keys.
     by_key: Vec<usize>,
     /// The watches that have not had their turn, from the last, each with its first revision.
-    watches: Vec<(i64, i64)>,
+    pub watches: Vec<(i64, i64)>,
     /// The last revision that was read.
     last: i64,
     /// A change up to this revision has no previous version, because that is compacted.
     compacted: i64,
-    first: i64,
     _memory: Permit,
 }
 
 impl Delivery {
-    pub fn next_watch(&mut self) -> Option<i64> {
-        let (id, first) = self.watches.pop()?;
-        self.first = first;
-        Some(id)
-    }
-
-    /// Appends the responses for the watch whose turn it is.
-    pub fn respond(&self, id: i64, watch: &mut Watch, responses: &mut VecDeque<WatchResponse>) {
+    /// Appends the responses for a watch, which wants the changes from revision `first` on.
+    pub fn respond(
+        &self,
+        id: i64,
+        first: i64,
+        watch: &mut Watch,
+        responses: &mut VecDeque<WatchResponse>,
+    ) {
         let key = |index: &usize| &self.changes[*index].pair.key;
         let from = self.by_key.partition_point(|index| *key(index) < watch.span.start);
         let inside =
@@ -59,7 +58,7 @@ impl Delivery {
         let (mut current, mut bytes) = (response(id, self.last), 0);
         for change in indexes.into_iter().map(|index| &self.changes[index]) {
             let is_wanted = if change.is_delete() { watch.wants_deletes } else { watch.wants_puts };
-            if !is_wanted || change.revision() < self.first {
+            if !is_wanted || change.revision() < first {
                 continue;
             }
             let event = change.event(watch.wants_previous && change.revision() > self.compacted);
@@ -150,7 +149,10 @@ impl Watches {
             Attempt::Compacted(compacted) => self.cancel_compacted(compacted, is_behind),
             // Responses that are waiting do not wait for this.
             Attempt::NoMemory if !self.responses.is_empty() => {}
-            Attempt::NoMemory => tokio::time::sleep(QUOTA_POLL_INTERVAL).await,
+            Attempt::NoMemory => {
+                self.sequencer.quotas.events_wanted.notify_waiters();
+                tokio::time::sleep(QUOTA_POLL_INTERVAL).await;
+            }
         }
         Ok(true)
     }
@@ -163,8 +165,8 @@ impl Watches {
     async fn read(&mut self, from: i64, is_behind: bool) -> Result<Attempt> {
         let (sequencer, index) = (&self.sequencer, &self.index);
         let quota = &sequencer.quotas.events;
-        let max_bytes =
-            if quota.used() + 2 * DELIVERY_BYTES <= quota.limit() { DELIVERY_BYTES } else { 0 };
+        // Most of the quota is for single revisions, without which a stream cannot go on.
+        let max_bytes = if quota.used() < quota.limit() / 4 { DELIVERY_BYTES } else { 0 };
         let select = |last: i64| Selection { max_bytes, bytes: 0, passed: 0, revision: 0, last };
         let is_wanted = |key: &Bytes| index.containing(key).next().is_some();
         let acquire = |bytes: usize| match bytes {
@@ -225,7 +227,7 @@ impl Watches {
         let mut by_key: Vec<usize> = (0..changes.len()).collect();
         by_key.sort_unstable_by_key(|index| &changes[*index].pair.key);
         self.delivery =
-            Some(Delivery { changes, by_key, watches, last, compacted, first: 0, _memory: memory });
+            Some(Delivery { changes, by_key, watches, last, compacted, _memory: memory });
         if is_behind {
             self.behind.retain(|id| {
                 let watch = self.watches.get_mut(id).expect("a watch leaves all sets together");
