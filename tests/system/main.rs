@@ -8,6 +8,7 @@ mod common;
 
 mod access;
 mod api;
+mod backup;
 mod bad_input;
 mod baselines;
 mod bulk;
