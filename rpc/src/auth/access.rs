@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use axum::http::{Extensions, HeaderMap};
 use esker_model::StoreId;
+use esker_model::limits::KEYS_TOP;
 use tonic::Status;
 
 use super::audit::Entry;
@@ -21,6 +22,13 @@ use crate::text::{Inert, display_key};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("permission denied: {0}")]
 pub struct Denied(String);
+
+impl Denied {
+    /// Whether the text of an error reports a refusal. It may have come inside a response, with no code.
+    pub fn is_in(text: &str) -> bool {
+        text.contains("permission denied: ")
+    }
+}
 
 impl From<Denied> for Status {
     fn from(denied: Denied) -> Status {
@@ -171,11 +179,14 @@ impl Access {
         match self.keys() {
             Some(keys) if !keys.contains_range(kind, start, end) => {
                 let bound = |key: &[u8], none: &str| match key {
-                    [] => none.to_owned(),
+                    _ if key.is_empty() || *key == KEYS_TOP[..] => none.to_owned(),
                     key => display_key(key),
                 };
                 let (start, end) = (bound(start, "the first"), bound(end, "the last"));
-                Err(self.deny_keys(kind, &format!("the keys from {start} to {end}")))
+                Err(self.deny_keys(
+                    kind,
+                    &format!("the keys from {start} to {end}: give a range within its own"),
+                ))
             }
             _ => Ok(()),
         }

@@ -16,6 +16,8 @@ pub enum Need {
     Any,
     /// Reading the cluster's state and metrics.
     Monitor,
+    /// Reading the lists of keyspaces and of global settings: any role, but no tenant.
+    Metadata,
     /// Reading data. The handler checks tenants' keys, and anything more that a request needs.
     Read,
     /// Reading what belongs to no tenant.
@@ -41,6 +43,7 @@ impl Need {
             (Need::Node, _) => false,
             (_, Role::Admin) => true,
             (Need::Admin, _) => false,
+            (Need::Metadata, _) => is_unconfined,
             (Need::Monitor, role) => role == Role::Monitor,
             (_, Role::Monitor) => false,
             (Need::Read, _) => true,
@@ -55,6 +58,7 @@ impl Need {
     pub(super) fn holders(self) -> &'static str {
         match self {
             Need::Any => "a certificate",
+            Need::Metadata => "a certificate without a keyspace or prefix",
             Need::Monitor => "the role monitor or admin",
             Need::Read => "the role read-only, client or admin",
             Need::ReadAll => "the role read-only, client or admin, without a keyspace or prefix",
@@ -125,7 +129,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
         GetAllStores GetRegion GetPrevRegion GetRegionByID QueryRegion ScanRegions BatchScanRegions
         GetOperator GetGCSafePoint GetGCState GetExternalTimestamp"),
     ("pdpb.PD", plain(Need::Read), "Tso GetMinTS"),
-    ("pdpb.PD", plain(Need::ReadAll), "LoadGlobalConfig WatchGlobalConfig"),
+    ("pdpb.PD", plain(Need::Metadata), "LoadGlobalConfig WatchGlobalConfig"),
     ("pdpb.PD", plain(Need::WriteAll), "SplitRegions ScatterRegion SplitAndScatterRegions"),
     ("pdpb.PD", audited(Need::SafePoint), "UpdateGCSafePoint UpdateServiceGCSafePoint
         AdvanceGCSafePoint AdvanceTxnSafePoint SetGCBarrier DeleteGCBarrier"),
@@ -137,7 +141,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
     ("pdpb.PD", audited(Need::Node), "Bootstrap PutStore"),
 
     ("keyspacepb.Keyspace", plain(Need::Read), "LoadKeyspace LookupKeyspace LoadKeyspaceByID"),
-    ("keyspacepb.Keyspace", plain(Need::ReadAll), "GetAllKeyspaces WatchKeyspaces"),
+    ("keyspacepb.Keyspace", plain(Need::Metadata), "GetAllKeyspaces WatchKeyspaces"),
     ("keyspacepb.Keyspace", audited(Need::Admin), "UpdateKeyspaceState"),
     ("meta_storagepb.MetaStorage", plain(Need::Read), "Get"),
     ("meta_storagepb.MetaStorage", audited(Need::SafePoint), "Put"),

@@ -50,6 +50,7 @@ fn has(caller: &str, need: Need) -> bool {
         Need::Node => return caller == "node",
         Need::Admin => "",
         Need::Monitor => "monitor",
+        Need::Metadata => "monitor client collector reader",
         Need::SafePoint => "collector",
         Need::WriteAll => "client collector",
         Need::Write => "client collector prefix keyspace",
@@ -219,13 +220,15 @@ async fn a_monitor_runs_the_commands_that_only_look() {
         "config show",
         "gc --show",
         "status",
+        "cluster-version show",
     ] {
         let finished = run(line).await;
         assert!(finished.status.success(), "{line}: {finished:?}");
     }
-    for line in ["scheduler pause all", "kv get a"] {
+    for line in ["scheduler pause all", "kv get a", "placement tso"] {
         let finished = run(line).await;
         assert!(finished.errors.contains("permission denied"), "{line}: {finished:?}");
+        assert!(!finished.errors.contains("try again"), "{line}: {finished:?}");
     }
     secure.cluster.stop().await;
 }
