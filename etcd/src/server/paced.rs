@@ -29,7 +29,7 @@ pub fn pace(
     tokio::spawn(metrics::scoped(async move {
         tokio::select! {
             biased;
-            result = send(messages, &pieces, &wanted) => _ = end.send(result),
+            result = send(messages, &pieces, &wanted) => drop(end.send(result)),
             () = pieces.closed() => {}
         }
     }));
