@@ -215,6 +215,7 @@ impl From<ClientError> for CliError {
 /// What to do, if the client's own message leaves that open.
 fn advice(error: &ClientError) -> String {
     match error {
+        _ if esker_rpc::auth::Denied::is_in(&error.to_string()) => String::new(),
         ClientError::Deadline { .. } => "; check `esker store list` and `esker region list`".into(),
         ClientError::PlacementUnreachable { .. } | ClientError::PlacementRefused { .. } => {
             "; check `esker placement members` and try again".into()
