@@ -121,6 +121,10 @@ pub(crate) struct Accepted {
     pub(crate) protocol: Protocol,
 }
 
+/// The `reason` of a handshake that the client gave up without an alert. That is no fault: clients
+/// dial several nodes at once, and keep the first that responds.
+pub(crate) const ABANDONED: &str = "abandoned";
+
 /// Why a connection is refused.
 #[derive(Clone, Debug)]
 pub(crate) struct Refused {

@@ -121,6 +121,12 @@ impl Opener {
     }
 
     fn on_refused(&self, remote: SocketAddr, Refused { reason, cause }: Refused) {
+        if reason == tls::ABANDONED {
+            if self.log.take_line(remote.ip(), &cause) {
+                tracing::info!(%remote, "{cause}");
+            }
+            return;
+        }
         metrics::counter!("esker_tls_refusals_total", "reason" => reason).increment(1);
         self.guard.on_connection_refused(Some(remote), &cause);
         if self.log.take_line(remote.ip(), &cause) {

@@ -25,7 +25,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::material::Material;
 use super::stream::{READ_BUFFER_BYTES, TlsStream};
 use super::trust::{self, Usage, Valid};
-use super::{Accepted, Certificate, Peer, Protocol, Refused, Socket, Tls};
+use super::{ABANDONED, Accepted, Certificate, Peer, Protocol, Refused, Socket, Tls};
 
 const HTTP2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
@@ -129,11 +129,7 @@ fn server_failure(error: &io::Error) -> Refused {
             ("handshake", format!("the client does not speak TLS 1.2 or 1.3 as needed ({why:?})"))
         }
         Some(error) => ("handshake", format!("the TLS handshake failed: {error}")),
-        None => {
-            let cause = "the client left during the TLS handshake; it may not trust this node's CA, \
-                         or have dialled a host name that the certificate lacks";
-            ("handshake", cause.to_owned())
-        }
+        None => (ABANDONED, "the client left during the TLS handshake".to_owned()),
     };
     Refused { reason, cause }
 }

@@ -39,7 +39,9 @@ struct Verified {
 
 impl Verified {
     fn check(&self) -> io::Result<()> {
-        self.peer.invalid.get().map_or(Ok(()), |cause| Err(invalid(cause.as_str())))
+        let Some(cause) = self.peer.invalid.get() else { return Ok(()) };
+        // Not `InvalidData`, which the reader of a peer stream counts as corruption.
+        Err(io::Error::new(ErrorKind::PermissionDenied, cause.as_str()))
     }
 }
 
