@@ -209,6 +209,11 @@ async fn a_node_tells_others_the_address_that_it_is_to_advertise() {
     ]);
     let ready = node.line_after("ready: node at ").await;
     assert!(ready.starts_with(&address), "{ready}");
+    eventually("it warns that it has no TLS", MAX_WAIT, async || {
+        let log = node.log();
+        if log.contains(&format!("listening on {listen} without TLS")) { Ok(()) } else { Err(log) }
+    })
+    .await;
     let operator = Operator::connect(std::slice::from_ref(&address)).await;
     // The store and the placement member are both found by that address.
     operator.store_at(&address).await;

@@ -45,6 +45,7 @@ async fn it_reads_and_writes_within_its_rights() {
     assert_eq!(spaced.get(inside.clone()).await.expect("the keyspace is its own"), None);
     assert_denied(raw(config(&certs, "spaced")).await.get(inside.clone()).await, "spaced");
 
+    let inside = "shop/b".to_owned();
     let client = TransactionClient::new_with_config(members.clone(), config(&certs, "shop")).await;
     let client = client.expect("it connects");
     let mut writer = client.begin_pessimistic().await.expect("it gets a timestamp");

@@ -49,7 +49,9 @@ public final class Main {
       workloads.add(new TxnWorkload(cluster, api, random));
     }
     after("the start", () -> {});
-    for (int round = 0; round < (full ? 2 : 1); round++) {
+    // The short form has its faults on the plain cluster only.
+    int rounds = full ? 2 : cluster.isSecure() ? 0 : 1;
+    for (int round = 0; round < rounds; round++) {
       after("splits", this::split);
       after("a change of placement's leader", () -> cluster.control("transfer-placement"));
       after("a change of all regions' leaders", () -> cluster.control("transfer-leaders"));
