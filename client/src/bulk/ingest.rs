@@ -115,12 +115,15 @@ impl BulkClient {
             |entries| RawIngestRequest { context: None, entries, family, ignores_key_modes };
         let mut rounds = 1;
         loop {
-            match self.kv().fan_out(entries.clone(), key, size, request).await.error {
-                None => return Ok(()),
-                // A tag is known to one region only, and the keys may be in others by now.
-                Some(ClientError::OutcomeUnknown { .. }) if rounds < MAX_RAW_ROUNDS => rounds += 1,
-                Some(error) => return Err(error.into()),
+            let sent = self.kv().fan_out(entries.clone(), key, size, request).await;
+            let Some(error) = sent.error else { return Ok(()) };
+            // A tag stands for one request to one region, and its keys may be in others by now.
+            let is_unknown =
+                !sent.lost.is_empty() || matches!(error, ClientError::OutcomeUnknown { .. });
+            if !is_unknown || rounds == MAX_RAW_ROUNDS {
+                return Err(error.into());
             }
+            rounds += 1;
         }
     }
 }
