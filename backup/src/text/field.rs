@@ -176,7 +176,8 @@ pub(super) fn parse_ttl(text: &str) -> Result<Option<u64>, String> {
     // A column with gaps is saved as floating point. `3.000` and `3,600` depend on the locale.
     let whole = [".0", ",0", ".00", ",00"].iter().find_map(|zero| text.strip_suffix(zero));
     let whole = whole.unwrap_or(text);
-    match Unit::Seconds.parse(whole).filter(|_| !whole.contains([',', '.'])) {
+    let seconds = Unit::Seconds.parse(whole).filter(|_| !whole.contains([',', '.']));
+    match seconds.or_else(|| parse_scientific(text)) {
         Some(seconds) if seconds <= MAX_TTL_S => Ok(Some(seconds).filter(|seconds| *seconds > 0)),
         _ => Err(format!(
             "{} is not a time to live: write whole seconds without separators, or a time such as \
@@ -184,6 +185,12 @@ pub(super) fn parse_ttl(text: &str) -> Result<Option<u64>, String> {
             quoted(text)
         )),
     }
+}
+
+/// A whole number as a spreadsheet writes it in a narrow column, such as `8.64E+04`.
+fn parse_scientific(text: &str) -> Option<u64> {
+    let number: f64 = text.replace(',', ".").parse().ok().filter(|_| text.contains(['e', 'E']))?;
+    (number >= 0.0 && number.fract() == 0.0).then_some(number as u64)
 }
 
 /// A moment, in whole seconds since 1970. Nothing and zero mean never.
@@ -207,16 +214,13 @@ fn parse_rfc3339(text: &str) -> Option<u64> {
     let (local, east) = match text.strip_suffix(['Z', 'z']) {
         Some(local) => (local, 0),
         None => {
-            let (local, offset) = text.split_at_checked(text.len().checked_sub(6)?)?;
-            let (sign, offset) = offset.split_at_checked(1)?;
-            let (hours, minutes) = offset.split_once(':')?;
+            let (local, offset) = text.split_at(text.rfind(['+', '-'])?);
+            let digits = offset[1..].replacen(':', "", 1);
+            let (hours, minutes) = digits.split_at_checked(2)?;
+            let minutes = if minutes.is_empty() { "0" } else { minutes };
             let part = |digits: &str| digits.parse::<u8>().ok().filter(|n| *n < 60).map(i64::from);
             let east = part(hours)? * 3_600 + part(minutes)? * 60;
-            match sign {
-                "+" => (local, east),
-                "-" => (local, -east),
-                _ => return None,
-            }
+            (local.trim_end(), if offset.starts_with('+') { east } else { -east })
         }
     };
     unix_seconds(humantime::parse_rfc3339_weak(local).ok()?).checked_add_signed(-east)

@@ -188,14 +188,27 @@ impl Input {
                 if path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("tsv")) {
                     options.preferred_delimiter = Some(b'\t');
                 }
+                // A file that is called CSV is still read as JSON if it looks like that.
+                let named = Format::of_path(&path).filter(|format| *format == Format::JsonLines);
+                options.format = options.format.or(named);
                 Box::new(File::open(path).map_err(|error| unreadable(&name, &error))?)
             }
         };
+        let mut last_key = None;
         let receive = |line, fields: Fields<'_>| {
             let row = row(fields, &options, rules).map_err(|reason| Problem::at(line, reason))?;
+            last_key = Some(row.key.clone());
             emit(row).map_err(Problem::Receiver)
         };
-        match parse(Counted { stream, progress }, &options, &mut notes, receive) {
+        let parsed = parse(Counted { stream, progress }, &options, &mut notes, receive);
+        match last_key.as_deref() {
+            None => notes.add("there are no rows"),
+            Some(b"Total" | b"TOTAL" | b"Grand Total" | b"Sum") => {
+                notes.add("the last row looks like a spreadsheet's total, and was read as a pair");
+            }
+            Some(_) => {}
+        }
+        match parsed {
             Ok(()) => Ok(notes.0.iter().map(|note| format!("{name}: {note}")).collect()),
             Err(Problem::Malformed { line, reason }) => {
                 Err(Error::invalid(format!("{name}, line {line}: {reason}")))

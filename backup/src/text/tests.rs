@@ -168,11 +168,17 @@ fn cells_and_values_are_kept_as_they_are_written() {
 
 #[test]
 fn times_are_read_in_their_usual_spellings() {
-    for ttl in ["5400", "5400.0", "5400,00", " 90m", "1h30m"] {
+    for ttl in ["5400", "5400.0", "5400,00", "5,4E+03", " 90m", "1h30m"] {
         let read = read(format!("key;value;TTL (s)\na;1;{ttl}"));
         assert_eq!(read, Ok(vec![row("a", "1", Some(NOW_S + 5_400))]), "{ttl}");
     }
-    for moment in ["1893456000", "2030-01-01T00:00:00.25Z", "2030-01-01 05:30:00+05:30"] {
+    for moment in [
+        "1893456000",
+        "2030-01-01T00:00:00.25Z",
+        "2029-12-31 23:00:00-01",
+        "2030-01-01T01:00:00+0100",
+        "2030-01-01 05:30:00+05:30",
+    ] {
         let read = read(format!("key;value;Expires at\na;1;{moment}"));
         assert_eq!(read, Ok(vec![row("a", "1", Some(1_893_456_000))]), "{moment}");
     }
