@@ -1,6 +1,6 @@
 //! `esker gc`: moves the safe point, before which the stores remove old versions.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use esker_client::placement::GcStatus;
@@ -151,8 +151,13 @@ impl StateView {
 impl GcArguments {
     pub async fn execute(self) -> Result<(), CliError> {
         let client = TxnClient::new(self.cluster.kv().await?);
-        let now = client.timestamp().await?;
+        let now = client.timestamp().await;
         if self.show {
+            // A monitor gets no timestamps. Here one only says how long ago the points are.
+            let now = now.unwrap_or_else(|_| {
+                let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+                Timestamp::new(since.as_millis() as u64, 0)
+            });
             let placement = client.kv().placement();
             let status = match placement.gc_status().await {
                 Ok(status) => Some(status),
@@ -163,6 +168,7 @@ impl GcArguments {
             return if self.cluster.json { print_json(&state) } else { print(&state.text(now)) };
         }
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
+        let now = now?;
         let kept = Timestamp::new(now.physical().saturating_sub(keep_ms), 0);
         let asked = self.safe_point.unwrap_or(kept);
         let Collected { previous, safe_point, held_by, locks } = client.gc(asked).await?;
