@@ -129,6 +129,7 @@ async fn a_faulty_file_stops_a_restore_which_is_marked_only_once_it_has_begun() 
 
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
 async fn a_backup_to_a_full_disk_names_the_file_and_resumes_when_there_is_space() {
     let (source, disk) = (Site::start(1).await, crate::full_disk::disk::SmallDisk::mount());
     let url = format!("{}/backups", disk.path().display());
