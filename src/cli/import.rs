@@ -38,7 +38,7 @@ const TIKV_HEADING: &str = "From TiKV";
         "files", "format", "encoding", "key_encoding", "value_encoding", "key_column", "value_column",
         "ttl_column", "charset", "temp_dir", "dry_run", "delimiter", "header", "no_header",
     ]),
-    group = ArgGroup::new("of_tikv").multiple(true).requires("from_tikv").args([
+    group = ArgGroup::new("of_tikv").multiple(true).requires("from_tikv").conflicts_with("of_files").args([
         "from", "to", "prefix", "at", "tikv_keyspace", "ignore_ttl", "tikv_ca",
     ])
 )]

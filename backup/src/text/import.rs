@@ -96,7 +96,7 @@ pub async fn import(
         joined(merger.await)
     };
     let pushed = pushed.await;
-    let written = ingester.finish(pushed, |_| "run the import again".to_owned()).await?;
+    let written = ingester.finish(pushed, |_| "the import can be repeated".to_owned()).await?;
     drop(hold);
     Ok(Imported { duplicates: rows - written.pairs - written.expired, notes, ..written })
 }

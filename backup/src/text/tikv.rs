@@ -88,7 +88,7 @@ pub async fn import_from_tikv(
                 let key = Printable(key).to_string().replace('\'', "\\x27");
                 format!("continue with --from '{key}\\x00'{at}")
             }
-            None => "run the import again".to_owned(),
+            None => "the import can be repeated".to_owned(),
         }
     };
     let bulk = ingester.bulk.clone();
