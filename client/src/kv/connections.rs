@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use esker_model::StoreId;
 use esker_rpc::admission::responses::MAX_RESPONSE_MESSAGE_BYTES;
+use esker_rpc::auth::Denied;
 use esker_rpc::procedures::{Batched, BatchedReply};
 use esker_rpc::proto::metapb::StoreState;
 use esker_rpc::proto::pdpb::ErrorType;
@@ -151,8 +152,8 @@ impl ConnectionPool {
                 self.connections.write().insert(store, connection.clone());
                 lost.remove(&store);
             }
-            // Nothing is known of the store. The next request may ask placement again.
-            Err(SendError::Final(_)) if !lost.contains_key(&store) => {}
+            // Nothing says that the store is unreachable. The next request may try again.
+            Err(SendError::Final(_) | SendError::Refused(_)) if !lost.contains_key(&store) => {}
             Err(error) => {
                 let retry_at = Some(Instant::now() + RECONNECT_INTERVAL);
                 lost.insert(store, Unreachable { reason: error.reason(), retry_at });
@@ -183,7 +184,12 @@ impl ConnectionPool {
             dialled.map_err(|reason| SendError::NotSent(format!("store {store} at {reason}")))?;
         let batch = BatchStream::open(address.clone(), channel.clone());
         let deduplicates_writes = deduplicates_writes(&batch).await.map_err(|reason| {
-            SendError::NotSent(format!("store {store} at {address}: {reason}"))
+            let reason = format!("store {store} at {address}: {reason}");
+            if Denied::is_in(&reason) {
+                SendError::Refused(reason)
+            } else {
+                SendError::NotSent(reason)
+            }
         })?;
         Ok(Arc::new(Connection { address, channel, batch, deduplicates_writes }))
     }

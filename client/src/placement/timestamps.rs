@@ -156,7 +156,10 @@ async fn connect(channel: tonic::transport::Channel) -> Result<Open, AttemptErro
     let responses = PdClient::new(channel)
         .tso(ReceiverStream::new(outgoing))
         .await
-        .map_err(|status| AttemptError::Again(channel::describe(&status)))?
+        .map_err(|status| match status.code() {
+            tonic::Code::PermissionDenied => super::classify_status("tso", &status),
+            _ => AttemptError::Again(channel::describe(&status)),
+        })?
         .into_inner();
     Ok(Open { requests, responses })
 }
