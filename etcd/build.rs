@@ -2,7 +2,8 @@
 
 use std::error::Error;
 
-const SCHEMAS: [&str; 4] = [
+const SCHEMAS: [&str; 5] = [
+    "proto/etcdforwardpb.proto",
     "proto/etcdserverpb.proto",
     "proto/mvccpb.proto",
     "proto/v3electionpb.proto",

@@ -31,6 +31,11 @@ impl Rights {
         }
     }
 
+    /// The rights of a caller whose call another member has checked.
+    pub fn confined(prefix: &[u8]) -> Rights {
+        Rights { access: Access::default(), prefix: Bytes::copy_from_slice(prefix) }
+    }
+
     /// Names the caller in the headers of a call that is forwarded.
     pub fn pass_on(&self, headers: &mut HeaderMap) {
         self.access.forward(headers);

@@ -4,6 +4,7 @@
 //! the member that leads (`forward`), or from placement's own pairs (`placement_pairs`). A call that has had
 //! no effect follows a change of leader by itself, as does one that may be repeated.
 
+mod batched;
 mod calls;
 mod forward;
 mod grpc;
@@ -32,6 +33,7 @@ use futures_util::{FutureExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, watch};
 use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
 use tonic::codegen::Service as _;
 
 use self::calls::{Call, KEEP_ALIVE_PATH, Stamp, WATCH_PATH};
@@ -39,12 +41,15 @@ use self::forward::{Failure, Forwarder};
 use self::grpc::Requests;
 use crate::election::Caller;
 use crate::error::{Error, Result};
+use crate::proto::etcdforwardpb::batch_request;
+use crate::proto::etcdforwardpb::batch_response::reply;
 use crate::proto::etcdserverpb::{AlarmResponse, ResponseHeader, StatusResponse};
 use crate::quotas::{Quotas, SMALL_MESSAGE_BYTES};
 use crate::rights::Rights;
 use crate::sequencer::Sequencer;
 
-const SERVICES: [&str; 8] = [
+const SERVICES: [&str; 9] = [
+    "etcdforwardpb.Forward",
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
     "etcdserverpb.Lease",
@@ -92,11 +97,24 @@ struct Leading {
     term: u64,
 }
 
+impl Leading {
+    fn stamp(&self, member_id: u64) -> Stamp {
+        Stamp(ResponseHeader {
+            cluster_id: self.cluster_id,
+            member_id,
+            revision: 0,
+            raft_term: self.term,
+        })
+    }
+}
+
 struct Shared {
     placement: PlacementServer,
     member: Arc<dyn ReplicatedState>,
     quotas: Arc<Quotas>,
     forwarder: Forwarder,
+    /// The gets and the puts that wait to be forwarded.
+    queues: [batched::Queue; 2],
     leading: watch::Sender<Option<Leading>>,
     /// Whether a call has needed a sequencer here.
     is_wanted: watch::Sender<bool>,
@@ -124,6 +142,7 @@ impl EtcdServer {
             member,
             quotas: Arc::new(Quotas::new(memory_bytes)),
             forwarder: Forwarder::new(dialer),
+            queues: Default::default(),
             leading: watch::Sender::new(None),
             is_wanted: watch::Sender::new(false),
             failure: Mutex::new(None),
@@ -174,6 +193,12 @@ impl Shared {
             let Ok(response) = served.await;
             return Ok(response.map(Body::new));
         }
+        if path == batched::BATCH_PATH {
+            let message = Requests::new(body, self.quotas.requests.clone()).single().await?;
+            let served =
+                timeout(WRITE_TIMEOUT, batched::serve(self.leading(), grpc::decode(&message)?));
+            return Ok(single(&Box::pin(served).await.map_err(|_| Error::Timeout)??));
+        }
         let (call, message, body) = match path {
             WATCH_PATH => (Call::Watch, Bytes::new(), Some(body)),
             KEEP_ALIVE_PATH => (Call::KeepAlive, Bytes::new(), Some(body)),
@@ -215,6 +240,10 @@ impl Shared {
         }
     }
 
+    fn leading(&self) -> Option<Leading> {
+        self.leading.borrow().clone().filter(|leading| !leading.sequencer.is_closed())
+    }
+
     async fn serve_from_placement(&self, parts: Parts, message: Bytes) -> Response {
         let served =
             self.placement.etcd_kv_service().call(Request::from_parts(parts, Body::from(message)));
@@ -227,8 +256,7 @@ impl Shared {
         let mut waiting_since = None;
         loop {
             let began = Instant::now();
-            let leading = self.leading.borrow().clone().filter(|it| !it.sequencer.is_closed());
-            let attempt = match leading {
+            let attempt = match self.leading() {
                 Some(leading) => self.serve_here(leading, incoming).await,
                 None => Box::pin(self.serve_elsewhere(incoming)).await,
             };
@@ -272,9 +300,8 @@ impl Shared {
     }
 
     async fn serve_here(&self, leading: Leading, incoming: &mut Incoming) -> Result<Response> {
-        let Leading { sequencer, cluster_id, term: raft_term } = leading;
-        let member_id = incoming.forwarder.unwrap_or_else(|| self.member.me().0);
-        let stamp = Stamp(ResponseHeader { cluster_id, member_id, revision: 0, raft_term });
+        let stamp = leading.stamp(incoming.forwarder.unwrap_or_else(|| self.member.me().0));
+        let sequencer = leading.sequencer;
         let (caller, call) =
             (Caller { sequencer, rights: incoming.rights.clone() }, &incoming.call);
         if call.is_stream() || matches!(call, Call::Status) {
@@ -332,6 +359,26 @@ impl Shared {
             () = &mut deposed => None,
         };
         let channel = channel.ok_or(Error::LeaderChanged)?;
+        if let Some(is_put) = batched::is_put(&incoming.call, &incoming.message) {
+            let (message, prefix) = (incoming.message.clone(), incoming.rights.prefix.clone());
+            let (call, queue) =
+                (batch_request::Call { message, prefix }, &self.queues[usize::from(is_put)]);
+            let outcome = tokio::select! {
+                biased;
+                outcome = queue.forward(channel.clone(), call, self.member.me().0, is_put) => outcome?,
+                () = &mut deposed => return Err(Error::LeaderFailed),
+            };
+            match outcome {
+                Some(reply::Result::Message(message)) => {
+                    // A slice would keep the whole batch alive for a client that does not read.
+                    return Ok(grpc::respond(stream::iter([Ok(Bytes::copy_from_slice(&message))])));
+                }
+                Some(reply::Result::Refusal(refusal)) => {
+                    return Ok(Status::new(refusal.code.into(), refusal.message).into_http());
+                }
+                None => {}
+            }
+        }
 
         let mut request =
             Request::new(incoming.body.take().unwrap_or_else(|| incoming.message.clone().into()));

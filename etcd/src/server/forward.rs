@@ -80,15 +80,14 @@ pub async fn send(
     request: Request,
 ) -> Result<Response<tonic::body::Body>, Failure> {
     poll_fn(|context| channel.poll_ready(context)).await.map_err(|_| Failure::Unsent)?;
-    channel.call(request.map(tonic::body::Body::new)).await.map_err(|error| {
-        let first: &(dyn StdError + 'static) = &error;
-        let mut causes = std::iter::successors(Some(first), |&cause| cause.source());
-        if causes.any(|cause| cause.is::<tonic::ConnectError>()) {
-            Failure::Unsent
-        } else {
-            Failure::Lost
-        }
-    })
+    let response = channel.call(request.map(tonic::body::Body::new)).await;
+    response.map_err(|error| if is_unsent(&error) { Failure::Unsent } else { Failure::Lost })
+}
+
+/// Whether a call has failed because there was no connection.
+pub fn is_unsent(error: &(dyn StdError + 'static)) -> bool {
+    let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
+    causes.any(|cause| cause.is::<tonic::ConnectError>())
 }
 
 /// The leader's response for the client. It ends with a status after which clients try again, if the

@@ -142,7 +142,8 @@ pub fn content(message: &Bytes) -> &[u8] {
 
 /// Decodes a message with its head.
 pub fn decode<M: Message + Default>(message: &Bytes) -> Result<M> {
-    M::decode(message.slice(HEAD_BYTES..)).map_err(|error| Error::Malformed(error.to_string()))
+    let content = message.slice(HEAD_BYTES.min(message.len())..);
+    M::decode(content).map_err(|error| Error::Malformed(error.to_string()))
 }
 
 /// Appends a message with its head.
