@@ -100,12 +100,14 @@ impl Change {
             None => serde_json::from_slice(&quoted).ok(),
         };
         let mut entry = self.call.entry().with("outcome", outcome);
+        let is_truncated = quoted.len() == MAX_QUOTED_BYTES;
         match (self.audit, parameters) {
-            (Audit::WithParameters, None) => return None,
+            // Padding must not hide a change.
+            (Audit::WithParameters, None) if !is_truncated => return None,
             (Audit::Unquoted, _) | (_, None) => {}
             (_, Some(parameters)) => entry = entry.with("parameters", parameters),
         }
-        if quoted.len() == MAX_QUOTED_BYTES {
+        if is_truncated {
             entry = entry.with("truncated", true);
         }
         if let Some(error) = error {

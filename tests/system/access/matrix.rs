@@ -228,7 +228,7 @@ async fn a_monitor_runs_the_commands_that_only_look() {
     for line in ["scheduler pause all", "kv get a", "placement tso"] {
         let finished = run(line).await;
         assert!(finished.errors.contains("permission denied"), "{line}: {finished:?}");
-        assert!(!finished.errors.contains("try again"), "{line}: {finished:?}");
+        assert!(!finished.errors.contains("check `"), "it was retried: {line}: {finished:?}");
     }
     secure.cluster.stop().await;
 }
