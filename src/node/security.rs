@@ -78,6 +78,9 @@ impl NodeBuilder {
     pub(super) fn load_certificates(&mut self) -> Result<(), Error> {
         if self.tls.is_none() {
             self.tls = self.security.load()?;
+        } else if self.security.role_table.is_some() {
+            let advice = "role-table goes with certs-dir: give `Credentials` their own table";
+            return Err(invalid(advice.to_owned()));
         }
         Ok(())
     }
