@@ -20,7 +20,7 @@ MUTANTS = esker-simulator/mutants,esker-raft-simulator/mutants
 
 .DEFAULT_GOAL := help
 .PHONY: help prerequisites build build-release playground install package package-pgo check fmt \
-    test test-long test-clients test-python test-apps test-monitoring test-etcd test-console test-connections test-mutants \
+    test test-long test-clients test-python test-apps test-monitoring test-backup test-etcd test-console test-connections test-mutants \
     sim-raft sim-cluster sim-placement bench bench-micro \
     clients neighbours simulate clusters placement mutants parts
 
@@ -91,6 +91,9 @@ test-apps: build ## runs JuiceFS and SurrealDB on a cluster; APPS=juicefs for on
 
 test-monitoring: build ## checks the metrics, alerts and board with Prometheus; needs to mount a tmpfs
 	@tests/monitoring/run.sh "$(TARGET_DIR)/debug/esker"
+
+test-backup: build ## tests backups against SeaweedFS, with kills and JuiceFS; ARGS=--short
+	@tests/backup/run.sh "$(TARGET_DIR)/debug/esker" $(ARGS)
 
 test-etcd: build ## tests etcd's API with etcdctl, Go's client, a real etcd and Kubernetes; ARGS=-short
 	@tests/etcd/run.sh "$(TARGET_DIR)/debug/esker" $(ARGS)
