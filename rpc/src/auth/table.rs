@@ -153,6 +153,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
         LeaseLeases"),
     ("v3lockpb.Lock", plain(Need::Read), "Lock Unlock"),
     ("v3electionpb.Election", plain(Need::Read), "Campaign Proclaim Leader Observe Resign"),
+    ("etcdforwardpb.Forward", plain(Need::Node), "Batch"),
     ("etcdserverpb.Cluster", plain(Need::Any), "MemberList"),
     ("etcdserverpb.Maintenance", plain(Need::Any), "Status Alarm"),
 

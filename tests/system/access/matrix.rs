@@ -147,7 +147,7 @@ fn every_method_has_a_role() {
     let of_nodes =
         methods.iter().filter(|path| method_rule(path).is_some_and(|it| it.need() == Need::Node));
     let of_nodes: Vec<&str> = of_nodes.filter_map(|path| path.rsplit('/').next()).collect();
-    let internal = "RecordBypass Stage Raft Snapshot AskBatchSplit AskSplit Bootstrap PutStore \
+    let internal = "RecordBypass Stage Raft Snapshot Batch AskBatchSplit AskSplit Bootstrap PutStore \
                     RegionHeartbeat ReportBatchSplit StoreHeartbeat GetClosedTimestamps SyncMember SyncStore";
     assert_eq!(of_nodes.join(" "), internal);
 }
