@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
 use bytes::Bytes;
-use esker_client::TxnClient;
 use esker_client::bulk::{
     BulkClient, BulkError, Entry, Family, KeyModes, Metadata, RawCut, Space, Versions,
 };
+use esker_client::{ClientError, TxnClient};
+use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_model::{KeyRange, Timestamp};
 use esker_rpc::proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
@@ -204,6 +205,38 @@ async fn a_view_is_lost_with_its_store_and_placement_keeps_its_state() {
     assert!(metric(&address, "esker_backup_age_seconds").await >= Some(48.0 * 3_600.0));
     let status = nodes.run(&words("status".into())).await;
     assert!(status.output.contains("notice: the last backup is 2 days old"), "{status:?}");
+}
+
+#[tokio::test]
+async fn the_largest_values_that_puts_accept_are_exported_and_ingested() {
+    let (_nodes, client) = single().await;
+    let (zeros, txn) = (Bytes::from(vec![0; MAX_COMMAND_BYTES]), client.txn());
+    for (space, key) in [(RAW, "r"), (Space::Txn, "t")] {
+        let (mut accepted, mut refused) = (MAX_COMMAND_BYTES - 256, MAX_COMMAND_BYTES);
+        while accepted + 1 < refused {
+            let size = accepted.midpoint(refused);
+            let put = match space {
+                Space::Txn => txn.put(key, zeros.slice(..size)).await.map(drop),
+                Space::Raw(_) => txn.kv().put(key, zeros.slice(..size)).await,
+            };
+            match put {
+                Ok(()) => accepted = size,
+                Err(ClientError::TooLarge { .. }) => refused = size,
+                Err(error) => panic!("{error}"),
+            }
+        }
+        let entries = match space {
+            Space::Txn => {
+                exported(&client, KeyRange::all(), Versions::At(txn.timestamp().await.unwrap()))
+                    .await
+            }
+            Space::Raw(_) => {
+                client.raw_view(KeyRange::all()).await.unwrap().next().await.unwrap().unwrap().1
+            }
+        };
+        assert!(entries == [Entry::put(key, zeros.slice(..accepted))]);
+        client.ingest(space, entries, KeyModes::Ignore).await.unwrap();
+    }
 }
 
 async fn create_keyspace(address: &str, name: &str) {

@@ -1,6 +1,7 @@
 //! The ingest of many keys: ordinary log entries of about 256 KiB, for several regions at a time.
 
 use bytes::Bytes;
+use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_rpc::proto::bulkpb::{self, IngestRequest, RawIngestRequest};
 
 use super::{BulkClient, BulkError, Entry, Family, LockWait, Space};
@@ -28,8 +29,10 @@ fn key(entry: &bulkpb::Entry) -> &Bytes {
     &entry.key
 }
 
+/// The overhead must not make an entry too large that a put accepts.
 fn size(entry: &bulkpb::Entry) -> usize {
-    entry.key.len() + entry.value.len() + ENTRY_OVERHEAD_BYTES
+    let bytes = entry.key.len() + entry.value.len();
+    bytes + ENTRY_OVERHEAD_BYTES.min(MAX_COMMAND_BYTES.saturating_sub(bytes))
 }
 
 impl BulkClient {

@@ -32,6 +32,8 @@ const LONG_VALUE_BYTES: usize = 2_100;
 /// The share of attempts that are killed, and after how long at most.
 const KILLED: f64 = 0.3;
 const MAX_KILLED_AFTER_MS: u64 = 400;
+/// How long a turn may take when the faults are over: twice the time to converge.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const SCAN_PAIRS: u32 = 256;
 
@@ -46,7 +48,7 @@ fn options() -> CreateOptions {
 }
 
 impl Client<'_> {
-    /// One turn. It ends as a killed command does when the actor is told to stop.
+    /// One turn. One that the faults have held up must complete when they are over.
     pub(super) async fn back_up(&mut self, task: BackupTask) {
         let mut stopped = self.work.stopped.clone();
         let turn = async {
@@ -56,10 +58,18 @@ impl Client<'_> {
                 BackupTask::Rehearse => self.rehearse().await,
             }
         };
-        tokio::select! {
+        let overdue = async {
+            let _ = stopped.wait_for(|stop| *stop).await.map(drop);
+            sleep(COMPLETION_TIMEOUT).await;
+        };
+        let is_overdue = tokio::select! {
             biased;
-            _ = stopped.wait_for(|stop| *stop) => {}
-            () = Box::pin(turn) => {}
+            () = Box::pin(turn) => false,
+            () = overdue => true,
+        };
+        if is_overdue {
+            let what = format!("{task:?} not within {COMPLETION_TIMEOUT:?}");
+            self.violated("a backup or restore completes after the faults", what);
         }
     }
 

@@ -25,7 +25,7 @@ impl Plan {
         }
         // A scenario checks what comes of one thing alone.
         if !self.is_scenario {
-            let create = BackupTask::Create { pause_ms: self.length_ms / 16 };
+            let create = BackupTask::Create { pause_ms: self.length_ms / 32 };
             actors.extend([create, BackupTask::Sequence, BackupTask::Rehearse].map(Actor::BackUp));
         }
         self.actors.extend((self.actors.len()..).zip(actors));
