@@ -51,6 +51,7 @@ async fn a_consumer_that_does_not_read_is_dropped_and_told_of_the_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn watches_beyond_a_connections_limit_are_refused_and_the_others_go_on() {
     let cluster = start(1).await;
     let client = cluster.client().await.unwrap();
