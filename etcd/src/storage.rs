@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use esker_client::{Transaction, TxnClient, TxnOptions};
@@ -10,6 +11,8 @@ use tonic::async_trait;
 
 use crate::error::Result;
 use crate::layout::{self, Row};
+
+const SECOND_PHASE_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Rows to write, and with `None` rows to delete.
 pub type Writes = BTreeMap<Bytes, Option<Bytes>>;
@@ -78,6 +81,9 @@ impl Storage for TxnClient {
     }
 
     async fn begin(&self) -> Result<Box<dyn Commit>> {
+        // The last commit may still have a lock on the head. Waiting for its second phase is cheaper than
+        // running into that.
+        let _ = tokio::time::timeout(SECOND_PHASE_TIMEOUT, self.flush()).await;
         // The head orders the commits, so they need no second timestamp.
         let options = TxnOptions { causal: true, ..TxnOptions::default() };
         Ok(Box::new(TxnClient::begin(self, options).await?))

@@ -184,8 +184,8 @@ impl Watches {
                 self.responses.push_back(WatchResponse { created: true, ..response });
             }
             Some(RequestUnion::CancelRequest(request)) => {
+                let response = response(request.watch_id, self.revision());
                 if self.remove(request.watch_id) {
-                    let response = response(request.watch_id, self.revision());
                     self.responses.push_back(WatchResponse { canceled: true, ..response });
                 }
             }

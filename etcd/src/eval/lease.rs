@@ -7,6 +7,7 @@ use super::batch::{Batch, Outcome};
 use crate::error::{Error, Result};
 use crate::layout;
 use crate::log::pair_bytes;
+use crate::span::successor;
 use crate::state::leases::{Lease, MAX_LEASES, MAX_TTL_SECONDS, MIN_TTL_SECONDS};
 use crate::storage::Scan;
 
@@ -60,14 +61,16 @@ impl Batch<'_> {
     /// Deletes a lease's keys in key order, and the lease with the last of them.
     pub(super) async fn revoke(&mut self, id: i64, prefix: &[u8]) -> Result<Outcome> {
         self.lease(id, prefix)?;
+        let mut left = layout::attachment_rows(id);
         loop {
             let limit = self.view.max_rows();
-            let mut attached = self.view.rows(layout::attachment_rows(id), Scan::Keys, limit);
+            let mut attached = self.view.rows(left.clone(), Scan::Keys, limit);
             let mut keys = Vec::new();
             while keys.len() < limit
                 && let Some((row, _)) = attached.next().await?
             {
                 keys.push(layout::attachment_key(&row));
+                left.start = successor(&row);
             }
             drop(attached);
             self.prefetch(&keys).await?;

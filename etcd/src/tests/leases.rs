@@ -42,6 +42,19 @@ async fn an_expired_lease_deletes_the_keys_that_are_still_attached_in_one_revisi
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_revocation_reads_each_of_many_keys_once() {
+    let memory = Memory::new();
+    let leader = Leader::start(&memory).await;
+    leader.grant(1, 60).await;
+    for round in 0..50 {
+        leader.write(txn((0..100).map(|key| put(&format!("{round}/{key}"), "", 1)))).await;
+    }
+    assert_eq!(leader.sequencer.revoke(1, &Bytes::new()).await, Ok(52));
+    assert_eq!(memory.lock().rows_scanned, 5_000);
+    assert_eq!(leader.range(span("0", "\0")).await.unwrap().count, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn steady_renewals_commit_nothing() {
     let memory = Memory::new();
     let leader = Leader::start(&memory).await;
