@@ -132,6 +132,10 @@ pub async fn create(
         }
         notes.extend(prepared.note);
         notes.extend(gaps.iter().map(|gap| format!("{gap}, and may be missing from it")));
+        let restores = session.client.status().await?.restores;
+        notes.extend(restores.iter().map(|restore| {
+            format!("the restore {} is unfinished, so the cluster's data is partial", restore.id)
+        }));
         let manifest = commit(location, manifest).await?;
 
         // The backup is complete, whatever fails from here on.

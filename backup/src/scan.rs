@@ -25,11 +25,11 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Counts records, and waits until they are within the rate limit. Returns their bytes.
+    /// Waits until records are within the rate limit, and counts them. Returns their bytes.
     pub async fn charge(&self, entries: &[Entry]) -> u64 {
         let bytes = bytes_of(entries);
-        self.progress.add(entries.len() as u64, bytes);
         self.rate.acquire(bytes.max(MIN_CHUNK_BYTES)).await;
+        self.progress.add(entries.len() as u64, bytes);
         bytes
     }
 

@@ -95,8 +95,9 @@ fn is_in_series(backup: &Backup, header: &Header) -> bool {
 }
 
 async fn resolve(session: &Session, options: &CreateOptions) -> Result<Scope> {
-    let Some(name) = &options.selection.keyspace else { return options.selection.resolve(None) };
+    // In any case, so that a client without the admin role is refused before it sets a barrier.
     let metadata = session.client.metadata().await?;
+    let Some(name) = &options.selection.keyspace else { return options.selection.resolve(None) };
     match metadata.keyspaces().iter().find(|keyspace| keyspace.name == *name) {
         Some(keyspace) => options.selection.resolve(Some(keyspace.id())),
         None => {

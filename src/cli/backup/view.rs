@@ -218,12 +218,12 @@ impl View for ShowView {
         let backup = &self.backup;
         let keyspaces = self.keyspaces.iter().map(|it| format!("{} ({})", it.name, it.id));
         let keyspaces = keyspaces.collect::<Vec<_>>().join(", ");
-        let earlier = count(self.chain.len() as u64 - 1, "backup");
+        let length = self.chain.len();
         let has_raw = backup.keys.as_ref().is_some_and(|keys| keys.raw.is_some());
         let across = if backup.raw_consistent { "across the cluster" } else { "in each region" };
         let mut fields = vec![
             ("backup", Some(format!("{}, {}", backup.id, kind(backup.parent.as_deref())))),
-            ("builds on", backup.parent.as_ref().map(|id| format!("{id}; {earlier} in all"))),
+            ("builds on", backup.parent.as_ref().map(|id| format!("{id}, in a chain of {length}"))),
             ("timestamp", backup.at.as_ref().map(Moment::text)),
             ("earliest --at", backup.parent.as_ref().map(|_| self.earliest.text())),
             ("keys", backup.keys.as_ref().map(|keys| keys.text.clone())),

@@ -123,6 +123,7 @@ async fn a_resumed_restore_overwrites_nothing_and_can_be_aborted() {
     assert!(marks(&target).await == 1 && !target.txn_pairs().await.is_empty());
     let other = target.restore_at(&location, None).await.unwrap_err().to_string();
     assert!(other.contains("is unfinished"), "{other}");
+    assert!(target.back_up(&in_memory(), false).await.notes[0].contains("data is partial"));
 
     options.rate = RateLimit::unlimited();
     target.txn.put("k0001", "a client's").await.unwrap();
