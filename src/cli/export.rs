@@ -30,7 +30,7 @@ use super::progress;
 /// formula.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  esker export users.csv --prefix user/\n  esker export --txn --at -5m | gzip > pairs.jsonl.gz"
+    after_help = "Examples:\n  esker export users.csv --prefix user/\n  esker export pairs.jsonl --txn --at -5m"
 )]
 pub struct ExportArguments {
     /// The file to write, or to replace; `-` or none for standard output

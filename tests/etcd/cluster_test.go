@@ -6,6 +6,8 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -266,7 +268,35 @@ func startCluster(t testing.TB, options clusterOptions) *cluster {
 	}
 	c.network.attach(c.nodes)
 	c.awaitAll()
+	if options.system == esker && options.tls == nil {
+		eventually(t, "the regions' replicas", c.checkReplicas)
+	}
 	return c
+}
+
+// checkReplicas fails while a new cluster of Esker serves, and cannot yet lose a node.
+func (c *cluster) checkReplicas(context.Context) error {
+	output, err := command(c.t.Context(), *eskerPath, "region", "list", "--json", "--placement", c.endpoints[0]).Output()
+	var regions []struct {
+		ID    int
+		Start string `json:"start_key"`
+		End   string `json:"end_key"`
+		Peers []struct{ Role string }
+	}
+	if err := errors.Join(err, json.Unmarshal(output, &regions)); err != nil {
+		return err
+	}
+	end := ""
+	for _, region := range regions {
+		if region.Start != end || strings.Count(fmt.Sprint(region.Peers), "{voter}") != len(c.nodes) {
+			return fmt.Errorf("region %d follows a gap, or has only %v", region.ID, region.Peers)
+		}
+		end = region.End
+	}
+	if len(regions) == 0 || end != "" {
+		return errors.New("the last region is missing")
+	}
+	return nil
 }
 
 func (c *cluster) client() *clientv3.Client { return c.clientOf(c.endpoints...) }

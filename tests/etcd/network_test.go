@@ -15,26 +15,27 @@ const nobody = -1
 // A network carries the connections between nodes, through one proxy in front of each. While a node
 // is isolated, bytes to and from it wait, as they do in TCP when packets are lost.
 type network struct {
-	t        testing.TB
-	mutex    sync.Mutex
-	changed  *sync.Cond
-	nodes    []*process
+	t       testing.TB
+	mutex   sync.Mutex
+	changed *sync.Cond
+	nodes   []*process
+	// Closed when the nodes are known.
+	attached chan struct{}
 	isolated int
 	// The chunks that had to wait, which shows that a partition took effect.
 	delayed int
 }
 
 func newNetwork(t testing.TB) *network {
-	n := &network{t: t, isolated: nobody}
+	n := &network{t: t, isolated: nobody, attached: make(chan struct{})}
 	n.changed = sync.NewCond(&n.mutex)
 	t.Cleanup(func() { n.isolate(nobody) })
 	return n
 }
 
 func (n *network) attach(nodes []*process) {
-	n.mutex.Lock()
-	defer n.mutex.Unlock()
 	n.nodes = nodes
+	close(n.attached)
 }
 
 // isolate ends the present partition and begins another. It returns what the former one delayed.
@@ -70,6 +71,8 @@ func (n *network) carry(caller net.Conn, to int, address string) {
 	}
 	defer callee.Close()
 	from := sync.OnceValue(func() int { return n.nodeThatOpened(caller) })
+	// That takes milliseconds, which a partition should not add to all connections at once.
+	go from()
 	ended := make(chan struct{}, 2)
 	forward := func(source, sink net.Conn) {
 		defer func() { ended <- struct{}{} }()
@@ -87,10 +90,17 @@ func (n *network) carry(caller net.Conn, to int, address string) {
 	<-ended
 }
 
-func (n *network) awaitLink(from func() int, to int) {
+func (n *network) awaitLink(findCaller func() int, to int) {
+	n.mutex.Lock()
+	isWhole := n.isolated == nobody
+	n.mutex.Unlock()
+	if isWhole {
+		return
+	}
+	from := findCaller()
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
-	for n.isolated != nobody && (from() == n.isolated) != (to == n.isolated) {
+	for n.isolated != nobody && (from == n.isolated) != (to == n.isolated) {
 		n.delayed++
 		n.changed.Wait()
 	}
@@ -100,6 +110,7 @@ func (n *network) awaitLink(from func() int, to int) {
 // the same IP address.
 func (n *network) nodeThatOpened(conn net.Conn) int {
 	port := func(address net.Addr) string { return fmt.Sprintf(":%04X", address.(*net.TCPAddr).Port) }
+	<-n.attached
 	table, _ := os.ReadFile("/proc/net/tcp")
 	for line := range strings.Lines(string(table)) {
 		fields := strings.Fields(line)

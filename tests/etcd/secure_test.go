@@ -13,6 +13,8 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 func TestRolesAndPrefixes(t *testing.T) {
@@ -79,12 +81,14 @@ func TestRolesAndPrefixes(t *testing.T) {
 				"a reader's txn with a write":    try(reader.Txn(ctx).Else(nested).Commit()).err,
 				"a reader's revocation":          try(reader.Revoke(ctx, foreign)).err,
 				"a reader's compaction":          try(reader.Compact(ctx, revision)).err,
-				"a monitor's get":                try(connect(t, config("monitor"), endpoint).Get(ctx, "secret")).err,
 			} {
 				if err == nil || !strings.Contains(err.Error(), rpctypes.ErrPermissionDenied.Error()) {
 					t.Errorf("%s: %v", what, err)
 				}
 			}
+			// The port refuses this role, in Esker's own words.
+			refusal := try(connect(t, config("monitor"), endpoint).Get(ctx, "secret")).err
+			equal(t, "a monitor's get", status.Code(refusal), codes.PermissionDenied)
 			equal(t, "the secret", valueOf(try(admin.Get(ctx, "secret")).of(t).Kvs...), "1")
 		})
 	}
