@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Tests `esker backup` against SeaweedFS on loopback, or measures it.
 #
-#   tests/backup/run.sh ESKER [--short]      the tests; --short kills at every fifth step only
-#   tests/backup/run.sh ESKER speed [--mib N] [--seconds N] [--only speed|scale]
+#   tests/backup/run.sh ESKER [--short]      the tests; --short kills at every fifth step only,
+#                                            and --only WORD chooses tests by their names
+#   tests/backup/run.sh ESKER speed [--mib N] [--seconds N] [--regions N] [--only speed|scale]
 #
 # The measurement needs a release build, and about eight times its size in TMPDIR.
 # Needs Linux, Python 3.10 and micromamba. What it installs is kept in ~/.cache/esker.

@@ -109,8 +109,8 @@ def speed(esker: str, mib: int, seconds: str, folder: str) -> None:
         print(f"  restore / single puts: {ratio:.1f} (at least 3), {mib / restored:.0f} MiB/s")
 
 
-def scale(esker: str, mib: int, folder: str) -> None:
-    records, regions = 10 * mib * RECORDS_PER_MIB, 10 * -(-mib // REGION_MIB)
+def scale(esker: str, mib: int, regions: int | None, folder: str) -> None:
+    records, regions = 10 * mib * RECORDS_PER_MIB, regions or 10 * -(-mib // REGION_MIB)
     with playground(esker, STORES) as source:
         source.run("config", "set", "merge-below-mib", "0")
         keys = [f"user{100_000 + 830_000 * part // regions}" for part in range(1, regions)]
@@ -118,7 +118,7 @@ def scale(esker: str, mib: int, folder: str) -> None:
             region = source.run("region", "key", keys[first])[0]
             flags = [f"--key={key}" for key in keys[first : first + MAX_SPLIT_KEYS]]
             source.run("region", "split", str(region["id"]), *flags)
-        ycsb(source, "load", records, "--fields", "1", "--batch", "4096", "--threads", "4")
+        ycsb(source, "load", records, "--fields", "1", "--batch", "1024", "--threads", "8")
         print(f"{records} records in {len(source.run('region', 'list'))} regions:", flush=True)
         measure(source, "backup", "create", folder, "--incremental", *UNLIMITED)
         ycsb(source, "run", records, "--fields", "1", "--operations", "10000")
@@ -132,6 +132,7 @@ def main() -> None:
     parser.add_argument("esker")
     parser.add_argument("--mib", type=int, default=5000, help="the size of the data")
     parser.add_argument("--seconds", default="20", help="the length of each run of clients")
+    parser.add_argument("--regions", type=int, help="of the part `scale`, if not by the size")
     parser.add_argument("--only", choices=["speed", "scale"])
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="esker-backup-") as folder:
@@ -139,7 +140,7 @@ def main() -> None:
             speed(arguments.esker, arguments.mib, arguments.seconds, folder)
     with tempfile.TemporaryDirectory(prefix="esker-backup-") as folder:
         if arguments.only != "speed":
-            scale(arguments.esker, arguments.mib, folder)
+            scale(arguments.esker, arguments.mib, arguments.regions, folder)
 
 
 if __name__ == "__main__":
