@@ -169,6 +169,9 @@ impl ExportArguments {
                 exported.other_families
             ));
         }
+        if exported.etcd_records > 0 {
+            note("the data of etcd's API was left out; `esker backup` copies that too");
+        }
         if !has_file {
             return Ok(());
         }

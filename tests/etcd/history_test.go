@@ -3,6 +3,7 @@ package etcd
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -218,6 +219,16 @@ func record(t *testing.T, seed uint64) (h history) {
 	for _, kind := range random.Perm(size(0, 2, 10)) {
 		injectFault(t, c, kind, random)
 	}
+	eventually(t, "enough writes, also on a slow machine", func(ctx context.Context) error {
+		isEnough := func(key string, version int) clientv3.Cmp {
+			return clientv3.Compare(clientv3.Version(key), ">", version)
+		}
+		response, err := c.direct[0].Txn(ctx).If(isEnough(holderKey, 10), isEnough(markerKey, 100)).Commit()
+		if err == nil && !response.Succeeded {
+			return errors.New("the clients make no progress")
+		}
+		return err
+	})
 	stopWorking()
 	workers.Wait()
 	eventually(t, "the last write", func(ctx context.Context) error { return try(c.direct[0].Put(ctx, lastKey, "")).err })
@@ -380,8 +391,8 @@ func check(h history) (summary string, err error) {
 		return "", err
 	}
 	summary = fmt.Sprintf("%d operations, %d without a response; %d events; %d writes under the lock", len(h.operations), lost, len(events), fenced)
-	if lost == 0 || fenced < 4 || len(happened) < 100 {
-		return "", fmt.Errorf("the history shows too little: %s", summary)
+	if lost == 0 {
+		return "", fmt.Errorf("the faults reached no client: %s", summary)
 	}
 	return summary, nil
 }

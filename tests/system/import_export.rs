@@ -163,7 +163,13 @@ async fn transactional_keys_are_exported_at_a_timestamp_and_a_failure_keeps_the_
     let input = Input::reader("memory", Cursor::new("b,2\na,1\n"));
     let imported = text::import(&site.kv, vec![input], &options).await.expect("an import");
     assert_eq!(imported.pairs, 2);
+    let reserved = Input::reader("memory", Cursor::new("key_hex,value\n78fffffd7a,1\n"));
+    let error = text::import(&site.kv, vec![reserved], &options).await.expect_err("it is etcd's");
+    assert!(error.to_string().contains("line 2: the key lies in the range"), "{error}");
+    let reserved = Bytes::from_static(b"x\xFF\xFF\xFDz");
+    site.txn.put(reserved.clone(), "").await.expect("a commit");
     let before = site.txn.timestamp().await.expect("a timestamp");
+    site.txn.delete(reserved).await.expect("a commit");
     site.txn.delete("a").await.expect("a commit");
     assert_eq!(site.txn_pairs().await, pairs(&[("b", "2")]));
 
@@ -171,7 +177,7 @@ async fn transactional_keys_are_exported_at_a_timestamp_and_a_failure_keeps_the_
     (options.txn, options.at) = (true, Some(before));
     let path = site.path("old.jsonl");
     let file = std::fs::File::create(&path).expect("a file");
-    text::export(&site.kv, file, &options).await.expect("an export");
+    assert_eq!(text::export(&site.kv, file, &options).await.expect("an export").etcd_records, 1);
     let future = (before.0 * 2).to_string();
     let error = site.error(&["export", &path, "--txn", "--at", &future]).await;
     assert!(error.contains("in the future") && error.contains("was not written"), "{error}");

@@ -62,6 +62,8 @@ pub struct Exported {
     pub bytes: u64,
     /// The raw pairs that were left out because they are not in the default column family.
     pub other_families: u64,
+    /// The internal records of etcd's API that were left out.
+    pub etcd_records: u64,
     /// The timestamp at which transactional keys were read.
     #[serde(skip)]
     pub at: Option<Timestamp>,
@@ -186,7 +188,9 @@ impl Reader<'_> {
             let key = scope.client_key(entry.key)?;
             Some(Row { key, value: entry.value?, expires_at_s: entry.expires_at_s })
         };
-        let rows: Vec<Row> = entries.into_iter().filter_map(row).collect();
+        let mut rows: Vec<Row> = entries.into_iter().filter_map(row).collect();
+        self.counts.etcd_records +=
+            rows.extract_if(.., |row| scope.is_reserved(&row.key)).count() as u64;
         let (pairs, bytes): (u64, u64) = (rows.len() as u64, rows.iter().map(Row::bytes).sum());
         if let Some(last) = rows.last() {
             self.milestones.reach(&last.key);

@@ -75,13 +75,18 @@ impl Ingester {
     /// Begins to write rows whose keys are above all earlier ones.
     pub async fn push(&mut self, mut rows: Vec<Row>) -> Result<()> {
         let Some(last_key) = rows.last().map(|row| row.key.clone()) else { return Ok(()) };
+        let scope = self.scope;
+        if rows.extract_if(.., |row| scope.is_reserved(&row.key)).count() > 0 {
+            self.counts.notes =
+                vec!["the keys that are reserved for etcd's API were left out".into()];
+        }
         let (now_s, given) = (now_s(), rows.len() as u64);
         rows.retain(|row| row.expires_at_s.is_none_or(|expiry| expiry > now_s));
         let (pairs, bytes) = (rows.len() as u64, rows.iter().map(Row::bytes).sum());
         self.counts.expired += given - pairs;
         self.wait_until(MAX_BATCHES_IN_FLIGHT - 1).await?;
         self.rate_limit.acquire(bytes).await;
-        let (bulk, scope) = (self.bulk.clone(), self.scope);
+        let bulk = self.bulk.clone();
         let entry =
             |row: Row| Entry::put(scope.bulk_key(row.key), row.value).with_expiry(row.expires_at_s);
         let entries: Vec<Entry> = rows.into_iter().map(entry).collect();

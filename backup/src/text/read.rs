@@ -12,7 +12,7 @@ use esker_model::limits::{MAX_COMMAND_BYTES, MAX_KEY_BYTES};
 
 use super::charset::{Charset, to_utf8};
 use super::field::{Encoding, Role, normal, parse_expiry, parse_ttl};
-use super::scope::KEYSPACE_PREFIX_BYTES;
+use super::scope::{ETCD_PREFIX, KEYSPACE_PREFIX_BYTES};
 use super::{Format, Row, json, table};
 use crate::{Error, Progress, Result};
 
@@ -276,6 +276,9 @@ fn row(fields: Fields<'_>, options: &ReadOptions, rules: Rules) -> Result<Row, S
     let most = MAX_KEY_BYTES - if rules.has_keyspace { KEYSPACE_PREFIX_BYTES } else { 0 };
     if key.is_empty() && !rules.has_keyspace {
         return Err("the key is empty".into());
+    }
+    if rules.is_txn && !rules.has_keyspace && key.starts_with(ETCD_PREFIX) {
+        return Err("the key lies in the range that is reserved for etcd's API".into());
     }
     if key.len() > most {
         return Err(format!("the key has {} bytes, and a key has at most {most}", key.len()));

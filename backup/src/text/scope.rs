@@ -13,6 +13,10 @@ use crate::{Error, ErrorKind, Result};
 /// A byte for raw or transactional, and three of the keyspace's id.
 pub(super) const KEYSPACE_PREFIX_BYTES: usize = 4;
 
+/// The transactional keys in which etcd's API keeps its data. They are valid only as a whole, so
+/// they are neither exported nor imported.
+pub(super) const ETCD_PREFIX: &[u8] = b"x\xFF\xFF\xFD";
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scope {
     pub is_txn: bool,
@@ -48,6 +52,11 @@ impl Scope {
 
     pub fn space(self) -> Space {
         if self.is_txn { Space::Txn } else { Space::Raw(Family::Default) }
+    }
+
+    /// Whether a client's key is one of those under [`ETCD_PREFIX`].
+    pub fn is_reserved(self, key: &[u8]) -> bool {
+        self.is_txn && self.keyspace.is_none() && key.starts_with(ETCD_PREFIX)
     }
 
     fn prefix(self) -> Option<u32> {
