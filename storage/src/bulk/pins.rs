@@ -5,7 +5,7 @@
 //! when its region splits, merges or leaves the store. It keeps overwritten data on the disk, so a pin that its
 //! client does not renew expires.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE_TIMEOUT: Duration = Duration::from_millis(150);
 
 #[derive(Default)]
-pub struct Pins(Mutex<HashMap<u64, Pin>>);
+pub struct Pins(Mutex<BTreeMap<u64, Pin>>);
 
 struct Pin {
     /// In the order of their keys.
