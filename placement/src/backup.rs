@@ -140,8 +140,8 @@ fn check_issued(ts: u64, now: Timestamp) -> Result<(), BackupError> {
 
 /// A range with short bounds that contains this one. It holds nothing of the message that it came in.
 fn widened(range: &KeyBounds) -> KeyBounds {
-    let cut = |key: &Bytes| key[..key.len().min(MAX_BOUND_BYTES)].to_vec();
-    let mut end = cut(&range.end_key);
+    let prefix = |key: &Bytes| key[..key.len().min(MAX_BOUND_BYTES)].to_vec();
+    let mut end = prefix(&range.end_key);
     if end.len() < range.end_key.len() {
         // The least key above all that begin so. If there is none, the range has no end.
         end.truncate(end.iter().rposition(|byte| *byte != u8::MAX).map_or(0, |at| at + 1));
@@ -149,7 +149,7 @@ fn widened(range: &KeyBounds) -> KeyBounds {
             *last += 1;
         }
     }
-    KeyBounds { start_key: cut(&range.start_key).into(), end_key: end.into() }
+    KeyBounds { start_key: prefix(&range.start_key).into(), end_key: end.into() }
 }
 
 /// Joins the two records that began nearest in time. As a rule they are neighbouring regions of one deletion.
