@@ -73,9 +73,10 @@ fn session(client: &TxnClient, options: &RestoreOptions) -> Session {
 /// Clients must keep out of the restored keys until it returns.
 ///
 /// # Errors
-/// [`ErrorKind::AlreadyExists`] if the target holds a key, and [`ErrorKind::DataLoss`] for a gap. Both
-/// change nothing. Once writing has begun, an error leaves the cluster marked: call again with the same
-/// options to resume, or [`abort_restore`].
+/// [`ErrorKind::AlreadyExists`] if the target holds a key, [`ErrorKind::InUse`] if another restore is
+/// unfinished there, and [`ErrorKind::DataLoss`] for a gap. These change nothing. Once writing has
+/// begun, an error leaves the cluster marked: call again with the same options to resume,
+/// or [`abort_restore`].
 pub async fn restore(
     client: &TxnClient,
     location: &Location,
@@ -212,23 +213,25 @@ fn check_gaps(target: &Target, are_allowed: bool) -> Result<Vec<String>> {
     }
 }
 
+/// Refuses a cluster that holds a selected key, or that another restore has marked. That one may cover
+/// the same keys, and aborting it later would delete this one's.
 async fn check_empty(session: &Session, scope: &Scope) -> Result<()> {
+    if let Some(other) = session.client.status().await?.restores.first() {
+        let message = format!(
+            "the restore {} from {} is unfinished, and a cluster takes one at a time: run its \
+             command again, with --abort to give it up",
+            other.id, other.source
+        );
+        return Err(Error::new(ErrorKind::InUse, message));
+    }
     for (kind, range) in scope.ranges() {
         for &space in kind.spaces() {
             let Some(key) = session.client.first_key(space, range.clone()).await? else { continue };
-            let advice = match session.client.status().await?.restores.first() {
-                Some(other) => format!(
-                    "the restore {} from {} is unfinished: run its command again, with --abort to \
-                     give it up",
-                    other.id, other.source
-                ),
-                None => "restore into an empty cluster, or choose empty keys with --keyspace, or \
-                         --from and --to"
-                    .to_owned(),
-            };
-            let key = display_key(&key);
-            let message =
-                format!("the target holds data, such as the {kind} key `{key}`; {advice}");
+            let message = format!(
+                "the target holds data, such as the {kind} key `{}`: restore into an empty cluster, \
+                 or choose empty keys with --keyspace, or --from and --to",
+                display_key(&key)
+            );
             return Err(Error::new(ErrorKind::AlreadyExists, message));
         }
     }

@@ -123,6 +123,8 @@ async fn a_faulty_file_stops_a_restore_which_is_marked_only_once_it_has_begun() 
         if status.contains("restore") { Ok(()) } else { Err(status) }
     })
     .await;
+    // Its keys may still be empty, and the abort would delete what another restore put there.
+    assert!(target.refusal(&format!("{line} --prefix z")).await.contains("one at a time"));
     target.json(&format!("{line} --abort")).await;
     assert_eq!((target.txn_pairs().await.len(), target.raw_pairs().await.len()), (0, 0));
     assert!(target.refusal("backup unmark any").await.contains("the cluster has: none"));
