@@ -95,12 +95,16 @@ pub async fn contents(
     Ok((txn.into_iter().collect(), raw.into_iter().collect()))
 }
 
-/// Deletes all keys of a range.
+/// Deletes all keys of a range, and the marks of unfinished restores.
 pub async fn clear(client: &TxnClient, range: &KeyRange) -> esker_backup::Result<()> {
     let ((txn, raw), bulk) = (contents(client, range).await?, BulkClient::new(client.clone()));
     for (space, pairs) in [(Space::Txn, txn), (Space::Raw(Family::Default), raw)] {
         bulk.ingest(space, pairs.into_keys().map(Entry::delete).collect(), KeyModes::Ignore)
             .await?;
+    }
+    // A restore that was given up would keep the next one out.
+    for restore in bulk.status().await?.restores {
+        bulk.end_restore(&restore.id).await?;
     }
     Ok(())
 }
