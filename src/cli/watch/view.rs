@@ -24,15 +24,25 @@ fn name(kind: ChangeKind) -> &'static str {
     }
 }
 
-/// Writes a key or a value as a cell. Most need no escape, and a busy watch prints very many.
+/// Writes a key or a value as [`Text::bound`] does. A busy watch prints very many, so long ASCII texts
+/// take a short way.
 fn write_cell(out: &mut impl Write, bytes: &Bytes) -> io::Result<()> {
-    let is_plain = |byte: &u8| byte.is_ascii_graphic() && *byte != b'\\';
     out.write_all(b"  ")?;
-    if bytes.first().is_some_and(u8::is_ascii_alphanumeric) && bytes.iter().all(is_plain) {
-        out.write_all(bytes)
-    } else {
-        out.write_all(Text(bytes.clone()).bound().as_bytes())
+    if bytes.len() <= "(top)".len() || !bytes.iter().all(|byte| (b' '..=b'~').contains(byte)) {
+        return out.write_all(Text(bytes.clone()).bound().as_bytes());
     }
+    let mut written = 0;
+    for (at, byte) in bytes.iter().enumerate() {
+        let escape: &[u8] = match byte {
+            b'\\' => b"\\\\",
+            b' ' if at == 0 || at + 1 == bytes.len() || bytes[at - 1] == b' ' => b"\\x20",
+            _ => continue,
+        };
+        out.write_all(&bytes[written..at])?;
+        out.write_all(escape)?;
+        written = at + 1;
+    }
+    out.write_all(&bytes[written..])
 }
 
 fn write_change(out: &mut impl Write, change: &Change) -> io::Result<()> {
@@ -151,4 +161,20 @@ pub fn write_json(out: &mut impl Write, event: &Event) -> io::Result<()> {
         _ => return Ok(()),
     };
     write_object(out, &object)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_cell_is_what_other_commands_print(text in "[ \\\\\"a(~]{0,12}|[ -~]{0,40}|\\PC{0,8}") {
+            let (bytes, mut out) = (Bytes::from(text), Vec::new());
+            write_cell(&mut out, &bytes).expect("a vector takes all");
+            prop_assert_eq!(out, format!("  {}", Text(bytes).bound()).into_bytes());
+        }
+    }
 }

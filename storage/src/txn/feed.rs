@@ -50,7 +50,7 @@ use crate::{Storage, StorageError};
 
 /// The pause after changes were queued. Those that arrive meanwhile share one poll, which bounds what
 /// a watch costs a busy store.
-const DISPATCH_PAUSE: Duration = Duration::from_millis(4);
+const DISPATCH_PAUSE: Duration = Duration::from_millis(7);
 
 /// Changes that are queued under one lock.
 const MAX_DISPATCHED_CHANGES: usize = 64;
