@@ -200,6 +200,11 @@ impl Restricted {
     /// A status check that ends no transaction before it has expired.
     async fn check_status(&self, asked: CheckTxnStatusRequest) -> Result<StoreResponse, Stop> {
         let now = self.now().await?;
+        if !asked.resolving_pessimistic_lock
+            && let Some(response) = self.spare_live_secondary(&asked, now).await?
+        {
+            return Ok(Reply::CheckTxnStatus(response).into());
+        }
         let age_ms = now.physical().saturating_sub(Timestamp(asked.lock_ts).physical());
         let check = CheckTxnStatusRequest {
             current_ts: now.0,
@@ -212,6 +217,52 @@ impl Restricted {
         // For such a client the store decides an expired async commit itself.
         let caller = Caller { scans: ScanQuirk::StopsOrWraps, ..self.caller.clone() };
         Ok(self.storage.serve(check.into(), caller).await?)
+    }
+
+    /// A status check removes a pessimistic lock that names another primary, however young. Returns the
+    /// response to give in its place, if the key has such a lock and its transaction is alive.
+    async fn spare_live_secondary(
+        &self,
+        asked: &CheckTxnStatusRequest,
+        now: Timestamp,
+    ) -> Result<Option<CheckTxnStatusResponse>, Stop> {
+        let probe = CheckTxnStatusRequest {
+            context: asked.context.clone(),
+            primary_key: asked.primary_key.clone(),
+            lock_ts: asked.lock_ts,
+            resolving_pessimistic_lock: true,
+            verify_is_primary: true,
+            ..Default::default()
+        };
+        let Reply::CheckTxnStatus(found) = self.send(probe).await?.reply else {
+            unreachable!("a reply has the name of its request");
+        };
+        if let Some(error) = found.region_error {
+            return Err(Stop::Region(error));
+        }
+        let lock = found.error.and_then(|error| error.primary_mismatch?.lock_info);
+        let Some(lock) = lock.filter(|lock| lock.lock_type() == Op::PessimisticLock) else {
+            return Ok(None);
+        };
+        // Heartbeats extend only the primary's lock.
+        let primary = self.primary_status(lock.primary_lock.clone(), asked.lock_ts).await?;
+        let lock_ttl = lock.lock_ttl.max(primary.lock_ttl).max(1);
+        if Timestamp(asked.lock_ts).physical().saturating_add(lock_ttl) < now.physical() {
+            return Ok(None);
+        }
+        Ok(Some(CheckTxnStatusResponse { lock_ttl, lock_info: Some(lock), ..Default::default() }))
+    }
+
+    /// What a primary says of its transaction. Without a present time, the check changes nothing.
+    async fn primary_status(
+        &self,
+        primary_key: Bytes,
+        lock_ts: u64,
+    ) -> Result<CheckTxnStatusResponse, Stop> {
+        let check = CheckTxnStatusRequest { primary_key, lock_ts, ..Default::default() };
+        let status = timeout(RETRY_TIMEOUT, self.storage.shared.cluster.check_txn_status(check));
+        let status = status.await.ok().and_then(Result::ok);
+        status.ok_or_else(|| busy("the transaction's primary does not respond"))
     }
 
     async fn clean_up(&self, cleanup: &CleanupRequest) -> Result<StoreResponse, Stop> {
@@ -273,14 +324,7 @@ impl Restricted {
         }
         let mut requests = Vec::new();
         for ((start_version, primary_key), keys) in transactions {
-            // Without a present time, this changes nothing.
-            let check =
-                CheckTxnStatusRequest { primary_key, lock_ts: start_version, ..Default::default() };
-            let status =
-                timeout(RETRY_TIMEOUT, self.storage.shared.cluster.check_txn_status(check));
-            let status = status.await.ok().and_then(Result::ok);
-            let status =
-                status.ok_or_else(|| busy("the transaction's primary does not respond"))?;
+            let status = self.primary_status(primary_key, start_version).await?;
             if status.error.is_some() || status.lock_ttl != 0 {
                 return Err(Status::from(self.access.deny("may not end a live transaction")).into());
             }

@@ -96,3 +96,34 @@ async fn a_reader_neither_ends_a_live_transaction_nor_changes_an_outcome() {
     assert_eq!(store.kv_get(get).await.expect("a read").into_inner().value, "new");
     secure.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_removes_no_pessimistic_lock_of_a_live_transaction() {
+    let secure = Secure::start(&[READER]).await;
+    let (context, start_version) = (secure.context(b"a").await, secure.now().await);
+    // The lock on `b` expires at once, and that of the primary keeps the transaction alive.
+    for (key, lock_ttl) in [("a", 60_000), ("b", 1)] {
+        let mutation =
+            Mutation { op: Op::PessimisticLock.into(), key: key.into(), ..Default::default() };
+        let lock = PessimisticLockRequest {
+            context: context.clone(),
+            mutations: vec![mutation],
+            primary_lock: "a".into(),
+            start_version,
+            for_update_ts: start_version,
+            lock_ttl,
+            ..Default::default()
+        };
+        secure.store(ADMIN).await.kv_pessimistic_lock(lock).await.expect("a response");
+    }
+    let check = CheckTxnStatusRequest {
+        context,
+        primary_key: "b".into(),
+        lock_ts: start_version,
+        ..Default::default()
+    };
+    let status = secure.store("reader").await.kv_check_txn_status(check).await;
+    assert_eq!(status.expect("a response").into_inner().lock_ttl, 60_000);
+    assert_eq!(secure.locked_keys().await, ["a", "b"]);
+    secure.cluster.stop().await;
+}
