@@ -27,8 +27,8 @@ use crate::{
     Backup, Error, KeyKind, Location, Progress, RateLimit, Result, Scope, Selection, Totals,
 };
 
-/// The default rate limit of a backup.
-pub const DEFAULT_BYTES_PER_SECOND: u64 = 32 << 20;
+/// The default rate limit of a backup. Store and command together take about a quarter of a core for it.
+pub const DEFAULT_BYTES_PER_SECOND: u64 = 20 << 20;
 /// How long an incremental backup keeps versions for the next one by default: enough for a daily schedule.
 pub const DEFAULT_HOLD: Duration = Duration::from_secs(25 * 3_600);
 /// How long a dead backup holds garbage collection back by default.
@@ -122,7 +122,11 @@ pub async fn create(
         let hold = Hold::new(&session, &plan.header, options.resume_within);
         let manifest = hold.during(Box::pin(run(&session, location, &plan, is_resumed))).await?;
 
-        let gaps: Vec<String> = lost_ranges(&manifest);
+        let mut gaps: Vec<String> = lost_ranges(&manifest);
+        // Another run may have completed this backup before the deletion. Then it must stay.
+        if !gaps.is_empty() && location.list(&plan.header.id).await?.size_of(MANIFEST).is_some() {
+            gaps.clear();
+        }
         if !gaps.is_empty() && restarts < MAX_RESTARTS {
             restarts += 1;
             notes.push(format!("the backup began again, because {}", gaps[0]));

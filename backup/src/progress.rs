@@ -88,9 +88,13 @@ impl Status {
         (self.bytes as f64 / self.elapsed.as_secs_f64().max(0.001)) as u64
     }
 
-    /// How long the step will take from now, at its average rate.
+    /// How long the step will take from now, at its average rate. `None` until a thousandth of it
+    /// has shown that rate.
     pub fn time_left(&self) -> Option<Duration> {
         let (done, left) = (self.done - self.skipped, self.total?.checked_sub(self.done)?);
+        if done < left / 1_000 {
+            return None;
+        }
         Duration::try_from_secs_f64(self.elapsed.as_secs_f64() * left as f64 / done as f64).ok()
     }
 }
@@ -111,5 +115,6 @@ mod tests {
         assert_eq!(status.fraction(), Some(0.6));
         assert_eq!(status.bytes_per_second(), 2_000);
         assert_eq!(status.time_left(), Some(Duration::from_secs(8)));
+        assert_eq!(Status { total: Some(1 << 30), ..status }.time_left(), None);
     }
 }

@@ -110,17 +110,27 @@ impl Piece {
         target: Arc<Target>,
         written: Digest,
     ) -> Result<()> {
-        let mut attempts = Attempts::default();
-        while attempts.settle(self.verify_once(&session, &target, written).await).await?.is_none() {
+        let (mut attempts, mut counted) = (Attempts::default(), 0);
+        loop {
+            let verified = self.verify_once(&session, &target, written, &mut counted).await;
+            if attempts.settle(verified).await?.is_some() {
+                session.progress.advance(self.weight() - counted);
+                return Ok(());
+            }
         }
-        session.progress.advance(self.weight());
-        Ok(())
     }
 
-    async fn verify_once(&self, session: &Session, target: &Target, written: Digest) -> Result<()> {
+    async fn verify_once(
+        &self,
+        session: &Session,
+        target: &Target,
+        written: Digest,
+        counted: &mut u64,
+    ) -> Result<()> {
         let ((mut scan, _snapshot), mut found) = (self.scan(session).await?, Digest::default());
         while let Some((space, entries)) = scan.next().await? {
             found.add(space, &entries);
+            self.count(session, bytes_of(&entries), counted);
         }
         if found == written {
             return Ok(());

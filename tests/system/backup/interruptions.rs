@@ -198,6 +198,25 @@ async fn a_backup_begins_again_if_a_range_is_destroyed_under_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_destroyed_range_does_not_remove_a_backup_that_another_run_has_completed() {
+    let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
+    source.fill(numbered("k", 20, 5_000)).await;
+    let before = source.txn_pairs().await;
+    let mut options = unlimited();
+    options.rate = RateLimit::new(64 << 10);
+    let mut slow = Box::pin(create(&source.txn, &location, &options));
+    while options.progress.status().step != "copying" {
+        assert!(stop_after(1, &mut slow).await.is_none(), "the rate limit did not hold it up");
+    }
+    let completed = source.back_up(&location, false).await;
+    assert!(completed.is_resumed);
+    source.destroy_range("k0005", "k0010").await;
+    assert_eq!(slow.await.expect("it ends too").id, completed.id);
+    target.restore_at(&location, None).await.unwrap();
+    assert!(target.txn_pairs().await == before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_pair_that_has_expired_is_left_out_and_fails_no_verification() {
     let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
     source.kv.put("stays", "value").await.unwrap();
