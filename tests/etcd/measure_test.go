@@ -5,7 +5,11 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math/rand/v2"
+	"os"
+	"path/filepath"
 	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -34,10 +38,24 @@ func randomValue(seed uint64, length int) []byte {
 	return value
 }
 
+// cpuMicroseconds is the processor time so far of this process, and then of each node.
+func cpuMicroseconds(t *testing.T, c *cluster) (times []int) {
+	pids := []int64{int64(os.Getpid())}
+	for _, node := range c.nodes {
+		pids = append(pids, node.pid.Load())
+	}
+	for _, pid := range pids {
+		// The times in user and in kernel mode, in hundredths of a second.
+		fields := strings.Fields(string(try(os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))).of(t)))
+		times = append(times, 10_000*(try(strconv.Atoi(fields[13])).of(t)+try(strconv.Atoi(fields[14])).of(t)))
+	}
+	return times
+}
+
 // throughput is the requests a second of 64 clients, which are spread over the nodes.
 func throughput(t *testing.T, c *cluster, request func(context.Context, *clientv3.Client, string) error) float64 {
 	var done atomic.Int64
-	began := time.Now()
+	before, began := cpuMicroseconds(t, c), time.Now()
 	inParallel(t, speedClients, func(i int) (err error) {
 		for err == nil && time.Since(began) < *speedTime {
 			err = request(t.Context(), c.direct[i%members], fmt.Sprint("speed/", rand.IntN(speedKeys)))
@@ -45,7 +63,13 @@ func throughput(t *testing.T, c *cluster, request func(context.Context, *clientv
 		}
 		return err
 	})
-	return float64(done.Load()) / time.Since(began).Seconds()
+	rate, spent := float64(done.Load())/time.Since(began).Seconds(), cpuMicroseconds(t, c)
+	for i := range spent {
+		spent[i] = (spent[i] - before[i]) / int(done.Load())
+	}
+	// On a small machine the clients take much of the time, which brings every ratio closer to 1.
+	t.Logf("%s: µs of processor time for a request: clients %d, nodes %v", filepath.Base(c.nodes[0].argv[0]), spent[0], spent[1:])
+	return rate
 }
 
 // watchLatency is the 99th percentile, in milliseconds, from the moment at which a put is due to

@@ -116,11 +116,13 @@ fn find_layout(
         .map(|delimiter| (delimiter, sample(head, delimiter, first_line)))
         .collect();
     if options.header != Some(false) {
-        for (delimiter, rows) in &samples {
-            if let Some(at) = rows.iter().position(|row| is_header(row, options)) {
-                skip_titles(&rows[..at], &rows[at], options, notes)?;
-                return with_header(*delimiter, &rows[at], options, notes).map(Some);
-            }
+        let headers = samples.iter().filter_map(|(delimiter, rows)| {
+            Some((*delimiter, rows, rows.iter().position(|row| is_header(row, options))?))
+        });
+        // The earliest, because a later cell may look like a header with another delimiter.
+        if let Some((delimiter, rows, at)) = headers.min_by_key(|(_, rows, at)| rows[*at].line) {
+            skip_titles(&rows[..at], &rows[at], options, notes)?;
+            return with_header(delimiter, &rows[at], options, notes).map(Some);
         }
     }
     if samples.iter().any(|(_, rows)| rows.is_empty()) && head.len() < HEAD_BYTES {

@@ -89,6 +89,12 @@ fn every_way_to_save_a_table_gives_the_same_pairs() {
 }
 
 #[test]
+fn a_value_that_is_a_header_with_another_delimiter_is_data() {
+    let expected = vec![row("a", "1", None), row("b", "id,key,value,ttl", None)];
+    assert_eq!(read("key;value\na;1\nb;id,key,value,ttl\n"), Ok(expected));
+}
+
+#[test]
 fn a_malformed_or_ambiguous_file_is_refused_with_its_line_and_cause() {
     let cases: &[(&[u8], &str, &str)] = &[
         (b"key,value\r\na,\"1\r\n2\"\r\n\r\nb\r\n", "line 5", "has no value"),
