@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from nodes import call, cluster
+from local_cluster import call, cluster
 
 GOAL = 0.85
 WORKLOADS = {"updates": "u", "reads": "c"}

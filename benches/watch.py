@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import tikv_client
-from nodes import call, cluster
+from local_cluster import call, cluster
 
 COST_GOAL = 0.90
 LATENCY_GOAL_MS = 20
