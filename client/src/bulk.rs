@@ -46,7 +46,7 @@ use esker_model::{Feature, FeatureGate, KeyRange, Timestamp, memcomparable};
 use esker_rpc::backoff::Backoff;
 use esker_rpc::convert::end_key;
 use esker_rpc::display_key;
-use esker_rpc::proto::bulkpb;
+use esker_rpc::proto::bulkpb::{self, TxnId};
 use esker_rpc::proto::esker::KeyBounds;
 use esker_rpc::proto::kvrpcpb::LockInfo;
 use tokio::sync::oneshot;
@@ -356,7 +356,7 @@ impl LockWait {
         client: &TxnClient,
         locks: Vec<LockInfo>,
         reader: Option<Timestamp>,
-    ) -> Result<Vec<u64>, ClientError> {
+    ) -> Result<Vec<TxnId>, ClientError> {
         if let Some(lock) = locks.first().filter(|_| self.since.elapsed() >= client.kv().deadline) {
             return Err(ClientError::LockWaitTimeout {
                 key: display_key(&lock.key),

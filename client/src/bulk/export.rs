@@ -5,13 +5,12 @@
 use bytes::Bytes;
 use esker_model::{KeyRange, Timestamp};
 use esker_rpc::convert::end_key;
-use esker_rpc::proto::bulkpb::ExportRequest;
-use esker_rpc::proto::kvrpcpb::Context;
+use esker_rpc::proto::bulkpb::{ExportRequest, TxnId};
 
 use super::{BulkClient, BulkError, Entry, LockWait};
 
 /// Transactions that an export names to the stores as no obstacle. Then it begins the list anew.
-const MAX_PASSED_TXNS: usize = 1024;
+const MAX_PASSED_TXNS: usize = 256;
 
 /// Which versions an export returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +35,7 @@ pub struct TxnExport {
     position: Option<(Bytes, u64)>,
     end: Bytes,
     /// Transactions that commit after `until`, or never.
-    passed: Vec<u64>,
+    passed: Vec<TxnId>,
     has_begun: bool,
 }
 
@@ -73,16 +72,14 @@ impl TxnExport {
         let mut wait = LockWait::new();
         while let Some((start_key, resume_ts)) = self.position.clone() {
             let request = ExportRequest {
-                context: Some(Context {
-                    resolved_locks: self.passed.clone(),
-                    ..Context::default()
-                }),
+                context: None,
                 start_key: start_key.clone(),
                 end_key: self.end.clone(),
                 until_ts: self.until.0,
                 after_ts: self.after.map(|after| after.0),
                 resume_ts,
                 max_bytes: self.client.chunk_bytes,
+                passed: self.passed.clone(),
             };
             let response = self.client.kv().call_region(&start_key, request).await?;
             if response.safe_point != 0 {

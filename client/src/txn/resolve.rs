@@ -21,6 +21,7 @@ use esker_model::Timestamp;
 use esker_model::limits::MAX_KEY_BYTES;
 use esker_rpc::backoff::Backoff;
 use esker_rpc::display_key;
+use esker_rpc::proto::bulkpb::TxnId;
 use esker_rpc::proto::kvrpcpb::{
     Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo,
     Op, PessimisticRollbackRequest, ResolveLockRequest,
@@ -196,14 +197,18 @@ impl TxnClient {
         &self,
         locks: Vec<LockInfo>,
         reader: Option<Timestamp>,
-    ) -> Result<Vec<u64>, ClientError> {
+    ) -> Result<Vec<TxnId>, ClientError> {
         let resolved = self.resolve(locks, reader.map_or(Purpose::Write, Purpose::Read)).await?;
         let is_unseen = |resolution: &Resolution| match resolution.txn_status {
             TxnStatus::Committed(commit) => reader.is_some_and(|at| commit > at),
             TxnStatus::RolledBack | TxnStatus::Later => true,
             TxnStatus::Alive | TxnStatus::Unlocked => false,
         };
-        Ok(resolved.into_iter().filter(is_unseen).map(|unseen| unseen.lock.lock_version).collect())
+        let id = |Resolution { lock, .. }| TxnId {
+            start_ts: lock.lock_version,
+            primary: lock.primary_lock,
+        };
+        Ok(resolved.into_iter().filter(is_unseen).map(id).collect())
     }
 
     /// Finds out what has become of the transactions of these locks, and finishes those that are

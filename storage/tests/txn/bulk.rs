@@ -85,6 +85,19 @@ fn a_chunk_ends_before_a_lock_that_may_commit_within_it() {
 }
 
 #[test]
+fn an_export_passes_no_lock_of_another_primary_with_the_same_start() {
+    let (c, s) = Stores::one();
+    let (original, at) = (c.begin("b"), c.ts());
+    let mut copy = original.clone();
+    copy.primary = bytes("a");
+    s.ok(original.prewrite(&[put("b", "1")]));
+    s.ok(copy.prewrite(&[put("a", "1")]));
+    let passed = vec![TxnId { start_ts: copy.start, primary: copy.primary }];
+    let blocked = s.ok(ExportRequest { passed, ..export(None, at, 1 << 20) });
+    assert_eq!((blocked.next_key, blocked.locks.len()), (Some(bytes("b")), 1));
+}
+
+#[test]
 fn nothing_commits_at_or_below_the_timestamp_of_an_export() {
     let (c, s) = Stores::one();
     s.ok(c.begin("warm").one_phase(&[put("warm", "1")]));

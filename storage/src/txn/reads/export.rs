@@ -11,7 +11,7 @@ use esker_model::{KeyRange, Timestamp, memcomparable};
 use esker_mutants::bug;
 use esker_raftstore::state::bounds;
 use esker_rpc::admission::responses::ResponsePermit;
-use esker_rpc::proto::bulkpb::{ExportRequest, ExportResponse};
+use esker_rpc::proto::bulkpb::{ExportRequest, ExportResponse, TxnId};
 use esker_rpc::proto::kvrpcpb::{Context, LockInfo};
 use esker_rpc::service::Caller;
 
@@ -47,6 +47,7 @@ struct Export {
     after: Option<Timestamp>,
     /// The `from` of the first key.
     resume: Option<Timestamp>,
+    passed: Vec<TxnId>,
 }
 
 pub(crate) async fn export(
@@ -54,8 +55,16 @@ pub(crate) async fn export(
     request: ExportRequest,
     caller: Caller,
 ) -> Result<(ExportResponse, ResponsePermit), StorageError> {
-    let ExportRequest { context, start_key, end_key, until_ts, after_ts, resume_ts, max_bytes } =
-        request;
+    let ExportRequest {
+        context,
+        start_key,
+        end_key,
+        until_ts,
+        after_ts,
+        resume_ts,
+        max_bytes,
+        passed,
+    } = request;
     // Nothing but a snapshot read at the leader is complete.
     let context = context.map(|asked| Context {
         stale_read: false,
@@ -107,6 +116,7 @@ pub(crate) async fn export(
         reading,
         after,
         resume: (resume_ts != 0).then_some(Timestamp(resume_ts)),
+        passed,
     };
     let read = move |chunk: &mut Chunk| export.read(chunk);
     let (entries, (next, locks), permit) =
@@ -234,7 +244,13 @@ impl Export {
             let lock = Lock::decode(locks.key(), locks.value())?;
             if !matches!(self.reading.check_lock(&key.plain, &lock)?, LockCheck::Passed) {
                 // Its secondaries may be many, and a resolver gets them from the primary.
-                blocking.push(Lock { secondaries: Vec::new(), ..lock }.info(&key.plain));
+                let lock = Lock { secondaries: Vec::new(), ..lock }.info(&key.plain);
+                let is_own = |txn: &TxnId| {
+                    txn.start_ts == lock.lock_version && txn.primary == lock.primary_lock
+                };
+                if !self.passed.iter().any(is_own) {
+                    blocking.push(lock);
+                }
             }
             locks.next();
         }
