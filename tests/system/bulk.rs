@@ -171,7 +171,7 @@ async fn a_view_is_lost_with_its_store_and_placement_keeps_its_state() {
     let mut store = TikvClient::connect(format!("http://{address}")).await.unwrap();
     assert_eq!(store.unsafe_destroy_range(destroy).await.unwrap().into_inner().error, "");
 
-    assert_eq!(metric(&address, "esker_backup_age_seconds").await, None);
+    assert!(metric(&address, "esker_backup_age_seconds").await.is_none_or(f64::is_nan));
     client.record_backup(backup, "s3://backups/shop").await.unwrap();
     client.begin_restore("first", "/mnt/backups").await.unwrap();
 

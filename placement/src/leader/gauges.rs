@@ -135,10 +135,10 @@ impl LeaderState {
         };
         samples.set("esker_restores_unfinished", facts.backup.restores().len() as f64);
         // A cluster that has never been backed up has no age, and sets off no alert.
-        if let Some(last) = facts.backup.last_backup() {
-            let age_ms = self.time_ms().saturating_sub(Timestamp(last.ts).physical());
-            samples.set("esker_backup_age_seconds", age_ms as f64 / 1e3);
-        }
+        let age_s = facts.backup.last_backup().map_or(f64::NAN, |last| {
+            self.time_ms().saturating_sub(Timestamp(last.ts).physical()) as f64 / 1e3
+        });
+        samples.set("esker_backup_age_seconds", age_s);
     }
 
     async fn sample_gc(&self, samples: &mut Samples) {

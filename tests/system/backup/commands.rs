@@ -37,7 +37,10 @@ async fn a_cluster_is_restored_whole_into_one_of_another_shape() {
     );
     assert_eq!(source.barriers().await, [""; 0]);
     eventually("the age is a metric", MAX_WAIT, async || {
-        metric(source.address(), "esker_backup_age_seconds").await.ok_or("none".to_owned())
+        metric(source.address(), "esker_backup_age_seconds")
+            .await
+            .filter(|age| age.is_finite())
+            .ok_or("none".to_owned())
     })
     .await;
     // These need no cluster.
