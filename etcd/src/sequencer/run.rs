@@ -241,7 +241,9 @@ impl Task {
         }
         sequencer.publish(effects, at, now.elapsed());
         for (reply, result) in self.pending.drain(..) {
-            let _ = reply.map(|reply| reply.send(result));
+            if let Some(reply) = reply {
+                let _ = reply.send(result);
+            }
         }
         Ok(())
     }
