@@ -68,6 +68,9 @@ pub trait Term: Send + Sync {
 
     /// The pairs that placement kept for etcd's clients before the keyspace was in use.
     async fn earlier_pairs(&self) -> Vec<KeyValue>;
+
+    /// The revision that placement reports. It also counts the puts of the keys that stay there.
+    async fn earlier_revision(&self) -> i64;
 }
 
 /// The result of a command that is committed.

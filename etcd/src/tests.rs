@@ -38,6 +38,7 @@ struct TestTerm {
     other_cluster: Option<u64>,
     is_restoring: bool,
     pairs: Vec<KeyValue>,
+    revision: i64,
 }
 
 #[async_trait]
@@ -64,6 +65,10 @@ impl Term for TestTerm {
 
     async fn earlier_pairs(&self) -> Vec<KeyValue> {
         self.pairs.clone()
+    }
+
+    async fn earlier_revision(&self) -> i64 {
+        self.revision
     }
 }
 

@@ -211,16 +211,20 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Fills an empty store with pairs that keep their revisions. Earlier revisions count as compacted.
-    pub fn import(&mut self, pairs: Vec<KeyValue>) {
+    /// Fills an empty store with pairs that keep their revisions, and goes on from `revision`, which
+    /// clients may have seen. Earlier revisions count as compacted.
+    pub fn import(&mut self, pairs: Vec<KeyValue>, revision: i64) {
         assert_eq!(self.committed, Head::EMPTY, "only an empty store imports");
         for pair in &pairs {
             self.write(layout::pair_row(&pair.key), Some(layout::encode_version(pair, None)));
         }
         if let Some(pair) = pairs.into_iter().max_by_key(|pair| pair.mod_revision) {
-            self.view.head.revision = pair.mod_revision;
-            self.view.head.compacted = pair.mod_revision;
-            self.changes.push(Arc::new(Change { pair, previous: None }));
+            let revision = revision.max(pair.mod_revision);
+            self.view.head.revision = revision;
+            self.view.head.compacted = revision;
+            if pair.mod_revision == revision {
+                self.changes.push(Arc::new(Change { pair, previous: None }));
+            }
         }
     }
 

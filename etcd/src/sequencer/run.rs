@@ -154,7 +154,7 @@ impl Task {
         let mut batch =
             Batch::new(view, &sequencer.state, Instant::now(), commit.start().physical());
         if !imported.is_empty() {
-            batch.import(imported);
+            batch.import(imported, sequencer.term.earlier_revision().await);
         }
         batch.set_cluster(sequencer.term.cluster());
         let mut effects = batch.finish(true);

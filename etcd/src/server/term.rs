@@ -58,6 +58,10 @@ impl Term for LeaderState {
         });
         movable.collect()
     }
+
+    async fn earlier_revision(&self) -> i64 {
+        self.etcd.lock().await.revision()
+    }
 }
 
 /// Checks that the keyspace can be used. A leader of an earlier release would serve placement's pairs instead.

@@ -106,6 +106,20 @@ async fn placements_pairs_are_imported_once_with_their_revisions() {
     assert_eq!(Leader::start_with(&memory, term(), Quotas::new(0)).await.get("old").await, None);
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_revision_does_not_fall_at_an_import_although_the_last_put_stays_in_placement() {
+    let (key, value) = ("old".into(), "kept".into());
+    let pair = KeyValue { key, value, create_revision: 3, mod_revision: 7, version: 2, lease: 0 };
+    let term = TestTerm { pairs: vec![pair.clone()], revision: 20, ..TestTerm::default() };
+    let leader = Leader::start_with(&Memory::new(), term, Quotas::new(0)).await;
+    let seen = leader.range(RangeRequest { revision: 20, ..span("old", "") }).await.unwrap();
+    assert_eq!(seen.kvs, [pair]);
+    assert_eq!(leader.write(put("new", "", 0)).await, 21);
+    let mut stream = leader.stream();
+    stream.create("a", "\0", 20).await;
+    assert_eq!(revisions(&stream.drain().await), [21]);
+}
+
 /// Every row, cut short and with each byte changed.
 #[tokio::test(start_paused = true)]
 async fn corrupt_rows_cause_errors_and_no_panic() {
