@@ -210,7 +210,7 @@ impl Shared {
         };
         let is_placements = forwarder.is_none() && parts.headers.contains_key(FORWARDED_HEADER);
         if is_placements && matches!(call, Call::Kv(_))
-            || placement_pairs::plain_key(&call).is_some_and(placement_pairs::is_reserved)
+            || placement_pairs::is_for_reserved_keys(&call)
         {
             return Ok(self.serve_from_placement(parts, message).await);
         }

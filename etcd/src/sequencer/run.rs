@@ -171,6 +171,8 @@ impl Task {
 
     async fn run_batch(&mut self) -> Result<()> {
         let sequencer = Arc::clone(&self.sequencer);
+        // Leases expire by this time: a renewal that arrives while the stores stall is not in the batch.
+        let gathered = Instant::now();
         while self.waiting.len() < MAX_BATCH_COMMANDS
             && let Ok(job) = self.queue.try_recv()
         {
@@ -195,7 +197,7 @@ impl Task {
         let view = sequencer.checked_view(commit.start(), &keys).await?;
         let now = Instant::now();
         // Taken before the commands, so that a renewal among them is not overwritten.
-        let due = sequencer.state.lock().leases.take_due(now, MAX_DUE_LEASES);
+        let due = sequencer.state.lock().leases.take_due(gathered, MAX_DUE_LEASES);
         let mut batch = Batch::new(view, &sequencer.state, now, commit.start().physical());
         while batch.bytes() < MAX_BATCH_BYTES
             && let Some(job) = self.waiting.front()
@@ -221,7 +223,7 @@ impl Task {
             if batch.has_changed_lease(id) {
                 continue;
             }
-            if lease.deadline > now {
+            if lease.deadline > gathered {
                 batch.set_lease(id, Some(lease));
             } else if batch.bytes() < max_bytes {
                 let mut budget = Budget::new(&sequencer.quotas);

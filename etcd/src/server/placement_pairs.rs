@@ -18,10 +18,23 @@ const RESERVED: &str = "/tidb/store/gcworker/";
 const KEYSPACES: &[u8] = b"/keyspaces/tidb/";
 
 pub fn is_reserved(key: &[u8]) -> bool {
-    let key = key
+    reserved_prefix(key).is_some()
+}
+
+fn reserved_prefix(key: &[u8]) -> Option<&[u8]> {
+    let name = key
         .strip_prefix(KEYSPACES)
         .map_or(key, |id| &id[id.iter().take_while(|byte| byte.is_ascii_digit()).count()..]);
-    key.starts_with(RESERVED.as_bytes())
+    name.strip_prefix(RESERVED.as_bytes()).map(|suffix| &key[..key.len() - suffix.len()])
+}
+
+/// Whether a call is plain and names only reserved keys. Placement's copies of other keys may be stale.
+pub fn is_for_reserved_keys(call: &Call) -> bool {
+    let Some(prefix) = plain_key(call).and_then(reserved_prefix) else { return false };
+    let Call::Kv(Request::RequestRange(range)) = call else { return true };
+    // `0` follows the `/` that ends the prefix, and a zero byte means no end.
+    let prefix_end = [&prefix[..prefix.len() - 1], b"0"].concat();
+    range.range_end[..] != [0] && range.range_end[..] <= prefix_end[..]
 }
 
 /// The key of a call that asks for nothing beyond what placement's pairs can do.
@@ -66,9 +79,25 @@ pub fn check_not_named(request: &Request) -> Result<()> {
     visit_keys(request, &mut |key, _| is_named |= is_reserved(key));
     if is_named {
         return Err(Error::Unsupported(format!(
-            "placement keeps the keys under {RESERVED}: use a plain Range or Put, with a value of up to \
+            "placement keeps the keys under {RESERVED}: use a plain Range or Put within that prefix, with a value of up to \
              {MAX_VALUE_BYTES} bytes"
         )));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placement_serves_no_range_that_leaves_the_reserved_prefix() {
+        let is_served = |end: &'static str| {
+            let range =
+                RangeRequest { key: RESERVED.into(), range_end: end.into(), ..Default::default() };
+            is_for_reserved_keys(&Call::Kv(Request::RequestRange(range)))
+        };
+        assert!(is_served("") && is_served("/tidb/store/gcworker0"));
+        assert!(!is_served("\0") && !is_served("/z"));
+    }
 }
