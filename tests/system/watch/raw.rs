@@ -1,6 +1,6 @@
 //! Watches of raw keys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use esker::watch::{self, ChangeKind, Event, Watch, WatchOptions};
 use esker::{Bytes, KvClient};
@@ -148,4 +148,35 @@ async fn a_key_never_goes_back_while_a_large_state_is_scanned() {
     let ((), copy) = tokio::join!(writing, reading);
     assert!(copy == everything(&client).await, "the copy differs");
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_that_change_during_the_scan_come_before_synced() {
+    const KEYS: usize = 8;
+    let cluster = start(1).await;
+    let client = cluster.client().await.unwrap();
+    let mut writers = tokio::task::JoinSet::<()>::new();
+    for number in 0..KEYS {
+        let (client, key) = (client.clone(), Bytes::from(format!("k/{number}")));
+        client.put(key.clone(), "first").await.unwrap();
+        writers.spawn(async move {
+            loop {
+                client.put(key.clone(), "again").await.unwrap();
+            }
+        });
+    }
+    for _ in 0..20 {
+        let mut watch = client.watch(watch::prefix("k/")).await.unwrap();
+        let mut keys = BTreeSet::new();
+        loop {
+            match next(&mut watch).await {
+                Event::Change(change) => _ = keys.insert(change.key),
+                Event::Gap(_) => keys.clear(),
+                Event::Synced => break,
+                other => panic!("{other:?} was not due"),
+            }
+        }
+        assert_eq!(keys.len(), KEYS, "{keys:?}");
+    }
+    writers.shutdown().await;
 }

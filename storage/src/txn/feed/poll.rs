@@ -3,7 +3,8 @@
 //! The queue and a scan may both have a key, and the client must not see it go back in time.
 //!
 //! - A queued version of a key that the scan has not passed is dropped. The scan's later view has it.
-//! - A queued raw change is always sent, and the scan leaves its key out.
+//! - A queued raw change is always sent, and the scan leaves its key out. So the scan's end is
+//!   reported behind the queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -242,7 +243,7 @@ impl Builder {
                 Item::Resolved(resolution) => {
                     resolution.spans.retain(|(id, _)| session.spans.contains_key(id));
                 }
-                Item::Ended(_) => {}
+                Item::Scanned(_) | Item::Ended(_) => {}
             }
             bytes += item.bytes();
             self.taken.push_back(item);
@@ -277,6 +278,7 @@ impl Builder {
                     }
                     self.locks = resolution.old_locks;
                 }
+                Item::Scanned(span) => self.update(span).is_scanned = true,
                 Item::Ended(span) => self.update(span).is_ended = true,
             }
         }
@@ -358,8 +360,13 @@ impl Builder {
             }
             update.changes.append(&mut changes);
             update.scanned_to = cursor.as_ref().and_then(|cursor| keys.first_from(&cursor.key));
-            update.is_scanned = cursor.is_none();
+            let is_over = cursor.is_none();
             span.cursor = cursor;
+            if is_over && keys == Keys::Raw && !session.queue.is_empty() {
+                session.push(Item::Scanned(id));
+            } else {
+                update.is_scanned = is_over;
+            }
         }
         let updates = std::mem::take(&mut self.updates).into_values().collect();
         FeedResponse { region_error: None, updates, locks: std::mem::take(&mut self.locks) }

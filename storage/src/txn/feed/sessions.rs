@@ -75,6 +75,8 @@ pub(super) struct Resolution {
 pub(super) enum Item {
     Change(u64, Arc<SharedChange>),
     Resolved(Box<Resolution>),
+    /// The scan of a raw span is over. The changes of the keys that it left out come before this.
+    Scanned(u64),
     Ended(u64),
 }
 
