@@ -50,6 +50,9 @@ const OLD_LOCK_MS: u64 = 1_000;
 const MAX_OLD_LOCKS: usize = 4096;
 const MAX_OLD_LOCK_BYTES: usize = 512 << 10;
 
+/// The sessions of a round that may each get that much. More of them share as much as these would get.
+const MAX_FULL_REPORTS: usize = 16;
+
 /// A replica, and its region when it was last seen.
 #[derive(Clone)]
 pub(super) struct Replica {
@@ -192,7 +195,9 @@ impl Storage {
         let (engine, scan_began) = (self.store().engine().clone(), Instant::now());
         let scan = move || {
             let view = engine.snapshot();
-            let each = due.iter().map(|due| Ok((due.session, resolve(&view, &due.spans, ts)?)));
+            let sharers = due.len().div_ceil(MAX_FULL_REPORTS);
+            let each =
+                due.iter().map(|due| Ok((due.session, resolve(&view, &due.spans, ts, sharers)?)));
             each.collect::<Result<Vec<_>, StorageError>>()
         };
         let resolutions = self.read_long(RegionId(0), scan).await.ok()?;
@@ -212,11 +217,13 @@ impl Storage {
     }
 }
 
-/// Resolves spans, which are in key order, by the locks in a view that was taken for `ts`.
+/// Resolves spans, which are in key order, by the locks in a view that was taken for `ts`. So many
+/// `sharers` divide the bounds on old locks among them.
 fn resolve(
     view: &KvSnapshot,
     spans: &[(u64, KeyRange)],
     ts: Timestamp,
+    sharers: usize,
 ) -> Result<Resolution, StorageError> {
     let mut resolution = Resolution::default();
     let Some(((_, first), (_, last))) = spans.first().zip(spans.last()) else {
@@ -236,8 +243,8 @@ fn resolve(
             if lock.changes_data() && !bug!(ResolvePastLocks) {
                 resolved = resolved.min(lock.start_ts);
                 if lock.start_ts.physical() + OLD_LOCK_MS <= ts.physical()
-                    && resolution.old_locks.len() < MAX_OLD_LOCKS
-                    && old_bytes < MAX_OLD_LOCK_BYTES
+                    && resolution.old_locks.len() < MAX_OLD_LOCKS / sharers
+                    && old_bytes < MAX_OLD_LOCK_BYTES / sharers
                 {
                     lock.secondaries.clear();
                     old_bytes += locks.key().len() + lock.primary.len();
