@@ -82,6 +82,15 @@ pub(super) async fn choose(
         )));
     }
     let mut notes = Vec::new();
+    if let Some((other, _)) =
+        fitting.iter().rfind(|(other, _)| other.cluster_id != header.cluster_id)
+    {
+        notes.push(format!(
+            "{location} holds backups of several clusters: {} is of cluster {}, and {} of cluster {}; \
+             --id chooses one",
+            header.id, header.cluster_id, other.id, other.cluster_id
+        ));
+    }
     if options.id.is_none() && options.at.is_none() {
         for newer in backups.iter().filter(|backup| backup.id() > header.id.as_str()) {
             match (newer.state(), newer.problem()) {
