@@ -36,8 +36,12 @@ measure() {
 measure "${command[@]}" --soak 30
 measure "${MAKE:-make}" --no-print-directory bench-micro
 measure "$CARGO" build --release
-measure benches/tls.py "$(scripts/cargo-target-dir.sh)/release/esker" --seconds 10 --rounds 8
-measure tests/clients/suite "$(scripts/cargo-target-dir.sh)/release/esker" --compare-ycsb 10000
+esker=$(scripts/cargo-target-dir.sh)/release/esker
+measure benches/tls.py "$esker" --seconds 10 --rounds 8
+measure python3 benches/import_export.py "$esker" --mib 128
+measure tests/backup/run.sh "$esker" speed
+measure tests/etcd/run.sh "$esker" -speed 10s
+measure tests/clients/suite "$esker" --compare-ycsb 10000
 for scaled in processes:10 idle:17 memory:20 gc_space:60; do
     measure env "ESKER_TEST_SCALE=${scaled#*:}" \
         "$CARGO" test --test system -- "${scaled%:*}::" --include-ignored --nocapture --test-threads 1
