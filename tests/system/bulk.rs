@@ -203,8 +203,13 @@ async fn a_view_is_lost_with_its_store_and_placement_keeps_its_state() {
     client.advance_clock(in_two_days).await.unwrap();
     assert!(client.txn().timestamp().await.unwrap() > in_two_days);
     assert!(metric(&address, "esker_backup_age_seconds").await >= Some(48.0 * 3_600.0));
-    let status = nodes.run(&words("status".into())).await;
-    assert!(status.output.contains("notice: the last backup is 2 days old"), "{status:?}");
+    // The response to the `status` above is served again for half a second.
+    eventually("the status has the backup's age", MAX_WAIT, async || {
+        let status = nodes.run(&words("status".into())).await;
+        let is_shown = status.output.contains("notice: the last backup is 2 days old");
+        if is_shown { Ok(()) } else { Err(format!("{status:?}")) }
+    })
+    .await;
 }
 
 #[tokio::test]
