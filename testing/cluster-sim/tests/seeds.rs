@@ -54,8 +54,9 @@ const IN_A_HUNDRED: [(&str, u64); 39] = [
     ("future safe points refused", 5),
 ];
 
-/// Seeds of the short test with observers, and what takes effect in them.
-const OBSERVED_SEEDS: u64 = 4;
+/// Seeds of the short test with observers, and what takes effect in them. In seed 4 a watched leader has no
+/// lease after a failed transfer.
+const OBSERVED_SEEDS: u64 = 5;
 const OBSERVED: [&str; 7] = [
     "backups restored",
     "backups: incremental",

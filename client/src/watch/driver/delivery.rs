@@ -160,6 +160,14 @@ impl Driver {
     fn deliver_update(&mut self, update: SpanUpdate) -> Result<bool, ClientError> {
         let span = self.starts.get(&update.span).and_then(|start| self.spans.get_mut(start));
         let Some(span) = span else { return Ok(false) };
+        tracing::trace!(
+            range = ?span.range,
+            stage = ?span.stage,
+            resolved = %Timestamp(update.resolved_ts),
+            update.is_scanned,
+            update.is_ended,
+            "a watch's span has an update"
+        );
         let delivery = &mut self.delivery;
         delivery.delivered_bytes -= span.delivered_bytes();
         for change in update.changes {

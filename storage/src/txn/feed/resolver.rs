@@ -5,21 +5,25 @@
 //! then has its version or its lock in the view. So a span is resolved up to the timestamp, or up to
 //! the start of its oldest lock. That is queued after every change that the view shows.
 //!
-//! A quiescent leader keeps its lease, so a round wakes no region.
+//! A quiescent leader keeps its lease, so a round wakes no region. A leader without one is confirmed by
+//! ReadIndex in each round: after a failed transfer it has none for the rest of its term.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use esker_engine::{Cf, KvEngine, KvSnapshot};
-use esker_model::{KeyRange, Region, RegionId, StoreId, Time, Timestamp};
+use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId, Time, Timestamp};
 use esker_mutants::bug;
 use esker_raftstore::ReadDelegate;
 use esker_raftstore::state::bounds;
 use esker_rpc::feed::Keys;
+use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::sessions::{Item, Resolution, Session, Span};
+use crate::target::context_of;
 use crate::txn::key::Key;
 use crate::txn::lock_table;
 use crate::txn::record::Lock;
@@ -40,7 +44,11 @@ const PAUSE_FACTOR: u32 = 25;
 /// How long a round waits for memory locks, and for writes of the engine.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How long a span lasts while a part of it has no lease here and no other known leader.
+/// How long a round waits for leaders that have no lease, and how many it asks at a time.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_CONCURRENT_CONFIRMATIONS: usize = 256;
+
+/// How long a span lasts while a part of it is not led here and has no other known leader.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A lock of a transaction that started so long ago is reported, and the client asks what became of it.
@@ -52,6 +60,9 @@ const MAX_OLD_LOCK_BYTES: usize = 512 << 10;
 
 /// The sessions of a round that may each get that much. More of them share as much as these would get.
 const MAX_FULL_REPORTS: usize = 16;
+
+/// The regions whose leaders here have served a linearizable read without a lease.
+type Confirmed = BTreeMap<RegionId, Epoch>;
 
 /// A replica, and its region when it was last seen.
 #[derive(Clone)]
@@ -71,10 +82,12 @@ impl Replica {
         view.is_some_and(|(view, _)| view.descriptor().epoch.is_same_range(self.region.epoch))
     }
 
-    /// Whether it has every write to that range that was acknowledged before `now`.
-    fn leads(&self, now: Time) -> bool {
-        self.delegate.holds_lease(now)
-            && self.delegate.descriptor().epoch.is_same_range(self.region.epoch)
+    /// Whether it has every write to that range that was acknowledged before `now`, or before
+    /// it was confirmed.
+    fn leads(&self, now: Time, confirmed: &Confirmed) -> bool {
+        let is_same = |epoch: &Epoch| epoch.is_same_range(self.region.epoch);
+        (self.delegate.holds_lease(now) || confirmed.get(&self.region.id).is_some_and(is_same))
+            && is_same(&self.delegate.descriptor().epoch)
     }
 
     fn follows_another(&self, here: StoreId) -> bool {
@@ -83,14 +96,26 @@ impl Replica {
 }
 
 /// Whether these replicas, in key order, have all keys of the range and lead.
-fn lead_all(replicas: &[Replica], range: &KeyRange, now: Time) -> bool {
+fn lead_all(replicas: &[Replica], range: &KeyRange, now: Time, confirmed: &Confirmed) -> bool {
     let mut ranges = replicas.iter().map(|replica| replica.region.range.clone());
     let join = |whole: KeyRange, next: KeyRange| {
         (whole.end() == Some(next.start())).then(|| whole.spanning(&next))
     };
     let whole = ranges.next().and_then(|first| ranges.try_fold(first, join));
     whole.is_some_and(|whole| whole.contains_range(range))
-        && replicas.iter().all(|replica| replica.leads(now))
+        && replicas.iter().all(|replica| replica.leads(now, confirmed))
+}
+
+/// A round that has raised `max_ts`.
+struct Round {
+    began: Instant,
+    ts: Timestamp,
+    /// Stored keys of the commands that may still commit at `ts` or before.
+    unapplied: Vec<Bytes>,
+}
+
+fn is_due(session: &Session, at: Instant) -> bool {
+    session.name.keys == Keys::Transactional && session.resolve_at <= at
 }
 
 /// The spans of one session that a round resolves, in key order.
@@ -104,6 +129,7 @@ impl Storage {
     pub(super) async fn resolve_feeds(&self) {
         let feeds = self.feeds();
         feeds.added.notified().await;
+        let mut confirmed = Confirmed::new();
         loop {
             let is_idle = {
                 let mut sessions = feeds.sessions.lock();
@@ -114,8 +140,14 @@ impl Storage {
                 feeds.added.notified().await;
                 continue;
             }
-            self.end_unled_spans();
-            let scan_time = self.resolve_spans().await.unwrap_or_default();
+            self.end_unled_spans(&confirmed);
+            let round = self.begin_round().await;
+            // After the round's timestamp, as for a read at it.
+            confirmed = self.confirm_leaders().await;
+            let scan_time = match round {
+                Some(round) => self.resolve_spans(round, &confirmed).await.unwrap_or_default(),
+                None => Duration::ZERO,
+            };
             let pause = (scan_time * PAUSE_FACTOR).clamp(MIN_PAUSE, RESOLVE_INTERVAL);
             sleep(pause).await;
             let _ = timeout(ROUND_INTERVAL.saturating_sub(pause), feeds.added.notified()).await;
@@ -123,20 +155,20 @@ impl Storage {
     }
 
     /// Finds the replicas of spans again after splits and merges, and ends spans that are not led here.
-    fn end_unled_spans(&self) {
+    fn end_unled_spans(&self, confirmed: &Confirmed) {
         let (here, now, instant) =
             (self.store().store_id(), self.store().clock().now(), Instant::now());
         let mut all_replicas = None;
         for session in self.feeds().sessions.lock().all.values_mut() {
             let mut ended = Vec::new();
             for (id, span) in &mut session.spans {
-                if !lead_all(&span.replicas, &span.range, now) {
+                if !lead_all(&span.replicas, &span.range, now, confirmed) {
                     let all = all_replicas.get_or_insert_with(|| self.sorted_replicas());
                     let first =
                         all.partition_point(|it| !it.region.range.is_above(span.range.start()));
                     let overlaps = |it: &&Replica| it.region.range.overlaps(&span.range);
                     span.replicas = all[first..].iter().take_while(overlaps).cloned().collect();
-                    if !lead_all(&span.replicas, &span.range, now) {
+                    if !lead_all(&span.replicas, &span.range, now, confirmed) {
                         let has_moved = span.replicas.iter().any(|it| it.follows_another(here));
                         if has_moved || instant >= span.led_at + LEADERLESS_TIMEOUT {
                             ended.push(*id);
@@ -163,31 +195,55 @@ impl Storage {
         replicas
     }
 
-    /// Resolves the sessions that are due. Returns how long the scan of locks took; `None` where nothing
-    /// was resolved.
-    async fn resolve_spans(&self) -> Option<Duration> {
-        let (sessions, began) = (&self.feeds().sessions, Instant::now());
-        let is_due = |session: &Session| {
-            session.name.keys == Keys::Transactional && session.resolve_at <= began
+    /// Reads once from each watched leader that has no lease.
+    async fn confirm_leaders(&self) -> Confirmed {
+        let (now, mut unleased) = (self.store().clock().now(), Confirmed::new());
+        for session in self.feeds().sessions.lock().all.values() {
+            let replicas = session.spans.values().flat_map(|span| &span.replicas);
+            let leaders =
+                replicas.filter(|it| it.delegate.leads() && !it.delegate.holds_lease(now));
+            unleased.extend(leaders.map(|it| (it.region.id, it.region.epoch)));
+        }
+        let confirm = |(region, epoch)| async move {
+            let target = self.target(Some(&context_of(region, epoch))).ok()?;
+            self.view(target).await.ok().map(|_| (region, epoch))
         };
-        if !sessions.lock().all.values().any(is_due) {
+        let reads =
+            stream::iter(unleased).map(confirm).buffer_unordered(MAX_CONCURRENT_CONFIRMATIONS);
+        reads.take_until(sleep(CONFIRM_TIMEOUT)).filter_map(std::future::ready).collect().await
+    }
+
+    /// `None` if no session is due, or placement gives no timestamp.
+    async fn begin_round(&self) -> Option<Round> {
+        let began = Instant::now();
+        if !self.feeds().sessions.lock().all.values().any(|session| is_due(session, began)) {
             return None;
         }
         let (ts, table) = (self.fresh_timestamps(1).await?, &self.txn().lock_table);
         let all = [KeyRange::all()];
         let _ = timeout(WRITE_TIMEOUT, table.before_read(ts, lock_table::Span::Ranges(&all))).await;
-        let (unapplied, now) = (table.unapplied(ts), self.store().clock().now());
+        Some(Round { began, ts, unapplied: table.unapplied(ts) })
+    }
+
+    /// Resolves the sessions that are due. Returns how long the scan of locks took; `None` where nothing
+    /// was resolved.
+    async fn resolve_spans(&self, round: Round, confirmed: &Confirmed) -> Option<Duration> {
+        let Round { began, ts, unapplied } = round;
+        let (sessions, now) = (&self.feeds().sessions, self.store().clock().now());
         // The table names one key of each command, so a whole region waits for it.
         let is_blocked = |it: &Replica| unapplied.iter().any(|key: &Bytes| it.region.contains(key));
         let is_ready = |span: &Span| {
-            lead_all(&span.replicas, &span.range, now) && !span.replicas.iter().any(is_blocked)
+            lead_all(&span.replicas, &span.range, now, confirmed)
+                && !span.replicas.iter().any(is_blocked)
         };
         let mut due = Vec::new();
-        for session in sessions.lock().all.values_mut().filter(|session| is_due(session)) {
+        for session in sessions.lock().all.values_mut().filter(|session| is_due(session, began)) {
             let spans = session.starts.values().map(|id| (*id, &session.spans[id]));
             let spans = spans.filter(|(_, span)| is_ready(span));
             let spans: Vec<_> = spans.map(|(id, span)| (id, span.range.clone())).collect();
-            if spans.len() == session.spans.len() && !session.options.is_ordered {
+            let (ready, all) = (spans.len(), session.spans.len());
+            tracing::trace!(session = session.name.id, ready, all, %ts, "a watch's spans are resolved");
+            if ready == all && !session.options.is_ordered {
                 session.resolve_at = began + RESOLVE_INTERVAL - ROUND_INTERVAL / 2;
             }
             due.push(Due { session: session.name.id, spans });
