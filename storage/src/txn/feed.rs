@@ -13,8 +13,8 @@
 //! | `catch_up` | the scan for what a span's keys held before it began |
 //! | `resolver` | resolved timestamps, and the end of spans that are not led here |
 //!
-//! It holds no view between two requests, sends no message to a region, and does nothing while there
-//! is no session.
+//! It holds no view between two requests, sends a message only to a leader that has no lease, and does
+//! nothing while there is no session.
 
 mod catch_up;
 mod index;
