@@ -33,6 +33,7 @@ use crate::memtable::Memtables;
 use crate::operations::{BatchChange, KEYS_END, Operations};
 use crate::options::EngineOptions;
 use crate::partitioner::Regions;
+use crate::sequential::Detector;
 use crate::snapshot::KvSnapshot;
 use crate::stamp::Stamp;
 use crate::statistics::EngineStatistics;
@@ -62,6 +63,7 @@ pub(crate) struct KvShared {
     pub options: EngineOptions,
     pub regions: Arc<Regions>,
     memtables: Memtables,
+    pub sequential: Detector,
     /// Taken to write while files are taken in, which holds up every other write.
     pub ingests: RwLock<()>,
 }
@@ -96,6 +98,7 @@ impl KvEngine {
                 options: options.clone(),
                 regions,
                 memtables,
+                sequential: Detector::default(),
                 ingests: RwLock::new(()),
             }),
         })
@@ -145,6 +148,7 @@ impl KvEngine {
         let shared = &self.shared;
         let operations = batch.0.to_write_batch(|cf| shared.family(cf));
         shared.db.write_opt(operations, &options)?;
+        shared.sequential.observe(&batch.0);
         WRITE_SECONDS.record(started.elapsed());
         WRITE_BYTES.increment(batch.bytes() as u64);
         Ok(())

@@ -58,6 +58,7 @@ mod operations;
 mod options;
 mod partitioner;
 mod ranges;
+mod sequential;
 mod snapshot;
 mod sst;
 mod stamp;

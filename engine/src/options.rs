@@ -38,6 +38,10 @@ const LOG_MEMTABLES_PER_FLUSH: i32 = 2;
 /// A file of which this part is deletions is compacted at once. Deletions are small, so by sizes alone
 /// the space of collected versions and of expired values would return only after many more writes.
 const COMPACTION_DELETION_RATIO: f64 = 0.3;
+/// RocksDB rewrites each file that reaches the last level without a compaction, only to zero its sequence numbers.
+/// That waits so long, so that it does not double the writes of a load or of a snapshot. It is not turned off,
+/// because it also drops what a reader's snapshot has kept.
+const LAST_LEVEL_REWRITE_DELAY_SECONDS: u32 = 24 * 3_600;
 /// Reads get slower with every range deletion in a memtable. A memtable with this many is full.
 const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 512;
 /// Flushes and compactions read and write this much at a time, so that they do not hold up the log's fsync.
@@ -226,6 +230,8 @@ impl EngineOptions {
         };
         let threshold = format!("max_compressed_bytes_per_kb={MAX_COMPRESSED_BYTES_PER_KIB}");
         options = with_option(options, &format!("compression_opts={{{threshold}}}"));
+        let delay = format!("bottommost_file_compaction_delay={LAST_LEVEL_REWRITE_DELAY_SECONDS}");
+        options = with_option(options, &delay);
         let mut table = BlockBasedOptions::default();
         table.set_block_size(KV_BLOCK_BYTES);
         if Cf::DATA.contains(&cf) {

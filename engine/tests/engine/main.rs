@@ -9,6 +9,7 @@ mod kv;
 mod log;
 mod memtables;
 mod ranges;
+mod sequential;
 mod space;
 mod sst;
 mod versions;

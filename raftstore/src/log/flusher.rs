@@ -7,8 +7,8 @@
 //! that has become idle: once for all regions.
 //!
 //! To know what is durable it sets a *watermark* in the order of the engine's writes every second
-//! in which there were any, and checks which watermarks a crash would leave. So no other thread has
-//! to read the disk for it.
+//! in which there were any, more often under load, and checks which watermarks a crash would leave. So no
+//! other thread has to read the disk for it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,6 +26,11 @@ use crate::config::{
 use crate::error::StoreError;
 use crate::health::disk_full::DiskFullTracker;
 use crate::store::journal::{Journal, MAX_JOURNAL_RECORDS};
+
+/// While the log grows by so much from one check to the next, checks follow each other at the shorter interval.
+/// The sooner a flush is known, the more entries are truncated before the log is flushed itself.
+const BUSY_LOG_BYTES: u64 = 1 << 20;
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The watermarks in the order of the key-value engine's writes.
 #[derive(Debug)]
@@ -87,6 +92,11 @@ pub struct Flusher {
     flush_files_after: Duration,
     flush_log_bytes: u64,
     next_check: Time,
+    /// The time from the last check to the next, and how much had been written to the log at the last.
+    interval: Duration,
+    checked_log_bytes: u64,
+    /// When the engines' own upkeep is due, which load does not hasten.
+    next_upkeep: Time,
     /// The engine's sequence number behind the newest watermark.
     marked: u64,
     /// In their order.
@@ -117,6 +127,9 @@ impl Flusher {
             flush_files_after,
             flush_log_bytes,
             next_check: Time(0),
+            interval: FLUSH_CHECK_INTERVAL,
+            checked_log_bytes: 0,
+            next_upkeep: Time(0),
             marked: 0,
             waiting: VecDeque::new(),
             files_since: None,
@@ -131,10 +144,21 @@ impl Flusher {
         if now < self.next_check {
             return Ok(false);
         }
-        self.next_check = now + FLUSH_CHECK_INTERVAL;
-        self.log.sync_watermark();
-        self.log.trim_memory();
-        self.kv.trim_memory();
+        let log_bytes = self.log.written_bytes();
+        let grown = log_bytes - std::mem::replace(&mut self.checked_log_bytes, log_bytes);
+        self.interval =
+            if grown >= BUSY_LOG_BYTES { BUSY_CHECK_INTERVAL } else { FLUSH_CHECK_INTERVAL };
+        self.next_check = now + self.interval;
+        if now >= self.next_upkeep || grown < BUSY_LOG_BYTES {
+            self.next_upkeep = now + FLUSH_CHECK_INTERVAL;
+            self.log.sync_watermark();
+            self.log.trim_memory();
+            self.kv.trim_memory();
+            // A change of options would make RocksDB forget that it failed to write its list of files.
+            if !self.space.is_full() {
+                self.kv.adapt_compression();
+            }
+        }
         // A watermark that was set is a write, too.
         if self.kv.sequence() > self.marked && self.waiting.len() < MAX_PENDING_WATERMARKS {
             self.set_watermark(now)?;
@@ -145,6 +169,11 @@ impl Flusher {
             self.flush(now)?;
         }
         Ok(must)
+    }
+
+    /// How long after a turn the next is due.
+    pub(crate) fn interval(&self) -> Duration {
+        self.interval
     }
 
     fn set_watermark(&mut self, now: Time) -> Result<(), StoreError> {

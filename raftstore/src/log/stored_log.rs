@@ -19,9 +19,13 @@ use crate::snapshot::targets::SnapshotTargets;
 use crate::state::{Applied, RaftState, encode_entry};
 
 /// Applied positions of a region that wait for a flush. Later ones are noted when these are durable.
-const MAX_PENDING_POSITIONS: usize = 8;
-/// A log that grows fast is checked more often: what is truncated in its memtable never reaches a file.
-const BUSY_CHECKS_PER_INTERVAL: u32 = 3;
+const MAX_PENDING_POSITIONS: usize = 32;
+/// A log of this size is busy while it grows or waits for a flush.
+const MIN_BUSY_BYTES: u64 = 4 << 20;
+/// A busy log is checked more often: what is truncated in its memtable never reaches a file.
+const BUSY_CHECKS_PER_INTERVAL: u32 = 12;
+/// Against `log_gc_threshold`, a large entry counts once for every so many bytes.
+const COUNTED_ENTRY_BYTES: u64 = 1 << 10;
 
 /// What the disk will hold of the group's log, once it has all that was handed to the log writer.
 pub struct StoredLog {
@@ -52,6 +56,8 @@ pub struct StoredLog {
     next_check: Time,
     /// The end of the log at the last check.
     checked_at: LogIndex,
+    /// Whether it was busy then: see [`MIN_BUSY_BYTES`].
+    is_busy: bool,
     /// The entries up to `old` have been there for long. Those up to `seen` will have been, at `ages_at`.
     old: LogIndex,
     seen: LogIndex,
@@ -83,6 +89,7 @@ impl StoredLog {
             cached,
             next_check,
             checked_at: LogIndex(0),
+            is_busy: false,
             old: LogIndex(0),
             seen: LogIndex(0),
             ages_at: next_check,
@@ -109,6 +116,11 @@ impl StoredLog {
         let all = self.state.last.0 - self.state.truncated.0.0;
         let bytes = u128::from(self.part.bytes()) * u128::from(entries) / u128::from(all.max(1));
         u64::try_from(bytes).unwrap_or(u64::MAX)
+    }
+
+    /// Whether so many of the log's entries are worth the entry that drops them.
+    fn exceeds_threshold(&self, entries: u64, config: &StoreConfig) -> bool {
+        entries.max(self.bytes_of(entries) / COUNTED_ENTRY_BYTES) > config.log_gc_threshold
     }
 
     /// Whether this region may give more to the log writer, besides so many bytes that it will.
@@ -218,8 +230,8 @@ impl StoredLog {
         applied: Applied,
         batch: &mut LogBatch,
     ) -> Option<(LogIndex, Term)> {
-        // For a large log it is known before anybody agrees to forget a part of it.
-        if self.may_truncate.is_some() || self.part.is_large() {
+        // For a large or busy log it is known before anybody agrees to forget a part of it.
+        if self.may_truncate.is_some() || self.part.is_large() || self.is_busy {
             self.update_durable(watermarks, applied);
         }
         if self.may_truncate.is_some()
@@ -257,8 +269,9 @@ impl StoredLog {
     pub fn take_due(&mut self, now: Time, config: &StoreConfig) -> bool {
         let due = now >= self.next_check;
         if due {
-            let grown = self.state.last.0.saturating_sub(self.checked_at.0);
-            let checks = if grown > config.log_gc_threshold { BUSY_CHECKS_PER_INTERVAL } else { 1 };
+            let is_changing = self.state.last != self.checked_at || self.may_truncate.is_some();
+            self.is_busy = is_changing && self.part.bytes() >= MIN_BUSY_BYTES;
+            let checks = if self.is_busy { BUSY_CHECKS_PER_INTERVAL } else { 1 };
             self.next_check = now + config.log_gc_interval / checks;
             self.checked_at = self.state.last;
             if now >= self.ages_at {
@@ -332,7 +345,10 @@ pub fn truncation_point(
     let space = stored.part.space();
     let mut behind = applied.min(limit);
     for (peer, progress) in group.progress() {
-        if !progress.recently_active && progress.match_index.next() < group.first_index() {
+        // One that has not responded to this leader may have all that came before its term.
+        let is_unknown = progress.match_index == LogIndex(0);
+        let needed = if is_unknown { progress.next_index } else { progress.match_index.next() };
+        if !progress.recently_active && needed < group.first_index() {
             // When it comes back it needs a snapshot anyway.
             continue;
         }
@@ -346,7 +362,7 @@ pub fn truncation_point(
     let count = behind.next().0.checked_sub(first.0)?;
     let is_large = stored.bytes_of(count) >= space.share();
     let old = stored.old.min(behind).next().0.saturating_sub(first.0);
-    if count <= config.log_gc_threshold && !is_large && old < MIN_AGED_ENTRIES {
+    if !stored.exceeds_threshold(count, config) && !is_large && old < MIN_AGED_ENTRIES {
         return None;
     }
     Some((behind, group.term_at(behind)?))
@@ -414,5 +430,24 @@ mod tests {
         let restored = raft_state(&log, region).unwrap().unwrap();
         assert_eq!((restored.last, restored.hard_state.commit), (LogIndex(10), LogIndex(8)));
         assert_eq!(restored.hard_state, stored.state().hard_state);
+    }
+
+    #[test]
+    fn a_few_large_entries_are_worth_a_truncation_and_are_checked_often() {
+        let (config, usage) = (StoreConfig::default(), || LogUsage::new(LogQuota::new(1 << 30), 0));
+        for (entry_bytes, is_large) in [(1 << 10, false), (2 << 20, true)] {
+            let state = RaftState::initial(PeerId(1));
+            let first = state.last.next().0;
+            let mut stored = StoredLog::new(RegionId(7), state, usage(), usage(), Time(0));
+            let payload = Payload::Command(vec![0; entry_bytes].into());
+            let entry =
+                |index| Entry { term: Term(6), index: LogIndex(index), payload: payload.clone() };
+            let entries: Entries = (first..first + 3).map(entry).collect();
+            stored.write(ReadyNumber(1), &entries, None, true, &mut LogBatch::new());
+            assert_eq!(stored.exceeds_threshold(3, &config), is_large);
+            assert!(stored.take_due(Time(0), &config));
+            assert_eq!(stored.take_due(Time(0) + config.log_gc_interval / 4, &config), is_large);
+            assert!(!stored.is_busy, "it has not changed since");
+        }
     }
 }

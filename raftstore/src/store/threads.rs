@@ -10,7 +10,7 @@ use crossbeam_channel::{RecvTimeoutError, Sender, TryRecvError};
 use esker_engine::KvEngine;
 use esker_model::Clock;
 
-use crate::config::{FLUSH_CHECK_INTERVAL, LOAD_SAMPLE_INTERVAL, RECLAIM_CHECK_INTERVAL};
+use crate::config::{LOAD_SAMPLE_INTERVAL, RECLAIM_CHECK_INTERVAL};
 use crate::error::StoreError;
 use crate::log::flusher::Flusher;
 use crate::log::reclaimer::Reclaimer;
@@ -327,6 +327,6 @@ fn run_flusher(mut flusher: Flusher, clock: &dyn Clock, stopped: &AtomicBool, wa
         if watched.must_go_on(flusher.turn(clock.now())).is_none() {
             return;
         }
-        std::thread::park_timeout(FLUSH_CHECK_INTERVAL);
+        std::thread::park_timeout(flusher.interval());
     }
 }

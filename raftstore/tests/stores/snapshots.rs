@@ -64,6 +64,22 @@ fn a_region_gets_its_new_replica_by_one_snapshot_however_much_is_written_meanwhi
 }
 
 #[test]
+fn a_leader_that_crashed_catches_up_by_the_log_of_a_successor_that_never_heard_from_it() {
+    let mut cluster = Cluster::replicated_with(StoreConfig { log_gc_max_lag: 1_000, ..config() });
+    let crashed = cluster.await_leader(1);
+    let before = cluster.snapshots_carried;
+    cluster.crash(crashed);
+    // More than is worth a truncation, and less than the log keeps for a follower that is away.
+    for n in 0..60 {
+        cluster.put(&format!("new-{n:03}"), "v");
+    }
+    cluster.run(Duration::from_secs(10));
+    cluster.start(StoreId(crashed));
+    cluster.await_agreement(&[1, 2, 3]);
+    assert_eq!(cluster.snapshots_carried, before);
+}
+
+#[test]
 fn a_new_replicas_files_land_at_the_lowest_level_and_nothing_is_deleted_for_them() {
     let mut cluster = with_keys(config(), &["a", "b", "c"], "value");
     add_learner(&mut cluster);
