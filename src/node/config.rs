@@ -7,10 +7,13 @@
 //!
 //! The table is closed, because a new field would break callers. [`NodeSettings`] has later settings.
 
+mod error;
 mod file;
 mod machine;
 mod memory;
 mod settings;
+#[cfg(test)]
+mod tests;
 mod tolerated;
 mod value;
 
@@ -22,15 +25,15 @@ use esker_engine::EngineOptions;
 use esker_placement::ScheduleConfig;
 use esker_raftstore::{LoadLimits, RegionSizes, StoreConfig};
 use esker_rpc::server::RequestQuota;
-use esker_rpc::setting::{OutOfRange, Spec, Unit, canonical_name, unit_hint};
+use esker_rpc::setting::{OutOfRange, Spec, Unit, canonical_name};
 use esker_storage::ReadLimits;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+pub use error::{ConfigError, SettingError};
 pub(crate) use machine::Machine;
 use memory::Memory;
 pub use settings::NodeSettings;
-use settings::names;
 use value::Value;
 
 /// One setting: its name in a file, its default, and its range.
@@ -188,13 +191,13 @@ settings! {
     idle_regions_rest, "idle-regions-rest" renamed "quiesce-idle-regions": Bool = 1 in 0..=1,
         "`true` or 1: idle regions quiesce. `false` or 0: every region always sends heartbeats";
     log_gc_threshold, "log-gc-threshold": Count = 4_096 in 1..=1_000_000_000,
-        "log entries kept behind the slowest follower";
+        "log entries kept behind the slowest follower; a large entry counts once for each KiB";
     log_gc_max_lag, "log-gc-max-lag": Count = 100_000 in 1..=1_000_000_000,
         "a follower that lags by more entries does not delay log truncation, and will need a snapshot";
     log_mib, "log-mib": Mib = 2_048 in 64..=1_048_576,
         "disk quota for the Raft logs of all regions. Above half, absent followers will need snapshots. Above five eighths, writes are throttled";
     log_gc_interval_ms, "log-gc-interval-ms": Millis = 3_000 in 10..=3_600_000,
-        "interval of the check for log truncation; a third of it for a log that grows fast";
+        "interval of the check for log truncation; a twelfth of it for a changing log of 4 MiB or more";
     snapshot_rate_mib, "snapshot-rate-mib": Mib = 100 in 1..=100_000,
         "limit on the snapshot data that a store sends per second";
     flush_after_ms, "flush-after-ms": Millis = 300_000 in 1_000..=86_400_000,
@@ -215,124 +218,6 @@ settings! {
         "interval of placement's scheduling rounds";
     merge_below_mib, "merge-below-mib": Mib = 20 in 0..=1_048_576,
         "default of the cluster setting of this name, while this node leads placement";
-}
-
-/// Why settings are refused. A node with them is not started, and nothing is made on disk.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SettingError {
-    /// A value is not in the range of its setting, or is no whole number.
-    #[error("{name} = {value} is out of range: it is a whole number from {low} to {high}{}", unit_hint(.name, .value))]
-    OutOfRange {
-        /// The setting, as in a file.
-        name: &'static str,
-        /// The value, as it was given.
-        value: String,
-        /// The least value that is accepted.
-        low: u64,
-        /// The greatest value that is accepted.
-        high: u64,
-    },
-    /// `heartbeat_interval_ms` is more than half of `election_timeout_ms`. If only one of them is
-    /// set, the default of the other counts.
-    #[error(
-        "heartbeat-interval-ms ({heartbeat}) must be at most half of election-timeout-ms \
-         ({election}): a follower would campaign between two heartbeats"
-    )]
-    HeartbeatTooRare {
-        /// `heartbeat_interval_ms` in effect.
-        heartbeat: u64,
-        /// `election_timeout_ms` in effect.
-        election: u64,
-    },
-    /// `log_gc_max_lag` is less than `log_gc_threshold`. If only one of them is set, the default of
-    /// the other counts. No longer returned: a node starts with such values, and logs a warning.
-    #[error(
-        "log-gc-max-lag ({max_lag}) must be at least log-gc-threshold ({threshold}): no follower \
-         would ever be waited for"
-    )]
-    LagBelowThreshold {
-        /// `log_gc_max_lag` in effect.
-        max_lag: u64,
-        /// `log_gc_threshold` in effect.
-        threshold: u64,
-    },
-    /// `region_max_mib` is less than `region_mib`. If only one of them is set, the default of the other
-    /// counts.
-    #[error(
-        "region-max-mib ({max}) must be at least region-mib ({target}): a region would split before it \
-         is as large as its parts"
-    )]
-    RegionMaxBelowSize {
-        /// `region_max_mib` in effect.
-        max: u64,
-        /// `region_mib` in effect.
-        target: u64,
-    },
-    /// `memory_mib` is less than what its parts were set to and the others need.
-    #[error(
-        "memory-mib ({whole}) is too little for the parts of it that are set: the least that works \
-         is {least}"
-    )]
-    TooLittleMemory {
-        /// `memory_mib`.
-        whole: u64,
-        /// The least value that is accepted with these parts.
-        least: u64,
-    },
-}
-
-/// Why a configuration file is refused.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file is not there, may not be read, or is not text.
-    #[error("cannot read the configuration {}: {source}", path.display())]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The system's reason.
-        source: std::io::Error,
-    },
-    /// The file is not TOML, or a setting that only [`NodeSettings`] has is refused.
-    #[error("cannot read the configuration {}: line {line}: {reason}", path.display())]
-    Malformed {
-        /// The file.
-        path: PathBuf,
-        /// The line of the mistake, from 1.
-        line: usize,
-        /// What is wrong there.
-        reason: String,
-    },
-    /// There is no setting of that name in [`SETTINGS`].
-    #[error(
-        "cannot read the configuration {}: line {line}: there is no setting `{name}`; there are {}",
-        path.display(), names()
-    )]
-    Unknown {
-        /// The file.
-        path: PathBuf,
-        /// The line of the name, from 1.
-        line: usize,
-        /// The name as it is in the file.
-        name: String,
-    },
-    /// A value is out of its range.
-    #[error("cannot use the configuration {}: line {line}: {source}", path.display())]
-    Value {
-        /// The file.
-        path: PathBuf,
-        /// The line of the setting, from 1.
-        line: usize,
-        /// What is wrong with the value.
-        source: SettingError,
-    },
-    /// Two values contradict each other.
-    #[error("cannot use the configuration {}: {source}", path.display())]
-    Together {
-        /// The file.
-        path: PathBuf,
-        /// Which two, and why.
-        source: SettingError,
-    },
 }
 
 /// A row of the table. The first name is the present one, and the others are deprecated.
@@ -526,216 +411,4 @@ impl NodeConfig {
 /// A value as a `usize`. The ranges end below the largest `usize` of a small machine.
 fn to_usize(value: u64) -> usize {
     usize::try_from(value).unwrap_or(usize::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn parse(text: &str) -> Result<NodeConfig, String> {
-        NodeConfig::parse(text, "esker.toml".into()).map_err(|error| error.to_string())
-    }
-
-    /// A file in which one setting has a value, and the settings that must fit it do.
-    fn with(setting: &Setting, value: impl ToString) -> Result<NodeConfig, String> {
-        let mut text = format!("{} = {}\n", setting.name, value.to_string());
-        text += match setting.name {
-            "election-timeout-ms" => "heartbeat-interval-ms = 10\n",
-            "heartbeat-interval-ms" => "election-timeout-ms = 60000\n",
-            "log-gc-threshold" => "log-gc-max-lag = 1000000000\n",
-            "log-gc-max-lag" => "log-gc-threshold = 1\n",
-            "region-mib" => "region-max-mib = 1048576\n",
-            "region-max-mib" => "region-mib = 1\n",
-            _ => "",
-        };
-        parse(&text)
-    }
-
-    #[test]
-    fn every_setting_takes_both_ends_of_its_range_and_nothing_beyond() {
-        for setting in SETTINGS {
-            let (low, high) = (*setting.range.start(), *setting.range.end());
-            for inside in [low, high, setting.default] {
-                let mut config = with(setting, inside).expect("it is in the range");
-                assert_eq!(config.slot(setting.name), Some(&mut Some(inside)));
-                // No conversion of an accepted value overflows.
-                let _ =
-                    (config.store(), config.engine(), config.reads(), config.schedule_interval());
-            }
-            for outside in [
-                (i128::from(low) - 1).to_string(),
-                (high + 1).to_string(),
-                (1_u64 << 60).to_string(),
-                u128::MAX.to_string(),
-                "-1".to_owned(),
-                "2.5".to_owned(),
-                "true".to_owned(),
-                "[2]".to_owned(),
-            ] {
-                let is_switch = find(setting.name).is_some_and(|spec| spec.unit == Unit::Bool);
-                if outside.parse().is_ok_and(|value| tolerated::is_tolerated(setting.name, value))
-                    || is_switch && outside == "true"
-                {
-                    continue;
-                }
-                let refused = with(setting, &outside).expect_err("it is out of the range");
-                let expected = format!(
-                    "line 1: {} = {outside} is out of range: it is a whole number from {low} to {high}",
-                    setting.name
-                );
-                assert!(refused.contains(&expected), "{refused}");
-            }
-        }
-    }
-
-    #[test]
-    fn sizes_durations_and_switches_are_read_alike_from_files_serde_and_flags() {
-        for (name, typed, number) in [
-            ("block-cache-mib", "2GiB", 2_048),
-            ("check-round-ms", "7d", 604_800_000),
-            ("election-timeout-ms", "1s500ms", 1_500),
-            ("quiesce-idle-regions", "false", 0),
-            ("idle-regions-rest", "true", 1),
-            ("idle-regions-rest", "no", 0),
-            ("election-timeout-ms", "1500", 1_500),
-            ("hot-region-percent", "70%", 70),
-        ] {
-            let expected = parse(&format!("{name} = {number}")).expect("a bare number");
-            let quote = if typed.parse::<bool>().is_ok() { "" } else { "\"" };
-            let text = format!("{name} = {quote}{typed}{quote}");
-            assert_eq!(parse(&text).as_ref(), Ok(&expected));
-            assert_eq!(toml::from_str::<NodeConfig>(&text).expect("serde reads it"), expected);
-            let mut settings = NodeSettings::default();
-            settings.set(name, typed).expect("a flag takes it");
-            assert_eq!(settings.config, expected);
-        }
-        for text in ["block-cache-mib = \"7d\"", "block-cache-mib = \"512KiB\"", "workers = true"] {
-            assert!(parse(text).is_err() && toml::from_str::<NodeConfig>(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_deprecated_name_sets_the_same_value_and_cannot_be_combined_with_the_new_one() {
-        let config = parse("response-quota-mib = 100").expect("the new name");
-        assert_eq!(config.unread_answers_mib, Some(100));
-        assert_eq!(parse("unread-answers-mib = 100"), Ok(config));
-        let refused =
-            parse("response-quota-mib = 100\nunread-answers-mib = 200").expect_err("both");
-        assert!(refused.contains("`response-quota-mib` is set twice"), "{refused}");
-    }
-
-    #[test]
-    fn an_embedding_program_is_held_to_the_same_ranges_as_a_file() {
-        let zero = NodeConfig { schedule_interval_ms: Some(0), ..NodeConfig::default() };
-        let refused = zero.check().expect_err("an interval of nothing").to_string();
-        assert!(refused.starts_with("schedule-interval-ms = 0 is out of range"), "{refused}");
-        assert_eq!(NodeConfig::default().check(), Ok(()));
-    }
-
-    #[test]
-    fn settings_that_contradict_each_other_are_both_named() {
-        for (text, names) in [
-            ("heartbeat-interval-ms = 501", ["heartbeat-interval-ms (501)", "(1000)"]),
-            ("election-timeout-ms = 399", ["election-timeout-ms (399)", "(200)"]),
-        ] {
-            let refused = parse(text).expect_err("they do not fit");
-            assert!(names.iter().all(|name| refused.contains(name)), "{refused}");
-        }
-    }
-
-    #[test]
-    fn a_mistake_in_the_file_is_named_with_its_line() {
-        let refused = parse("workers = 4\n\nblocks = 3\n").expect_err("no such setting");
-        assert!(refused.contains("line 3: there is no setting `blocks`"), "{refused}");
-        assert!(refused.contains("block-cache-mib, write-buffer-mib"), "{refused}");
-        let refused = parse("workers = 4\nworkers = 5\n").expect_err("given twice");
-        assert!(refused.contains("line 2: ") && !refused.contains('\n'), "{refused}");
-        let refused = parse("workers 4").expect_err("no TOML");
-        assert!(refused.contains("line 1: ") && !refused.contains('\n'), "{refused}");
-        let refused = parse("[server]\nworkers = 4\n").expect_err("there are no tables");
-        assert!(refused.contains("line 1: there is no setting `server`"), "{refused}");
-        let all = parse("workers = 0x10 # sixteen\nblock-cache-mib = 1_024").expect("all right");
-        assert_eq!((all.workers, all.block_cache_mib), (Some(16), Some(1_024)));
-        assert_eq!(parse(""), Ok(NodeConfig::default()));
-    }
-
-    #[test]
-    fn the_defaults_are_those_of_the_parts_that_are_set() {
-        let (ours, theirs) = (NodeConfig::default().store(), StoreConfig::default());
-        assert_eq!((ours.workers, ours.apply_workers), (theirs.workers, theirs.apply_workers));
-        assert_eq!(ours.election_timeout, theirs.election_timeout);
-        assert_eq!(ours.heartbeat_interval, theirs.heartbeat_interval);
-        assert_eq!(ours.load_limits, theirs.load_limits);
-        assert_eq!(ours.log_gc_threshold, theirs.log_gc_threshold);
-        assert_eq!(ours.log_gc_max_lag, theirs.log_gc_max_lag);
-        assert_eq!(ours.log_gc_interval, theirs.log_gc_interval);
-        assert_eq!(ours.flush_after, theirs.flush_after);
-        assert_eq!(ours.write_quota, theirs.write_quota);
-        assert_eq!(ours.message_quota, theirs.message_quota);
-        assert_eq!(ours.log_backlog, theirs.log_backlog);
-        assert_eq!(ours.region_log_backlog, theirs.region_log_backlog);
-        assert_eq!(ours.apply_backlog, theirs.apply_backlog);
-        assert_eq!(ours.log_cache, theirs.log_cache);
-        assert_eq!(NodeConfig::default().schedule(), ScheduleConfig::default());
-        let (ours, theirs) = (NodeConfig::default().engine(), EngineOptions::default());
-        assert_eq!(ours.block_cache_bytes, theirs.block_cache_bytes);
-        assert_eq!(ours.write_buffer_bytes, theirs.write_buffer_bytes);
-        assert_eq!(ours.log_write_buffer_bytes, theirs.log_write_buffer_bytes);
-    }
-
-    #[test]
-    fn the_parts_of_memory_follow_the_whole_or_are_refused() {
-        let quarter = parse("memory-mib = 512\nwrite-buffer-mib = 8").expect("enough");
-        assert_eq!(quarter.engine().block_cache_bytes, 64 << 20);
-        assert_eq!(quarter.engine().write_buffer_bytes, 8 << 20);
-        assert_eq!(quarter.store().write_quota, 64 << 20);
-        // Without a whole, the parts are what they are set to.
-        assert!(parse("block-cache-mib = 100000").is_ok());
-        let defaults = "memory-mib = 2048\nblock-cache-mib = 256\nwrite-buffer-mib = 64\n\
-                        response-quota-mib = 256";
-        assert!(parse(defaults).is_ok());
-        let refused =
-            parse("memory-mib = 2048\nblock-cache-mib = 2048").expect_err("too little memory");
-        let least = refused.rsplit(' ').next().expect("it ends with the least");
-        let with = |whole: u64| parse(&format!("memory-mib = {whole}\nblock-cache-mib = 2048"));
-        let least: u64 = least.parse().expect("a number");
-        assert!(with(least).is_ok() && with(least - 1).is_err(), "{refused}");
-        // A large part takes from the others, and all together are no more than the whole.
-        let large = with(4_096).expect("there is enough");
-        assert_eq!(large.engine().block_cache_bytes, 2_048 << 20);
-        assert_eq!(large.store().write_quota, (2_048 << 20) / 56 * 8);
-    }
-
-    #[test]
-    fn the_documentation_has_every_setting_with_its_default_and_range() {
-        let documented: Vec<_> = include_str!("../../docs/reference/configuration.md")
-            .lines()
-            .skip_while(|line| *line != "## Node settings")
-            .skip_while(|line| !line.starts_with("|---"))
-            .skip(1)
-            .take_while(|line| line.starts_with('|'))
-            .collect();
-        let rows = SPECS.iter().zip(SETTINGS);
-        let row = |(spec, setting): (&Spec, &Setting)| {
-            let row = spec.reference_row(setting.default);
-            let is_derived = [
-                "memory-mib",
-                "block-cache-mib",
-                "write-buffer-mib",
-                "workers",
-                "apply-workers",
-                "read-threads",
-                "response-quota-mib",
-            ]
-            .contains(&spec.name);
-            let default = format!("| {} |", setting.default);
-            if is_derived {
-                row.replacen(&default, "| [derived](#derived-defaults) |", 1)
-            } else {
-                row
-            }
-        };
-        let table: Vec<_> = rows.map(row).collect();
-        assert_eq!(documented, table, "the manual should have:\n{}", table.join("\n"));
-    }
 }
