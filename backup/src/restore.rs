@@ -25,6 +25,10 @@ use crate::{
     Error, KeyKind, Location, Progress, RateLimit, Result, Scope, Selection, Totals, scope,
 };
 
+/// Pieces are written at once only if they may go to different stores. A store that gets one piece after
+/// another has nothing to compact.
+const STORES_PER_WRITER: usize = 3;
+
 /// What [`restore`] restores, and how. The default is all of the newest backup, without a rate limit.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -130,7 +134,9 @@ async fn write_and_verify(
     session.progress.begin("writing", Some(total));
     let write =
         |at: usize| pieces[at].clone().write(session.clone(), Arc::clone(target), is_resumed);
-    let digests = run_all(workers, pieces.len(), write).await?;
+    let stores = session.client.placement().get_stores(true).await?.len();
+    let writers = (stores / STORES_PER_WRITER).clamp(1, workers);
+    let digests = run_all(writers, pieces.len(), write).await?;
 
     session.progress.begin("verifying", Some(total));
     let verify =

@@ -49,7 +49,7 @@ pub(crate) use dedup::{WriteState, unknown};
 pub(crate) use direct::NoResponse;
 pub(crate) use fan_out::FanOut;
 pub(crate) use ops::after;
-pub(crate) use request::RegionRequest;
+pub(crate) use request::{MAX_INGEST_BYTES, RegionRequest};
 
 pub use batch::{MAX_IN_FLIGHT, MAX_REQUESTS_PER_BATCH};
 pub use cache::MAX_CACHED_REGIONS;
@@ -62,6 +62,9 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(20);
 
 /// How long one attempt may take before the client rediscovers the leader again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How much longer it may take for each MiB of a batch. A MiB takes four round trips to the leader, and four more
+/// from there.
+const SEND_TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -232,7 +235,13 @@ impl Attempts {
 
     /// What is left for the next attempt.
     fn timeout(&self) -> Duration {
-        ATTEMPT_TIMEOUT.min(self.deadline.saturating_sub(self.started.elapsed()))
+        self.timeout_for(0)
+    }
+
+    /// The same for an attempt that sends so many bytes.
+    fn timeout_for(&self, bytes: usize) -> Duration {
+        let sending = SEND_TIMEOUT_PER_MIB * u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
+        (ATTEMPT_TIMEOUT + sending).min(self.deadline.saturating_sub(self.started.elapsed()))
     }
 
     /// Waits for the lookup of a region until the operation's deadline. The failure of a lookup

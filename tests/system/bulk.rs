@@ -9,7 +9,7 @@ use esker_client::bulk::{
     BulkClient, BulkError, Entry, Family, KeyModes, Metadata, RawCut, Space, Versions,
 };
 use esker_client::{ClientError, TxnClient};
-use esker_model::limits::MAX_COMMAND_BYTES;
+use esker_model::limits::{MAX_COMMAND_BYTES, MAX_KEY_BYTES};
 use esker_model::{KeyRange, Timestamp};
 use esker_rpc::proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
@@ -242,6 +242,22 @@ async fn the_largest_values_that_puts_accept_are_exported_and_ingested() {
         assert!(entries == [Entry::put(key, zeros.slice(..accepted))]);
         client.ingest(space, entries, KeyModes::Ignore).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn full_requests_of_the_longest_and_of_the_shortest_keys_fit_into_log_entries() {
+    let (_nodes, client) = single().await;
+    // A value of this size is stored under a second copy of its key.
+    let value = Bytes::from(vec![7; 2_049]);
+    let long = |number: u16| [&b"a"[..], &number.to_be_bytes(), &[0; MAX_KEY_BYTES - 3]].concat();
+    let short = |number: u16| [&b"b"[..], &number.to_be_bytes()].concat();
+    let entries: Vec<Entry> = (0..800)
+        .map(|number| Entry::put(long(number), value.clone()))
+        .chain((0..50_000).map(|number| Entry::put(short(number), "v")))
+        .collect();
+    client.ingest(Space::Txn, entries.clone(), KeyModes::Check).await.unwrap();
+    let now = Versions::At(client.txn().timestamp().await.unwrap());
+    assert!(exported(&client, KeyRange::all(), now).await == entries);
 }
 
 async fn create_keyspace(address: &str, name: &str) {

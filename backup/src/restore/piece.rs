@@ -85,13 +85,19 @@ impl Piece {
         let mut digest = Digest::default();
         for &space in self.kind.spaces() {
             let mut values = target.chain.read(space, &self.range, target.at);
-            while let Some(batch) = values.next_batch().await? {
+            let mut next = values.next_batch().await?;
+            while let Some(batch) = next {
                 digest.add(space, &batch);
-                if !is_written && !batch.is_empty() {
-                    let bytes = session.charge(&batch).await;
-                    session.client.ingest(space, batch, KeyModes::Ignore).await?;
-                    self.count(session, bytes, counted);
-                }
+                let write = async {
+                    if !is_written && !batch.is_empty() {
+                        let bytes = session.charge(&batch).await;
+                        session.client.ingest(space, batch, KeyModes::Ignore).await?;
+                        self.count(session, bytes, counted);
+                    }
+                    Result::Ok(())
+                };
+                let (written, following) = tokio::join!(biased; write, values.next_batch());
+                next = written.and(following)?;
             }
         }
         Ok(digest)

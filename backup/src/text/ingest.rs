@@ -1,7 +1,5 @@
 //! The writing half of every import. Batches of ascending rows flow in, and bulk requests flow out,
-//! several at a time. After a failure it knows up to which key everything was written.
-
-use std::collections::VecDeque;
+//! one batch after another. After a failure it knows up to which key everything was written.
 
 use bytes::Bytes;
 use esker_client::bulk::{BulkClient, Entry, KeyModes};
@@ -22,8 +20,6 @@ pub(super) const ROW_OVERHEAD_BYTES: u64 = 64;
 /// The data for which a region is made in advance: two thirds of the default size of a region.
 pub(super) const REGION_BYTES: u64 = 64 << 20;
 
-const MAX_BATCHES_IN_FLIGHT: usize = 3;
-
 struct Batch {
     task: JoinHandle<Result<()>>,
     last_key: Bytes,
@@ -42,7 +38,8 @@ pub(super) struct Ingester {
     scope: Scope,
     rate_limit: RateLimit,
     progress: Progress,
-    in_flight: VecDeque<Batch>,
+    /// Only one, so that the stores apply the rows in order.
+    in_flight: Option<Batch>,
     has_sent: bool,
     /// Every row up to this key is written.
     written_up_to: Option<Bytes>,
@@ -56,7 +53,7 @@ impl Ingester {
             scope,
             rate_limit: rate.clone(),
             progress: progress.clone(),
-            in_flight: VecDeque::new(),
+            in_flight: None,
             has_sent: false,
             written_up_to: None,
             counts: Imported::default(),
@@ -84,45 +81,39 @@ impl Ingester {
         rows.retain(|row| row.expires_at_s.is_none_or(|expiry| expiry > now_s));
         let (pairs, bytes) = (rows.len() as u64, rows.iter().map(Row::bytes).sum());
         self.counts.expired += given - pairs;
-        self.wait_until(MAX_BATCHES_IN_FLIGHT - 1).await?;
-        self.rate_limit.acquire(bytes).await;
         let bulk = self.bulk.clone();
         let entry =
             |row: Row| Entry::put(scope.bulk_key(row.key), row.value).with_expiry(row.expires_at_s);
         let entries: Vec<Entry> = rows.into_iter().map(entry).collect();
+        self.rate_limit.acquire(bytes).await;
+        self.settle().await?;
         let task = tokio::spawn(async move {
             bulk.ingest(scope.space(), entries, KeyModes::Check).await.map_err(Error::from)
         });
         self.has_sent = true;
-        self.in_flight.push_back(Batch { task, last_key, pairs, bytes });
+        self.in_flight = Some(Batch { task, last_key, pairs, bytes });
         Ok(())
     }
 
-    async fn wait_until(&mut self, in_flight: usize) -> Result<()> {
-        while self.in_flight.len() > in_flight
-            && let Some(mut batch) = self.in_flight.pop_front()
-        {
-            if let Err(error) = joined((&mut batch.task).await) {
-                // What later batches write lies behind a gap.
-                self.in_flight.clear();
-                return Err(error);
-            }
-            self.counts.pairs += batch.pairs;
-            self.counts.bytes += batch.bytes;
-            self.progress.add(batch.pairs, batch.bytes);
-            self.written_up_to = Some(batch.last_key.clone());
-        }
+    /// Waits for the batch in flight.
+    async fn settle(&mut self) -> Result<()> {
+        let Some(mut batch) = self.in_flight.take() else { return Ok(()) };
+        joined((&mut batch.task).await)?;
+        self.counts.pairs += batch.pairs;
+        self.counts.bytes += batch.bytes;
+        self.progress.add(batch.pairs, batch.bytes);
+        self.written_up_to = Some(batch.last_key.clone());
         Ok(())
     }
 
-    /// Waits for the last batches. An error says what was written, and ends with `advice`, which is
+    /// Waits for the last batch. An error says what was written, and ends with `advice`, which is
     /// given the last key before the first that may be missing.
     pub async fn finish(
         mut self,
         pushed: Result<()>,
         advice: impl FnOnce(Option<&Bytes>) -> String,
     ) -> Result<Imported> {
-        let flushed = self.wait_until(0).await;
+        let flushed = self.settle().await;
         let Err(error) = pushed.and(flushed) else { return Ok(self.counts) };
         if !self.has_sent {
             return Err(with_outcome(&error, "nothing was written"));

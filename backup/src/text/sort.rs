@@ -14,10 +14,10 @@ use tempfile::{SpooledTempFile, spooled_tempfile_in};
 use super::Row;
 
 /// The rows in memory, with their index.
-pub(super) const MAX_BUFFER_BYTES: usize = 48 << 20;
+pub(super) const MAX_BUFFER_BYTES: usize = 64 << 20;
 
 /// The runs of one size that are merged into one of the next. It bounds open files and buffers.
-const MAX_RUNS_PER_LEVEL: usize = 64;
+const MAX_RUNS_PER_LEVEL: usize = 128;
 
 /// A run up to this size needs no file.
 const MAX_SPOOLED_BYTES: usize = 1 << 20;

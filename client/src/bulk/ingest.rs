@@ -1,4 +1,6 @@
-//! The ingest of many keys: ordinary log entries of about 256 KiB, for several regions at a time.
+//! The ingest of many keys: ordinary log entries of up to 3 MiB, for several regions at a time.
+//!
+//! A region gets one after another, in the order of their keys, so that its stores flush files that do not overlap.
 
 use bytes::Bytes;
 use esker_model::limits::MAX_COMMAND_BYTES;
@@ -6,9 +8,7 @@ use esker_rpc::proto::bulkpb::{self, IngestRequest, RawIngestRequest};
 
 use super::{BulkClient, BulkError, Entry, Family, LockWait, Space};
 use crate::error::ClientError;
-
-/// Bytes that share one deadline: as many as are in flight together.
-const MAX_ROUND_BYTES: usize = 4 << 20;
+use crate::kv::MAX_INGEST_BYTES;
 
 /// What an entry counts for beside its key and value. It bounds the keys of one request.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
@@ -36,7 +36,8 @@ fn size(entry: &bulkpb::Entry) -> usize {
 }
 
 impl BulkClient {
-    /// Writes entries in any order. Of those with the same key the last one counts. A few MiB a call are fastest.
+    /// Writes entries in any order. Of those with the same key the last one counts. The fastest load is one
+    /// call after another, each of about 2 MiB of keys that are above those before.
     ///
     /// The call is not atomic, and may be repeated. Transactional entries become ordinary versions at fresh
     /// timestamps. They wait for the locks of transactions, and overwrite whatever those have committed.
@@ -53,11 +54,12 @@ impl BulkClient {
         let mut entries: Vec<_> = entries.into_iter().rev().map(Entry::into_wire).collect();
         entries.sort_by(|a, b| a.key.cmp(&b.key));
         entries.dedup_by(|earlier, last| earlier.key == last.key);
-        let (ignores_key_modes, mut entries) = (modes == KeyModes::Ignore, entries.into_iter());
+        let ignores_key_modes = modes == KeyModes::Ignore;
+        let mut entries = entries.into_iter().peekable();
         loop {
             let (mut round, mut bytes) = (Vec::new(), 0);
-            while bytes < MAX_ROUND_BYTES
-                && let Some(entry) = entries.next()
+            while let Some(entry) =
+                entries.next_if(|entry| bytes == 0 || bytes + size(entry) <= MAX_INGEST_BYTES)
             {
                 bytes += size(&entry);
                 round.push(entry);

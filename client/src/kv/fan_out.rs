@@ -16,9 +16,6 @@ use super::request::{Effect, RegionRequest};
 use super::{Attempts, Failure, KvClient, MAX_CONCURRENT_REGIONS};
 use crate::error::ClientError;
 
-/// Keys and values of one request of a batch, so that it fits in a log entry.
-const MAX_BATCH_BYTES: usize = 256 << 10;
-
 /// Items that go to one region together.
 pub(crate) struct Part<T> {
     pub(crate) items: Vec<T>,
@@ -94,7 +91,7 @@ impl KvClient {
                     let first = key(&part.items[0]);
                     let request = make(part.items.clone());
                     // As of now, because a part may have waited for others.
-                    let timeout = timing.timeout();
+                    let timeout = timing.timeout_for(part.items.iter().map(size).sum());
                     let write_state = &mut part.write_state;
                     let response = self.attempt(&route, first, request, timeout, write_state).await;
                     (part, Some(response))
@@ -182,7 +179,7 @@ impl KvClient {
             let (routing_key, item_size) = (R::routing_key(key(item)), size(item));
             if let Some((route, part)) = parts.last_mut()
                 && route.contains(&routing_key)
-                && bytes + item_size <= MAX_BATCH_BYTES
+                && bytes + item_size <= R::MAX_BYTES
             {
                 bytes += item_size;
                 part.items.push(item.clone());

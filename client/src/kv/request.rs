@@ -14,6 +14,9 @@ use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Procedure;
 use prost::Message;
 
+/// The keys and values of one ingest. A log entry may have a transactional key twice, and still holds these.
+pub(crate) const MAX_INGEST_BYTES: usize = 3 << 20;
+
 /// What a request does to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
@@ -37,6 +40,9 @@ pub(crate) trait RegionRequest: Procedure + Message + Clone {
 
     /// Its effect, which decides what is done when an attempt may have been applied.
     const EFFECT: Effect;
+
+    /// The keys and values of one request of a batch, so that it fits in a log entry.
+    const MAX_BYTES: usize = 256 << 10;
 
     /// The form of a key that is compared with the bounds of regions.
     fn routing_key(key: &Bytes) -> Cow<'_, Bytes> {
@@ -68,11 +74,12 @@ fn first_pair_error(pairs: &[KvPair]) -> String {
 macro_rules! region_request {
     (
         $request:ident -> $response:ident, $call:literal, $effect:ident, $error_message:expr
-        $(, applied $applied:expr)? $(; routing_key $routing_key:path)?
+        $(, applied $applied:expr)? $(; routing_key $routing_key:path)? $(=> max_bytes $max:expr)?
     ) => {
         impl RegionRequest for $request {
             const CALL: &'static str = $call;
             const EFFECT: Effect = Effect::$effect;
+            $(const MAX_BYTES: usize = $max;)?
 
             $(fn routing_key(key: &Bytes) -> Cow<'_, Bytes> {
                 Cow::Owned($routing_key(key))
@@ -119,7 +126,10 @@ write!(RawBatchPutRequest -> RawBatchPutResponse, "batch put");
 write!(RawDeleteRequest -> RawDeleteResponse, "delete");
 write!(RawBatchDeleteRequest -> RawBatchDeleteResponse, "batch delete");
 write!(RawDeleteRangeRequest -> RawDeleteRangeResponse, "delete range");
-write!(RawIngestRequest -> RawIngestResponse, "ingest");
+region_request!(
+    RawIngestRequest -> RawIngestResponse, "ingest", Write, |r| r.error.clone(),
+    applied |r| r.applied_index => max_bytes MAX_INGEST_BYTES
+);
 region_request!(RawExportRequest -> RawExportResponse, "export", Read, |r| r.error.clone());
 region_request!(RawCasRequest -> RawCasResponse, "compare and swap", Swap, |r| r.error.clone());
 // Splitting again at a key that is a boundary already changes nothing.
@@ -154,4 +164,7 @@ transactional!(CheckTxnStatusRequest -> CheckTxnStatusResponse, "status check", 
 transactional!(CheckSecondaryLocksRequest -> CheckSecondaryLocksResponse, "lock check", Step);
 transactional!(ResolveLockRequest -> ResolveLockResponse, "lock resolution", Step);
 transactional!(ExportRequest -> ExportResponse, "export", Read, |r| r.error.clone());
-transactional!(IngestRequest -> IngestResponse, "ingest", Step, |r| r.error.clone());
+region_request!(
+    IngestRequest -> IngestResponse, "ingest", Step, |r| r.error.clone();
+    routing_key memcomparable::encode => max_bytes MAX_INGEST_BYTES
+);
