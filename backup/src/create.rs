@@ -27,8 +27,8 @@ use crate::{
     Backup, Error, KeyKind, Location, Progress, RateLimit, Result, Scope, Selection, Totals,
 };
 
-/// The default rate limit of a backup. Store and command together take about a quarter of a core for it.
-pub const DEFAULT_BYTES_PER_SECOND: u64 = 20 << 20;
+/// The default rate limit of a backup. Store and command together take about an eighth of a core for it.
+pub const DEFAULT_BYTES_PER_SECOND: u64 = 10 << 20;
 /// How long an incremental backup keeps versions for the next one by default: enough for a daily schedule.
 pub const DEFAULT_HOLD: Duration = Duration::from_secs(25 * 3_600);
 /// How long a dead backup holds garbage collection back by default.

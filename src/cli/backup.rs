@@ -163,7 +163,7 @@ struct CreateArguments {
     #[arg(long)]
     restart: bool,
     /// Bytes a second that are read from the cluster, or `off`
-    #[arg(long, value_name = "SIZE", default_value = "20MiB", value_parser = progress::rate_limit)]
+    #[arg(long, value_name = "SIZE", default_value = "10MiB", value_parser = progress::rate_limit)]
     rate_limit: RateLimit,
 }
 
