@@ -4,7 +4,7 @@
 //! [`super::replicas`]. It leaves when nothing is on it any more. What could never end, or would lose data, is refused
 //! with the reason.
 
-use esker_model::{RegionId, ReplicaKind, StoreId};
+use esker_model::{RegionId, RegionReport, ReplicaKind, StoreId};
 use thiserror::Error;
 
 use super::{View, placeholder_peer, replicas};
@@ -182,7 +182,7 @@ fn check_majorities(view: &View<'_>, store: StoreId) -> Result<(), LeaveError> {
 }
 
 /// A region whose replica on a store could go nowhere if the store is to leave. Asks the replica checker about some of
-/// the store's regions, as if nothing else were to be done. One that waits for a replica is not asked.
+/// the store's regions, as if nothing else were to be done. One with a replica that is down is not asked.
 pub fn stranded(view: &View<'_>, store: StoreId, most: usize) -> Option<RegionId> {
     let mut stores = view.stores.clone();
     stores.set_state(store, StoreState::Offline, view.now);
@@ -193,8 +193,10 @@ pub fn stranded(view: &View<'_>, store: StoreId, most: usize) -> Option<RegionId
     let every = regions.len() / most + 1;
     regions.iter().copied().step_by(every).find(|region| {
         view.regions.get(*region).is_some_and(|report| {
-            let is_whole = report.pending.is_empty() && report.down.is_empty();
-            is_whole && replicas::check(&later, report, &mut placeholder_peer).is_none()
+            // The checker would wait for a replica that lags, as each does after a change of leader.
+            let caught_up = RegionReport { pending: Vec::new(), ..RegionReport::clone(report) };
+            report.down.is_empty()
+                && replicas::check(&later, &caught_up, &mut placeholder_peer).is_none()
         })
     })
 }
@@ -262,6 +264,8 @@ mod tests {
         for how in [Drain, Remove] {
             assert_eq!(Scene::new(3, three()).plan(THREE, how), stranded);
             assert_eq!(Scene::new(4, three()).plan(THREE, how), offline(None));
+            assert_eq!(Scene::new(3, three().pending(2)).plan(THREE, how), stranded);
+            assert_eq!(Scene::new(4, three().pending(2)).plan(THREE, how), offline(None));
             let two = report(1, "", "").voters(&[1, 2]);
             assert_eq!(Scene::new(3, two).plan(THREE, how), offline(None), "nothing is on it");
             let alone = Scene::new(1, report(1, "", ""));
