@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::{KeyRange, StoreId, Timestamp};
 use esker_mutants::bug;
+use esker_rpc::auth::Denied;
 use esker_rpc::convert::end_key;
 use esker_rpc::display_key;
 use esker_rpc::feed::{Keys, POLL_WAIT};
@@ -29,12 +30,15 @@ use self::delivery::Delivery;
 use super::session::Session;
 use super::span::{Span, Stage};
 use super::{Event, WatchOptions};
-use crate::error::{ClientError, waited_since};
+use crate::error::{Cause, ClientError, ErrorKind, waited_since};
 use crate::kv::{FeedError, KvClient, Pair, Route};
 use crate::txn::{Snapshot, TxnClient};
 
 /// Lookups of one watch that are in flight at the same time.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
+
+/// How long a watch goes on while its certificate is refused. That outlasts the reload of a new one.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The outcome of a task.
 enum Done {
@@ -86,6 +90,8 @@ pub(super) struct Driver {
     subscriptions: u64,
     /// Why the last attempt failed, and for which key.
     last_failure: Option<(Bytes, String)>,
+    /// When a server first refused the certificate, unless a subscription has succeeded since.
+    refused_since: Option<Instant>,
     delivery: Delivery,
     events: VecDeque<Event>,
 }
@@ -113,6 +119,7 @@ impl Driver {
             is_established: false,
             subscriptions: 0,
             last_failure: None,
+            refused_since: None,
             delivery: Delivery::new(since, &options),
             events: VecDeque::new(),
         }
@@ -242,6 +249,14 @@ impl Driver {
             FeedError::Full(error) => error.to_string(),
             FeedError::Session(reason) | FeedError::Span(reason) => reason,
         };
+        // A failed handshake comes as text.
+        if (Denied::is_in(&reason) || reason.contains("the server refused the certificate"))
+            && self.refused_since.get_or_insert_with(Instant::now).elapsed() >= REFUSAL_TIMEOUT
+        {
+            return Err(
+                Cause::new(ErrorKind::Refused, format!("the watch has ended: {reason}")).into()
+            );
+        }
         tracing::debug!(key = display_key(&key), reason, "a watch subscribes again");
         self.last_failure = Some((key, reason));
         Ok(())
@@ -358,6 +373,7 @@ impl Driver {
             self.events.push_back(Event::Gap(range));
         }
         self.subscriptions += 1;
+        self.refused_since = None;
         if self
             .links
             .get_mut(&store)

@@ -134,6 +134,14 @@ async fn a_revoked_client_is_cut_off_and_the_others_notice_nothing() {
     let placement = PlacementClient::connect_with(nodes[0].join.clone(), tls.clone()).await;
     let leaked = KvClient::new(placement.expect("it is valid"), []);
     leaked.put("leaked", "before").await.expect("it is valid");
+    let mut watch = leaked.watch(esker_client::watch::key("leaked")).await.expect("it is valid");
+    let ended = tokio::spawn(async move {
+        loop {
+            if let Err(error) = watch.next().await {
+                return error.to_string();
+            }
+        }
+    });
     let load = Load::start(operator.kv(), 2);
 
     // A half-replaced pair does not hold up the revocation.
@@ -148,5 +156,7 @@ async fn a_revoked_client_is_cut_off_and_the_others_notice_nothing() {
     }
     let closed = "esker_connections_dropped_total{reason=\"certificate\"}";
     reports(dialer, &nodes[0], closed, |count| count >= 1.0).await;
+    let ended = tokio::time::timeout(MAX_WAIT, ended).await.expect("its watch ends").unwrap();
+    assert!(ended.contains("is revoked"), "{ended}");
     ends_well(load, operator.kv()).await;
 }
