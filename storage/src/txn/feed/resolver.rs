@@ -170,13 +170,14 @@ impl Storage {
                     span.replicas = all[first..].iter().take_while(overlaps).cloned().collect();
                     if !lead_all(&span.replicas, &span.range, now, confirmed) {
                         let has_moved = span.replicas.iter().any(|it| it.follows_another(here));
-                        if has_moved || instant >= span.led_at + LEADERLESS_TIMEOUT {
+                        let since = *span.unled_since.get_or_insert(instant);
+                        if has_moved || instant >= since + LEADERLESS_TIMEOUT {
                             ended.push(*id);
                         }
                         continue;
                     }
                 }
-                span.led_at = instant;
+                span.unled_since = None;
             }
             ended.into_iter().for_each(|id| session.end(id));
         }

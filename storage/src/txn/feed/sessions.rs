@@ -108,13 +108,13 @@ pub(super) struct Span {
     pub resolved: Option<Timestamp>,
     /// The replicas that had its keys when it was last checked.
     pub replicas: Vec<Replica>,
-    /// When all of them last led.
-    pub led_at: Instant,
+    /// Since when one of them has been found not to lead.
+    pub unled_since: Option<Instant>,
 }
 
 impl Span {
     pub fn new(range: KeyRange, since: Timestamp, cursor: Option<Cursor>, of: Replica) -> Span {
-        Span { range, since, cursor, resolved: None, replicas: vec![of], led_at: Instant::now() }
+        Span { range, since, cursor, resolved: None, replicas: vec![of], unled_since: None }
     }
 
     fn bytes(&self) -> usize {
