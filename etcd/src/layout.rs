@@ -110,6 +110,9 @@ pub struct LeaseRecord {
     /// The prefix to which the caller that granted it was confined.
     #[prost(bytes = "bytes", tag = "3")]
     pub owner: Bytes,
+    /// Whether its revocation has begun, and has not deleted all keys yet.
+    #[prost(bool, tag = "4")]
+    pub is_revoked: bool,
 }
 
 /// One change of one key.

@@ -238,12 +238,15 @@ impl Sequencer {
 
     /// Revokes a lease, and returns the revision after that.
     pub async fn revoke(&self, id: i64, prefix: &Bytes) -> Result<i64> {
-        loop {
-            let reply = self.submit(Command::Revoke(id), prefix).await?;
-            if !matches!(reply.outcome, Outcome::Partial) {
-                return Ok(reply.revision);
-            }
+        let reply = self.submit(Command::Revoke(id), prefix).await?;
+        if !matches!(reply.outcome, Outcome::Partial) {
+            return Ok(reply.revision);
         }
+        // Each batch deletes more of its keys, also if this caller goes away.
+        while self.state.lock().leases.get(id).is_some_and(|lease| lease.is_revoked) {
+            self.submit(Command::Sync, prefix).await.map_err(|_| Error::LeaderFailed)?;
+        }
+        self.revision().await.map_err(|_| Error::LeaderFailed)
     }
 
     pub async fn keep_alive(&self, id: i64, prefix: &Bytes) -> Result<LeaseKeepAliveResponse> {

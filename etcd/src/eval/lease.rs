@@ -20,6 +20,11 @@ impl Batch<'_> {
         if lease.is_open_to(prefix) { Ok(lease) } else { Err(Error::PermissionDenied) }
     }
 
+    /// The same, unless its revocation has begun.
+    pub(super) fn live_lease(&self, id: i64, prefix: &[u8]) -> Result<Lease> {
+        Some(self.lease(id, prefix)?).filter(|lease| !lease.is_revoked).ok_or(Error::LeaseNotFound)
+    }
+
     /// Whether a command of this batch has granted, renewed or revoked the lease.
     pub fn has_changed_lease(&self, id: i64) -> bool {
         self.leases.contains_key(&id)
@@ -53,14 +58,14 @@ impl Batch<'_> {
     }
 
     pub(super) fn renew(&mut self, id: i64, prefix: &[u8]) -> Result<Outcome> {
-        let lease = self.lease(id, prefix)?;
+        let lease = self.live_lease(id, prefix)?;
         self.set_lease(id, Some(lease.renewed(self.now.0)));
         Ok(Outcome::Lease { id, ttl: lease.ttl })
     }
 
     /// Deletes a lease's keys in key order, and the lease with the last of them.
     pub(super) async fn revoke(&mut self, id: i64, prefix: &[u8]) -> Result<Outcome> {
-        self.lease(id, prefix)?;
+        let lease = self.lease(id, prefix)?;
         let mut left = layout::attachment_rows(id);
         loop {
             let limit = self.view.max_rows();
@@ -78,6 +83,7 @@ impl Batch<'_> {
                 match self.view.pair(key).await?.filter(|pair| pair.lease == id) {
                     // The deletion's event has the key a second time.
                     Some(pair) if self.check_capacity(2 * pair_bytes(&pair)).is_err() => {
+                        self.set_lease(id, Some(lease.revoked(self.now.0)));
                         return Ok(Outcome::Partial);
                     }
                     Some(pair) => self.delete(pair)?,

@@ -134,7 +134,7 @@ impl Batch<'_> {
 
     async fn check_put(&self, put: &PutRequest, prefix: &[u8]) -> Result<()> {
         if put.lease != 0 {
-            self.lease(put.lease, prefix)?;
+            self.live_lease(put.lease, prefix)?;
         }
         if (put.ignore_value || put.ignore_lease) && self.view.pair(&put.key).await?.is_none() {
             return Err(Error::KeyNotFound);

@@ -34,6 +34,8 @@ pub struct Lease {
     pub ttl: i64,
     pub owner: Bytes,
     pub deadline: Instant,
+    /// Whether some of its keys are deleted already. Then it has expired, and cannot be renewed.
+    pub is_revoked: bool,
     /// Whether its row may have a deadline, or is about to be deleted. Then a renewal needs a commit.
     is_recorded: bool,
     /// When it is to be recorded or revoked.
@@ -44,7 +46,7 @@ impl Lease {
     /// A lease that begins now, and whose row says so.
     pub fn granted(ttl: i64, owner: Bytes, now: Instant) -> Lease {
         let deadline = now + seconds(ttl);
-        Lease { ttl, owner, deadline, is_recorded: true, due: deadline }
+        Lease { ttl, owner, deadline, is_revoked: false, is_recorded: true, due: deadline }
     }
 
     /// The lease after a renewal, with no deadline in its row. Clients renew after a third of the TTL.
@@ -54,25 +56,37 @@ impl Lease {
             ttl: self.ttl,
             owner,
             deadline: now + ttl,
+            is_revoked: false,
             is_recorded: false,
             due: now + ttl * 2 / 3,
         }
+    }
+
+    /// The lease after a revocation that has left some of its keys. Its expiry deletes those.
+    pub fn revoked(self, now: Instant) -> Lease {
+        Lease { deadline: now, is_revoked: true, is_recorded: true, due: now, ..self }
     }
 
     /// The lease of a row, for a sequencer that takes over. `now_ms` is the time of timestamps.
     pub fn resumed(record: LeaseRecord, now: Instant, now_ms: u64) -> Lease {
         let (ttl, owner) =
             (record.ttl.clamp(0, MAX_TTL_SECONDS), Bytes::copy_from_slice(&record.owner));
+        if record.is_revoked {
+            return Lease::granted(ttl, owner, now).revoked(now);
+        }
         let Some(deadline_ms) = record.deadline_ms else {
             return Lease { is_recorded: false, due: now, ..Lease::granted(ttl, owner, now) };
         };
         let left = Duration::from_millis(deadline_ms.saturating_sub(now_ms)) + TAKEOVER_GRACE;
         let deadline = now + left.min(seconds(ttl));
-        Lease { ttl, owner, deadline, is_recorded: true, due: deadline }
+        Lease { ttl, owner, deadline, is_revoked: false, is_recorded: true, due: deadline }
     }
 
     /// The same lease, later by the time that its commit took. Clients count from the response.
     pub fn delayed(self, by: Duration) -> Lease {
+        if self.is_revoked {
+            return self;
+        }
         Lease { deadline: self.deadline + by, due: self.due + by, ..self }
     }
 
@@ -80,7 +94,12 @@ impl Lease {
     pub fn record(&self, now: Instant, now_ms: u64) -> LeaseRecord {
         let left = self.deadline.saturating_duration_since(now).as_millis() as u64;
         let deadline_ms = self.is_recorded.then_some(now_ms + left + 1);
-        LeaseRecord { ttl: self.ttl, deadline_ms, owner: self.owner.clone() }
+        LeaseRecord {
+            ttl: self.ttl,
+            deadline_ms,
+            owner: self.owner.clone(),
+            is_revoked: self.is_revoked,
+        }
     }
 
     /// Whether a caller that is confined to `prefix` may use it.

@@ -6,6 +6,7 @@ use tokio::time::{sleep, timeout};
 use super::*;
 use crate::election::Observer;
 use crate::error::Error;
+use crate::eval::batch::MAX_REVISION_BYTES;
 
 async fn pass(seconds: u64) {
     sleep(Duration::from_secs(seconds)).await;
@@ -52,6 +53,24 @@ async fn a_revocation_reads_each_of_many_keys_once() {
     assert_eq!(leader.sequencer.revoke(1, &Bytes::new()).await, Ok(52));
     assert_eq!(memory.lock().rows_scanned, 5_000);
     assert_eq!(leader.range(span("0", "\0")).await.unwrap().count, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_is_revoked_in_parts_is_not_renewed_between_them() {
+    let memory = Memory::new();
+    let leader = Leader::start(&memory).await;
+    leader.grant(1, 600).await;
+    let value = "v".repeat(1 << 20);
+    for key in 0..=MAX_REVISION_BYTES >> 20 {
+        leader.write(put(&key.to_string(), &value, 1)).await;
+    }
+    let (revoked, renewed) =
+        tokio::join!(leader.command(Command::Revoke(1)), leader.command(Command::Renew(1)));
+    assert!(matches!(revoked, Ok(Outcome::Partial)), "{revoked:?}");
+    assert!(matches!(renewed, Err(Error::LeaseNotFound)), "{renewed:?}");
+    pass(1).await;
+    let left = leader.range(RangeRequest { count_only: true, ..span("0", "\0") }).await;
+    assert_eq!(left.unwrap().count, 0, "nobody has asked for the other parts");
 }
 
 #[tokio::test(start_paused = true)]
