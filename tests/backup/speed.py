@@ -1,13 +1,15 @@
-"""The speed and the memory of `esker backup`, beside a plain scan and single puts, in one run.
+"""The speed and the memory of `esker backup` and `esker import`, beside a scan and single puts.
 
 A cluster has three stores in one process, and records have 1,000 bytes. The part `scale` has ten
 times the keys and regions, with records of 100 bytes.
 """
 
 import argparse
+import base64
 import itertools
 import json
 import os
+import random
 import statistics
 import tempfile
 import threading
@@ -22,15 +24,16 @@ STORES = 3
 RECORDS_PER_MIB = 1024
 REGION_MIB = 96
 SCAN_PAIRS = 2048
+SCAN_RETRIES = 100
 MAX_SPLIT_KEYS = 256
 UNLIMITED = ["--rate-limit", "off"]
 ROUNDS = 3
 
 
 def measure(cluster: Playground, name: str, *words: str) -> tuple[float, Any]:
-    """Runs `esker backup`, and prints its time and its peak of memory. Returns seconds and result."""
+    """Runs a command, and prints its time and its peak of memory. Returns seconds and result."""
     began = time.monotonic()
-    with cluster.begin("backup", *words) as process:
+    with cluster.begin(*words) as process:
         assert process.stdout and process.stderr
         output, errors = process.stdout.read(), process.stderr.read()
         _, status, usage = os.wait4(process.pid, 0)
@@ -52,9 +55,22 @@ def scan(cluster: Playground, records: int) -> float:
     starts = [region["start_key"].encode() for region in cluster.run("region", "list")]
     bounds = [b"user", *sorted(key for key in starts if key.startswith(b"user")), b"uses"]
     client = RawClient.connect([cluster.placement])
+
+    def page(start: bytes, end: bytes) -> Any:
+        nonlocal client
+        for _ in range(SCAN_RETRIES):
+            try:
+                return client.scan(start, end=end, limit=SCAN_PAIRS, include_start=True)
+            except Exception as error:
+                # The client has no narrower type, and does not follow a leader that has moved.
+                print(f"  the scan goes on after: {error}", flush=True)
+                time.sleep(0.05)
+                client = RawClient.connect([cluster.placement])
+        raise AssertionError(f"the scan fails at {start!r}")
+
     began, count = time.monotonic(), 0
     for start, end in itertools.pairwise(bounds):
-        while pairs := client.scan(start, end=end, limit=SCAN_PAIRS, include_start=True):
+        while pairs := page(start, end):
             start, count = pairs[-1][0] + b"\0", count + len(pairs)
     assert count == records, f"the scan found {count} of {records} pairs"
     return time.monotonic() - began
@@ -84,6 +100,17 @@ def throughput_during_backups(cluster: Playground, records: int, seconds: str) -
     return throughput
 
 
+def write_rows(path: str, records: int) -> None:
+    """Writes a CSV file whose keys are in random order."""
+    generator = random.Random(0)
+    with open(path, "wb") as file:
+        for _ in range(records):
+            value = base64.b64encode(generator.randbytes(750))
+            file.write(b"user%d,%s\n" % (generator.getrandbits(63), value))
+        file.flush()
+        os.fsync(file.fileno())
+
+
 def speed(esker: str, mib: int, seconds: str, folder: str) -> None:
     records = mib * RECORDS_PER_MIB
     with playground(esker, STORES) as source:
@@ -93,10 +120,10 @@ def speed(esker: str, mib: int, seconds: str, folder: str) -> None:
         # The first scan fills the page cache for both.
         scanned = min(scan(source, records), scan(source, records))
         print(f"  plain scan: {scanned:.1f} s, {mib / scanned:.0f} MiB/s")
-        copied, created = measure(source, "backup", "create", folder, *UNLIMITED)
+        copied, created = measure(source, "backup", "backup", "create", folder, *UNLIMITED)
         assert created["totals"]["raw_records"] == records
         print(f"  backup / scan: {scanned / copied:.2f} (at least 0.5), {mib / copied:.0f} MiB/s")
-        measure(source, "verify", "verify", folder)
+        measure(source, "verify", "backup", "verify", folder)
         ratios = []
         for _ in range(ROUNDS):
             alone = ycsb(source, "run", records, "--seconds", seconds)
@@ -104,9 +131,16 @@ def speed(esker: str, mib: int, seconds: str, folder: str) -> None:
         each = ", ".join(f"{ratio:.2f}" for ratio in ratios)
         print(f"  clients keep: {statistics.median(ratios):.2f} (at least 0.8), of {each}")
     with playground(esker, STORES) as target:
-        restored, _ = measure(target, "restore", "restore", folder)
+        restored, _ = measure(target, "restore", "backup", "restore", folder)
         ratio = records / restored / puts
         print(f"  restore / single puts: {ratio:.1f} (at least 3), {mib / restored:.0f} MiB/s")
+    rows = f"{folder}/pairs.csv"
+    write_rows(rows, records)
+    with playground(esker, STORES) as target:
+        imported, counts = measure(target, "import", "import", rows, "--no-header")
+        assert counts["pairs"] == records
+        ratio = records / imported / puts
+        print(f"  import / single puts: {ratio:.1f} (at least 3), {mib / imported:.0f} MiB/s")
 
 
 def scale(esker: str, mib: int, regions: int | None, folder: str) -> None:
@@ -120,11 +154,12 @@ def scale(esker: str, mib: int, regions: int | None, folder: str) -> None:
             source.run("region", "split", str(region["id"]), *flags)
         ycsb(source, "load", records, "--fields", "1", "--batch", "1024", "--threads", "8")
         print(f"{records} records in {len(source.run('region', 'list'))} regions:", flush=True)
-        measure(source, "backup", "create", folder, "--incremental", *UNLIMITED)
+        measure(source, "backup", "backup", "create", folder, "--incremental", *UNLIMITED)
         ycsb(source, "run", records, "--fields", "1", "--operations", "10000")
-        measure(source, "increment", "create", folder, "--incremental", *UNLIMITED)
+        measure(source, "increment", "backup", "create", folder, "--incremental", *UNLIMITED)
     with playground(esker, STORES) as target:
-        assert measure(target, "restore", "restore", folder)[1]["raw_records"] == records
+        _, restored = measure(target, "restore", "backup", "restore", folder)
+        assert restored["raw_records"] == records
 
 
 def main() -> None:
