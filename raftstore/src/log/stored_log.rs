@@ -41,6 +41,8 @@ pub struct StoredLog {
     /// applied here. It goes as far as the key-value engine could not lose it any more, and waits
     /// for that.
     may_truncate: Option<(LogIndex, Term)>,
+    /// What was appended since that command was applied.
+    appended_bytes: u64,
     /// How far the key-value engine has the region durably, as far as is known here, and what
     /// will be known when each of these watermarks is durable. They ascend.
     durable: Option<Applied>,
@@ -81,6 +83,7 @@ impl StoredLog {
             state,
             written: None,
             may_truncate: None,
+            appended_bytes: part.bytes(),
             durable: None,
             next_durable: VecDeque::new(),
             in_flight: VecDeque::new(),
@@ -120,7 +123,9 @@ impl StoredLog {
 
     /// Whether so many of the log's entries are worth the entry that drops them.
     fn exceeds_threshold(&self, entries: u64, config: &StoreConfig) -> bool {
-        entries.max(self.bytes_of(entries) / COUNTED_ENTRY_BYTES) > config.log_gc_threshold
+        // By the average alone, the entry that dropped large ones would be worth another.
+        let bytes = self.bytes_of(entries).min(self.appended_bytes);
+        entries.max(bytes / COUNTED_ENTRY_BYTES) > config.log_gc_threshold
     }
 
     /// Whether this region may give more to the log writer, besides so many bytes that it will.
@@ -162,6 +167,7 @@ impl StoredLog {
             let bytes = entries.bytes();
             self.in_flight.push_back((number, bytes));
             self.in_flight_bytes += bytes;
+            self.appended_bytes += bytes as u64;
             let kept = self.bytes_of(first.index.0 - 1 - self.state.truncated.0.0);
             self.part.set(kept + bytes as u64);
             let commit = self.state.hard_state.commit;
@@ -202,6 +208,7 @@ impl StoredLog {
     /// The group has agreed to forget the log up to this entry.
     pub fn may_truncate(&mut self, index: LogIndex, term: Term) {
         self.may_truncate = Some((index, term));
+        self.appended_bytes = 0;
     }
 
     /// Checks how far the key-value engine has the region durably, which is applied up to
