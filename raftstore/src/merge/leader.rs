@@ -111,17 +111,19 @@ impl Peer {
         Err(format!("into region {into}: {refused}"))
     }
 
-    /// Whether all other replicas come along.
+    /// Whether all other replicas come along by the log. A region that waits to be merged sends no snapshot, so
+    /// it could not follow its target's leader to a replica that needs one.
     fn has_all_followers(&self) -> bool {
         /// More entries than are on their way as a rule.
         const MAX_LAG_ENTRIES: u64 = 1 << 10;
         if !self.health.paused_followers().is_empty() {
             return false;
         }
-        let last = self.group.last_index();
+        let (first, last) = (self.group.first_index(), self.group.last_index());
         self.group.progress().filter(|(peer, _)| *peer != self.me.id).all(|(_, progress)| {
             progress.recently_active
                 && progress.state != ProgressState::Snapshot
+                && progress.match_index.next() >= first
                 && progress.match_index.0 + MAX_LAG_ENTRIES >= last.0
         })
     }

@@ -575,7 +575,7 @@ impl Cluster {
             }
             self.run(TICK);
         }
-        panic!("no read of {key} was ever served");
+        panic!("no read of {key} was ever served\n{}", self.describe());
     }
 
     /// What a replica holds on its own, whatever its role.
