@@ -231,10 +231,11 @@ impl Peer {
             return;
         }
         let is_ready = |peer: PeerId| peer == self.me.id || merging.ready.contains(&peer);
-        let step = if self.descriptor.peers.iter().all(|peer| is_ready(peer.id)) {
-            MergeStep::Commit((*self.descriptor).clone())
-        } else if now - merging.since >= MERGE_TIMEOUT {
+        // Also when all are ready: the target takes no commit while a replica of its own is silent.
+        let step = if now - merging.since >= MERGE_TIMEOUT {
             MergeStep::Refuse
+        } else if self.descriptor.peers.iter().all(|peer| is_ready(peer.id)) {
+            MergeStep::Commit((*self.descriptor).clone())
         } else {
             return;
         };

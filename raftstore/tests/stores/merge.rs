@@ -215,6 +215,21 @@ fn a_merge_is_given_up_when_a_replica_does_not_come_along_and_the_region_goes_on
 }
 
 #[test]
+fn a_merge_is_given_up_when_a_replica_of_the_target_does_not_come_along() {
+    let mut pair = Pair::new();
+    let target = RegionId(pair.target);
+    pair.cluster.lose(move |message| {
+        message.address.region == target && message.address.to.store == StoreId(3)
+    });
+    pair.cluster.put("z", "3");
+    pair.cluster.run(Duration::from_secs(3));
+    pair.merge();
+    pair.cluster.run(Duration::from_secs(4));
+    assert_eq!(pair.cluster.region_of(b"a").id, RegionId(pair.source));
+    pair.cluster.put("a", "4");
+}
+
+#[test]
 fn a_region_whose_neighbour_changes_first_is_not_merged() {
     let mut pair = Pair::new();
     pair.cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = true;
