@@ -41,7 +41,7 @@ pub struct StoredLog {
     /// applied here. It goes as far as the key-value engine could not lose it any more, and waits
     /// for that.
     may_truncate: Option<(LogIndex, Term)>,
-    /// What was appended since that command was applied.
+    /// About what the entries behind that prefix take.
     appended_bytes: u64,
     /// How far the key-value engine has the region durably, as far as is known here, and what
     /// will be known when each of these watermarks is durable. They ascend.
@@ -208,7 +208,9 @@ impl StoredLog {
     /// The group has agreed to forget the log up to this entry.
     pub fn may_truncate(&mut self, index: LogIndex, term: Term) {
         self.may_truncate = Some((index, term));
-        self.appended_bytes = 0;
+        // One of the later entries is the command itself.
+        let later = self.state.last.0.saturating_sub(index.next().0);
+        self.appended_bytes = self.appended_bytes.min(self.bytes_of(later));
     }
 
     /// Checks how far the key-value engine has the region durably, which is applied up to
