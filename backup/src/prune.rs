@@ -10,6 +10,7 @@ use bytes::Bytes;
 use esker_client::ErrorKind;
 
 use crate::catalog::{find, list};
+use crate::chain::Chain;
 use crate::format::{DATA, Header, MANIFEST, PLAN, PRUNED};
 use crate::{Backup, Error, Location, Result, State};
 
@@ -49,7 +50,8 @@ pub struct Pruned {
 ///
 /// # Errors
 /// Nothing is removed if a backup named by its id is needed, or if one that stays is unreadable and
-/// so may need any earlier one.
+/// so may need any earlier one. Nor if a file is missing or truncated in the newest backup, which would
+/// take the place of those that go.
 pub async fn prune(location: &Location, options: &PruneOptions) -> Result<Pruned> {
     let backups = list(location).await?;
     let mut unwanted = BTreeSet::new();
@@ -70,6 +72,9 @@ pub async fn prune(location: &Location, options: &PruneOptions) -> Result<Pruned
     let needed = keep_needed(&backups, &mut unwanted, !options.ids.is_empty())?;
     let (removed, kept): (Vec<Backup>, Vec<Backup>) =
         backups.into_iter().partition(|backup| unwanted.contains(backup.id()));
+    if options.ids.is_empty() {
+        check_successors(location, &removed, &kept).await?;
+    }
     if !options.dry_run {
         for backup in removed.iter().rev() {
             remove(location, backup.id()).await?;
@@ -78,11 +83,50 @@ pub async fn prune(location: &Location, options: &PruneOptions) -> Result<Pruned
     Ok(Pruned { removed, kept: kept.iter().map(|kept| kept.id().to_owned()).collect(), needed })
 }
 
+/// Checks that the newest backup has all its files, in each series that loses a complete one.
+async fn check_successors(location: &Location, removed: &[Backup], kept: &[Backup]) -> Result<()> {
+    let mut ids = BTreeSet::new();
+    for gone in complete(removed) {
+        ids.extend(complete(kept).rfind(|it| it.is_same_series(gone)).map(|it| it.id.as_str()));
+    }
+    for id in ids {
+        match check_files(location, id).await {
+            Err(error) if error.is_about_a_file() => {
+                let message = format!(
+                    "nothing was removed, because the newest backup, {id}, cannot be restored: \
+                     {error}; take a full backup first"
+                );
+                return Err(Error::new(ErrorKind::Refused, message));
+            }
+            checked => checked?,
+        }
+    }
+    Ok(())
+}
+
+/// Compares the sizes of a chain's files with its indexes. It reads no data.
+async fn check_files(location: &Location, id: &str) -> Result<()> {
+    for layer in Chain::load(location, id).await?.layers {
+        for part in &layer.parts {
+            let files = part.index(location, &layer.header).await?.files;
+            if let Some((_, fault)) = part.check_sizes(location, &layer.header, &files).await?.pop()
+            {
+                return Err(fault);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn complete(backups: &[Backup]) -> impl DoubleEndedIterator<Item = &Header> {
+    let complete = backups.iter().filter(|backup| backup.state() == State::Complete);
+    complete.filter_map(|backup| backup.header.as_ref())
+}
+
 /// The complete backups that the options do not keep.
 fn expired(backups: &[Backup], options: &PruneOptions, now: Duration) -> BTreeSet<String> {
     let (mut expired, mut newer) = (BTreeSet::new(), Vec::<&Header>::new());
-    let complete = backups.iter().rev().filter(|backup| backup.state() == State::Complete);
-    for header in complete.filter_map(|backup| backup.header.as_ref()) {
+    for header in complete(backups).rev() {
         let rank = newer.iter().filter(|newer| newer.is_same_series(header)).count();
         let age = now.saturating_sub(Duration::from_millis(header.timestamp.physical()));
         let is_kept = rank < options.keep.unwrap_or(0).max(1)

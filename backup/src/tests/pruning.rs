@@ -89,6 +89,21 @@ async fn an_unreadable_backup_protects_all_earlier_ones() {
 }
 
 #[tokio::test]
+async fn earlier_backups_stay_while_the_newest_chain_lacks_a_file() {
+    let bucket = Bucket::new();
+    let first = bucket.add(1, None).await;
+    let full = bucket.add(2, None).await;
+    bucket.add(3, Some(&full)).await;
+    let is_data = |file: &String| file.starts_with(&full) && file.ends_with(".data");
+    let lost = bucket.files().await.into_iter().find(is_data).expect("it has a record");
+    bucket.location.remove(&lost).await.expect("it goes");
+    let error = removed(&bucket, keep(1)).await.expect_err("it refuses");
+    assert!(error.to_string().contains(&format!("{lost} is missing")), "{error}");
+    assert_eq!(bucket.states().await, [State::Complete; 3]);
+    assert_eq!(removed(&bucket, only(&[&first])).await.expect("it is named"), [first]);
+}
+
+#[tokio::test]
 async fn an_interrupted_removal_is_incomplete_and_the_next_prune_ends_it() {
     let bucket = Bucket::new();
     let id = bucket.add(1, None).await;
