@@ -107,7 +107,12 @@ pub async fn restore(
         notes.extend(client.restore_settings(&metadata).await?);
     }
     let target = Arc::new(target);
-    let totals = Box::pin(write_and_verify(&session, &target, &pieces, is_resumed)).await?;
+    let written = Box::pin(write_and_verify(&session, &target, &pieces, is_resumed)).await;
+    let totals = written.map_err(|error| {
+        let outcome = "the cluster is partly restored, and marked so until the restore is run again \
+                       or given up with --abort";
+        Error::new(error.kind(), format!("{error}; {outcome}"))
+    })?;
     client.end_restore(&mark).await?;
     let (id, scope) = (target.newest().header.id.clone(), target.scope.clone());
     Ok(Restored { id, timestamp: target.at, scope, totals, is_resumed, notes })

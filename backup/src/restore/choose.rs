@@ -150,9 +150,20 @@ fn fitting<'a>(
         (header.since().map_or(header.timestamp, Timestamp::next)..=header.timestamp).contains(&at)
     });
     if fitting.is_empty() {
+        // Times are shown in whole seconds, so the one of a backup is a little before it.
+        let is_same_second =
+            |it: &&Header| it.timestamp.physical() / 1_000 == at.physical() / 1_000;
+        let hint = if headers.iter().any(is_same_second) {
+            "; give the number, which is exact"
+        } else {
+            ""
+        };
         return Err(Error::new(
             ErrorKind::NotFound,
-            format!("no backup in {location} reaches {}; they restore to {spans}", describe(at)),
+            format!(
+                "no backup in {location} reaches {}; they restore to {spans}{hint}",
+                describe(at)
+            ),
         ));
     }
     Ok(fitting)
