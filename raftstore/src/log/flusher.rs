@@ -95,8 +95,8 @@ pub struct Flusher {
     /// The time from the last check to the next, and how much had been written to the log at the last.
     interval: Duration,
     checked_log_bytes: u64,
-    /// When the engines' own upkeep is due, which load does not hasten.
-    next_upkeep: Time,
+    /// When the engines' own maintenance is due, which load does not hasten.
+    next_maintenance: Time,
     /// The engine's sequence number behind the newest watermark.
     marked: u64,
     /// In their order.
@@ -129,7 +129,7 @@ impl Flusher {
             next_check: Time(0),
             interval: FLUSH_CHECK_INTERVAL,
             checked_log_bytes: 0,
-            next_upkeep: Time(0),
+            next_maintenance: Time(0),
             marked: 0,
             waiting: VecDeque::new(),
             files_since: None,
@@ -149,8 +149,8 @@ impl Flusher {
         self.interval =
             if grown >= BUSY_LOG_BYTES { BUSY_CHECK_INTERVAL } else { FLUSH_CHECK_INTERVAL };
         self.next_check = now + self.interval;
-        if now >= self.next_upkeep || grown < BUSY_LOG_BYTES {
-            self.next_upkeep = now + FLUSH_CHECK_INTERVAL;
+        if now >= self.next_maintenance || grown < BUSY_LOG_BYTES {
+            self.next_maintenance = now + FLUSH_CHECK_INTERVAL;
             self.log.sync_watermark();
             self.log.trim_memory();
             self.kv.trim_memory();
