@@ -61,7 +61,7 @@ def scan(cluster: Playground, records: int) -> float:
         for _ in range(SCAN_RETRIES):
             try:
                 return client.scan(start, end=end, limit=SCAN_PAIRS, include_start=True)
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001
                 # The client has no narrower type, and does not follow a leader that has moved.
                 print(f"  the scan goes on after: {error}", flush=True)
                 time.sleep(0.05)
