@@ -15,7 +15,7 @@
 //! 4. Each store applies that entry when it is there. Its replica of the source has everything by then,
 //!    and ends.
 //!
-//! If a replica does not respond, the source's leader gives up after [`MERGE_TIMEOUT`]. It has the
+//! If a replica of either does not respond, the source's leader gives up after [`MERGE_TIMEOUT`]. It has the
 //! target propose [`MergeStep::Refuse`], which changes the target's epoch and nothing else. When
 //! the leader of the source finds that another change has decided, it proposes
 //! [`MergeStep::RollBack`], and the source takes requests again.
