@@ -26,23 +26,23 @@ use axum::routing::post;
 use bytes::Bytes;
 use esker_client::TxnClient;
 use esker_model::MemberId;
-use esker_placement::{MemberInfo, PlacementServer, ReplicatedState};
+use esker_placement::{PlacementServer, ReplicatedState};
 use esker_rpc::channel::Dialer;
 use esker_rpc::quota::Permit;
+use esker_rpc::server::InlineService;
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Status;
 use tonic::codegen::Service as _;
+use tonic::transport::Channel;
 
-use self::calls::{Call, KEEP_ALIVE_PATH, Stamp, WATCH_PATH};
+use self::calls::{Call, KEEP_ALIVE_PATH, PUT_PATH, RANGE_PATH, Stamp, TXN_PATH, WATCH_PATH};
 use self::forward::{Failure, Forwarder};
 use self::grpc::Requests;
 use crate::election::Caller;
 use crate::error::{Error, Result};
-use crate::proto::etcdforwardpb::batch_request;
-use crate::proto::etcdforwardpb::batch_response::reply;
 use crate::proto::etcdserverpb::{AlarmResponse, ResponseHeader, StatusResponse};
 use crate::quotas::{Quotas, SMALL_MESSAGE_BYTES};
 use crate::rights::Rights;
@@ -158,6 +158,11 @@ impl EtcdServer {
         SERVICES.iter().fold(Router::new(), route).with_state(Arc::clone(&self.0))
     }
 
+    /// The methods that are called most. A port serves them faster through this than through the routes.
+    pub fn inline_service(&self) -> Arc<dyn InlineService> {
+        self.0.clone()
+    }
+
     /// The background task, which runs the sequencer with `client` while this member leads. It never completes.
     pub fn run(&self, client: TxnClient) -> impl Future<Output = ()> + Send + use<> {
         term::run(Arc::clone(&self.0), client)
@@ -166,6 +171,16 @@ impl EtcdServer {
 
 async fn handle(State(shared): State<Arc<Shared>>, request: Request) -> Response {
     shared.serve(request).await.unwrap_or_else(grpc::failure)
+}
+
+impl InlineService for Shared {
+    fn serves(&self, path: &str) -> bool {
+        [RANGE_PATH, PUT_PATH, TXN_PATH, WATCH_PATH, batched::BATCH_PATH].contains(&path)
+    }
+
+    fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
+        Box::pin(handle(State(self), request))
+    }
 }
 
 /// A call that has been read and checked.
@@ -182,7 +197,7 @@ struct Incoming {
 }
 
 impl Shared {
-    async fn serve(&self, request: Request) -> Result<Response> {
+    async fn serve(self: &Arc<Self>, request: Request) -> Result<Response> {
         let (parts, body) = request.into_parts();
         let path = parts.uri.path();
         let forwarder =
@@ -212,7 +227,7 @@ impl Shared {
         if is_placements && matches!(call, Call::Kv(_))
             || placement_pairs::is_for_reserved_keys(&call)
         {
-            return Ok(self.serve_from_placement(parts, message).await);
+            return Ok(Box::pin(self.serve_from_placement(parts, message)).await);
         }
         let rights = match call {
             Call::Status | Call::Alarm(_) => Rights::default(),
@@ -252,13 +267,16 @@ impl Shared {
     }
 
     /// Tries until the call is served, may have had an effect, or has waited too long for a leader.
-    async fn serve_anywhere(&self, incoming: &mut Incoming) -> Result<Response> {
+    async fn serve_anywhere(self: &Arc<Self>, incoming: &mut Incoming) -> Result<Response> {
         let mut waiting_since = None;
         loop {
             let began = Instant::now();
             let attempt = match self.leading() {
                 Some(leading) => self.serve_here(leading, incoming).await,
-                None => Box::pin(self.serve_elsewhere(incoming)).await,
+                None => match batched::forward(self, incoming).await {
+                    Some(served) => served,
+                    None => Box::pin(self.serve_elsewhere(incoming)).await,
+                },
             };
             let is_stream_taken = incoming.body.is_none() && incoming.message.is_empty();
             match attempt {
@@ -316,7 +334,9 @@ impl Shared {
         }
         let served = calls::unary(&caller, call, stamp);
         // The client's deadline bounds reads, and its going away cancels them.
-        let message = if call.is_long() || call.is_repeatable() {
+        let message = if let Some(request) = call.as_scan() {
+            calls::scan(caller.clone(), request.clone(), stamp).await?
+        } else if call.is_long() || call.is_repeatable() {
             served.await?
         } else {
             timeout(WRITE_TIMEOUT, served).await.map_err(|_| Error::Timeout)??
@@ -343,43 +363,29 @@ impl Shared {
             self.is_wanted.send_if_modified(|is_wanted| !std::mem::replace(is_wanted, true));
             return Err(Error::LeaderChanged);
         }
-        let leader =
-            self.member.members().into_iter().find(|member| Some(member.id) == leadership.leader);
-        match leader.filter(|_| incoming.forwarder.is_none()) {
-            Some(leader) => self.forward(leader, incoming).await,
-            None => Err(Error::LeaderChanged),
+        if incoming.forwarder.is_some() {
+            return Err(Error::LeaderChanged);
         }
+        self.forward(incoming).await
     }
 
-    async fn forward(&self, leader: MemberInfo, incoming: &mut Incoming) -> Result<Response> {
+    /// A connection to the leader, if that is another member, and what completes when it is deposed.
+    async fn connect_leader(&self, is_long: bool) -> Option<(Channel, BoxFuture<'static, ()>)> {
+        let leadership = *self.member.leadership().borrow();
+        let leader = leadership.leader.filter(|_| !leadership.is_self)?;
+        let leader = self.member.members().into_iter().find(|member| member.id == leader)?;
         let mut deposed = self.deposed(leader.id).boxed();
         let channel = tokio::select! {
             biased;
-            channel = self.forwarder.connect(&leader.address, incoming.call.is_long()) => channel,
-            () = &mut deposed => None,
+            channel = self.forwarder.connect(&leader.address, is_long) => channel?,
+            () = &mut deposed => return None,
         };
-        let channel = channel.ok_or(Error::LeaderChanged)?;
-        if let Some(is_put) = batched::is_put(&incoming.call, &incoming.message) {
-            let (message, prefix) = (incoming.message.clone(), incoming.rights.prefix.clone());
-            let (call, queue) =
-                (batch_request::Call { message, prefix }, &self.queues[usize::from(is_put)]);
-            let outcome = tokio::select! {
-                biased;
-                outcome = queue.forward(channel.clone(), call, self.member.me().0, is_put) => outcome?,
-                () = &mut deposed => return Err(Error::LeaderFailed),
-            };
-            match outcome {
-                Some(reply::Result::Message(message)) => {
-                    // A slice would keep the whole batch alive for a client that does not read.
-                    return Ok(grpc::respond(stream::iter([Ok(Bytes::copy_from_slice(&message))])));
-                }
-                Some(reply::Result::Refusal(refusal)) => {
-                    return Ok(Status::new(refusal.code.into(), refusal.message).into_http());
-                }
-                None => {}
-            }
-        }
+        Some((channel, deposed))
+    }
 
+    async fn forward(&self, incoming: &mut Incoming) -> Result<Response> {
+        let leader = self.connect_leader(incoming.call.is_long()).await;
+        let (channel, mut deposed) = leader.ok_or(Error::LeaderChanged)?;
         let mut request =
             Request::new(incoming.body.take().unwrap_or_else(|| incoming.message.clone().into()));
         (*request.method_mut(), *request.version_mut()) = (Method::POST, Version::HTTP_2);

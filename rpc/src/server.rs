@@ -10,9 +10,12 @@ pub(crate) mod batch;
 mod calls;
 mod chunked;
 mod connections;
+mod cork;
 mod dispatch;
 mod feed;
+mod http;
 mod in_flight;
+mod inline;
 mod java;
 mod opening;
 mod origin;
@@ -23,11 +26,11 @@ mod socket;
 mod tikv;
 pub(crate) mod unserved;
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::service::Routes;
@@ -51,6 +54,7 @@ pub use connections::{
 };
 pub use dispatch::Dispatch;
 pub use feed::FeedService;
+pub use inline::InlineService;
 pub use socket::{LISTEN_BACKLOG, listen};
 pub use tikv::{TikvService, is_tikv_client};
 
@@ -92,7 +96,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long open calls may take to end after the shutdown signal.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
-/// Why a server stopped without its shutdown signal.
+/// Why a server stopped without its shutdown signal. No longer returned.
 #[derive(Debug, thiserror::Error)]
 #[error("serving on {address} failed: {source}")]
 pub struct ServeError {
@@ -112,6 +116,8 @@ pub struct PortOptions {
     pub tls: Option<(Tls, TlsMode)>,
     /// Checks what the holders of certificates do.
     pub guard: Arc<Guard>,
+    /// Takes its methods before the routes do.
+    pub inline: Option<Arc<dyn InlineService>>,
 }
 
 /// Serves gRPC `services` and the routes of `http` on one listener until `shutdown` completes.
@@ -139,42 +145,25 @@ pub async fn serve_port(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
     let opener = Arc::new(Opener::new(&options));
-    let PortOptions { names, limits, tls, guard, .. } = options;
+    let PortOptions { names, limits, tls, guard, inline, .. } = options;
     let origin = OriginPolicy::new(listener.local_addr().ok().map(|it| it.ip()), &names);
-    let checks = Arc::new(calls::Checks { origin, guard });
-    let address = listener
-        .local_addr()
-        .map_or_else(|error| format!("an unknown address ({error})"), |a| a.to_string());
     // Two routers that both have a fallback cannot be merged.
-    let http = http.merge(services.into_axum_router().reset_fallback());
-    let routes =
-        Routes::from(http.layer(axum::middleware::from_fn_with_state(checks, calls::counted)));
+    let router = http.merge(services.into_axum_router().reset_fallback()).with_state(());
+    let calls = Arc::new(calls::Calls { origin, guard, inline, router });
     let connections = CloseOnDrop(Connections::new(limits));
-    let (stop, mut stop_seen) = watch::channel(false);
-    let server = tonic::transport::Server::builder()
-        .accept_http1(true)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
-        .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESET_STREAMS))
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(
-            socket::incoming(listener, Arc::clone(&connections.0), Arc::clone(&opener)),
-            async move {
-                // An error means that the sender is gone. That happens only when `serve` itself is
-                // dropped.
-                let _ = stop_seen.wait_for(|stop| *stop).await;
-            },
-        );
-    let stopping = async {
-        shutdown.await;
-        let _ = stop.send(true);
-        tokio::time::sleep(SHUTDOWN_GRACE).await;
-        connections.0.close();
-        // The server's own future ends the race when the last connection has closed.
-        std::future::pending::<Infallible>().await
+    let serving = async {
+        let stop = watch::Sender::new(());
+        let sockets = socket::incoming(listener, Arc::clone(&connections.0), opener);
+        let spawn = |socket| {
+            http::spawn(socket, Arc::clone(&calls), stop.subscribe());
+            std::future::ready(())
+        };
+        sockets.take_until(shutdown).for_each(spawn).await;
+        stop.send_replace(());
+        if tokio::time::timeout(SHUTDOWN_GRACE, stop.closed()).await.is_err() {
+            connections.0.close();
+            stop.closed().await;
+        }
     };
     let sweeping = async {
         let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
@@ -187,8 +176,7 @@ pub async fn serve_port(
         }
     };
     tokio::select! {
-        result = server => result.map_err(|source| ServeError { address, source }),
-        never = stopping => match never {},
+        () = serving => Ok(()),
         () = sweeping => Ok(()),
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use esker_client::TxnClient;
 use esker_placement::{PlacementServer, ReplicatedState};
 use esker_rpc::channel::Dialer;
+use esker_rpc::server::InlineService;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
@@ -29,6 +30,10 @@ impl Etcd {
         (routes.into_axum_router().merge(server.router()).into(), Etcd(server))
     }
 
+    pub fn inline_service(&self) -> Option<Arc<dyn InlineService>> {
+        Some(self.0.inline_service())
+    }
+
     /// Starts the sequencer's task.
     pub fn start(self, client: TxnClient) -> Option<JoinHandle<()>> {
         Some(super::critical_task::spawn("the etcd sequencer", self.0.run(client)))
@@ -49,6 +54,10 @@ impl Etcd {
     ) -> (Routes, Etcd) {
         let routes = routes.add_service(placement.etcd_kv_service());
         (routes.add_service(placement.etcd_cluster_service()), Etcd)
+    }
+
+    pub fn inline_service(&self) -> Option<Arc<dyn InlineService>> {
+        None
     }
 
     pub fn start(self, _: TxnClient) -> Option<JoinHandle<()>> {

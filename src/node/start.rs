@@ -539,6 +539,7 @@ fn serve(
         limits: server::ConnectionLimits { connections: share.connections, ..Default::default() },
         tls: builder.tls.clone().map(|tls| (tls, builder.tls_mode)),
         guard: starting.guard.clone(),
+        inline: starting.etcd.as_ref().and_then(Etcd::inline_service),
     };
     let mut stopped = starting.shutdown.subscribe();
     starting.server = Some(critical_task::spawn("the server of this node", async move {

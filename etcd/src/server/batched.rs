@@ -7,15 +7,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tonic::Code;
-use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use super::calls::{self, Call, Stamp};
-use super::{Leading, forward, grpc};
+use super::{Incoming, Leading, Shared, forward, grpc};
 use crate::election::Caller;
 use crate::error::{Error, Result};
 use crate::proto::etcdforwardpb::batch_response::{Refusal, Reply, reply};
@@ -32,12 +33,9 @@ const MAX_BATCH_CALLS: usize = 64;
 /// How long gets wait for the response to the batch before them.
 const GATHER_TIME: Duration = Duration::from_millis(1);
 
-/// What became of a call. `None` if it has had no effect, and is to be forwarded alone.
-pub type Outcome = Option<reply::Result>;
-
 /// Whether a call is a put; `None` if it is not batched. A put's response must be small, because it cannot be
 /// fetched again.
-pub fn is_put(call: &Call, message: &Bytes) -> Option<bool> {
+fn is_put(call: &Call, message: &Bytes) -> Option<bool> {
     match call {
         _ if message.len() > SMALL_MESSAGE_BYTES => None,
         Call::Kv(Request::RequestRange(get)) if get.range_end.is_empty() && get.revision == 0 => {
@@ -49,47 +47,22 @@ pub fn is_put(call: &Call, message: &Bytes) -> Option<bool> {
 }
 
 struct Waiting {
-    channel: Channel,
     call: batch_request::Call,
-    outcome: oneshot::Sender<Result<Outcome>>,
+    /// Dropped if the call may have reached the leader and has no response.
+    reply: oneshot::Sender<Result<Reply>>,
 }
 
 /// The calls of one kind that wait for a batch. `None` while no task sends them.
-#[derive(Clone, Default)]
-pub struct Queue(Arc<Mutex<Option<Vec<Waiting>>>>);
+#[derive(Default)]
+pub struct Queue(Mutex<Option<Vec<Waiting>>>);
 
 impl Queue {
-    /// Has a call forwarded. It fails if the call may have reached the leader and has no response.
-    pub async fn forward(
-        &self,
-        channel: Channel,
-        call: batch_request::Call,
-        member: u64,
-        are_puts: bool,
-    ) -> Result<Outcome> {
-        let (outcome, received) = oneshot::channel();
-        let is_idle = {
-            let mut queue = self.0.lock();
-            let is_idle = queue.is_none();
-            queue.get_or_insert_default().push(Waiting { channel, call, outcome });
-            is_idle
-        };
-        if is_idle {
-            tokio::spawn(self.clone().send_all(member, are_puts));
-        }
-        received.await.unwrap_or(Err(Error::LeaderFailed))
-    }
-
-    async fn send_all(self, member: u64, are_puts: bool) {
-        while let Some(batch) = self.take() {
-            let is_full = batch.len() == MAX_BATCH_CALLS;
-            let sent = tokio::spawn(send(batch, member, are_puts));
-            if are_puts || is_full {
-                tokio::task::yield_now().await;
-            } else {
-                let _ = tokio::time::timeout(GATHER_TIME, sent).await;
-            }
-        }
+    /// Returns whether a task must be started to send the calls.
+    fn push(&self, waiting: Waiting) -> bool {
+        let mut queue = self.0.lock();
+        let is_idle = queue.is_none();
+        queue.get_or_insert_default().push(waiting);
+        is_idle
     }
 
     fn take(&self) -> Option<Vec<Waiting>> {
@@ -99,21 +72,76 @@ impl Queue {
     }
 }
 
-async fn send(batch: Vec<Waiting>, member: u64, are_puts: bool) {
-    let Some(channel) = batch.last().map(|last| last.channel.clone()) else { return };
-    let (calls, outcomes): (Vec<_>, Vec<_>) =
-        batch.into_iter().map(|it| (it.call, it.outcome)).unzip();
-    let replies =
-        match ForwardClient::new(channel).batch(BatchRequest { member, are_puts, calls }).await {
-            Ok(response) => response.into_inner().replies,
-            // A leader of an earlier release does not know the method.
-            Err(status) if forward::is_unsent(&status) || status.code() == Code::Unimplemented => {
-                vec![Reply::default(); outcomes.len()]
-            }
-            Err(_) => return,
-        };
-    for (outcome, reply) in outcomes.into_iter().zip(replies) {
-        let _ = outcome.send(Ok(reply.result));
+/// Forwards a client's call in a batch. `None` if it has had no effect, and is to be served otherwise.
+pub async fn forward(shared: &Arc<Shared>, incoming: &mut Incoming) -> Option<Result<Response>> {
+    let is_put =
+        is_put(&incoming.call, &incoming.message).filter(|_| incoming.forwarder.is_none())?;
+    if shared.member.leadership().borrow().is_self {
+        return None;
+    }
+    let (message, prefix) = (incoming.message.clone(), incoming.rights.prefix.clone());
+    let (call, (reply, replied)) = (batch_request::Call { message, prefix }, oneshot::channel());
+    if shared.queues[usize::from(is_put)].push(Waiting { call, reply }) {
+        tokio::spawn(send_all(Arc::clone(shared), is_put));
+    }
+    let reply = match replied.await.unwrap_or(Err(Error::LeaderFailed)) {
+        Ok(reply) => reply,
+        Err(error) => return Some(Err(error)),
+    };
+    Some(Ok(match reply.result? {
+        // A slice would keep the whole batch alive for a client that does not read.
+        reply::Result::Message(message) => {
+            grpc::respond(stream::iter([Ok(Bytes::copy_from_slice(&message))]))
+        }
+        reply::Result::Refusal(refusal) => {
+            Status::new(refusal.code.into(), refusal.message).into_http()
+        }
+    }))
+}
+
+async fn send_all(shared: Arc<Shared>, are_puts: bool) {
+    while let Some(batch) = shared.queues[usize::from(are_puts)].take() {
+        let is_full = batch.len() == MAX_BATCH_CALLS;
+        let sent = tokio::spawn(send(Arc::clone(&shared), batch, are_puts));
+        if !are_puts && !is_full {
+            let _ = tokio::time::timeout(GATHER_TIME, sent).await;
+        }
+    }
+}
+
+async fn send(shared: Arc<Shared>, mut batch: Vec<Waiting>, are_puts: bool) {
+    let abandoned = async {
+        for waiting in &mut batch {
+            waiting.reply.closed().await;
+        }
+    };
+    // While the leader cannot be dialled, batches must not outlive their callers.
+    let leader = tokio::select! {
+        biased;
+        leader = shared.connect_leader(false) => leader,
+        () = abandoned => return,
+    };
+    let Some((channel, deposed)) = leader else {
+        return batch.into_iter().for_each(|it| _ = it.reply.send(Err(Error::LeaderChanged)));
+    };
+    let wanted = batch.into_iter().filter(|it| !it.reply.is_closed());
+    let (calls, callers): (Vec<_>, Vec<_>) = wanted.map(|it| (it.call, it.reply)).unzip();
+    let mut client = ForwardClient::new(channel);
+    let sent = tokio::select! {
+        biased;
+        sent = client.batch(BatchRequest { member: shared.member.me().0, are_puts, calls }) => sent,
+        () = deposed => return,
+    };
+    let replies = match sent {
+        Ok(response) => response.into_inner().replies,
+        // A leader of an earlier release does not know the method.
+        Err(status) if forward::is_unsent(&status) || status.code() == Code::Unimplemented => {
+            vec![Reply::default(); callers.len()]
+        }
+        Err(_) => return,
+    };
+    for (caller, reply) in callers.into_iter().zip(replies) {
+        let _ = caller.send(Ok(reply));
     }
 }
 

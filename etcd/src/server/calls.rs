@@ -7,6 +7,7 @@ use bytes::Bytes;
 use esker_rpc::quota::Permit;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use tokio::task::JoinSet;
 
 use super::grpc::{self, Requests, decode, encoded};
 use super::{paced, placement_pairs};
@@ -28,6 +29,9 @@ use crate::watch::Watches;
 /// Renewals of one stream that are served at the same time, so that they can share a commit.
 const MAX_CONCURRENT_RENEWALS: usize = 256;
 
+pub const RANGE_PATH: &str = "/etcdserverpb.KV/Range";
+pub const PUT_PATH: &str = "/etcdserverpb.KV/Put";
+pub const TXN_PATH: &str = "/etcdserverpb.KV/Txn";
 pub const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
 pub const KEEP_ALIVE_PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
@@ -57,10 +61,10 @@ type Decoder = fn(&Bytes) -> Result<Call>;
 /// How the only message of a method is decoded. Other methods are refused by name.
 pub fn decoder(path: &str) -> Result<Decoder> {
     let decoder: Decoder = match path {
-        "/etcdserverpb.KV/Range" => |it| decode(it).map(Kv::RequestRange).map(Call::Kv),
-        "/etcdserverpb.KV/Put" => |it| decode(it).map(Kv::RequestPut).map(Call::Kv),
+        RANGE_PATH => |it| decode(it).map(Kv::RequestRange).map(Call::Kv),
+        PUT_PATH => |it| decode(it).map(Kv::RequestPut).map(Call::Kv),
         "/etcdserverpb.KV/DeleteRange" => |it| decode(it).map(Kv::RequestDeleteRange).map(Call::Kv),
-        "/etcdserverpb.KV/Txn" => |it| {
+        TXN_PATH => |it| {
             check_txn_elements(grpc::content(it))?;
             decode(it).map(Kv::RequestTxn).map(Call::Kv)
         },
@@ -109,6 +113,15 @@ impl Call {
             | Call::Observe(_)
             | Call::Status => true,
             _ => false,
+        }
+    }
+
+    /// The request of a read of more than one key.
+    pub fn as_scan(&self) -> Option<&Kv> {
+        match self {
+            Call::Kv(Kv::RequestRange(get)) if get.range_end.is_empty() => None,
+            Call::Kv(request) if is_read_only(request) => Some(request),
+            _ => None,
         }
     }
 
@@ -196,6 +209,17 @@ pub async fn unary(caller: &Caller, call: &Call, stamp: Stamp) -> Result<Bytes> 
         KvResponse::ResponseDeleteRange(response) => stamped!(stamp, response, permit),
         KvResponse::ResponseTxn(response) => stamped!(stamp, response, permit),
     })
+}
+
+/// Serves a scan in a task of its own, so that it does not delay its connection. Dropping this cancels it.
+pub async fn scan(caller: Caller, request: Kv, stamp: Stamp) -> Result<Bytes> {
+    let mut task = JoinSet::new();
+    task.spawn(metrics::scoped(async move { unary(&caller, &Call::Kv(request), stamp).await }));
+    match task.join_next().await {
+        Some(Ok(served)) => served,
+        Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        _ => Err(Error::LeaderFailed),
+    }
 }
 
 async fn other_unary(caller: &Caller, call: &Call, stamp: Stamp) -> Result<Bytes> {

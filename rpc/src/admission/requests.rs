@@ -483,8 +483,13 @@ pub(crate) fn admit_call<B>(
 
 /// Half of the time that a client gives its call, so that the refusal comes in time.
 fn unary_max_wait(headers: &HeaderMap) -> Duration {
-    let deadline = headers.get("grpc-timeout").and_then(|value| deadline(value.to_str().ok()?));
-    deadline.map_or(UNARY_ADMISSION_TIMEOUT, |deadline| UNARY_ADMISSION_TIMEOUT.min(deadline / 2))
+    let timeout = timeout_of(headers);
+    timeout.map_or(UNARY_ADMISSION_TIMEOUT, |timeout| UNARY_ADMISSION_TIMEOUT.min(timeout / 2))
+}
+
+/// The time that a client gives its call.
+pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+    deadline(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
 /// A deadline as gRPC writes it: up to eight digits, and a letter for their unit.

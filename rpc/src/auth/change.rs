@@ -9,7 +9,6 @@ use std::task::{Context, Poll, ready};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
-use axum::middleware::Next;
 use axum::response::Response;
 use bytes::{Buf as _, Bytes};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -19,6 +18,7 @@ use serde_json::{Map, Value};
 use tonic::{Code, Status};
 
 use super::access::Call;
+use super::guard::Next;
 use super::table::Audit;
 use crate::schema::{self, Kind, MessageType};
 use crate::text::display_key;
@@ -33,12 +33,17 @@ const MAX_QUOTED_DEPTH: usize = 8;
 const HEAD_BYTES: usize = 5;
 
 /// Serves a call, and writes its line before its response leaves.
-pub(super) async fn serve(call: Arc<Call>, audit: Audit, request: Request, next: Next) -> Response {
+pub(super) async fn serve(
+    call: Arc<Call>,
+    audit: Audit,
+    request: Request,
+    next: impl Next,
+) -> Response {
     let method = schema::method(request.uri().path());
     let quoted = Arc::<Mutex<Vec<u8>>>::default();
     let request = request.map(|body| Body::new(Quoted { body, bytes: Arc::clone(&quoted) }));
     let mut change = Change { call, audit, method, quoted, is_pending: true };
-    let (head, mut body) = next.run(request).await.into_parts();
+    let (head, mut body) = next(request).await.into_parts();
     let (mut frames, mut bytes) = (VecDeque::new(), Vec::new());
     let mut status = Status::from_header_map(&head.headers);
     while bytes.len() < MAX_QUOTED_BYTES

@@ -9,7 +9,6 @@ use axum::Json;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use esker_model::StoreId;
 use futures_util::future::BoxFuture;
@@ -43,6 +42,11 @@ pub trait Directory: Send + Sync + 'static {
         is_fresh: bool,
     ) -> BoxFuture<'_, Result<String, Status>>;
 }
+
+/// What serves a request after the guard.
+pub(crate) trait Next: FnOnce(Request) -> BoxFuture<'static, Response> {}
+
+impl<F: FnOnce(Request) -> BoxFuture<'static, Response>> Next for F {}
 
 /// The authorization of one node.
 #[derive(Default)]
@@ -101,13 +105,13 @@ impl Guard {
         identity: Option<Arc<Identity>>,
         address: Option<SocketAddr>,
         request: Request,
-        next: Next,
+        next: impl Next,
     ) -> Response {
         let is_unchecked = identity.is_none()
             && !self.audit.is_enabled()
             && !request.headers().contains_key(CALLER_HEADER);
         if is_unchecked {
-            return next.run(request).await;
+            return next(request).await;
         }
         Box::pin(self.serve_checked(identity, address, request, next)).await
     }
@@ -117,7 +121,7 @@ impl Guard {
         identity: Option<Arc<Identity>>,
         address: Option<SocketAddr>,
         mut request: Request,
-        next: Next,
+        next: impl Next,
     ) -> Response {
         let (path, verb) = (request.uri().path(), request.method().as_str());
         let of_method = method_rule(path);
@@ -148,7 +152,7 @@ impl Guard {
         }
         let Some(rule) = rule else {
             if call.identity.is_none() {
-                return next.run(request).await;
+                return next(request).await;
             }
             return unknown(&call, request.uri().path(), is_grpc);
         };
@@ -158,7 +162,7 @@ impl Guard {
         let call = Arc::new(call);
         request.extensions_mut().insert(Access::new(Arc::clone(&call)));
         if rule.audit == Audit::Never || !self.audit.is_enabled() {
-            return next.run(request).await;
+            return next(request).await;
         }
         change::serve(call, rule.audit, request, next).await
     }

@@ -1,50 +1,76 @@
-//! Middleware that counts each connection's open calls, so that a connection in use is not evicted. It
-//! also runs each call in its node's scope of metrics, behind the guard and the bound on its elements.
+//! The way of every call through a port. It counts as open, so that its connection is not evicted. It runs
+//! in its node's scope of metrics, within its deadline, behind the guard and the bound on its elements.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::{Request, State};
-use axum::http::Version;
-use axum::middleware::Next;
+use axum::extract::Request;
+use axum::http::{Method, Version};
 use axum::response::Response;
+use futures_util::FutureExt as _;
 use http_body::{Frame, SizeHint};
 use metrics::Scope;
+use tokio::time::timeout;
+use tonic::{Status, TimeoutExpired};
+use tower::Service as _;
 
 use super::connections::{Connection, OpenCall};
+use super::inline::InlineService;
 use super::origin::OriginPolicy;
 use crate::admission::elements::bounded;
+use crate::admission::requests::timeout_of;
 use crate::auth::Guard;
 
-/// What every call of a port must pass.
-pub(super) struct Checks {
+/// The checks and the services of a port.
+pub(super) struct Calls {
     pub origin: OriginPolicy,
     pub guard: Arc<Guard>,
+    pub inline: Option<Arc<dyn InlineService>>,
+    pub router: Router,
 }
 
-/// Runs a call unless `checks` refuse it. It stays open until its response has been sent or dropped.
-pub(super) async fn counted(
-    State(checks): State<Arc<Checks>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let http2 = request.version() == Version::HTTP_2;
-    let connection = request.extensions().get::<Arc<Connection>>().cloned();
-    let scope = connection.as_ref().map_or_else(Scope::current, |connection| connection.scope);
-    let identity = connection.as_ref().and_then(|connection| connection.identity());
-    let address = connection.as_ref().and_then(|connection| connection.remote());
-    let call = connection.map(|connection| connection.begin_call(http2, Instant::now()));
-    let refusal = checks.origin.refusal(&request);
-    let response = match refusal {
-        Some(refusal) => refusal,
-        None => scope.wrap(checks.guard.serve(identity, address, bounded(request), next)).await,
-    };
-    match call {
-        Some(call) => response.map(|body| Body::new(Counted { body, scope, _call: call })),
-        None => response,
+impl Calls {
+    pub fn is_inline(&self, request: &Request) -> bool {
+        request.version() == Version::HTTP_2
+            && request.method() == Method::POST
+            && self.inline.as_ref().is_some_and(|inline| inline.serves(request.uri().path()))
+    }
+
+    /// Runs a call unless it is refused. It stays open until its response has been sent or dropped.
+    pub async fn serve(
+        self: Arc<Self>,
+        connection: Arc<Connection>,
+        mut request: Request,
+        is_inline: bool,
+    ) -> Response {
+        let (scope, identity, address) =
+            (connection.scope, connection.identity(), connection.remote());
+        request.extensions_mut().insert(Arc::clone(&connection));
+        let call = connection.begin_call(request.version() == Version::HTTP_2, Instant::now());
+        // Only the router drops the body by itself.
+        let has_body = request.method() != Method::HEAD;
+        let respond = |response: Response| {
+            let counted = |body| Body::new(Counted { body, scope, _call: call });
+            response.map(|body| counted(if has_body { body } else { Body::empty() }))
+        };
+        if let Some(refusal) = self.origin.refusal(&request) {
+            return respond(refusal);
+        }
+        let next = |request| match &self.inline {
+            Some(inline) if is_inline => Arc::clone(inline).call(request),
+            _ => self.router.clone().call(request).map(|Ok(response)| response).boxed(),
+        };
+        let max_time = timeout_of(request.headers());
+        let served = pin!(scope.wrap(self.guard.serve(identity, address, bounded(request), next)));
+        let expired = |_| Status::cancelled(TimeoutExpired(()).to_string()).into_http();
+        respond(match max_time {
+            Some(max_time) => timeout(max_time, served).await.unwrap_or_else(expired),
+            None => served.await,
+        })
     }
 }
 

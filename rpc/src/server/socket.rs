@@ -16,7 +16,6 @@ use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
-use tonic::transport::server::Connected;
 
 use super::connections::{Connection, Connections, Registration};
 use super::opening::Opener;
@@ -66,7 +65,7 @@ pub(super) fn incoming(
     listener: TcpListener,
     connections: Arc<Connections>,
     opener: Arc<Opener>,
-) -> impl Stream<Item = io::Result<Severable>> {
+) -> impl Stream<Item = Severable> {
     let acceptor = Acceptor {
         listener,
         connections,
@@ -77,7 +76,7 @@ pub(super) fn incoming(
     };
     stream::unfold(acceptor, |mut acceptor| async move {
         let accepted = acceptor.accept_http().await;
-        Some((Ok(accepted), acceptor))
+        Some((accepted, acceptor))
     })
 }
 
@@ -201,7 +200,7 @@ impl Severable {
         Severable { stream, registration, preface: Preface::default() }
     }
 
-    pub(super) fn connection(&self) -> &Connection {
+    pub(super) fn connection(&self) -> &Arc<Connection> {
         &self.registration.connection
     }
 
@@ -212,15 +211,6 @@ impl Severable {
 
 fn ended() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, "this server ended the connection")
-}
-
-impl Connected for Severable {
-    /// The connection, which a call needs to register itself.
-    type ConnectInfo = Arc<Connection>;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        Arc::clone(&self.registration.connection)
-    }
 }
 
 impl AsyncRead for Severable {

@@ -3,6 +3,7 @@
 mod batch_commands;
 mod connections;
 mod gzip;
+mod inline;
 mod peer_streams;
 #[cfg(feature = "tls")]
 mod pki;

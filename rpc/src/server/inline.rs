@@ -1,0 +1,126 @@
+//! Inline calls: those that a connection's task runs itself, in rounds.
+//!
+//! A round polls every inline call that is ready, sends their responses with one write, and reads every
+//! request that has arrived. A task for each call would cost more than serving a cached key does, and each
+//! response would take a system call. All other calls get a task.
+
+use std::future::poll_fn;
+use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+
+use axum::extract::Request;
+use axum::response::Response;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::task::AtomicWaker;
+use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
+use tokio::task::coop::unconstrained;
+
+use super::cork::Cork;
+
+/// Rounds after which a connection lets other tasks run.
+const MAX_ROUNDS: usize = 8;
+
+/// gRPC methods that are served before the router, in the task of their connection. A call must not block or
+/// compute for long, because the connection's other calls wait meanwhile.
+pub trait InlineService: Send + Sync + 'static {
+    /// Whether the method with this path is one of them.
+    fn serves(&self, path: &str) -> bool;
+
+    /// Serves a call that has passed the port's checks.
+    fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response>;
+}
+
+/// The executor of one connection's calls.
+#[derive(Clone, Default)]
+pub(super) struct Executor(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    is_next_inline: AtomicBool,
+    /// Inline calls that have begun in this round.
+    begun: Mutex<Vec<BoxFuture<'static, ()>>>,
+    /// One of the three states below.
+    state: AtomicU8,
+    task: AtomicWaker,
+}
+
+const IDLE: u8 = 0;
+const POLLING: u8 = 1;
+const WOKEN: u8 = 2;
+
+/// A wake during a round asks for another round. Passed on to the runtime, it would wake another thread.
+impl Wake for Shared {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if self.state.swap(WOKEN, Ordering::AcqRel) == IDLE {
+            self.task.wake();
+        }
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, call: F) {
+        if self.0.is_next_inline.swap(false, Ordering::Relaxed) {
+            // A panic resets its own stream only, as in a task.
+            self.0.begun.lock().push(Box::pin(AssertUnwindSafe(call).catch_unwind().map(drop)));
+        } else {
+            tokio::spawn(call);
+        }
+    }
+}
+
+impl Executor {
+    /// Marks the call that has just been accepted. HTTP/2 executes it before it accepts another.
+    pub fn inline_next(&self) {
+        self.0.is_next_inline.store(true, Ordering::Relaxed);
+    }
+
+    /// Runs a connection and its inline calls, until the connection ends.
+    pub async fn run<T>(
+        &self,
+        mut connection: Pin<&mut impl Future<Output = T>>,
+        cork: &Cork,
+    ) -> T {
+        let (shared, mut calls) = (&self.0, FuturesUnordered::new());
+        let waker = Waker::from(Arc::clone(shared));
+        let mut round = || {
+            let context = &mut Context::from_waker(&waker);
+            cork.set(!calls.is_empty());
+            // The runtime's budget is left to the socket. Flow control bounds what the calls do.
+            while let Poll::Ready(Some(())) = unconstrained(calls.next()).poll_unpin(context) {}
+            let mut ended = connection.as_mut().poll(context);
+            if ended.is_pending() && cork.release() {
+                ended = connection.as_mut().poll(context);
+            }
+            for call in std::mem::take(&mut *shared.begun.lock()) {
+                calls.push(call);
+                shared.state.store(WOKEN, Ordering::Release);
+            }
+            ended
+        };
+        poll_fn(|context| {
+            shared.task.register(context.waker());
+            for _ in 0..MAX_ROUNDS {
+                shared.state.swap(POLLING, Ordering::AcqRel);
+                if let Poll::Ready(ended) = round() {
+                    return Poll::Ready(ended);
+                }
+                let (set, failed) = (Ordering::AcqRel, Ordering::Acquire);
+                if shared.state.compare_exchange(POLLING, IDLE, set, failed).is_ok() {
+                    return Poll::Pending;
+                }
+            }
+            context.waker().wake_by_ref();
+            Poll::Pending
+        })
+        .await
+    }
+}
