@@ -2,7 +2,8 @@
 //!
 //! **Fencing.** Every commit writes the head. A batch takes its start timestamp, then confirms placement's
 //! lease, then commits. A later sequencer writes the head before it serves, so after that timestamp. The
-//! batch therefore either commits first, and the later sequencer reads it, or conflicts.
+//! batch therefore either commits first, and the later sequencer reads it, or conflicts. That holds however
+//! early the timestamp was taken.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use crate::state::State;
 use crate::state::cache::Cache;
 use crate::state::leases::Lease;
 use crate::state::recent::Recent;
-use crate::storage::{Scan, Storage};
+use crate::storage::{Commit, Scan, Storage};
 use crate::view::View;
 
 /// A batch takes no further command when it has so many, or changes of this size.
@@ -44,11 +45,20 @@ const MAX_PREFETCH_BYTES: usize = 8 << 20;
 /// safe point.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a prepared transaction's timestamp counts as the present.
+const FRESH_TIME: Duration = Duration::from_millis(1);
+
 /// How long the last batch may take after its term, so that its callers learn the outcome.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A caller, and what it is told when its batch has committed.
 type Pending = (Option<oneshot::Sender<Result<Reply>>>, Result<Reply>);
+
+/// A transaction that has begun, and has found the sequencer's head.
+struct Prepared {
+    commit: Box<dyn Commit>,
+    ready_at: Instant,
+}
 
 /// The task of a sequencer. Dropping it closes the sequencer.
 pub struct Task {
@@ -120,7 +130,7 @@ impl Task {
     }
 
     async fn run_batches(&mut self) -> Result<()> {
-        let sequencer = Arc::clone(&self.sequencer);
+        let (sequencer, mut prepared) = (Arc::clone(&self.sequencer), None);
         while !sequencer.is_closed() {
             let (due, evicted) = {
                 let mut state = sequencer.state.lock();
@@ -138,7 +148,7 @@ impl Task {
                     () = sleep_until(due.map_or(sync, |due| due.min(sync))) => {}
                 }
             }
-            self.run_batch().await?;
+            prepared = self.run_batch(prepared).await?;
         }
         Ok(())
     }
@@ -149,8 +159,8 @@ impl Task {
         let head = sequencer.state.lock().head;
         check_restore(&*sequencer.term, &head).await?;
         sequencer.storage.reserve().await?;
-        let commit = sequencer.storage.begin().await?;
-        let view = sequencer.checked_view(commit.start(), &[]).await?;
+        let Prepared { commit, .. } = sequencer.prepare().await?;
+        let view = sequencer.view_with(commit.start(), &[]).await?;
         let mut batch =
             Batch::new(view, &sequencer.state, Instant::now(), commit.start().physical());
         if !imported.is_empty() {
@@ -169,7 +179,8 @@ impl Task {
         Ok(())
     }
 
-    async fn run_batch(&mut self) -> Result<()> {
+    /// After a commit it prepares the next transaction, while the responses are on their way.
+    async fn run_batch(&mut self, prepared: Option<Prepared>) -> Result<Option<Prepared>> {
         let sequencer = Arc::clone(&self.sequencer);
         // Leases expire by this time: a renewal that arrives while the stores stall is not in the batch.
         let gathered = Instant::now();
@@ -185,7 +196,6 @@ impl Task {
             self.claim(Vec::new()).await?;
         }
 
-        let commit = sequencer.storage.begin().await?;
         let mut keys = Vec::new();
         for job in &self.waiting {
             if let Command::Kv(request) = &job.command {
@@ -194,7 +204,17 @@ impl Task {
                 });
             }
         }
-        let view = sequencer.checked_view(commit.start(), &keys).await?;
+        // Other commands renew the view, or record a time, and need a timestamp of the present.
+        let is_plain = |job: &Job| matches!(job.command, Command::Kv(_));
+        let has_due = sequencer.state.lock().leases.next_due().is_some_and(|due| due <= gathered);
+        let may_be_old = !has_due && !self.waiting.is_empty() && self.waiting.iter().all(is_plain);
+        let max_age = if may_be_old { SYNC_INTERVAL } else { FRESH_TIME };
+        let prepared = prepared.filter(|prepared| prepared.ready_at.elapsed() < max_age);
+        let Prepared { commit, .. } = match prepared {
+            Some(prepared) => prepared,
+            None => sequencer.prepare().await?,
+        };
+        let view = sequencer.view_with(commit.start(), &keys).await?;
         let now = Instant::now();
         // Taken before the commands, so that a renewal among them is not overwritten.
         let due = sequencer.state.lock().leases.take_due(gathered, MAX_DUE_LEASES);
@@ -233,8 +253,8 @@ impl Task {
 
         let mut effects = batch.finish(false);
         sequencer.confirm().await?;
-        let mut at = commit.start();
-        if !effects.writes.is_empty() {
+        let (mut at, has_writes) = (commit.start(), !effects.writes.is_empty());
+        if has_writes {
             self.is_in_doubt = true;
             let committed = commit.commit(std::mem::take(&mut effects.writes)).await;
             self.is_in_doubt = matches!(committed, Err(Error::OutcomeUnknown(_)));
@@ -247,7 +267,7 @@ impl Task {
                 let _ = reply.send(result);
             }
         }
-        Ok(())
+        if has_writes { sequencer.prepare().await.map(Some) } else { Ok(None) }
     }
 }
 
@@ -269,37 +289,41 @@ impl Drop for Task {
 }
 
 impl Sequencer {
-    /// The view of a batch, which knows the current versions of `keys`. Fails unless the stored head is this
-    /// sequencer's.
-    async fn checked_view(&self, at: Timestamp, keys: &[Bytes]) -> Result<View> {
+    /// Fails unless the stored head is this sequencer's.
+    async fn check_head(&self, at: Timestamp) -> Result<()> {
+        let stored = self.storage.get(at, vec![layout::head_row()]).await?.pop();
+        let (stored, phase) = (stored.as_ref().map(Head::read).transpose()?, *self.phase.borrow());
+        if phase == Phase::Closed {
+            return Err(Error::LeaderChanged);
+        }
+        if stored != (phase == Phase::Claimed).then_some(self.state.lock().head) {
+            return Err(Error::Storage("another writer has changed the keyspace".to_owned()));
+        }
+        Ok(())
+    }
+
+    async fn prepare(&self) -> Result<Prepared> {
+        let commit = self.storage.begin().await?;
+        self.check_head(commit.start()).await?;
+        Ok(Prepared { commit, ready_at: Instant::now() })
+    }
+
+    /// The view of a batch, which knows the current versions of `keys`.
+    async fn view_with(&self, at: Timestamp, keys: &[Bytes]) -> Result<View> {
         let (mut view, missing) = {
             let mut state = self.state.lock();
             let mut view = View::new(Arc::clone(&self.storage), at, state.head);
             let missing = view.take_cached(&mut state.cache, keys);
             (view, missing)
         };
-        let mut parts = missing.chunks(view.max_rows() - 1);
-        let first = parts.next().unwrap_or_default();
-        let rows =
-            |keys: &[Bytes]| keys.iter().map(|key| layout::pair_row(key)).collect::<Vec<_>>();
-        let mut found = view.stored(&[rows(first), vec![layout::head_row()]].concat()).await?;
-        let stored =
-            found.remove_entry(&layout::head_row()).as_ref().map(Head::read).transpose()?;
-        let phase = *self.phase.borrow();
-        if phase == Phase::Closed {
-            return Err(Error::LeaderChanged);
-        }
-        if stored != (phase == Phase::Claimed).then_some(view.head) {
-            return Err(Error::Storage("another writer has changed the keyspace".to_owned()));
-        }
-        view.take_stored(first.to_vec(), &found)?;
         let mut bytes = 0;
-        for part in parts {
-            bytes += found.values().map(Bytes::len).sum::<usize>();
+        for part in missing.chunks(view.max_rows()) {
             if bytes > MAX_PREFETCH_BYTES {
                 break;
             }
-            found = view.stored(&rows(part)).await?;
+            let rows: Vec<_> = part.iter().map(|key| layout::pair_row(key)).collect();
+            let found = view.stored(&rows).await?;
+            bytes += found.values().map(Bytes::len).sum::<usize>();
             view.take_stored(part.to_vec(), &found)?;
         }
         Ok(view)

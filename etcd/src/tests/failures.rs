@@ -63,6 +63,20 @@ async fn a_late_commit_of_a_deposed_sequencer_is_fenced_before_its_successor_has
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_prepared_transaction_is_fenced_by_a_later_write_of_the_head() {
+    let memory = Memory::new();
+    let old = Leader::start(&memory).await;
+    old.write(put("a", "1", 0)).await;
+    sleep(Duration::from_millis(10)).await;
+    let new = Leader::start(&memory).await;
+    let begins = memory.lock().begins;
+    assert_eq!(old.kv(put("a", "late", 0)).await, Err(Error::LeaderChanged));
+    assert_eq!(memory.lock().begins, begins, "the write has used the prepared transaction");
+    assert_eq!(new.write(put("b", "", 0)).await, 3);
+    assert_eq!(new.get("a").await.unwrap().value, "1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_deposed_sequencer_serves_nothing_from_its_cache() {
     let leader = Leader::start(&Memory::new()).await;
     leader.write(put("a", "1", 0)).await;

@@ -43,6 +43,22 @@ async fn an_expired_lease_deletes_the_keys_that_are_still_attached_in_one_revisi
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_deadline_is_not_recorded_by_the_timestamp_of_a_prepared_transaction() {
+    let memory = Memory::new();
+    let leader = Leader::start(&memory).await;
+    leader.write(put("a", "", 0)).await;
+    sleep(Duration::from_millis(900)).await;
+    leader.grant(1, 10).await;
+    leader.write(put("a", "", 1)).await;
+    drop(leader);
+    pass(5).await;
+    // Five seconds are left, and a takeover adds four.
+    let leader = Leader::start(&memory).await;
+    sleep(Duration::from_millis(8_900)).await;
+    assert!(leader.get("a").await.is_some());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_revocation_reads_each_of_many_keys_once() {
     let memory = Memory::new();
     let leader = Leader::start(&memory).await;

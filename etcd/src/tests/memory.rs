@@ -31,6 +31,7 @@ pub struct Inner {
     last: Timestamp,
     pub fault: Option<Fault>,
     pub rows_scanned: usize,
+    pub begins: usize,
     pub commits: usize,
 }
 
@@ -65,13 +66,14 @@ impl Inner {
 
 impl Memory {
     pub fn new() -> Memory {
-        let (rows, last, fault, rows_scanned, commits) = Default::default();
+        let (rows, last, fault, rows_scanned, begins, commits) = Default::default();
         Memory(Arc::new(Mutex::new(Inner {
             rows,
             began: Instant::now(),
             last,
             fault,
             rows_scanned,
+            begins,
             commits,
         })))
     }
@@ -109,6 +111,7 @@ impl Storage for Memory {
     }
 
     async fn begin(&self) -> Result<Box<dyn Commit>> {
+        self.lock().begins += 1;
         let start = self.lock().timestamp();
         Ok(Box::new(Begun { memory: self.clone(), start }))
     }
