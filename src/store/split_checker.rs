@@ -72,6 +72,18 @@ impl SplitCause {
     }
 }
 
+/// One sequencer writes all of etcd's keys, so a split spreads no load. It only gives each commit a second phase.
+#[cfg(feature = "etcd")]
+fn is_etcd_key(key: &[u8]) -> bool {
+    let [_, id @ ..] = esker_etcd::KEYSPACE_ID.to_be_bytes();
+    key.strip_prefix(b"x").is_some_and(|key| key.starts_with(&id))
+}
+
+#[cfg(not(feature = "etcd"))]
+fn is_etcd_key(_: &[u8]) -> bool {
+    false
+}
+
 /// Splits regions. Cheap to clone.
 #[derive(Clone)]
 pub struct SplitChecker {
@@ -133,6 +145,10 @@ impl SplitChecker {
                 let is_manual = matches!(cause, SplitCause::Manual(_));
                 let reason = if is_manual { SplitReason::Admin } else { SplitReason::Size };
                 (reason, self.find_keys(delegate, is_manual).await?)
+            }
+            SplitCause::Load(hot) if is_etcd_key(&hot.key) => {
+                tracing::info!(%region, "not split by load, because it has etcd's keys");
+                return Ok(None);
             }
             SplitCause::Load(hot) => (SplitReason::Load, (hot.epoch, vec![hot.key.clone()])),
         };
