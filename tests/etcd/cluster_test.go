@@ -55,7 +55,7 @@ func TestMain(m *testing.M) {
 		fmt.Fprintln(os.Stderr, "run these tests with tests/etcd/run.sh ESKER [-target etcd]")
 		os.Exit(2)
 	}
-	if *speedTime > 0 || *loadMiB > 0 {
+	if (*speedTime > 0 || *loadMiB > 0) && flag.Lookup("test.run").Value.String() == "" {
 		_ = flag.Set("test.run", "^TestMeasure")
 	}
 	os.Exit(m.Run())
@@ -274,16 +274,29 @@ func startCluster(t testing.TB, options clusterOptions) *cluster {
 	return c
 }
 
+type region struct {
+	ID    int
+	Start string `json:"start_key"`
+	End   string `json:"end_key"`
+	Peers []struct{ Role string }
+}
+
+// regionCommand runs `esker region`, and returns its JSON.
+func (c *cluster) regionCommand(args ...string) ([]byte, error) {
+	args = append(append([]string{"region"}, args...), "--json", "--placement", c.endpoints[0])
+	return command(c.t.Context(), *eskerPath, args...).Output()
+}
+
+func (c *cluster) regions() (regions []region, err error) {
+	output, err := c.regionCommand("list")
+	err = errors.Join(err, json.Unmarshal(output, &regions))
+	return regions, err
+}
+
 // checkReplicas fails while a new cluster of Esker serves, and cannot yet lose a node.
 func (c *cluster) checkReplicas(context.Context) error {
-	output, err := command(c.t.Context(), *eskerPath, "region", "list", "--json", "--placement", c.endpoints[0]).Output()
-	var regions []struct {
-		ID    int
-		Start string `json:"start_key"`
-		End   string `json:"end_key"`
-		Peers []struct{ Role string }
-	}
-	if err := errors.Join(err, json.Unmarshal(output, &regions)); err != nil {
+	regions, err := c.regions()
+	if err != nil {
 		return err
 	}
 	end := ""

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,15 +20,17 @@ import (
 )
 
 const (
-	speedClients  = 64
-	speedKeys     = 10_000
-	speedRounds   = 3
-	valueBytes    = 256
-	watchers      = 1_000
-	watchedKeys   = 100
-	watchedPutGap = 5 * time.Millisecond
-	loadValueKiB  = 16
-	loadMemoryMiB = 2048
+	speedClients    = 64
+	speedKeys       = 10_000
+	speedRounds     = 5
+	valueBytes      = 256
+	watchers        = 1_000
+	watchedKeys     = 100
+	watchedPutGap   = 5 * time.Millisecond
+	clientGCPercent = 1_000
+	keyspacePrefix  = "78fffffd"
+	loadValueKiB    = 16
+	loadMemoryMiB   = 2048
 )
 
 func randomValue(seed uint64, length int) []byte {
@@ -72,14 +75,19 @@ func throughput(t *testing.T, c *cluster, request func(context.Context, *clientv
 	return rate
 }
 
-// watchLatency is the 99th percentile, in milliseconds, from the moment at which a put is due to
-// its event. There are 200 puts a second, and ten of the 1,000 watchers want each.
-func watchLatency(t *testing.T, c *cluster) float64 {
+// watchLatency returns two 99th percentiles of the time to an event, in milliseconds. The first counts
+// from the put's response, as etcd's own benchmark does, and the second from when the put was due.
+// There are 200 puts a second, and ten of the 1,000 watchers want each.
+func watchLatency(t *testing.T, c *cluster) []float64 {
 	ctx, cancel := context.WithTimeout(t.Context(), *speedTime+maxWait)
 	defer cancel()
 	rounds := max(1, int(*speedTime/watchedPutGap/watchedKeys))
 	key := func(i int) string { return fmt.Sprint("watched/", i%watchedKeys) }
-	epoch, latencies := time.Now(), make([][]time.Duration, watchers)
+	type arrival struct {
+		put int
+		at  time.Time
+	}
+	arrivals := make([][]arrival, watchers)
 	var group sync.WaitGroup
 	for i := range watchers {
 		watch := c.direct[i%members].Watch(ctx, key(i), clientv3.WithCreatedNotify())
@@ -87,36 +95,57 @@ func watchLatency(t *testing.T, c *cluster) float64 {
 		group.Go(func() {
 			for response := range watch {
 				for _, event := range response.Events {
-					due := time.Duration(binary.BigEndian.Uint64(event.Kv.Value))
-					latencies[i] = append(latencies[i], time.Since(epoch)-due)
+					arrivals[i] = append(arrivals[i], arrival{int(binary.BigEndian.Uint64(event.Kv.Value)), time.Now()})
 				}
-				if len(latencies[i]) == rounds {
+				if len(arrivals[i]) == rounds {
 					return
 				}
 			}
 		})
 	}
-	first := time.Since(epoch)
-	for i := range rounds * watchedKeys {
-		due := first + time.Duration(i)*watchedPutGap
-		time.Sleep(due - time.Since(epoch))
+	first, due, responded := time.Now(), make([]time.Time, rounds*watchedKeys), make([]time.Time, rounds*watchedKeys)
+	for i := range due {
+		due[i] = first.Add(time.Duration(i) * watchedPutGap)
+		time.Sleep(time.Until(due[i]))
 		group.Go(func() {
-			if _, err := c.direct[i%members].Put(ctx, key(i), string(binary.BigEndian.AppendUint64(nil, uint64(due)))); err != nil {
+			if _, err := c.direct[i%members].Put(ctx, key(i), string(binary.BigEndian.AppendUint64(nil, uint64(i)))); err != nil {
 				t.Error(err)
 			}
+			responded[i] = time.Now()
 		})
 	}
 	group.Wait()
-	all := slices.Sorted(slices.Values(slices.Concat(latencies...)))
+	all := slices.Concat(arrivals...)
 	equal(t, "the events", len(all), watchers*rounds)
-	return all[len(all)*99/100].Seconds() * 1_000
+	p99 := func(since []time.Time) float64 {
+		var latencies []float64
+		for _, event := range all {
+			latencies = append(latencies, max(0, event.at.Sub(since[event.put]).Seconds()*1_000))
+		}
+		slices.Sort(latencies)
+		return latencies[len(latencies)*99/100]
+	}
+	return []float64{p99(responded), p99(due)}
 }
 
-// Both clusters run throughout, and take turns. It prints the medians of three rounds.
+// splitKeyspace splits etcd's keyspace if it is one region, as its size soon would.
+func splitKeyspace(t *testing.T, c *cluster) {
+	regions := slices.DeleteFunc(try(c.regions()).of(t), func(region region) bool {
+		return !strings.HasPrefix(strings.ToLower(region.Start), keyspacePrefix)
+	})
+	equal(t, "the keyspace has a region", len(regions) > 0, true)
+	if len(regions) == 1 {
+		try(c.regionCommand("split", fmt.Sprint(regions[0].ID))).of(t)
+	}
+}
+
+// Both clusters run throughout, and take turns. It prints the medians of the rounds.
 func TestMeasureSpeed(t *testing.T) {
 	if *speedTime == 0 {
 		t.Skip("give -speed 3s")
 	}
+	// The clients share the cores. With their small heap they would collect garbage many times a second.
+	defer debug.SetGCPercent(debug.SetGCPercent(clientGCPercent))
 	value := string(randomValue(0, valueBytes))
 	clusters := []*cluster{startCluster(t, clusterOptions{}), startCluster(t, clusterOptions{system: etcd})}
 	for _, c := range clusters {
@@ -134,20 +163,33 @@ func TestMeasureSpeed(t *testing.T) {
 		return try(client.Get(ctx, key)).err
 	}
 	fmt.Printf("%-34s %10s %10s %6s\n", "", *target, etcd, "ratio")
-	for _, figure := range []struct {
+	for _, load := range []struct {
 		name    string
-		measure func(*cluster) float64
+		figures []string
+		measure func(*testing.T, *cluster) []float64
 	}{
-		{"puts/s, 64 clients", func(c *cluster) float64 { return throughput(t, c, put) }},
-		{"linearizable gets/s, 64 clients", func(c *cluster) float64 { return throughput(t, c, get) }},
-		{"watch p99 in ms, 1,000 watchers", func(c *cluster) float64 { return watchLatency(t, c) }},
+		{"puts", []string{"puts/s, 64 clients"}, func(t *testing.T, c *cluster) []float64 { return []float64{throughput(t, c, put)} }},
+		{"gets", []string{"linearizable gets/s, 64 clients"}, func(t *testing.T, c *cluster) []float64 { return []float64{throughput(t, c, get)} }},
+		{"watch", []string{"watch p99 in ms, from the response", "watch p99 in ms, with the put"}, watchLatency},
+		{"split", []string{"puts/s, in several regions"}, func(t *testing.T, c *cluster) []float64 {
+			if c == clusters[0] && *target == esker {
+				splitKeyspace(t, c)
+			}
+			return []float64{throughput(t, c, put)}
+		}},
 	} {
-		var results [2][]float64
-		for turn := range 2 * speedRounds {
-			results[turn%2] = append(results[turn%2], figure.measure(clusters[turn%2]))
-		}
-		median := func(side int) float64 { return slices.Sorted(slices.Values(results[side]))[speedRounds/2] }
-		fmt.Printf("%-34s %10.1f %10.1f %6.2f   rounds: %.1f\n", figure.name, median(0), median(1), median(0)/median(1), results)
+		t.Run(load.name, func(t *testing.T) {
+			results := make([][2][]float64, len(load.figures))
+			for turn := range 2 * speedRounds {
+				for i, result := range load.measure(t, clusters[turn%2]) {
+					results[i][turn%2] = append(results[i][turn%2], result)
+				}
+			}
+			for i, figure := range load.figures {
+				median := func(side int) float64 { return slices.Sorted(slices.Values(results[i][side]))[speedRounds/2] }
+				fmt.Printf("%-34s %10.1f %10.1f %6.2f   rounds: %.1f\n", figure, median(0), median(1), median(0)/median(1), results[i])
+			}
+		})
 	}
 }
 
@@ -156,7 +198,7 @@ func TestMeasureLoad(t *testing.T) {
 	if *loadMiB == 0 {
 		t.Skip("give -load-mib 10240")
 	}
-	const writers = 16
+	const writers = 64
 	c := startCluster(t, clusterOptions{})
 	count := *loadMiB << 10 / loadValueKiB
 	key := func(i int) string { return fmt.Sprintf("load/%016x", uint64(i)*0x9E3779B97F4A7C15) }
