@@ -211,6 +211,17 @@ impl View<'_> {
         self.stores.health(store, &self.config.stores, self.now)
     }
 
+    /// The state of a replica: that of its store, unless the store lives and the replica does not respond.
+    pub(crate) fn replica_health(&self, report: &RegionReport, peer: &Peer) -> StoreHealth {
+        let down = report.down.iter().find(|down| down.peer == peer.id);
+        let down_for = down.map_or(0, |down| down.seconds.saturating_mul(1_000));
+        match self.health(peer.store) {
+            StoreHealth::Good if down_for >= self.config.stores.down_after_ms => StoreHealth::Down,
+            StoreHealth::Good if down_for > 0 => StoreHealth::Silent,
+            health => health,
+        }
+    }
+
     /// Whether `store` has been silent for so long that nothing new is placed on it.
     pub fn is_silent(&self, store: StoreId) -> bool {
         self.stores.get(store).is_some_and(|store| {

@@ -76,11 +76,11 @@ impl Cluster {
         }
     }
 
-    /// Why balance has to leave a region alone that it is changing: one of its replicas is lost, and that is
+    /// Why an operator has to leave a region alone that it is changing: one of its replicas is lost, and that is
     /// repaired first. What was copied so far can take the place of the lost one.
     pub(super) fn is_to_be_repaired(&self, report: &RegionReport, now: Time) -> Option<String> {
         let running = self.operators.get(report.region.id)?;
-        let yields = running.yields_to_repair() || running.is_removal_stalled(now);
+        let yields = running.yields_to_repair() || running.is_removal_stalled(report, now);
         if !yields || running.is_merging() {
             return None;
         }
@@ -97,7 +97,7 @@ impl Cluster {
             _ => false,
         };
         let is_lost = |peer: &&Peer| {
-            let health = view.health(peer.store);
+            let health = view.replica_health(report, peer);
             health.must_be_left()
                 && (!removed.contains(&peer.store) || !health.is_live() && waits_for(peer))
         };
@@ -141,11 +141,11 @@ impl Cluster {
 mod tests {
     use std::collections::BTreeMap;
 
-    use esker_model::{Action, PeerId, PeerLocation, StoreId};
+    use esker_model::{Action, PeerId, PeerLocation, Role, StoreId};
 
     use super::*;
     use crate::map::{StoreDescriptor, StoreState};
-    use crate::operator::{OperatorLimits, Status, StoreLimits};
+    use crate::operator::{Exchange, OperatorLimits, Status, StoreLimits};
     use crate::schedule::ScheduleConfig;
     use crate::testing::{execute_command, labelled, report, stores};
 
@@ -298,6 +298,51 @@ mod tests {
         assert_eq!(cluster.is_to_be_repaired(&region, NOW.plus_millis(9_999)), None);
         let why = cluster.is_to_be_repaired(&region, NOW.plus_millis(10_000));
         assert_eq!(why.as_deref(), Some("the replica on store 3 is to be replaced first"));
+    }
+
+    #[test]
+    fn a_stalled_repair_of_a_replica_that_is_back_yields_to_that_of_a_lost_one() {
+        for role in [Role::Voter, Role::Learner] {
+            let mut cluster = cluster(4);
+            let region = report(1, "", "").voters(&[1, 2]).witness(3).with(4, role).build();
+            cluster.heartbeat(region.clone(), NOW, &mut || None).unwrap();
+            cluster.operators.cancel(RegionId(1), "for the test", NOW);
+            let [back, new] = [0, 3].map(|at| PeerLocation::from(region.region.peers[at]));
+            let promote = if role == Role::Learner { vec![new] } else { Vec::new() };
+            let votes = Exchange { promote, demote: vec![back], transferee: None };
+            let steps = vec![Step::Exchange(votes), Step::LeaveJoint, Step::Remove(back)];
+            let (kind, why) = (OperatorKind::Replica, "for the test".to_owned());
+            cluster.operators.admit(Operator::plan(&region, kind, why, steps, NOW)).unwrap();
+            cluster.stores.set_state(StoreId(2), StoreState::Tombstone, NOW);
+            let later = NOW.plus_millis(10_000);
+            assert_eq!(cluster.is_to_be_repaired(&region, NOW.plus_millis(9_999)), None);
+            let why = cluster.is_to_be_repaired(&region, later);
+            assert_eq!(why.as_deref(), Some("the replica on store 2 is to be replaced first"));
+            let mut copying = region.clone();
+            copying.pending.push(new.peer);
+            let goes_on = cluster.is_to_be_repaired(&copying, later).is_none();
+            assert_eq!(goes_on, role == Role::Learner);
+            cluster.heartbeat(region.clone(), later, &mut ids()).unwrap();
+            let next = cluster.operators.get(RegionId(1)).unwrap();
+            assert_eq!(next.outcome(&region).removed, [StoreId(2)]);
+        }
+    }
+
+    #[test]
+    fn a_stalled_removal_yields_to_the_repair_of_a_replica_that_is_down_on_a_live_store() {
+        let mut cluster = cluster(4);
+        let region = || report(1, "", "").voters(&[1, 2, 4]).witness(3);
+        let well = region().build();
+        cluster.heartbeat(well.clone(), NOW, &mut || None).unwrap();
+        cluster.operators.cancel(RegionId(1), "for the test", NOW);
+        let steps = vec![Step::Remove(PeerLocation::from(well.region.peers[2]))];
+        let (kind, why) = (OperatorKind::Replica, "for the test".to_owned());
+        cluster.operators.admit(Operator::plan(&well, kind, why, steps, NOW)).unwrap();
+        let (later, down_after) = (NOW.plus_millis(10_000), cluster.config.stores.down_after_ms);
+        let after = |ms| cluster.is_to_be_repaired(&region().down(2, ms / 1_000).build(), later);
+        assert_eq!(after(down_after - 1), None);
+        let why = after(down_after);
+        assert_eq!(why.as_deref(), Some("the replica on store 2 is to be replaced first"));
     }
 
     #[test]

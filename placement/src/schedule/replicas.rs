@@ -146,19 +146,7 @@ struct Replicas<'a> {
 impl<'a> Replicas<'a> {
     fn of(view: &'a View<'a>, report: &'a RegionReport) -> Self {
         let worth = |peer: &Peer| {
-            let down_for = report
-                .down
-                .iter()
-                .find(|down| down.peer == peer.id)
-                .map_or(0, |down| down.seconds.saturating_mul(1_000));
-            let health = match view.health(peer.store) {
-                // The replica's store lives, but the replica does not respond.
-                StoreHealth::Good if down_for >= view.config.stores.down_after_ms => {
-                    StoreHealth::Down
-                }
-                StoreHealth::Good if down_for > 0 => StoreHealth::Silent,
-                health => health,
-            };
+            let health = view.replica_health(report, peer);
             Replica { peer: *peer, health, is_caught_up: report.is_caught_up(peer.id) }
         };
         let (learners, voters) = report
