@@ -109,28 +109,30 @@ async fn send_all(shared: Arc<Shared>, are_puts: bool) {
     }
 }
 
+/// Ends when all callers have gone. A batch must not outlive them while the leader does not respond.
+async fn abandoned(callers: Vec<&mut oneshot::Sender<Result<Reply>>>) {
+    for caller in callers {
+        caller.closed().await;
+    }
+}
+
 async fn send(shared: Arc<Shared>, mut batch: Vec<Waiting>, are_puts: bool) {
-    let abandoned = async {
-        for waiting in &mut batch {
-            waiting.reply.closed().await;
-        }
-    };
-    // While the leader cannot be dialled, batches must not outlive their callers.
     let leader = tokio::select! {
         biased;
         leader = shared.connect_leader(false) => leader,
-        () = abandoned => return,
+        () = abandoned(batch.iter_mut().map(|it| &mut it.reply).collect()) => return,
     };
     let Some((channel, deposed)) = leader else {
         return batch.into_iter().for_each(|it| _ = it.reply.send(Err(Error::LeaderChanged)));
     };
     let wanted = batch.into_iter().filter(|it| !it.reply.is_closed());
-    let (calls, callers): (Vec<_>, Vec<_>) = wanted.map(|it| (it.call, it.reply)).unzip();
+    let (calls, mut callers): (Vec<_>, Vec<_>) = wanted.map(|it| (it.call, it.reply)).unzip();
     let mut client = ForwardClient::new(channel);
     let sent = tokio::select! {
         biased;
         sent = client.batch(BatchRequest { member: shared.member.me().0, are_puts, calls }) => sent,
         () = deposed => return,
+        () = abandoned(callers.iter_mut().collect()) => return,
     };
     let replies = match sent {
         Ok(response) => response.into_inner().replies,
