@@ -28,7 +28,7 @@ const (
 	watchedKeys     = 100
 	watchedPutGap   = 5 * time.Millisecond
 	clientGCPercent = 1_000
-	keyspacePrefix  = "78fffffd"
+	keyspacePrefix  = `x\xFF\xFF\xFD`
 	loadValueKiB    = 16
 	loadMemoryMiB   = 2048
 )
@@ -131,7 +131,7 @@ func watchLatency(t *testing.T, c *cluster) []float64 {
 // splitKeyspace splits etcd's keyspace if it is one region, as its size soon would.
 func splitKeyspace(t *testing.T, c *cluster) {
 	regions := slices.DeleteFunc(try(c.regions()).of(t), func(region region) bool {
-		return !strings.HasPrefix(strings.ToLower(region.Start), keyspacePrefix)
+		return !strings.HasPrefix(region.Start, keyspacePrefix)
 	})
 	equal(t, "the keyspace has a region", len(regions) > 0, true)
 	if len(regions) == 1 {
