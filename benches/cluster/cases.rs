@@ -127,6 +127,9 @@ impl Case {
         for regions in &options.regions {
             add(Load::updates_of_regions(*regions), &[Esker, Baseline]);
         }
+        if options.regions.contains(&30) {
+            add(Load::updates_of_regions(30), &[Ceiling]);
+        }
         add(Load::TRANSFERS, &[Esker, Baseline]);
         cases.sort();
         cases.dedup();

@@ -1,46 +1,48 @@
 //! The ceiling: what this machine allows a replicated store that has Esker's protocol and engines, and
 //! nothing else.
 //!
-//! Three processes run one thread each, beside RocksDB's. The first serves raw puts and gets by Esker's
-//! gRPC server, and enough of placement for Esker's client to find it. In each round it sends all waiting
-//! writes as one frame to both followers, syncs the frame to its log, and responds when a follower has
-//! synced it too. All three apply the frame afterwards, and truncate the log behind the flushed data.
+//! Three processes run one thread each, beside RocksDB's, and serve raw puts and gets by Esker's gRPC
+//! server. In each round a process sends all waiting writes as one frame to both others, syncs it together
+//! with the frames that it has received, and responds when another process has synced it too. All three
+//! apply the frame afterwards, and truncate the log behind the flushed data.
 //!
-//! There are no terms, elections, regions, deduplication or recovery: it is no store to keep data in.
+//! Regions only tell clients which process to ask. There are no terms, elections, deduplication or
+//! recovery: it is no store to keep data in.
+
+mod log;
+mod placement;
 
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use esker_engine::{Cf, EngineError, EngineOptions, KvBatch, KvEngine, LogBatch, LogEngine};
+use bytes::{Buf, Bytes, BytesMut};
+use esker_engine::{Cf, EngineError, EngineOptions, KvBatch, KvEngine, LogEngine};
 use esker_model::StoreId;
 use esker_rpc::proto::kvrpcpb::RawGetResponse;
-use esker_rpc::proto::pdpb::pd_server::{Pd, PdServer};
-use esker_rpc::proto::{metapb, pdpb};
+use esker_rpc::proto::pdpb::pd_server::PdServer;
 use esker_rpc::server::{self, ConnectionLimits, TikvService};
 use esker_rpc::service::{self, Caller, Reply, Request, ResponseFuture, StoreService};
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, oneshot};
+use tonic::Status;
 use tonic::service::Routes;
-use tonic::{Response, Status};
 
+use self::log::{Log, put_field, take_field};
+use self::placement::Placement;
 use crate::driver::{Outcome, POLL_INTERVAL, TIMEOUT};
+use crate::regions::split_keys;
+use crate::systems::NODES;
 
-/// The id of the only cluster, member, store, region and peer.
-const ID: u64 = 1;
-/// Where the KV engine has the index of the last frame in it.
-const APPLIED_KEY: &[u8] = b"applied";
-/// Frames between two truncations of the log.
-const TRUNCATION_INTERVAL_FRAMES: u64 = 1_024;
-/// Frames, keys and values each begin with their length.
-const LENGTH_BYTES: usize = 4;
 const READ_BUFFER_BYTES: usize = 1 << 20;
+/// An empty frame acknowledges one that has writes.
+const ACKNOWLEDGEMENT: [u8; 4] = [0; 4];
 
-/// Runs process `number` of the three at `addresses`, until SIGTERM.
-pub fn main(directory: &Path, number: usize, addresses: &[String]) -> Outcome<()> {
+/// Runs process `number` until SIGTERM. `addresses` are the three for clients, and then the three for peers.
+pub fn main(directory: &Path, number: usize, regions: usize, addresses: &[String]) -> Outcome<()> {
     let options = EngineOptions::default();
     let log_directory = directory.join("log");
     if log_directory.exists() {
@@ -50,111 +52,80 @@ pub fn main(directory: &Path, number: usize, addresses: &[String]) -> Outcome<()
     let kv = KvEngine::open(&directory.join("kv"), &options)?;
     let log = Log::new(LogEngine::open(&log_directory, &options)?, kv.clone());
     log.reset_applied()?;
+    let store = Arc::new(Store {
+        id: StoreId(number as u64 + 1),
+        next_round: Mutex::default(),
+        arrived: Notify::new(),
+        unapplied: Mutex::default(),
+        kv: kv.clone(),
+    });
+    let (for_clients, for_peers) = addresses.split_at(NODES);
+    let placement = Placement { addresses: for_clients.to_vec(), split_keys: split_keys(regions) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
+        let listener = server::listen(&for_clients[number]).await?;
+        let peers = tokio::time::timeout(TIMEOUT, Peer::connect_all(number, for_peers)).await??;
+        let routes = Routes::new(TikvService::new(store.clone()).into_server())
+            .add_service(PdServer::new(placement));
+        let (limits, never) = (ConnectionLimits::default(), std::future::pending());
         tokio::select! {
-            ended = lead(log.clone(), addresses), if number == 0 => ended,
-            ended = follow(log.clone(), &addresses[number]), if number > 0 => ended,
+            served = server::serve(listener, limits, routes, axum::Router::new(), never) => Ok(served?),
+            replicated = tokio::spawn(store.replicate(log, peers)) => replicated?,
             _ = terminate.recv() => Ok(()),
         }
     })?;
     Ok(kv.persist()?)
 }
 
-/// The log of one process, and the KV engine that it is applied to.
-#[derive(Clone)]
-struct Log {
-    engine: LogEngine,
-    kv: KvEngine,
-    batch: LogBatch,
-    first: u64,
-    last: u64,
-    next_truncation: u64,
+/// The connection to another process.
+struct Peer {
+    socket: TcpStream,
+    received: BytesMut,
+    /// How many of this process's rounds it has synced.
+    acknowledged: u64,
 }
 
-impl Log {
-    fn new(engine: LogEngine, kv: KvEngine) -> Log {
-        let (batch, next_truncation) = (LogBatch::new(), TRUNCATION_INTERVAL_FRAMES);
-        Log { engine, kv, batch, first: 1, last: 0, next_truncation }
-    }
-
-    /// The log begins anew with every start.
-    fn reset_applied(&self) -> Result<(), EngineError> {
-        let mut batch = KvBatch::new();
-        batch.put(Cf::Meta, APPLIED_KEY, &0_u64.to_be_bytes());
-        self.kv.write(&batch)?;
-        self.kv.persist()
-    }
-
-    /// Makes the frames durable with one sync.
-    fn append<'a>(&mut self, frames: impl IntoIterator<Item = &'a [u8]>) -> Outcome<()> {
-        self.batch.clear();
-        for frame in frames {
-            self.last += 1;
-            self.batch.append(ID, self.last, frame);
+impl Peer {
+    /// Connects to the processes with lower numbers, and accepts the others.
+    async fn connect_all(number: usize, addresses: &[String]) -> Outcome<[Peer; 2]> {
+        let listener = server::listen(&addresses[number]).await?;
+        let mut peers = Vec::new();
+        while peers.len() < NODES - 1 {
+            let socket = match addresses[..number].get(peers.len()) {
+                Some(address) => TcpStream::connect(address).await,
+                None => Ok(listener.accept().await?.0),
+            };
+            let Ok(socket) = socket else {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            };
+            socket.set_nodelay(true)?;
+            peers.push(Peer { socket, received: BytesMut::new(), acknowledged: 0 });
         }
-        self.engine.write(&self.batch)?;
-        if self.last >= self.next_truncation {
-            self.next_truncation = self.last + TRUNCATION_INTERVAL_FRAMES;
-            let flushed = self.kv.get_durable(Cf::Meta, APPLIED_KEY)?;
-            let flushed = flushed.map_or(0, |index| index.as_slice().get_u64());
-            if flushed > self.first {
-                self.engine.compact(ID, self.first, flushed)?;
-                self.first = flushed;
+        Ok(peers.try_into().map_err(|_| "a process has two peers")?)
+    }
+
+    /// Takes what has arrived without waiting, and returns the frames with writes. `None` if the peer has ended.
+    fn receive(&mut self) -> Option<Vec<Bytes>> {
+        // A buffer whose frames are dropped is used again.
+        if self.received.capacity() - self.received.len() < READ_BUFFER_BYTES / 2 {
+            self.received.reserve(READ_BUFFER_BYTES);
+        }
+        // Unlike `try_read_buf`, it knows from a short read that the socket is empty.
+        let read = self.socket.read_buf(&mut self.received).now_or_never();
+        if read.is_some_and(|read| read.unwrap_or(0) == 0) {
+            return None;
+        }
+        let mut frames = Vec::new();
+        while let Some(length) = take_field(&mut &self.received[..]).map(<[u8]>::len) {
+            self.received.advance(ACKNOWLEDGEMENT.len());
+            match length {
+                0 => self.acknowledged += 1,
+                _ => frames.push(self.received.split_to(length).freeze()),
             }
         }
-        Ok(())
-    }
-
-    /// Adds the writes of the frames that were appended last to `batch`.
-    fn decode<'a>(&self, frames: impl IntoIterator<Item = &'a [u8]>, batch: &mut KvBatch) {
-        for mut frame in frames {
-            while let Some((key, value)) = take_field(&mut frame).zip(take_field(&mut frame)) {
-                batch.put(Cf::Default, key, value);
-            }
-        }
-        batch.put(Cf::Meta, APPLIED_KEY, &self.last.to_be_bytes());
-    }
-}
-
-fn put_field(buffer: &mut Vec<u8>, field: &[u8]) {
-    buffer.put_u32(field.len() as u32);
-    buffer.put_slice(field);
-}
-
-/// Takes the next field, if all of it is there.
-fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (length, tail) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
-    let (field, tail) = tail.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-    *bytes = tail;
-    Some(field)
-}
-
-/// Syncs whatever frames have arrived, acknowledges each with one byte, and applies them.
-async fn follow(mut log: Log, address: &str) -> Outcome<()> {
-    let (mut leader, _) = server::listen(address).await?.accept().await?;
-    leader.set_nodelay(true)?;
-    let (mut received, mut batch) = (BytesMut::new(), KvBatch::new());
-    loop {
-        received.reserve(READ_BUFFER_BYTES);
-        if leader.read_buf(&mut received).await.unwrap_or(0) == 0 {
-            return Ok(());
-        }
-        let mut unread = &received[..];
-        let frames: Vec<_> = std::iter::from_fn(|| take_field(&mut unread)).collect();
-        if frames.is_empty() {
-            continue;
-        }
-        log.append(frames.iter().copied())?;
-        if leader.write_all(&vec![0; frames.len()]).await.is_err() {
-            return Ok(());
-        }
-        batch.clear();
-        log.decode(frames, &mut batch);
-        log.kv.write(&batch)?;
-        let consumed = received.len() - unread.len();
-        received.advance(consumed);
+        Some(frames)
     }
 }
 
@@ -166,7 +137,8 @@ struct Round {
     waiting: Vec<oneshot::Sender<()>>,
 }
 
-struct Leader {
+struct Store {
+    id: StoreId,
     next_round: Mutex<Round>,
     arrived: Notify,
     /// Acknowledged writes that the KV engine does not have yet.
@@ -174,75 +146,62 @@ struct Leader {
     kv: KvEngine,
 }
 
-async fn lead(log: Log, addresses: &[String]) -> Outcome<()> {
-    let followers = [connect(&addresses[1]).await?, connect(&addresses[2]).await?];
-    let leader = Arc::new(Leader {
-        next_round: Mutex::default(),
-        arrived: Notify::new(),
-        unapplied: Mutex::default(),
-        kv: log.kv.clone(),
-    });
-    let routes = Routes::new(TikvService::new(leader.clone()).into_server())
-        .add_service(PdServer::new(Placement { address: addresses[0].clone() }));
-    let listener = server::listen(&addresses[0]).await?;
-    let (limits, never) = (ConnectionLimits::default(), std::future::pending());
-    tokio::select! {
-        served = server::serve(listener, limits, routes, axum::Router::new(), never) => Ok(served?),
-        replicated = tokio::spawn(leader.replicate(log, followers)) => replicated?,
-    }
-}
-
-async fn connect(address: &str) -> Outcome<TcpStream> {
-    let connecting = async {
+impl Store {
+    /// Keeps one round in flight, and follows those of the peers, until one of them ends.
+    async fn replicate(self: Arc<Self>, mut log: Log, mut peers: [Peer; 2]) -> Outcome<()> {
+        let (mut round, mut rounds) = (Round::default(), 0);
         loop {
-            match TcpStream::connect(address).await {
-                Ok(follower) => return follower,
-                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            let [one, two] = &mut peers;
+            tokio::select! {
+                () = self.arrived.notified(), if round.waiting.is_empty() => {}
+                ready = one.socket.readable() => ready?,
+                ready = two.socket.readable() => ready?,
             }
-        }
-    };
-    let follower = tokio::time::timeout(TIMEOUT, connecting).await?;
-    follower.set_nodelay(true)?;
-    Ok(follower)
-}
-
-impl Leader {
-    async fn replicate(self: Arc<Self>, mut log: Log, followers: [TcpStream; 2]) -> Outcome<()> {
-        let [mut one, mut two] = followers;
-        let (mut acknowledged, mut acks) = ([0_u64; 2], [[0; 256]; 2]);
-        let mut round = Round::default();
-        loop {
-            self.arrived.notified().await;
-            std::mem::swap(&mut round, &mut *self.next_round.lock());
+            let (Some(first), Some(second)) = (one.receive(), two.receive()) else {
+                return Ok(());
+            };
+            if !round.waiting.is_empty() && one.acknowledged.max(two.acknowledged) == rounds {
+                self.respond(&log, &mut round).await?;
+            }
+            let mut own = None;
             if round.waiting.is_empty() {
+                std::mem::swap(&mut round, &mut *self.next_round.lock());
+                own = Some(&round.frame[..]).filter(|frame| !frame.is_empty());
+            }
+            if let Some(frame) = own {
+                rounds += 1;
+                let length = (frame.len() as u32).to_be_bytes();
+                for peer in [&mut *one, &mut *two] {
+                    peer.socket.write_all_buf(&mut Buf::chain(&length[..], frame)).await?;
+                }
+            }
+            let received = || first.iter().chain(&second).map(|frame| &frame[..]);
+            if own.is_none() && received().next().is_none() {
                 continue;
             }
-            let length = (round.frame.len() as u32).to_be_bytes();
-            for follower in [&mut one, &mut two] {
-                follower.write_all_buf(&mut Buf::chain(&length[..], &round.frame[..])).await?;
-            }
-            log.append([&round.frame[..]])?;
-            while acknowledged.iter().all(|index| *index < log.last) {
-                let [first, second] = &mut acks;
-                let (follower, count) = tokio::select! {
-                    count = one.read(first) => (0, count?),
-                    count = two.read(second) => (1, count?),
-                };
-                if count == 0 {
-                    return Err("a follower of the ceiling has ended".into());
+            log.append(own.into_iter().chain(received()))?;
+            for (peer, frames) in [(one, &first), (two, &second)] {
+                if peer.socket.write_all(&ACKNOWLEDGEMENT.repeat(frames.len())).await.is_err() {
+                    return Ok(());
                 }
-                acknowledged[follower] += count as u64;
             }
-            log.decode([&round.frame[..]], &mut self.unapplied.lock());
-            round.frame.clear();
-            for client in round.waiting.drain(..) {
-                // A client that has gone needs no response.
-                let _ = client.send(());
+            if received().next().is_some() {
+                log.decode(received(), &mut self.unapplied.lock());
+                self.apply()?;
             }
-            // The responses leave first, so that the clients work while this thread applies.
-            tokio::task::yield_now().await;
-            self.apply()?;
         }
+    }
+
+    async fn respond(&self, log: &Log, round: &mut Round) -> Result<(), EngineError> {
+        log.decode([&round.frame[..]], &mut self.unapplied.lock());
+        round.frame.clear();
+        for client in round.waiting.drain(..) {
+            // A client that has gone needs no response.
+            let _ = client.send(());
+        }
+        // The responses leave first, so that the clients work while this thread applies.
+        tokio::task::yield_now().await;
+        self.apply()
     }
 
     fn apply(&self) -> Result<(), EngineError> {
@@ -281,9 +240,9 @@ impl Leader {
     }
 }
 
-impl StoreService for Leader {
+impl StoreService for Store {
     fn store_id(&self) -> StoreId {
-        StoreId(ID)
+        self.id
     }
 
     fn handle(&self, request: Request, _: Caller) -> ResponseFuture {
@@ -301,59 +260,5 @@ impl StoreService for Leader {
             }
             other => service::unimplemented(other.name()),
         }
-    }
-}
-
-/// Tells clients of one region, which the store at this address leads.
-struct Placement {
-    address: String,
-}
-
-fn header() -> Option<pdpb::ResponseHeader> {
-    Some(pdpb::ResponseHeader { cluster_id: ID, ..Default::default() })
-}
-
-#[tonic::async_trait]
-impl Pd for Placement {
-    async fn get_members(
-        &self,
-        _: tonic::Request<pdpb::GetMembersRequest>,
-    ) -> Result<Response<pdpb::GetMembersResponse>, Status> {
-        let client_urls = vec![format!("http://{}", self.address)];
-        let member = pdpb::Member { member_id: ID, client_urls, ..Default::default() };
-        Ok(Response::new(pdpb::GetMembersResponse {
-            header: header(),
-            members: vec![member.clone()],
-            leader: Some(member),
-            ..Default::default()
-        }))
-    }
-
-    async fn get_region(
-        &self,
-        _: tonic::Request<pdpb::GetRegionRequest>,
-    ) -> Result<Response<pdpb::GetRegionResponse>, Status> {
-        let peer = metapb::Peer { id: ID, store_id: ID, ..Default::default() };
-        let region_epoch = Some(metapb::RegionEpoch { conf_ver: 1, version: 1 });
-        let region =
-            metapb::Region { id: ID, region_epoch, peers: vec![peer], ..Default::default() };
-        Ok(Response::new(pdpb::GetRegionResponse {
-            header: header(),
-            region: Some(region),
-            leader: Some(peer),
-            ..Default::default()
-        }))
-    }
-
-    async fn get_store(
-        &self,
-        _: tonic::Request<pdpb::GetStoreRequest>,
-    ) -> Result<Response<pdpb::GetStoreResponse>, Status> {
-        let store = metapb::Store { id: ID, address: self.address.clone(), ..Default::default() };
-        Ok(Response::new(pdpb::GetStoreResponse {
-            header: header(),
-            store: Some(store),
-            stats: None,
-        }))
     }
 }

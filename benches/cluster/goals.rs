@@ -82,10 +82,29 @@ pub fn all() -> Vec<Goal> {
 
 impl Goal {
     pub fn needs(&self, case: Case) -> bool {
-        self.figure.0 == case || self.divisor.is_some_and(|(divisor, _)| divisor == case)
+        let reads = |goal: &Goal| {
+            goal.figure.0 == case || goal.divisor.is_some_and(|(divisor, _)| divisor == case)
+        };
+        reads(self) || reads(&self.of_ceiling())
+    }
+
+    /// The same goal with the ceiling in Esker's place.
+    fn of_ceiling(&self) -> Goal {
+        let replace = |(case, metric): (Case, Metric)| {
+            let system = if case.system == Esker { Ceiling } else { case.system };
+            (Case { system, ..case }, metric)
+        };
+        Goal { figure: replace(self.figure), divisor: self.divisor.map(replace), ..*self }
     }
 
     pub fn judge(&self, results: &Results) -> Verdict {
+        let (case, rounds) = (self.figure.0, self.rounds(results));
+        let ceiling = results::median(self.of_ceiling().rounds(results));
+        let ceiling = ceiling.filter(|_| case.system == Esker);
+        Verdict { ceiling, ..Verdict::new(case.load.to_string(), self.what, self.bound, rounds) }
+    }
+
+    fn rounds(&self, results: &Results) -> Vec<f64> {
         let (case, metric) = self.figure;
         let value = |(round, sample): (usize, &Sample)| match self.divisor {
             Some((other, divisor)) => {
@@ -93,8 +112,7 @@ impl Goal {
             }
             None => metric(sample),
         };
-        let rounds = results.samples(case).iter().enumerate().filter_map(value).collect();
-        Verdict::new(case.load.to_string(), self.what, self.bound, rounds)
+        results.samples(case).iter().enumerate().filter_map(value).collect()
     }
 }
 
@@ -107,6 +125,8 @@ pub struct Verdict {
     rounds: Vec<f64>,
     measured: Option<f64>,
     met: Option<bool>,
+    /// What the ceiling measures in Esker's place.
+    ceiling: Option<f64>,
 }
 
 impl Verdict {
@@ -116,7 +136,7 @@ impl Verdict {
             AtLeast(least) => value >= least,
             AtMost(most) => value <= most,
         });
-        Verdict { load, what, goal, rounds, measured, met }
+        Verdict { load, what, goal, rounds, measured, met, ceiling: None }
     }
 
     fn row(&self) -> Vec<String> {
@@ -136,11 +156,12 @@ impl Verdict {
             None => "not measured",
         };
         let goal = format!("{sign} {}", show(Some(bound)));
-        vec![self.load.clone(), self.what.into(), goal, show(self.measured), range, result.into()]
+        let (measured, ceiling) = (show(self.measured), show(self.ceiling));
+        vec![self.load.clone(), self.what.into(), goal, measured, range, ceiling, result.into()]
     }
 }
 
 pub fn table(verdicts: &[Verdict]) -> String {
     let rows: Vec<_> = verdicts.iter().map(Verdict::row).collect();
-    results::table(&["load", "figure", "goal", "measured", "rounds", "result"], 2, &rows)
+    results::table(&["load", "figure", "goal", "measured", "rounds", "ceiling", "result"], 2, &rows)
 }

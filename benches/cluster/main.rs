@@ -39,8 +39,8 @@ fn main() -> ExitCode {
     let options = Options::parse();
     let outcome = match &options.role {
         Some(Role::Drive { job }) => driver::main(job),
-        Some(Role::Ceiling { directory, number, addresses }) => {
-            ceiling::main(directory, *number, addresses)
+        Some(Role::Ceiling { directory, number, regions, addresses }) => {
+            ceiling::main(directory, *number, *regions, addresses)
         }
         None => benchmark(&options),
     };

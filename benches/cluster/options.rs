@@ -73,7 +73,7 @@ pub enum Role {
     #[command(hide = true)]
     Drive { job: String },
     #[command(hide = true)]
-    Ceiling { directory: PathBuf, number: usize, addresses: Vec<String> },
+    Ceiling { directory: PathBuf, number: usize, regions: usize, addresses: Vec<String> },
 }
 
 impl Options {

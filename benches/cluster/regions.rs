@@ -18,16 +18,18 @@ const MAX_SPLIT_KEYS: usize = 256;
 const MAX_CONCURRENT_TRANSFERS: usize = 64;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The keys that divide the records evenly among so many regions.
+pub fn split_keys(regions: usize) -> Vec<Bytes> {
+    let mut keys: Vec<_> = (0..RECORDS).map(ycsb::record_key).collect();
+    keys.sort();
+    (1..regions).map(|number| keys[number * keys.len() / regions].clone()).collect()
+}
+
 /// Splits the one region of the records as `data` says.
 pub async fn split(placement: &PlacementClient, data: Data) -> Outcome<()> {
     let keys: Vec<Bytes> = match data {
         Data::Accounts => vec![memcomparable::encode(ACCOUNTS[1])],
-        Data::Records(regions) => {
-            let mut keys: Vec<_> = (0..RECORDS).map(ycsb::record_key).collect();
-            keys.sort();
-            let regions = regions as usize;
-            (1..regions).map(|number| keys[number * keys.len() / regions].clone()).collect()
-        }
+        Data::Records(regions) => split_keys(regions as usize),
     };
     let admin = AdminClient::new(placement.clone());
     for part in keys.chunks(MAX_SPLIT_KEYS) {

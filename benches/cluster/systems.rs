@@ -42,7 +42,7 @@ pub struct Deployment {
     driver: PathBuf,
     /// Has the settings, a folder for each prepared state, and the folder of the running system.
     folder: PathBuf,
-    /// One for each node, and for etcd another one for each.
+    /// One for each node, and for etcd and the ceiling another one for each.
     addresses: Vec<String>,
     prepared: BTreeSet<Data>,
 }
@@ -145,6 +145,10 @@ impl Deployment {
         if self.prepared.insert(data) {
             eprintln!("preparing {data:?} of {}", self.system.name());
             copy(&self.state(base), &self.live())?;
+            if self.system == System::Ceiling {
+                // It stores nothing about regions.
+                return Ok(std::fs::rename(self.live(), self.state(data))?);
+            }
             let servers = self.start(base).await?;
             let placement = PlacementClient::connect_within(self.members(), TIMEOUT).await?;
             regions::split(&placement, data).await?;
@@ -195,7 +199,7 @@ impl Deployment {
     /// Starts the servers on the live folder, which holds `data` or nothing.
     pub async fn start(&self, data: Data) -> Outcome<Servers> {
         let mut children = Vec::new();
-        for mut command in (0..NODES).filter_map(|number| self.command(number)) {
+        for mut command in (0..NODES).filter_map(|number| self.command(number, data)) {
             let child =
                 command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).spawn();
             children.push(child.map_err(|error| format!("{}: {error}", self.server.display()))?);
@@ -208,8 +212,9 @@ impl Deployment {
     }
 
     /// The command of one server. Embedded nodes have none.
-    fn command(&self, number: usize) -> Option<Command> {
+    fn command(&self, number: usize, data: Data) -> Option<Command> {
         let mut command = Command::new(&self.server);
+        let regions = region_count(data);
         let (address, data) = (&self.addresses[number], self.live().join(number.to_string()));
         match self.system {
             System::Embedded | System::EmbeddedBaseline => return None,
@@ -220,9 +225,11 @@ impl Deployment {
                 .arg("--config")
                 .arg(self.settings())
                 .env("ESKER_LOG", "error"),
-            System::Ceiling => {
-                command.arg("ceiling").arg(data).arg(number.to_string()).args(self.members())
-            }
+            System::Ceiling => command
+                .arg("ceiling")
+                .arg(data)
+                .args([number.to_string(), regions.to_string()])
+                .args(&self.addresses),
             System::Etcd => {
                 let peer = |number: usize| format!("http://{}", self.addresses[NODES + number]);
                 let cluster: Vec<_> = (0..NODES).map(|it| format!("m{it}={}", peer(it))).collect();
