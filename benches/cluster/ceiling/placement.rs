@@ -47,7 +47,6 @@ impl Pd for Placement {
             end_key: self.split_keys.get(number).cloned().unwrap_or_default(),
             region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
             peers: vec![peer],
-            ..Default::default()
         };
         Ok(Response::new(pdpb::GetRegionResponse {
             header: header(),
