@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 const SOURCES: [&str; 4] =
     ["src/compression.cc", "src/file_system.cc", "src/memtable.cc", "src/partitioner.cc"];
-const HEADER: &str = "src/options.h";
+const HEADERS: [&str; 2] = ["src/btree.h", "src/options.h"];
 
 fn main() {
     let sources = env::var_os("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
@@ -15,11 +15,11 @@ fn main() {
         env::var_os("ROCKSDB_INCLUDE_DIR").map_or_else(|| sources.join("include"), PathBuf::from);
     let mut build = cc::Build::new();
     build.cpp(true).std("c++20").files(SOURCES).define("NDEBUG", None);
-    // A memtable needs two headers that RocksDB does not install.
+    // A memtable needs headers that RocksDB does not install.
     build.include(headers).include(sources);
     // A RocksDB that was built as its makefile does for a release has no type information to link with.
     build.flag_if_supported("-fno-rtti").compile("esker_rocksdb");
-    for file in SOURCES.into_iter().chain([HEADER]) {
+    for file in SOURCES.into_iter().chain(HEADERS) {
         println!("cargo:rerun-if-changed={file}");
     }
     println!("cargo:rerun-if-env-changed=ROCKSDB_INCLUDE_DIR");

@@ -1,12 +1,10 @@
-// RocksDB's skip list with its values out of line, a hash index, and memory that is used again. See
-// memtable.rs.
+// A memtable of a B+ tree, a hash index, and memory that is used again. See memtable.rs.
 
 #include <sys/mman.h>
 
 #include <atomic>
 #include <cstdint>
 #include <cstdlib>
-#include <cstring>
 #include <memory>
 #include <mutex>
 #include <new>
@@ -14,6 +12,7 @@
 #include <utility>
 #include <vector>
 
+#include "btree.h"
 #include "db/lookup_key.h"
 #include "memory/arena.h"
 #include "options.h"
@@ -21,6 +20,8 @@
 #include "rocksdb/write_buffer_manager.h"
 
 using namespace ROCKSDB_NAMESPACE;
+using esker::BTree;
+using esker::Key;
 
 namespace {
 
@@ -28,48 +29,10 @@ namespace {
 constexpr size_t kBlockBytes = 2 << 20;
 // A larger entry comes from RocksDB's arena, so that little of a block stays unused.
 constexpr size_t kMaxPooledBytes = kBlockBytes / 16;
-// A smaller entry lies in its node of the skip list.
-constexpr size_t kMinOutOfLineBytes = 256;
 // The part of a memtable that its hash index takes: a slot for every 256 bytes.
 constexpr size_t kHashIndexShare = 32;
 constexpr size_t kAlignment = alignof(void*);
 constexpr size_t kCacheLineBytes = 64;
-
-// An entry is `length, internal key, length, value`, with lengths as varints. An internal key ends in
-// eight bytes of sequence number and type.
-constexpr size_t kTrailerBytes = 8;
-// In a node whose entry is out of line, this and the entry's address follow the key. No length is
-// encoded so.
-constexpr char kOutOfLine[] = {'\x80', '\x00'};
-
-Slice InternalKey(const char* entry) {
-  const auto length = static_cast<unsigned char>(*entry);
-  return length < 0x80 ? Slice(entry + 1, length) : GetLengthPrefixedSlice(entry);
-}
-
-std::string_view UserKeyOf(const char* entry) {
-  const Slice key = InternalKey(entry);
-  return {key.data(), key.size() - kTrailerBytes};
-}
-
-// Of two entries for one key, the later has the greater trailer.
-uint64_t Trailer(const char* entry) {
-  const std::string_view key = UserKeyOf(entry);
-  uint64_t trailer = 0;
-  for (size_t at = kTrailerBytes; at-- > 0;) {
-    trailer = trailer << 8 | static_cast<unsigned char>(key.data()[key.size() + at]);
-  }
-  return trailer;
-}
-
-const char* EntryOf(const char* node) {
-  const Slice key = InternalKey(node);
-  const char* const behind = key.data() + key.size();
-  if (behind[0] != kOutOfLine[0] || behind[1] != kOutOfLine[1]) return node;
-  const char* entry;
-  std::memcpy(&entry, behind + sizeof kOutOfLine, sizeof entry);
-  return entry;
-}
 
 // The blocks of one engine. It maps one only when it has no spare one, so it never holds more than the
 // memtables once had together.
@@ -213,14 +176,14 @@ class HashIndex {
 
   void Add(const char* entry) {
     if (!slots_) return;
-    const std::string_view key = UserKeyOf(entry);
-    const auto [bucket, tag] = Locate(key);
+    const Key key = Key::Of(entry);
+    const auto [bucket, tag] = Locate(key.user);
     const uint64_t address = reinterpret_cast<uintptr_t>(entry);
     if (address & kTagMask) std::abort();
     for (Slot* slot = bucket; slot < bucket + kBucketSlots; ++slot) {
       uint64_t found = slot->load(std::memory_order_acquire);
-      while (found == 0 || Holds(found, tag, key)) {
-        if (found != 0 && Trailer(Address(found)) > Trailer(entry)) return;
+      while (found == 0 || Holds(found, tag, key.user)) {
+        if (found != 0 && Key::Of(Address(found)).sequence > key.sequence) return;
         if (slot->compare_exchange_weak(found, tag | address, std::memory_order_acq_rel)) return;
       }
     }
@@ -249,7 +212,7 @@ class HashIndex {
   static const char* Address(uint64_t slot) { return reinterpret_cast<const char*>(slot & ~kTagMask); }
 
   static bool Holds(uint64_t slot, uint64_t tag, std::string_view key) {
-    return (slot & kTagMask) == tag && UserKeyOf(Address(slot)) == key;
+    return (slot & kTagMask) == tag && Key::Of(Address(slot)).user == key;
   }
 
   std::pair<Slot*, uint64_t> Locate(std::string_view key) const {
@@ -261,87 +224,77 @@ class HashIndex {
   Slot* slots_ = nullptr;
 };
 
-// Shows the entries of an iterator over nodes.
 class Entries final : public MemTableRep::Iterator {
  public:
-  Entries(Iterator* nodes, bool in_arena) : nodes_(nodes), in_arena_(in_arena) {}
-  ~Entries() override { in_arena_ ? nodes_->~Iterator() : delete nodes_; }
+  explicit Entries(const BTree& tree) : cursor_(tree) {}
 
-  bool Valid() const override { return nodes_->Valid(); }
-  const char* key() const override { return EntryOf(nodes_->key()); }
-  void Next() override { nodes_->Next(); }
-  void Prev() override { nodes_->Prev(); }
-  void Seek(const Slice& key, const char* encoded) override { nodes_->Seek(key, encoded); }
-  void SeekForPrev(const Slice& key, const char* encoded) override { nodes_->SeekForPrev(key, encoded); }
-  void RandomSeek() override { nodes_->RandomSeek(); }
-  void SeekToFirst() override { nodes_->SeekToFirst(); }
-  void SeekToLast() override { nodes_->SeekToLast(); }
+  bool Valid() const override { return cursor_.entry() != nullptr; }
+  const char* key() const override { return cursor_.entry(); }
+  void Next() override { cursor_.Next(); }
+  void Prev() override { cursor_.Prev(); }
+  void Seek(const Slice& key, const char* entry) override { cursor_.Seek(Sought(key, entry)); }
+  void SeekForPrev(const Slice& key, const char* entry) override { cursor_.SeekForPrev(Sought(key, entry)); }
+  void SeekToFirst() override { cursor_.SeekToFirst(); }
+  void SeekToLast() override { cursor_.SeekToLast(); }
 
  private:
-  Iterator* const nodes_;
-  const bool in_arena_;
+  // RocksDB may give either form.
+  static Key Sought(const Slice& key, const char* entry) { return entry ? Key::Of(entry) : Key(key); }
+
+  BTree::Cursor cursor_;
 };
 
 class Memtable final : public MemTableRep {
  public:
-  Memtable(std::shared_ptr<Pool> pool, size_t hash_bytes, const KeyComparator& compare,
-           Allocator* arena, const SliceTransform* prefixes, Logger* logger)
+  Memtable(std::shared_ptr<Pool> pool, size_t hash_bytes, Allocator* arena)
       : MemTableRep(arena),
         pool_(std::move(pool)),
         tracker_(pool_->limit.get()),
         nodes_(*pool_, *arena, tracker_),
         entries_(*pool_, *arena, tracker_),
         hash_(hash_bytes),
-        list_(SkipListFactory().CreateMemTableRep(compare, &nodes_, prefixes, logger)) {}
+        tree_(nodes_) {}
 
-  // A handle is the skip list's, or one more than the address of an entry that is out of line.
-  KeyHandle Allocate(size_t bytes, char** entry) override {
-    if (bytes < kMinOutOfLineBytes) return list_->Allocate(bytes, entry);
-    *entry = entries_.Allocate(bytes);
-    return *entry + 1;
-  }
+  KeyHandle Allocate(size_t bytes, char** entry) override { return *entry = entries_.Allocate(bytes); }
 
-  void Insert(KeyHandle handle) override { InsertKey(handle); }
-  void InsertConcurrently(KeyHandle handle) override { InsertKeyConcurrently(handle); }
-
-  bool InsertKey(KeyHandle handle) override {
-    return Add(handle, [&](KeyHandle node) { return list_->InsertKey(node); });
-  }
   bool InsertKeyWithHint(KeyHandle handle, void** hint) override {
-    return Add(handle, [&](KeyHandle node) { return list_->InsertKeyWithHint(node, hint); });
-  }
-  bool InsertKeyConcurrently(KeyHandle handle) override {
-    return Add(handle, [&](KeyHandle node) { return list_->InsertKeyConcurrently(node); });
-  }
-  bool InsertKeyWithHintConcurrently(KeyHandle handle, void** hint) override {
-    return Add(handle,
-               [&](KeyHandle node) { return list_->InsertKeyWithHintConcurrently(node, hint); });
+    const char* const entry = static_cast<const char*>(handle);
+    if (!tree_.Insert(entry, hint)) return false;
+    hash_.Add(entry);
+    return true;
   }
 
-  bool Contains(const char* key) const override { return list_->Contains(key); }
+  bool InsertKey(KeyHandle handle) override { return InsertKeyWithHint(handle, nullptr); }
+  void Insert(KeyHandle handle) override { InsertKey(handle); }
+  void InsertConcurrently(KeyHandle handle) override { InsertKey(handle); }
+  bool InsertKeyConcurrently(KeyHandle handle) override { return InsertKey(handle); }
+  // RocksDB would free this kind of hint.
+  bool InsertKeyWithHintConcurrently(KeyHandle handle, void**) override { return InsertKey(handle); }
+
+  bool Contains(const char* entry) const override {
+    BTree::Cursor cursor(tree_);
+    cursor.Seek(Key::Of(entry));
+    return cursor.entry() && Key::Of(cursor.entry()).Compare(Key::Of(entry)) == 0;
+  }
 
   // Passes entries to `visit`, from the newest that the reader may see, for as long as it returns true.
   void Get(const LookupKey& key, void* state, bool (*visit)(void*, const char*)) override {
-    const char* const sought = key.memtable_key().data();
+    const Key sought(key.internal_key());
     const char* visited = nullptr;
-    if (const char* newest; hash_.Find(UserKeyOf(sought), &newest)) {
+    if (const char* newest; hash_.Find(sought.user, &newest)) {
       if (!newest) return;
-      if (Trailer(newest) <= Trailer(sought)) {
+      if (Key::Of(newest).sequence <= sought.sequence) {
         if (!visit(state, newest)) return;
         visited = newest;
       }
     }
-    auto visit_node = [&](const char* node) {
-      const char* const entry = EntryOf(node);
-      return entry == visited || visit(state, entry);
-    };
-    list_->Get(key, &visit_node, [](void* call, const char* node) {
-      return (*static_cast<decltype(visit_node)*>(call))(node);
-    });
+    BTree::Cursor cursor(tree_);
+    cursor.Seek(sought);
+    while (cursor.entry() && (cursor.entry() == visited || visit(state, cursor.entry()))) cursor.Next();
   }
 
   uint64_t ApproximateNumEntries(const Slice& start, const Slice& end) override {
-    return list_->ApproximateNumEntries(start, end);
+    return tree_.Count(Key(start), Key(end));
   }
 
   // The hash index counts once the memtable is large enough to have touched it all.
@@ -354,34 +307,16 @@ class Memtable final : public MemTableRep {
 
   Iterator* GetIterator(Arena* arena) override {
     void* const place = arena ? arena->AllocateAligned(sizeof(Entries)) : operator new(sizeof(Entries));
-    return new (place) Entries(list_->GetIterator(arena), arena != nullptr);
+    return new (place) Entries(tree_);
   }
 
  private:
-  template <typename Link>
-  bool Add(KeyHandle handle, Link link) {
-    const char* entry = static_cast<const char*>(handle);
-    if (reinterpret_cast<uintptr_t>(handle) % 2 == 1) {
-      entry -= 1;
-      const Slice key = InternalKey(entry);
-      const size_t key_bytes = key.data() + key.size() - entry;
-      char* node;
-      handle = list_->Allocate(key_bytes + sizeof kOutOfLine + sizeof entry, &node);
-      std::memcpy(node, entry, key_bytes);
-      std::memcpy(node + key_bytes, kOutOfLine, sizeof kOutOfLine);
-      std::memcpy(node + key_bytes + sizeof kOutOfLine, &entry, sizeof entry);
-    }
-    if (!link(handle)) return false;
-    hash_.Add(entry);
-    return true;
-  }
-
   const std::shared_ptr<Pool> pool_;
   AllocTracker tracker_;
   Blocks nodes_;
   Blocks entries_;
   HashIndex hash_;
-  const std::unique_ptr<MemTableRep> list_;
+  BTree tree_;
 };
 
 class Factory final : public MemTableRepFactory {
@@ -393,9 +328,9 @@ class Factory final : public MemTableRepFactory {
   bool CanHandleDuplicatedKey() const override { return true; }
 
   using MemTableRepFactory::CreateMemTableRep;
-  MemTableRep* CreateMemTableRep(const MemTableRep::KeyComparator& compare, Allocator* arena,
-                                 const SliceTransform* prefixes, Logger* logger) override {
-    return new Memtable(pool_, hash_bytes_, compare, arena, prefixes, logger);
+  MemTableRep* CreateMemTableRep(const MemTableRep::KeyComparator&, Allocator* arena, const SliceTransform*,
+                                 Logger*) override {
+    return new Memtable(pool_, hash_bytes_, arena);
   }
 
  private:

@@ -1,10 +1,9 @@
 //! The memtables of an engine. They are implemented in `memtable.cc`, because RocksDB's C interface
 //! cannot replace a memtable.
 //!
-//! RocksDB's skip list still orders the entries. What differs is where they lie, because a search is
-//! bound by misses of the processor's caches:
+//! A search is bound by misses of the processor's caches, so these have few:
 //!
-//! - A large entry lies outside its node, so that the nodes are dense.
+//! - A B+ tree (`btree.h`) orders the entries, in place of a skip list. It knows only the bytewise order.
 //! - A hash index can lead a point read straight to a key's newest entry, or prove the key absent.
 //! - Memory comes in huge pages, and passes from a flushed memtable to the next without a page fault.
 //!

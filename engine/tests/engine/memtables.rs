@@ -1,6 +1,7 @@
 //! Memtables with entries of every size, several writers and old snapshots, compared with a map.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use crate::{Fixture, noise};
 type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 const KEYS: usize = 300;
-/// In a node, out of line, and too large for a block. Some lengths take two bytes that begin with 0x80.
+/// The last is too large for a block.
 const VALUE_BYTES: [usize; 7] = [0, 1, 128, 230, 256, 1_000, 140_000];
 
 /// Some are so long that their length takes two bytes.
@@ -66,6 +67,108 @@ fn every_snapshot_reads_what_concurrent_writers_had_written() {
             scope.spawn(move || write_and_compare(kv, writer));
         }
     });
+}
+
+/// Keys that the tree's nodes can hardly tell apart: prefixes of each other, with zeros at their end, and
+/// different only behind a long common part. Short ones recur, and get many versions.
+fn similar_keys(count: usize) -> Vec<Vec<u8>> {
+    let key = |random: &[u8]| {
+        let tail = random[2..][..usize::from(random[1]) % 13].iter();
+        let tail = tail.map(|byte| [0, 1, 0x80, 0xff][usize::from(byte >> 6)]);
+        std::iter::repeat_n(b'k', [1, 9, 150][usize::from(random[0]) % 3]).chain(tail).collect()
+    };
+    noise(count * 16).chunks(16).map(key).collect()
+}
+
+#[test]
+fn similar_keys_are_found_in_their_order() {
+    // The first has a hash index, and the second insert hints.
+    for cf in [Cf::Default, Cf::Meta] {
+        let (kv, keys, mut pairs) = (Fixture::in_memory().kv(), similar_keys(30_000), Pairs::new());
+        let (written, sought) = keys.split_at(25_000);
+        for (number, key) in written.iter().enumerate() {
+            let mut batch = KvBatch::new();
+            batch.put(cf, key, &number.to_be_bytes());
+            kv.write(&batch).expect("a write");
+            pairs.insert(key.clone(), number.to_be_bytes().to_vec());
+        }
+        let view = kv.snapshot();
+        let mut iter = view.iter(cf, b"", None);
+        for key in sought {
+            assert_eq!(view.get(cf, key).expect("a read").as_ref(), pairs.get(key));
+            iter.seek(key);
+            let found = iter.valid().expect("a seek").then(|| iter.key().to_vec());
+            assert_eq!(found.as_ref(), pairs.range(key.clone()..).next().map(|pair| pair.0));
+            iter.seek_for_prev(key);
+            let found = iter.valid().expect("a seek").then(|| iter.key().to_vec());
+            assert_eq!(found.as_ref(), pairs.range(..=key.clone()).next_back().map(|pair| pair.0));
+        }
+        iter.seek_to_first();
+        for (key, value) in &pairs {
+            assert!(iter.valid().expect("a step") && iter.key() == key && iter.value() == value);
+            iter.next();
+        }
+        assert!(!iter.valid().expect("a step"));
+    }
+}
+
+#[test]
+fn a_scan_misses_no_key_while_writers_split_the_nodes_around_it() {
+    const WRITERS: usize = 3;
+    const BATCHES: usize = 400;
+    const BATCH_KEYS: usize = 50;
+    let (kv, keys) = (&Fixture::in_memory().kv(), similar_keys(WRITERS * BATCHES * BATCH_KEYS));
+    let written = &AtomicUsize::new(0);
+    thread::scope(|scope| {
+        for (writer, keys) in keys.chunks(BATCHES * BATCH_KEYS).enumerate() {
+            scope.spawn(move || {
+                for (number, keys) in keys.chunks(BATCH_KEYS).enumerate() {
+                    let mut batch = KvBatch::new();
+                    for (at, key) in keys.iter().enumerate() {
+                        let unique = format!("/{writer}/{number}/{at}");
+                        batch.put(Cf::Value, &[key, unique.as_bytes()].concat(), b"");
+                    }
+                    kv.write(&batch).expect("a write");
+                    written.fetch_add(BATCH_KEYS, Ordering::Release);
+                }
+            });
+        }
+        loop {
+            let (at_least, view) = (written.load(Ordering::Acquire), kv.snapshot());
+            let (mut iter, mut found) = (view.iter(Cf::Value, b"", None), Vec::new());
+            iter.seek_to_first();
+            while iter.valid().expect("a step") {
+                found.push(iter.key().to_vec());
+                iter.next();
+            }
+            assert!(found.len() >= at_least && found.len().is_multiple_of(BATCH_KEYS));
+            assert!(found.is_sorted_by(|one, next| one < next));
+            iter.seek_to_last();
+            while iter.valid().expect("a step") {
+                assert_eq!(Some(iter.key()), found.pop().as_deref());
+                iter.prev();
+            }
+            assert!(found.is_empty());
+            if at_least == keys.len() {
+                break;
+            }
+        }
+    });
+}
+
+#[test]
+fn the_size_of_a_range_in_a_memtable_is_estimated_within_a_third() {
+    const PAIRS: u32 = 40_000;
+    let (kv, mut batch) = (Fixture::in_memory().kv(), KvBatch::new());
+    for number in 0..PAIRS {
+        batch.put(Cf::Default, &(number * 7_919 % PAIRS).to_be_bytes(), &[7; 200]);
+    }
+    kv.write(&batch).expect("a write");
+    for (start, end) in [(0, PAIRS), (500, 520), (100, 2_100), (15_000, 35_000)] {
+        let size = kv.approximate_size(&u32::to_be_bytes(start), Some(&end.to_be_bytes()));
+        let per_pair = size.expect("a size") / u64::from(end - start);
+        assert!((145..290).contains(&per_pair), "{per_pair} bytes for a pair of 215, from {start}");
+    }
 }
 
 #[test]

@@ -1,0 +1,356 @@
+// The order of a memtable's entries: a B+ tree with optimistic lock coupling, for any number of threads.
+//
+// A skip list misses the processor's cache at most steps. Here a node has, beside each entry's address, the
+// eight bytes of its key that follow the node's common prefix. So a search reads few entries.
+//
+// A writer locks the nodes that it changes. A reader takes no lock: it reads a node, and begins again if the
+// node's version has changed meanwhile. That is safe because nothing is ever removed or freed, and because a
+// slot is written before the count that covers it.
+
+#pragma once
+
+#include <algorithm>
+#include <atomic>
+#include <bit>
+#include <cstdint>
+#include <cstring>
+#include <new>
+#include <string_view>
+#include <thread>
+
+#include "memory/allocator.h"
+#include "rocksdb/memtablerep.h"
+
+namespace esker {
+
+// RocksDB's order with the bytewise comparator: by user key, and the latest version first.
+struct Key {
+  // An internal key ends in a sequence number and a type.
+  static constexpr size_t kTrailerBytes = 8;
+
+  explicit Key(ROCKSDB_NAMESPACE::Slice internal) : user(internal.data(), internal.size() - kTrailerBytes) {
+    std::memcpy(&sequence, user.data() + user.size(), kTrailerBytes);
+    sequence = (std::endian::native == std::endian::little ? sequence : __builtin_bswap64(sequence)) >> 8;
+  }
+
+  // An entry is `length, internal key, length, value`, with lengths as varints.
+  static Key Of(const char* entry) {
+    const auto length = static_cast<unsigned char>(*entry);
+    using namespace ROCKSDB_NAMESPACE;
+    return Key(length < 0x80 ? Slice(entry + 1, length) : GetLengthPrefixedSlice(entry));
+  }
+
+  int Compare(const Key& other) const {
+    const int order = user.compare(other.user);
+    return order != 0 ? order : (sequence < other.sequence) - (sequence > other.sequence);
+  }
+
+  // Of two keys with the same `prefix` bytes, the smaller never has the greater head.
+  uint64_t Head(size_t prefix) const {
+    uint64_t head = 0;
+    for (size_t at = prefix; at < prefix + sizeof head; ++at) {
+      head = head << 8 | (at < user.size() ? static_cast<unsigned char>(user[at]) : 0);
+    }
+    return head;
+  }
+
+  std::string_view user;
+  uint64_t sequence;
+};
+
+class BTree {
+  static constexpr size_t kSlots = 32;
+  static constexpr size_t kCacheLineBytes = 64;
+  static constexpr size_t kSampledChildren = 4;
+
+  // A field that is read while it may change. Its orderings keep every access between those of the version.
+  template <typename T>
+  class Shared {
+   public:
+    operator T() const { return value_.load(std::memory_order_acquire); }
+    void operator=(T value) { value_.store(value, std::memory_order_release); }
+    void operator=(const Shared& other) { *this = T{other}; }
+
+   private:
+    std::atomic<T> value_{};
+  };
+
+  struct Inner;
+
+  // It has the keys from `lower` up to `upper`. Each of these is the first entry of a leaf, or null for no bound.
+  struct Node {
+    explicit Node(bool is_leaf) : is_leaf(is_leaf) {}
+
+    Shared<Node*>* children() { return static_cast<Inner*>(this)->nodes; }
+
+    // The number of slots before `key`, and with `or_equal` also at it.
+    size_t Rank(const Key& key, bool or_equal) const {
+      const uint64_t head = key.Head(prefix);
+      size_t low = 0, high = 0;
+      for (size_t at = 0, end = count; at < end; ++at) {
+        const uint64_t other = heads[at];
+        low += other < head;
+        high += other <= head;
+      }
+      const auto is_before = [&](size_t at) { return Key::Of(entries[at]).Compare(key) < or_equal; };
+      // Among equal heads, a new version comes first and an appended key last.
+      if (low == high || !is_before(low)) return low;
+      if (++low == high || is_before(high - 1)) return high;
+      for (--high; low < high;) {
+        const size_t middle = (low + high) / 2;
+        is_before(middle) ? low = middle + 1 : high = middle;
+      }
+      return low;
+    }
+
+    // In an inner node, `child` has the keys from `entry` on.
+    void Insert(size_t rank, const char* entry, Node* child) {
+      const size_t end = count;
+      for (size_t at = end; at > rank; --at) {
+        heads[at] = heads[at - 1];
+        entries[at] = entries[at - 1];
+        if (child) children()[at + 1] = children()[at];
+      }
+      heads[rank] = Key::Of(entry).Head(prefix);
+      entries[rank] = entry;
+      if (child) children()[rank + 1] = child;
+      count = end + 1;
+    }
+
+    // Moves the upper half of a full node into an empty one, and returns the bound between them.
+    const char* SplitInto(Node& right) {
+      const char* const separator = entries[kSlots / 2];
+      const size_t first = kSlots / 2 + !is_leaf;
+      for (size_t at = first; at < kSlots; ++at) {
+        right.heads[at - first] = heads[at];
+        right.entries[at - first] = entries[at];
+      }
+      for (size_t at = first; !is_leaf && at <= kSlots; ++at) right.children()[at - first] = children()[at];
+      right.count = kSlots - first;
+      right.prefix = prefix;
+      right.Narrow(separator, upper);
+      count = kSlots / 2;
+      Narrow(lower, separator);
+      return separator;
+    }
+
+    void Narrow(const char* from, const char* to) {
+      lower = from;
+      upper = to;
+      if (!from || !to) return;
+      const std::string_view first = Key::Of(from).user, last = Key::Of(to).user;
+      const size_t common = std::mismatch(first.begin(), first.end(), last.begin(), last.end()).first - first.begin();
+      if (common == prefix) return;
+      prefix = common;
+      for (size_t at = 0; at < count; ++at) __builtin_prefetch(entries[at]);
+      for (size_t at = 0; at < count; ++at) heads[at] = Key::Of(entries[at]).Head(common);
+    }
+
+    // Odd while the node is locked.
+    std::atomic<uint64_t> version{0};
+    const bool is_leaf;
+    Shared<uint8_t> count;
+    // The bytes that the user keys of both bounds, and so all between them, have in common.
+    Shared<uint32_t> prefix;
+    Shared<const char*> lower, upper;
+    Shared<uint64_t> heads[kSlots];
+    Shared<const char*> entries[kSlots];
+  };
+
+  struct Inner : Node {
+    Inner() : Node(false) {}
+    Shared<Node*> nodes[kSlots + 1];
+  };
+
+  // A place in a node, as the node was at a version.
+  struct Position {
+    bool IsCurrent() const { return node->version.load(std::memory_order_acquire) == version; }
+
+    bool TryLock() const {
+      uint64_t expected = version;
+      return node->version.compare_exchange_strong(expected, version + 1, std::memory_order_acq_rel);
+    }
+
+    void Unlock() const { node->version.store(version + 2, std::memory_order_release); }
+
+    Node* node = nullptr;
+    uint64_t version = 0;
+    size_t rank = 0;
+  };
+
+  struct Path {
+    Position parent, last;
+  };
+
+ public:
+  explicit BTree(ROCKSDB_NAMESPACE::Allocator& allocator) : allocator_(allocator) { root_ = NewNode(true); }
+
+  // Returns false, and adds nothing, if an entry has the same key. A `hint` is null at first, and then
+  // remembers the leaf of the last insert, which is tried first.
+  bool Insert(const char* entry, void** hint = nullptr) {
+    const Key key = Key::Of(entry);
+    Position at = hint && *hint ? PlaceIn(*static_cast<Node*>(*hint), key) : Position{};
+    while (!at.node || !at.TryLock()) {
+      const Path path = Descend([&](const Node& node) { return node.Rank(key, true); }, true);
+      const bool is_full = path.last.node->count == kSlots;
+      if (is_full) Split(path);
+      at = is_full ? Position{} : path.last;
+    }
+    Node& leaf = *at.node;
+    const bool is_new = at.rank == 0 || leaf.heads[at.rank - 1] != key.Head(leaf.prefix) ||
+                        Key::Of(leaf.entries[at.rank - 1]).Compare(key) != 0;
+    if (is_new) leaf.Insert(at.rank, entry, nullptr);
+    at.Unlock();
+    if (hint) *hint = &leaf;
+    return is_new;
+  }
+
+  // About the number of entries from `from` up to `to`.
+  uint64_t Count(const Key& from, const Key& to) const {
+    return from.Compare(to) < 0 ? CountIn(*static_cast<Node*>(root_), &from, &to) : 0;
+  }
+
+  // It sees at least the entries that were inserted before each of its moves.
+  class Cursor {
+   public:
+    explicit Cursor(const BTree& tree) : tree_(tree) {}
+
+    // Null beyond either end.
+    const char* entry() const { return entry_; }
+
+    void Seek(const Key& key) {
+      FindForward([&](const Node& node) { return node.Rank(key, false); });
+    }
+    void SeekForPrev(const Key& key) {
+      FindBackward([&](const Node& node) { return node.Rank(key, true); });
+    }
+    void SeekToFirst() {
+      FindForward([](const Node&) { return size_t{0}; });
+    }
+    void SeekToLast() {
+      FindBackward([](const Node& node) { return size_t{node.count}; });
+    }
+
+    void Next() {
+      if (MoveTo(at_.rank + 1)) return Prefetch(at_.rank + kPrefetchSlots);
+      FindForward([key = Key::Of(entry_)](const Node& node) { return node.Rank(key, true); });
+    }
+
+    void Prev() {
+      if (at_.rank > 0 && MoveTo(at_.rank - 1)) return;
+      FindBackward([key = Key::Of(entry_)](const Node& node) { return node.Rank(key, false); });
+    }
+
+   private:
+    static constexpr size_t kPrefetchSlots = 2;
+
+    // The entry behind a leaf's last is its upper bound.
+    bool MoveTo(size_t rank) {
+      const Node& leaf = *at_.node;
+      const size_t count = leaf.count;
+      if (rank > count) return false;
+      const char* const found = rank < count ? leaf.entries[rank] : leaf.upper;
+      if (!at_.IsCurrent()) return false;
+      entry_ = found;
+      at_.rank = rank;
+      return true;
+    }
+
+    void Prefetch(size_t rank) const {
+      if (rank < kSlots) __builtin_prefetch(at_.node->entries[rank]);
+    }
+
+    template <typename Rank>
+    void FindForward(Rank rank) {
+      do at_ = tree_.Descend(rank, false).last;
+      while (!MoveTo(at_.rank));
+    }
+
+    // A leaf has its lower bound, so only the first leaf can have no entry before the rank.
+    template <typename Rank>
+    void FindBackward(Rank rank) {
+      entry_ = nullptr;
+      do at_ = tree_.Descend(rank, false).last;
+      while (!(at_.rank > 0 ? MoveTo(at_.rank - 1) : at_.IsCurrent()));
+    }
+
+    const BTree& tree_;
+    Position at_;
+    const char* entry_ = nullptr;
+  };
+
+ private:
+  Node* NewNode(bool is_leaf) {
+    void* const place = allocator_.AllocateAligned(is_leaf ? sizeof(Node) : sizeof(Inner));
+    return is_leaf ? new (place) Node(true) : new (place) Inner;
+  }
+
+  // It has no node unless the leaf can take the key.
+  static Position PlaceIn(Node& leaf, const Key& key) {
+    const uint64_t version = leaf.version.load(std::memory_order_acquire);
+    const char *const lower = leaf.lower, *const upper = leaf.upper;
+    const bool fits = version % 2 == 0 && leaf.count < kSlots && (!lower || Key::Of(lower).Compare(key) <= 0) &&
+                      (!upper || key.Compare(Key::Of(upper)) < 0);
+    return fits ? Position{&leaf, version, leaf.Rank(key, true)} : Position{};
+  }
+
+  // Follows `rank` to a leaf, or with `stops_at_full` to a full node before it. The caller checks the version
+  // of that node.
+  template <typename Rank>
+  Path Descend(Rank rank, bool stops_at_full) const {
+    Position parent;
+    for (Node* node = root_;;) {
+      const uint64_t version = node->version.load(std::memory_order_acquire);
+      if (version % 2 == 1) {
+        std::this_thread::yield();
+      } else if (parent.node ? !parent.IsCurrent() : node != root_) {
+        parent = {};
+        node = root_;
+      } else {
+        const Position at{node, version, rank(*node)};
+        if (node->is_leaf || (stops_at_full && node->count == kSlots)) return {parent, at};
+        parent = at;
+        node = node->children()[at.rank];
+        for (size_t line = 0; line < sizeof(Node); line += kCacheLineBytes) {
+          __builtin_prefetch(reinterpret_cast<const char*>(node) + line);
+        }
+      }
+    }
+  }
+
+  // Splits a full node, unless it or its parent has changed.
+  void Split(const Path& path) {
+    const auto& [parent, full] = path;
+    // Before the locks, because fresh memory may take long. A lost race wastes it.
+    Node* const right = NewNode(full.node->is_leaf);
+    Node* const above = parent.node ? parent.node : NewNode(false);
+    if (parent.node && !parent.TryLock()) return;
+    if (full.TryLock()) {
+      if (!parent.node) above->children()[0] = full.node;
+      above->Insert(parent.rank, full.node->SplitInto(*right), right);
+      if (!parent.node) root_ = above;
+      full.Unlock();
+    }
+    if (parent.node) parent.Unlock();
+  }
+
+  // A bound is null if it lies outside the node. Of the children between the outer two, it counts a sample.
+  static uint64_t CountIn(Node& node, const Key* from, const Key* to) {
+    const size_t first = from ? node.Rank(*from, false) : 0;
+    const size_t last = std::max(first, to ? node.Rank(*to, false) : size_t{node.count});
+    if (node.is_leaf) return last - first;
+    const auto count = [&](size_t at) {
+      return CountIn(*static_cast<Node*>(node.children()[at]), at == first ? from : nullptr, at == last ? to : nullptr);
+    };
+    if (first == last) return count(first);
+    const size_t between = last - first - 1, samples = std::min(between, kSampledChildren);
+    uint64_t sampled = 0;
+    for (size_t at = 0; at < samples; ++at) sampled += count(first + 1 + at * between / samples);
+    return count(first) + count(last) + (samples == 0 ? 0 : sampled * between / samples);
+  }
+
+  ROCKSDB_NAMESPACE::Allocator& allocator_;
+  Shared<Node*> root_;
+};
+
+}  // namespace esker
