@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::calls::{self, Call, Stamp};
@@ -125,12 +126,23 @@ async fn send(shared: Arc<Shared>, mut batch: Vec<Waiting>, are_puts: bool) {
     let Some((channel, deposed)) = leader else {
         return batch.into_iter().for_each(|it| _ = it.reply.send(Err(Error::LeaderChanged)));
     };
+    let request = BatchRequest { member: shared.member.me().0, are_puts, calls: Vec::new() };
+    call_leader(channel, deposed, request, batch).await;
+}
+
+/// Sends the calls of `batch` in `request`, and passes each reply to its caller.
+async fn call_leader(
+    channel: Channel,
+    deposed: impl Future<Output = ()>,
+    request: BatchRequest,
+    batch: Vec<Waiting>,
+) {
     let wanted = batch.into_iter().filter(|it| !it.reply.is_closed());
     let (calls, mut callers): (Vec<_>, Vec<_>) = wanted.map(|it| (it.call, it.reply)).unzip();
     let mut client = ForwardClient::new(channel);
     let sent = tokio::select! {
         biased;
-        sent = client.batch(BatchRequest { member: shared.member.me().0, are_puts, calls }) => sent,
+        sent = client.batch(BatchRequest { calls, ..request }) => sent,
         () = deposed => return,
         () = abandoned(callers.iter_mut().collect()) => return,
     };
@@ -191,4 +203,32 @@ async fn serve_one(
     }
     call.check(&rights)?;
     calls::unary(&Caller { sequencer: Arc::clone(&leading.sequencer), rights }, &call, stamp).await
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_batch_for_a_frozen_leader_ends_with_its_last_caller() {
+        let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}", frozen.local_addr().unwrap());
+        let channel = Channel::from_shared(address).unwrap().connect_lazy();
+        let (batch, mut callers): (Vec<_>, Vec<_>) = (0..2)
+            .map(|_| oneshot::channel())
+            .map(|(reply, caller)| (Waiting { call: Default::default(), reply }, caller))
+            .unzip();
+        let sent = call_leader(channel, std::future::pending(), BatchRequest::default(), batch);
+        let mut sent = std::pin::pin!(sent);
+        let _connection = tokio::select! {
+            () = &mut sent => panic!("its callers wait"),
+            connection = frozen.accept() => connection.unwrap(),
+        };
+        callers.pop();
+        assert!(futures_util::FutureExt::now_or_never(&mut sent).is_none(), "one caller waits");
+        callers.pop();
+        assert!(futures_util::FutureExt::now_or_never(&mut sent).is_some());
+    }
 }
