@@ -123,6 +123,12 @@ impl Sequencer {
         let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Closed).await;
     }
 
+    /// Waits until the keyspace has a head. `false` if the sequencer has closed.
+    pub async fn claimed(&self) -> bool {
+        let _ = self.phase.subscribe().wait_for(|phase| *phase != Phase::Unclaimed).await;
+        !self.is_closed()
+    }
+
     /// Confirms what has been read from memory before this call.
     async fn confirm(&self) -> Result<()> {
         let leads = self.term.is_current() || self.term.confirm().await;

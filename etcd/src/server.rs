@@ -25,7 +25,7 @@ use axum::response::Response;
 use axum::routing::post;
 use bytes::Bytes;
 use esker_client::TxnClient;
-use esker_model::MemberId;
+use esker_model::{MemberId, StoreId};
 use esker_placement::{PlacementServer, ReplicatedState};
 use esker_rpc::channel::Dialer;
 use esker_rpc::quota::Permit;
@@ -164,8 +164,13 @@ impl EtcdServer {
     }
 
     /// The background task, which runs the sequencer with `client` while this member leads. It never completes.
-    pub fn run(&self, client: TxnClient) -> impl Future<Output = ()> + Send + use<> {
-        term::run(Arc::clone(&self.0), client)
+    /// `store` is the one in this member's process.
+    pub fn run(
+        &self,
+        client: TxnClient,
+        store: Option<StoreId>,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        term::run(Arc::clone(&self.0), client, store)
     }
 }
 

@@ -26,7 +26,7 @@ use crate::operator::{
 use crate::schedule::merges::MergeError;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::slow::Suspicions;
-use crate::schedule::{ScheduleConfig, View, merges, replicas, rule_placement};
+use crate::schedule::{ScheduleConfig, View, affinity, merges, replicas, rule_placement};
 
 pub use availability::Availability;
 pub use faults::{Leaderless, MapFaults};
@@ -322,6 +322,9 @@ impl Cluster {
         let mut commands: Vec<_> =
             regions.into_iter().filter_map(|id| self.check_region(id, now, &mut *fresh)).collect();
         if !self.is_paused(Scheduler::Place, now) {
+            if let Some(proposed) = affinity::transfer(&self.view(now)) {
+                commands.extend(self.start(proposed, now));
+            }
             let may_move = self.operators.may_schedule(OperatorKind::Place);
             let mut fresh = || if may_move { fresh() } else { None };
             for proposed in rule_placement::improve(&self.view(now), &part, &mut fresh) {

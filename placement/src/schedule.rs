@@ -2,7 +2,7 @@
 //!
 //! - [`replicas`] brings every region to the healthy replicas that it is to have.
 //! - [`rule_placement`] moves replicas and leaders to where they lie better, and has regions split where a rule begins
-//!   or ends.
+//!   or ends. [`affinity`] keeps one leader beside its writer.
 //! - [`leaders`], [`regions`] and [`hot`] balance: leaders, data, and what is read and written.
 //! - [`evict`] moves the leaders away from stores that are not to lead, and [`slow`] finds those that are
 //!   slow.
@@ -29,6 +29,7 @@
 //! Users pause the schedulers that are in the [`registry`], and change the [`settings`]. What they have
 //! decided is in [`tuning`].
 
+pub mod affinity;
 pub mod drain;
 pub mod evict;
 pub mod fit;
@@ -52,6 +53,7 @@ use esker_model::{
     KeyRange, Peer, PeerId, RegionId, RegionReport, ReplicaCounts, ReplicaKind, Role, StoreId, Time,
 };
 
+use self::affinity::LeaderAffinity;
 use self::tuning::Tuning;
 use crate::backup::MergeHolds;
 use crate::map::{Liveness, RegionMap, Store, StoreConfig, StoreHealth, StoreMap, StoreState};
@@ -120,6 +122,8 @@ pub struct ScheduleConfig {
     pub tuning: Tuning,
     /// The ranges in which restores keep small regions from being merged.
     pub merge_holds: MergeHolds,
+    /// The region that is to be led on a certain store.
+    pub leader_affinity: Option<LeaderAffinity>,
 }
 
 impl Default for ScheduleConfig {
@@ -153,6 +157,7 @@ impl Default for ScheduleConfig {
             low_space_permille: 950,
             tuning: Tuning::default(),
             merge_holds: MergeHolds::default(),
+            leader_affinity: None,
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use esker_client::TxnClient;
+use esker_model::StoreId;
 use esker_placement::{PlacementServer, ReplicatedState};
 use esker_rpc::channel::Dialer;
 use esker_rpc::server::InlineService;
@@ -35,8 +36,8 @@ impl Etcd {
     }
 
     /// Starts the sequencer's task.
-    pub fn start(self, client: TxnClient) -> Option<JoinHandle<()>> {
-        Some(super::critical_task::spawn("the etcd sequencer", self.0.run(client)))
+    pub fn start(self, client: TxnClient, store: Option<StoreId>) -> Option<JoinHandle<()>> {
+        Some(super::critical_task::spawn("the etcd sequencer", self.0.run(client, store)))
     }
 }
 
@@ -60,7 +61,7 @@ impl Etcd {
         None
     }
 
-    pub fn start(self, _: TxnClient) -> Option<JoinHandle<()>> {
+    pub fn start(self, _: TxnClient, _: Option<StoreId>) -> Option<JoinHandle<()>> {
         None
     }
 }

@@ -280,7 +280,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     }
     if let Some(etcd) = starting.etcd.take() {
         let client = node.txn_client().await?;
-        node.tasks.extend(etcd.start(client));
+        node.tasks.extend(etcd.start(client, node.store_id));
     }
     Ok(node)
 }

@@ -275,10 +275,11 @@ func startCluster(t testing.TB, options clusterOptions) *cluster {
 }
 
 type region struct {
-	ID    int
-	Start string `json:"start_key"`
-	End   string `json:"end_key"`
-	Peers []struct{ Role string }
+	ID     int
+	Start  string `json:"start_key"`
+	End    string `json:"end_key"`
+	Peers  []struct{ Role string }
+	Leader struct{ Store int }
 }
 
 // regionCommand runs `esker region`, and returns its JSON.

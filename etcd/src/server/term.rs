@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_client::TxnClient;
-use esker_model::{ClusterVersion, KeyRange};
+use esker_model::{ClusterVersion, KeyRange, StoreId, memcomparable};
 use esker_placement::leader::LeaderState;
+use esker_placement::schedule::affinity::LeaderAffinity;
 use esker_rpc::repeat::Repeated;
 use tokio::time::sleep;
 use tonic::async_trait;
@@ -14,7 +15,7 @@ use super::{Leading, Shared, placement_pairs};
 use crate::error::{Error, Result};
 use crate::layout;
 use crate::proto::mvccpb::KeyValue;
-use crate::sequencer::{self, Term};
+use crate::sequencer::{self, Sequencer, Term};
 
 /// How soon a leader checks again for something that is not announced.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -108,19 +109,24 @@ async fn was_used(leader: &LeaderState) {
     }
 }
 
-pub async fn run(shared: Arc<Shared>, client: TxnClient) {
+pub async fn run(shared: Arc<Shared>, client: TxnClient, store: Option<StoreId>) {
     let client = Arc::new(client);
     loop {
         shared.placement.serving().await;
         match shared.placement.leader_state() {
-            Some(leader) => lead(&shared, &leader, &client).await,
+            Some(leader) => lead(&shared, &leader, &client, store).await,
             None => sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// Returns when the term has ended.
-async fn lead(shared: &Shared, leader: &Arc<LeaderState>, client: &Arc<TxnClient>) {
+async fn lead(
+    shared: &Shared,
+    leader: &Arc<LeaderState>,
+    client: &Arc<TxnClient>,
+    store: Option<StoreId>,
+) {
     let mut failures = Repeated::new();
     loop {
         let starting = async {
@@ -144,8 +150,9 @@ async fn lead(shared: &Shared, leader: &Arc<LeaderState>, client: &Arc<TxnClient
         let result = match started {
             Ok((sequencer, task)) => {
                 let (cluster_id, term) = (leader.cluster_id, leader.term);
+                let affinity = set_affinity(Arc::clone(&sequencer), leader, store);
                 let _leading = Published::new(shared, Leading { sequencer, cluster_id, term });
-                task.run().await
+                tokio::join!(task.run(), affinity).0
             }
             Err(error) => Err(error),
         };
@@ -159,6 +166,16 @@ async fn lead(shared: &Shared, leader: &Arc<LeaderState>, client: &Arc<TxnClient
             }
         }
         sleep(RESTART_DELAY).await;
+    }
+}
+
+/// Has the head's region led on this node, once the keyspace is in use. A commit then needs no call to another node
+/// besides replication.
+async fn set_affinity(sequencer: Arc<Sequencer>, leader: &LeaderState, store: Option<StoreId>) {
+    if sequencer.claimed().await {
+        let affinity =
+            |store| LeaderAffinity::new(memcomparable::encode(&layout::head_row()), store);
+        leader.cluster.write().config.leader_affinity = store.map(affinity);
     }
 }
 

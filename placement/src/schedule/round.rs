@@ -11,7 +11,7 @@ use esker_model::{
 };
 
 use super::shares::{Amounts, Goal, Measure, Shares, of_leader, of_replica, together};
-use super::{View, moves, replicas, rule_placement, transferee_on};
+use super::{View, affinity, moves, replicas, rule_placement, transferee_on};
 use crate::map::{Flows, StoreLoad};
 use crate::operator::{Operator, OperatorKind, Status, Step};
 
@@ -248,6 +248,7 @@ impl<'a> Round<'a> {
             && !report.region.peers.iter().any(is_lost)
             && leader.is_some_and(|leader| self.shares.may_send(leader))
             && !self.is_chosen(report.region.id)
+            && affinity::store_of(self.view, report) != Some(store)
     }
 
     /// Whether a user has changed the region's replicas lately, or it was merged.

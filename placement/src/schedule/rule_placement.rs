@@ -11,7 +11,7 @@ use std::sync::Arc;
 use esker_model::{Action, Peer, PeerId, PeerLocation, RegionReport, SchedulingCommand, StoreId};
 
 use super::fit::Fit;
-use super::{View, replicas, transferee_on};
+use super::{View, affinity, replicas, transferee_on};
 use crate::map::{Store, StoreHealth};
 use crate::operator::{Operator, OperatorKind, Step};
 use crate::rules::labels;
@@ -86,11 +86,14 @@ fn lead_where_wanted(view: &View<'_>, report: &RegionReport) -> Option<Operator>
     Some(Operator::plan(report, OperatorKind::Leader, reason, steps, view.now))
 }
 
-/// Whether a region's leader is where its rule wants it, and would not be so on another store. A store that leads badly
-/// is left all the same.
+/// Whether a region's leader is where its rule or its affinity wants it, and would not be so on another store. A store
+/// that leads badly is left all the same.
 pub(super) fn keeps_leader(view: &View<'_>, report: &RegionReport, to: StoreId) -> bool {
-    let Some(rule) = view.config.rules.of(&report.region.range) else { return false };
     let here = report.leader.store;
+    if affinity::store_of(view, report) == Some(here) {
+        return true;
+    }
+    let Some(rule) = view.config.rules.of(&report.region.range) else { return false };
     let is_wanted = |store: &Store| labels::are_met(&rule.leaders, &store.labels);
     let is_wanted = |store| view.stores.get(store).is_some_and(is_wanted);
     !view.should_shed_leaders(here) && is_wanted(here) && !is_wanted(to)
