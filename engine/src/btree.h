@@ -1,11 +1,11 @@
 // The order of a memtable's entries: a B+ tree with optimistic lock coupling, for any number of threads.
 //
 // A skip list misses the processor's cache at most steps. Here a node has, beside each entry's address, the
-// eight bytes of its key that follow the node's common prefix. So a search reads few entries.
+// eight bytes of its key that follow the node's common prefix: the key's head. So a search reads few entries.
 //
-// A writer locks the nodes that it changes. A reader takes no lock: it reads a node, and begins again if the
-// node's version has changed meanwhile. That is safe because nothing is ever removed or freed, and because a
-// slot is written before the count that covers it.
+// A writer locks the nodes that it changes. A reader takes no lock, but waits while a node is locked. It retries
+// if the node's version has changed during its read. That is safe because nothing is ever removed or freed, and
+// because a slot is written before the count that covers it.
 
 #pragma once
 
