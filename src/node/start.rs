@@ -646,7 +646,7 @@ async fn open_store(
     let store = OpenStore::open(store_options, &data, engines, &node.ingress)?;
     node.tasks.push(critical_task::spawn("following the cluster version", versions.run()));
     let handle = store.handle().clone();
-    let link = Arc::new(ClusterLink::new(placement.clone()));
+    let link = Arc::new(ClusterLink::new(placement.with_local_oracles(node.local_oracle())));
     let limits = builder.config.reads();
     let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits)
         .with_volatile_locks(builder.has_volatile_locks);

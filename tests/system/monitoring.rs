@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker::{Cluster, ClusterOptions, Node};
+use esker::{Cluster, ClusterOptions, Node, TxnOptions};
 use esker_rpc::proto::kvrpcpb::{Context, RawGetRequest};
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -101,6 +101,28 @@ async fn embedded_batched_and_unary_requests_count_at_their_own_node_only() {
     }
     assert!(sum(&text, "esker_log_write_duration_seconds_count") >= Some(20.0));
     tokio::join!(idle.stop(), busy.stop());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_wait_beside_the_placement_leader_sends_no_request() {
+    const COMMITS: u32 = 100;
+    let folder = tempfile::tempdir().expect("a folder");
+    let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
+    let client = node.txn_client().await.expect("a client");
+    for number in 0..COMMITS {
+        // The store has not seen such a commit's start timestamp, so it must ask for a later one.
+        let options = TxnOptions { causal: true, ..TxnOptions::default() };
+        let mut transaction = client.begin(options).await.expect("a timestamp");
+        transaction.put(format!("k{number}"), "v").await.expect("a write");
+        transaction.commit().await.expect("a commit");
+    }
+    let text = node.metrics().await;
+    let drawn = sum(&text, "esker_placement_requests_total{method=\"Tso\"}");
+    assert!(drawn >= Some(f64::from(2 * COMMITS)), "{drawn:?}");
+    // Only requests over the network are timed. The node's background work makes a few.
+    let sent = sum(&text, "esker_placement_request_duration_seconds_count{method=\"Tso\"}");
+    assert!(sent.expect("it exists") < f64::from(COMMITS / 2), "{sent:?}");
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -267,7 +267,14 @@ impl Task {
                 let _ = reply.send(result);
             }
         }
-        if has_writes { sequencer.prepare().await.map(Some) } else { Ok(None) }
+        if !has_writes {
+            return Ok(None);
+        }
+        // The responses and events wait for this thread, and no command waits for the next transaction.
+        if self.queue.is_empty() && self.waiting.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        sequencer.prepare().await.map(Some)
     }
 }
 
