@@ -40,7 +40,7 @@ esker=$(scripts/cargo-target-dir.sh)/release/esker
 measure benches/tls.py "$esker" --seconds 10 --rounds 8
 measure python3 benches/import_export.py "$esker" --mib 128
 measure tests/backup/run.sh "$esker" speed
-measure tests/etcd/run.sh "$esker" -speed 10s
+measure tests/etcd/run.sh "$esker" -speed 3s
 measure tests/clients/suite "$esker" --compare-ycsb 10000
 for scaled in processes:10 idle:17 memory:20 gc_space:60; do
     measure env "ESKER_TEST_SCALE=${scaled#*:}" \

@@ -79,9 +79,11 @@ func throughput(t *testing.T, c *cluster, request func(context.Context, *clientv
 // from the put's response, as etcd's own benchmark does, and the second from when the put was due.
 // There are 200 puts a second, and ten of the 1,000 watchers want each.
 func watchLatency(t *testing.T, c *cluster) []float64 {
-	ctx, cancel := context.WithTimeout(t.Context(), *speedTime+maxWait)
+	// A 99th percentile needs more samples than a rate does.
+	duration := 3 * *speedTime
+	ctx, cancel := context.WithTimeout(t.Context(), duration+maxWait)
 	defer cancel()
-	rounds := max(1, int(*speedTime/watchedPutGap/watchedKeys))
+	rounds := max(1, int(duration/watchedPutGap/watchedKeys))
 	key := func(i int) string { return fmt.Sprint("watched/", i%watchedKeys) }
 	type arrival struct {
 		put int
@@ -128,13 +130,17 @@ func watchLatency(t *testing.T, c *cluster) []float64 {
 	return []float64{p99(responded), p99(due)}
 }
 
-// splitKeyspace splits etcd's keyspace if it is one region, as its size soon would.
-func splitKeyspace(t *testing.T, c *cluster) {
+func keyspaceRegions(t *testing.T, c *cluster) []region {
 	regions := slices.DeleteFunc(try(c.regions()).of(t), func(region region) bool {
 		return !strings.HasPrefix(region.Start, keyspacePrefix)
 	})
 	equal(t, "the keyspace has a region", len(regions) > 0, true)
-	if len(regions) == 1 {
+	return regions
+}
+
+// splitKeyspace splits etcd's keyspace if it is one region, as its size soon would.
+func splitKeyspace(t *testing.T, c *cluster) {
+	if regions := keyspaceRegions(t, c); len(regions) == 1 {
 		try(c.regionCommand("split", fmt.Sprint(regions[0].ID))).of(t)
 	}
 }
@@ -162,32 +168,42 @@ func TestMeasureSpeed(t *testing.T) {
 	get := func(ctx context.Context, client *clientv3.Client, key string) error {
 		return try(client.Get(ctx, key)).err
 	}
-	fmt.Printf("%-34s %10s %10s %6s\n", "", *target, etcd, "ratio")
+	rate := func(request func(context.Context, *clientv3.Client, string) error) func(*testing.T, *cluster) []float64 {
+		return func(t *testing.T, c *cluster) []float64 { return []float64{throughput(t, c, request)} }
+	}
+	putFigures := []string{"puts/s, 64 clients"}
+	watchFigures := []string{"watch p99 in ms, from the response", "watch p99 in ms, with the put"}
+	fmt.Printf("%-34s %7s %10s %10s %6s\n", "", "regions", *target, etcd, "ratio")
+	// Puts come after the other loads, because their history splits the keyspace in the end.
 	for _, load := range []struct {
 		name    string
+		isSplit bool
 		figures []string
 		measure func(*testing.T, *cluster) []float64
 	}{
-		{"puts", []string{"puts/s, 64 clients"}, func(t *testing.T, c *cluster) []float64 { return []float64{throughput(t, c, put)} }},
-		{"gets", []string{"linearizable gets/s, 64 clients"}, func(t *testing.T, c *cluster) []float64 { return []float64{throughput(t, c, get)} }},
-		{"watch", []string{"watch p99 in ms, from the response", "watch p99 in ms, with the put"}, watchLatency},
-		{"split", []string{"puts/s, in several regions"}, func(t *testing.T, c *cluster) []float64 {
-			if c == clusters[0] && *target == esker {
-				splitKeyspace(t, c)
-			}
-			return []float64{throughput(t, c, put)}
-		}},
+		{"gets", false, []string{"linearizable gets/s, 64 clients"}, rate(get)},
+		{"watch", false, watchFigures, watchLatency},
+		{"puts", false, putFigures, rate(put)},
+		{"split-puts", true, putFigures, rate(put)},
+		{"split-watch", true, watchFigures, watchLatency},
 	} {
 		t.Run(load.name, func(t *testing.T) {
+			if load.isSplit && *target == esker {
+				splitKeyspace(t, clusters[0])
+			}
 			results := make([][2][]float64, len(load.figures))
 			for turn := range 2 * speedRounds {
 				for i, result := range load.measure(t, clusters[turn%2]) {
 					results[i][turn%2] = append(results[i][turn%2], result)
 				}
 			}
+			regions := 1
+			if *target == esker {
+				regions = len(keyspaceRegions(t, clusters[0]))
+			}
 			for i, figure := range load.figures {
 				median := func(side int) float64 { return slices.Sorted(slices.Values(results[i][side]))[speedRounds/2] }
-				fmt.Printf("%-34s %10.1f %10.1f %6.2f   rounds: %.1f\n", figure, median(0), median(1), median(0)/median(1), results[i])
+				fmt.Printf("%-34s %7d %10.1f %10.1f %6.2f   rounds: %.1f\n", figure, regions, median(0), median(1), median(0)/median(1), results[i])
 			}
 		})
 	}
