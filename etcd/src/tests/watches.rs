@@ -158,3 +158,21 @@ async fn a_large_revision_is_divided_only_for_a_watch_that_asks_for_fragments() 
         [(0, 5, false), (1, 1, true), (1, 1, true), (1, 1, true), (1, 1, true), (1, 1, false)]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_revision_above_the_quota_is_delivered_beside_a_slow_consumer() {
+    let quotas = Quotas { events: esker_rpc::quota::Quota::new(1 << 20), ..Quotas::new(0) };
+    let leader = Leader::start_with(&Memory::new(), TestTerm::default(), quotas).await;
+    for key in 0..3 {
+        leader.write(put(&format!("{key}"), &"x".repeat(1 << 20), 0)).await;
+    }
+    let (mut slow, mut stream) = (leader.stream(), leader.stream());
+    slow.create("slow", "", 0).await;
+    slow.create("slow", "", 0).await;
+    stream.create("0", "9", 0).await;
+    leader.write(put("slow", &"x".repeat(100_000), 0)).await;
+    slow.watches.next().await.unwrap();
+    assert!(leader.sequencer.quotas.events.used() > 0, "the second watch has not had its turn");
+    let deleted = leader.write(delete("0", "9")).await;
+    assert_eq!(revisions(&stream.drain().await), [deleted; 3]);
+}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_rpc::quota::Permit;
+use esker_rpc::quota::{Permit, Quota};
 use prost::Message as _;
 
 use super::{Watch, Watches, response};
@@ -119,6 +119,14 @@ enum Attempt {
     NoMemory,
 }
 
+/// The memory of a delivery. A revision may exceed the quota, and other streams may never leave that unused. So
+/// any size is admitted while they hold less than half.
+fn acquire(quota: &Arc<Quota>, bytes: usize) -> Option<Permit> {
+    let permit = quota.force_acquire(bytes);
+    let (used, limit) = (quota.used(), quota.limit());
+    (bytes <= SMALL_MESSAGE_BYTES || used <= limit || used - bytes < limit / 2).then_some(permit)
+}
+
 impl Watches {
     /// Reads on for the live watches or for those that are behind. Returns whether there was anything to do.
     pub(super) async fn advance(&mut self) -> Result<bool> {
@@ -169,10 +177,7 @@ impl Watches {
         let max_bytes = if quota.used() < quota.limit() / 4 { DELIVERY_BYTES } else { 0 };
         let select = |last: i64| Selection { max_bytes, bytes: 0, passed: 0, revision: 0, last };
         let is_wanted = |key: &Bytes| index.containing(key).next().is_some();
-        let acquire = |bytes: usize| match bytes {
-            ..=SMALL_MESSAGE_BYTES => Some(quota.force_acquire(bytes)),
-            _ => quota.try_acquire(bytes),
-        };
+        let acquire = |bytes: usize| acquire(quota, bytes);
         {
             let state = sequencer.state.lock();
             // A compaction does not overtake live watches while their changes are in memory.
