@@ -31,7 +31,6 @@ mod session;
 
 use bytes::Bytes;
 use esker_client::{ClientError, ErrorKind, PlacementClient};
-use tokio::runtime::Handle;
 
 use self::client::{Client, failure};
 pub use self::session::Session;
@@ -140,9 +139,9 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        if let Some(runtime) = Handle::try_current().ok().filter(|_| !self.is_released) {
+        if !self.is_released {
             let (session, key) = (self.session.clone(), self.key.clone());
-            runtime.spawn(async move { session.release(&key).await });
+            self.session.runtime().spawn(async move { session.release(&key).await });
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use esker_client::{ClientError, ErrorKind, PlacementClient};
 use futures_util::stream;
+use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Response, Status};
@@ -29,6 +30,7 @@ struct Inner {
     /// `None` once the session has expired.
     deadline: watch::Sender<Option<Instant>>,
     names: AtomicU64,
+    runtime: Handle,
     /// Its drop ends the task.
     _owner: oneshot::Sender<()>,
 }
@@ -59,6 +61,7 @@ impl Session {
             lease,
             deadline,
             names: AtomicU64::new(0),
+            runtime: Handle::current(),
             _owner: owner,
         })))
     }
@@ -86,6 +89,11 @@ impl Session {
 
     pub(super) fn client(&self) -> &Client {
         &self.0.client
+    }
+
+    /// The runtime that renews the lease. Locks may be dropped outside of it.
+    pub(super) fn runtime(&self) -> &Handle {
+        &self.0.runtime
     }
 
     /// The last part of a key that no other candidate has.

@@ -25,10 +25,10 @@ async fn a_lock_has_one_holder_at_a_time_and_its_tokens_rise() {
     try_join_all((0..10).map(hold)).await.unwrap();
     assert!(tokens.lock().is_sorted_by(|a, b| a < b));
 
-    // A call that is dropped leaves the queue, and so does a lock.
+    // A call that is dropped leaves the queue, and so does a lock, also outside of the runtime.
     let held = session.try_lock("name").await.unwrap().expect("it is free");
     assert!(tokio::time::timeout(Duration::from_millis(50), session.lock("name")).await.is_err());
-    drop(held);
+    std::thread::spawn(move || drop(held)).join().unwrap();
     let lock =
         tokio::time::timeout(TTL / 2, session.lock("name")).await.expect("it is free").unwrap();
 
