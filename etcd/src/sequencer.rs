@@ -11,6 +11,7 @@
 //!   and the next one starts from what the stores have.
 
 mod reclaim;
+mod renewals;
 mod run;
 
 use std::collections::HashMap;
@@ -23,6 +24,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tonic::async_trait;
 
+use self::renewals::Renewals;
 pub use self::run::start;
 use crate::error::{Error, Result};
 use crate::eval::batch::{Batch, Command, Outcome};
@@ -40,6 +42,7 @@ use crate::proto::mvccpb::KeyValue;
 use crate::quotas::{Budget, Quotas};
 use crate::span::Span;
 use crate::state::State;
+use crate::state::leases::Lease;
 use crate::storage::{Scan, Storage};
 use crate::view::View;
 
@@ -106,6 +109,7 @@ pub struct Sequencer {
     /// The latest call that waits with each key of a lock or an election.
     pub candidates: Mutex<HashMap<Bytes, Arc<()>>>,
     queue: mpsc::Sender<Job>,
+    renewals: Renewals,
     scans: Semaphore,
     phase: watch::Sender<Phase>,
     /// The compacted revision, and the one up to which rows have been deleted.
@@ -256,12 +260,15 @@ impl Sequencer {
     }
 
     pub async fn keep_alive(&self, id: i64, prefix: &Bytes) -> Result<LeaseKeepAliveResponse> {
-        let (renewed, revision) = {
+        let (renewed, revision, _waiting) = {
             let mut state = self.state.lock();
             let is_known = state.leases.get(id).is_some() || *self.phase.borrow() != Phase::Claimed;
             let renewed =
                 if is_known { state.leases.renew(id, prefix, Instant::now()) } else { Some(0) };
-            (renewed, state.head.revision)
+            // A renewal that will be refused must not delay the expiry.
+            let is_valid = |lease: &Lease| !lease.is_revoked && lease.is_open_to(prefix);
+            let waits = renewed.is_none() && state.leases.get(id).is_some_and(is_valid);
+            (renewed, state.head.revision, waits.then(|| self.renewals.add(id)))
         };
         let (ttl, revision) = match renewed {
             Some(ttl) => self.confirm().await.map(|()| (ttl, revision))?,

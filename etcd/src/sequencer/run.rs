@@ -57,7 +57,16 @@ type Pending = (Option<oneshot::Sender<Result<Reply>>>, Result<Reply>);
 /// A transaction that has begun, and has found the sequencer's head.
 struct Prepared {
     commit: Box<dyn Commit>,
+    /// Before its timestamp was drawn.
+    asked_at: Instant,
     ready_at: Instant,
+}
+
+impl Prepared {
+    /// The time of timestamps at `now`. It errs late, so that a recorded deadline is never early.
+    fn time_ms(&self, now: Instant) -> u64 {
+        self.commit.start().physical() + (now - self.asked_at).as_millis() as u64
+    }
 }
 
 /// The task of a sequencer. Dropping it closes the sequencer.
@@ -90,6 +99,7 @@ pub async fn start(
         quotas,
         candidates: Mutex::default(),
         queue: sender,
+        renewals: Default::default(),
         scans: Semaphore::new(MAX_CONCURRENT_SCANS),
         phase: watch::Sender::new(if head.is_some() { Phase::Claimed } else { Phase::Unclaimed }),
         compacted: watch::Sender::new(Head::EMPTY.compacted),
@@ -159,17 +169,17 @@ impl Task {
         let head = sequencer.state.lock().head;
         check_restore(&*sequencer.term, &head).await?;
         sequencer.storage.reserve().await?;
-        let Prepared { commit, .. } = sequencer.prepare().await?;
-        let view = sequencer.view_with(commit.start(), &[]).await?;
-        let mut batch =
-            Batch::new(view, &sequencer.state, Instant::now(), commit.start().physical());
+        let prepared = sequencer.prepare().await?;
+        let view = sequencer.view_with(prepared.commit.start(), &[]).await?;
+        let now = Instant::now();
+        let mut batch = Batch::new(view, &sequencer.state, now, prepared.time_ms(now));
         if !imported.is_empty() {
             batch.import(imported, sequencer.term.earlier_revision().await);
         }
         batch.set_cluster(sequencer.term.cluster());
         let mut effects = batch.finish(true);
         sequencer.confirm().await?;
-        let at = commit.commit(std::mem::take(&mut effects.writes)).await?;
+        let at = prepared.commit.commit(std::mem::take(&mut effects.writes)).await?;
         sequencer.publish(effects, at, Duration::ZERO);
         sequencer.phase.send_if_modified(|phase| {
             let is_first = *phase == Phase::Unclaimed;
@@ -210,15 +220,16 @@ impl Task {
         let may_be_old = !has_due && !self.waiting.is_empty() && self.waiting.iter().all(is_plain);
         let max_age = if may_be_old { SYNC_INTERVAL } else { FRESH_TIME };
         let prepared = prepared.filter(|prepared| prepared.ready_at.elapsed() < max_age);
-        let Prepared { commit, .. } = match prepared {
+        let prepared = match prepared {
             Some(prepared) => prepared,
             None => sequencer.prepare().await?,
         };
-        let view = sequencer.view_with(commit.start(), &keys).await?;
+        let view = sequencer.view_with(prepared.commit.start(), &keys).await?;
         let now = Instant::now();
+        let (now_ms, commit) = (prepared.time_ms(now), prepared.commit);
         // Taken before the commands, so that a renewal among them is not overwritten.
         let due = sequencer.state.lock().leases.take_due(gathered, MAX_DUE_LEASES);
-        let mut batch = Batch::new(view, &sequencer.state, now, commit.start().physical());
+        let mut batch = Batch::new(view, &sequencer.state, now, now_ms);
         while batch.bytes() < MAX_BATCH_BYTES
             && let Some(job) = self.waiting.front()
         {
@@ -231,16 +242,9 @@ impl Task {
             let reply = self.waiting.pop_front().and_then(|job| job.reply);
             self.pending.push((reply, outcome.map(|outcome| Reply { revision, outcome, permit })));
         }
-        // A renewal that still waits may be for a lease that is due.
-        let is_renewed = |id: i64| {
-            self.waiting
-                .iter()
-                .any(|job| matches!(job.command, Command::Renew(lease) if lease == id))
-        };
-        let due: Vec<(i64, Lease)> = due.into_iter().filter(|(id, _)| !is_renewed(*id)).collect();
         let max_bytes = batch.bytes() + MAX_BATCH_BYTES;
         for (id, lease) in due {
-            if batch.has_changed_lease(id) {
+            if batch.has_changed_lease(id) || sequencer.renewals.contains(id) {
                 continue;
             }
             if lease.deadline > gathered {
@@ -310,9 +314,10 @@ impl Sequencer {
     }
 
     async fn prepare(&self) -> Result<Prepared> {
+        let asked_at = Instant::now();
         let commit = self.storage.begin().await?;
         self.check_head(commit.start()).await?;
-        Ok(Prepared { commit, ready_at: Instant::now() })
+        Ok(Prepared { commit, asked_at, ready_at: Instant::now() })
     }
 
     /// The view of a batch, which knows the current versions of `keys`.

@@ -1,8 +1,10 @@
 //! Leases, and the locks and elections on them.
 
 use futures_util::FutureExt as _;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use super::memory::Fault;
 use super::*;
 use crate::election::Observer;
 use crate::error::Error;
@@ -56,6 +58,43 @@ async fn a_deadline_is_not_recorded_by_the_timestamp_of_a_prepared_transaction()
     let leader = Leader::start(&memory).await;
     sleep(Duration::from_millis(8_900)).await;
     assert!(leader.get("a").await.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stall_before_a_deadline_is_recorded_does_not_shorten_the_lease() {
+    let memory = Memory::new();
+    let leader = Leader::start(&memory).await;
+    leader.write(put("a", "", 0)).await;
+    sleep(Duration::from_millis(100)).await;
+    memory.lock().stall = Some(Duration::from_secs(10));
+    leader.grant(1, 60).await;
+    leader.write(put("a", "", 1)).await;
+    drop(leader);
+    let leader = Leader::start(&memory).await;
+    pass(59).await;
+    assert!(leader.get("a").await.is_some());
+    pass(2).await;
+    assert!(leader.get("a").await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_behind_a_long_queue_saves_its_lease_unless_it_is_refused() {
+    for (prefix, expected) in [("own/", Ok(5)), ("other/", Ok(0))] {
+        let memory = Memory::new();
+        let leader = Leader::start(&memory).await;
+        let grant = Command::Grant { id: 1, ttl: 5 };
+        leader.sequencer.submit(grant, &"own/".into()).await.unwrap();
+        let (arrive, arrival) = oneshot::channel();
+        memory.lock().fault = Some(Fault::Delay(arrival));
+        leader.sequencer.submit_detached(put("a", "", 0)).unwrap();
+        pass(1).await;
+        for _ in 0..3_000 {
+            leader.sequencer.submit_detached(put("a", "", 0)).unwrap();
+        }
+        let (stalled, prefix) = (pass(10).map(|()| drop(arrive)), prefix.into());
+        let (renewed, ()) = tokio::join!(leader.sequencer.keep_alive(1, &prefix), stalled);
+        assert_eq!(renewed.map(|it| it.ttl), expected, "{prefix:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

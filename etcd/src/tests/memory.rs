@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
@@ -30,6 +31,8 @@ pub struct Inner {
     began: Instant,
     last: Timestamp,
     pub fault: Option<Fault>,
+    /// How long the next `get` takes.
+    pub stall: Option<Duration>,
     pub rows_scanned: usize,
     pub begins: usize,
     pub commits: usize,
@@ -66,12 +69,13 @@ impl Inner {
 
 impl Memory {
     pub fn new() -> Memory {
-        let (rows, last, fault, rows_scanned, begins, commits) = Default::default();
+        let (rows, last, fault, stall, rows_scanned, begins, commits) = Default::default();
         Memory(Arc::new(Mutex::new(Inner {
             rows,
             began: Instant::now(),
             last,
             fault,
+            stall,
             rows_scanned,
             begins,
             commits,
@@ -86,7 +90,11 @@ impl Memory {
 #[async_trait]
 impl Storage for Memory {
     async fn get(&self, at: Timestamp, rows: Vec<Bytes>) -> Result<Vec<Row>> {
-        tokio::task::yield_now().await;
+        let stall = self.lock().stall.take();
+        match stall {
+            Some(stall) => tokio::time::sleep(stall).await,
+            None => tokio::task::yield_now().await,
+        }
         let inner = self.lock();
         Ok(rows.iter().filter_map(|row| visible(row, inner.rows.get(row)?, at)).collect())
     }
