@@ -35,6 +35,14 @@ const MAX_KV_MEMTABLES: i32 = 4;
 const MAX_LOG_MEMTABLES: i32 = 3;
 /// So many are flushed together, and the truncations in the later one drop entries of the earlier.
 const LOG_MEMTABLES_PER_FLUSH: i32 = 2;
+/// The files in a family's level 0 at which RocksDB slows writes, and at which it stops them. A flush adds a file
+/// to every family, however little it has, and all wait for the same few compaction threads. RocksDB's 20 files
+/// gather during one long compaction of another family.
+const KV_SLOWDOWN_FILES: i32 = 48;
+const KV_STOP_FILES: i32 = 64;
+/// A compaction of the `kv` instance takes in about this much, unless level 0 has more, so that the other
+/// families soon have their turn.
+const KV_COMPACTION_BYTES: u64 = 8 * KV_SST_BYTES;
 /// A file of which this part is deletions is compacted at once. Deletions are small, so by sizes alone
 /// the space of collected versions and of expired values would return only after many more writes.
 const COMPACTION_DELETION_RATIO: f64 = 0.3;
@@ -96,7 +104,7 @@ pub struct EngineOptions {
     /// Whether the files of the `log` instance bypass the page cache, where the file system allows
     /// it. A simulation's writes would then wait for the real disk.
     pub direct_io: bool,
-    /// Flushes and compactions at one time, per instance.
+    /// Flushes and compactions at one time, per instance. The instances of a process share the threads.
     pub max_background_jobs: i32,
     /// SST files that an instance holds open; it has about a dozen other files besides.
     pub max_open_files: i32,
@@ -259,6 +267,9 @@ impl EngineOptions {
         options.set_write_buffer_size(self.write_buffer_bytes);
         options.set_max_write_buffer_number(MAX_KV_MEMTABLES);
         options.set_target_file_size_base(KV_SST_BYTES);
+        options.set_max_compaction_bytes(KV_COMPACTION_BYTES);
+        options.set_level_zero_slowdown_writes_trigger(KV_SLOWDOWN_FILES);
+        options.set_level_zero_stop_writes_trigger(KV_STOP_FILES);
         options.set_max_bytes_for_level_base(self.write_buffer_bytes as u64 * BASE_LEVEL_MEMTABLES);
         options
     }

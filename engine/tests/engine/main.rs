@@ -12,6 +12,7 @@ mod ranges;
 mod sequential;
 mod space;
 mod sst;
+mod stalls;
 mod versions;
 
 use std::path::PathBuf;
