@@ -22,6 +22,7 @@ mod poll;
 mod resolver;
 mod sessions;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,10 +51,14 @@ use crate::{Storage, StorageError};
 
 /// The pause after changes were queued. Those that arrive meanwhile share one poll, which bounds what
 /// a watch costs a busy store.
-const DISPATCH_PAUSE: Duration = Duration::from_millis(7);
+const DISPATCH_PAUSE: Duration = Duration::from_millis(10);
 
-/// Changes that are queued under one lock.
-const MAX_DISPATCHED_CHANGES: usize = 64;
+/// Changes that are queued under one lock. The first wakes the polls, so what follows under another lock
+/// costs a second poll. Each change may go to every session, so with many sessions they are fewer.
+const DISPATCHED_CHANGES: RangeInclusive<usize> = 64..=1024;
+
+/// The changes under one lock times the sessions, within that range.
+const MAX_DISPATCHED_ITEMS: usize = 16_384;
 
 /// Catch-up scans that read at the same time.
 const MAX_CONCURRENT_SCANS: usize = 2;
@@ -113,13 +118,15 @@ impl Storage {
     /// Moves what the tap has now to the queues of the sessions.
     async fn dispatch_changes(&self) {
         let tap = self.store().delegates().tap();
-        for round in 0..tap.queued().div_ceil(MAX_DISPATCHED_CHANGES) {
+        let share = MAX_DISPATCHED_ITEMS / self.feeds().sessions.lock().all.len().max(1);
+        let limit = share.clamp(*DISPATCHED_CHANGES.start(), *DISPATCHED_CHANGES.end());
+        for round in 0..tap.queued().div_ceil(limit) {
             if round > 0 {
                 yield_now().await;
             }
             // Taken under the lock, so that two callers keep the order.
             let mut sessions = self.feeds().sessions.lock();
-            sessions.dispatch(tap.take(MAX_DISPATCHED_CHANGES));
+            sessions.dispatch(tap.take(limit));
         }
     }
 
