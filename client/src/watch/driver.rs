@@ -22,7 +22,7 @@ use esker_rpc::display_key;
 use esker_rpc::feed::{Keys, POLL_WAIT};
 use esker_rpc::proto::feedpb::{FeedResponse, Open, Subscribe};
 use fnv::FnvHashMap;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -40,7 +40,7 @@ const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// How long a watch goes on while its certificate is refused. That outlasts the reload of a new one.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The outcome of a task.
+/// The outcome of a task, or one of a poll's.
 enum Done {
     Located(u64, Result<Arc<Route>, FeedError>),
     Subscribed(u64, Result<(), FeedError>),
@@ -83,6 +83,9 @@ pub(super) struct Driver {
     last_id: u64,
     links: BTreeMap<StoreId, Link>,
     tasks: JoinSet<Done>,
+    /// The outcomes of polls, which are read at once so that they do not fill a connection's window. A
+    /// store bounds those of one poll, and is polled again only when the last has been taken.
+    polled: (mpsc::UnboundedSender<Done>, mpsc::UnboundedReceiver<Done>),
     lookups: Arc<Semaphore>,
     /// Whether the caller has its watch. Until then nothing is polled, and failures are the caller's.
     is_established: bool,
@@ -115,6 +118,7 @@ impl Driver {
             last_id: 0,
             links: BTreeMap::new(),
             tasks: JoinSet::new(),
+            polled: mpsc::unbounded_channel(),
             lookups: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
             is_established: false,
             subscriptions: 0,
@@ -191,14 +195,21 @@ impl Driver {
     /// Takes the outcome of one task.
     fn poll_task(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ClientError>> {
         loop {
-            match ready!(self.tasks.poll_join_next(context)) {
-                Some(Ok(done)) => return Poll::Ready(self.handle(done)),
-                Some(Err(error)) if error.is_panic() => {
+            match self.tasks.poll_join_next(context) {
+                Poll::Ready(Some(Ok(Done::Nothing))) => {}
+                Poll::Ready(Some(Ok(done))) => return Poll::Ready(self.handle(done)),
+                Poll::Ready(Some(Err(error))) if error.is_panic() => {
                     std::panic::resume_unwind(error.into_panic())
                 }
-                Some(Err(_aborted)) => {}
-                // Some task is always in flight, unless the runtime has ended.
-                None => return Poll::Ready(Err(ClientError::Closed)),
+                Poll::Ready(Some(Err(_aborted))) => {}
+                // Some task is in flight or has left an outcome, unless the runtime has ended.
+                Poll::Ready(None) if self.polled.1.is_empty() => {
+                    return Poll::Ready(Err(ClientError::Closed));
+                }
+                Poll::Ready(None) | Poll::Pending => {
+                    let done = ready!(self.polled.1.poll_recv(context));
+                    return Poll::Ready(self.handle(done.expect("the driver has a sender")));
+                }
             }
         }
     }
@@ -222,7 +233,9 @@ impl Driver {
                 let Some(link) = self.links.get_mut(&store).filter(is_current) else {
                     return Ok(());
                 };
-                link.polling = None;
+                if !response.as_ref().is_ok_and(|response| response.has_more) {
+                    link.polling = None;
+                }
                 match response {
                     Ok(response) => {
                         self.deliver(response)?;
@@ -391,8 +404,11 @@ impl Driver {
             && link.polling.is_none()
         {
             let (session, until) = (link.session.clone(), self.delivery.until());
+            let (id, polled) = (session.id(), self.polled.0.clone());
             link.polling = Some(self.tasks.spawn(async move {
-                Done::Polled(store, session.id(), session.poll(until).await)
+                let each = |outcome| drop(polled.send(Done::Polled(store, id, outcome)));
+                session.poll(until, each).await;
+                Done::Nothing
             }));
         }
     }

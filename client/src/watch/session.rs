@@ -59,7 +59,7 @@ impl Session {
     }
 
     async fn send(&self, step: Step, limit: Duration) -> Result<FeedResponse, FeedError> {
-        self.kv.send_feed_step(self.request(step), limit).await
+        self.kv.send_feed_step(self.request(step), limit, drop).await
     }
 
     /// Adds a span of the route's region, and opens the session first if that is still to do.
@@ -82,9 +82,17 @@ impl Session {
         }
     }
 
-    pub async fn poll(&self, until: Option<Timestamp>) -> Result<FeedResponse, FeedError> {
+    /// Hands each outcome of a poll to `each` as it comes. The last is an error, or says so.
+    pub async fn poll(
+        &self,
+        until: Option<Timestamp>,
+        each: impl Fn(Result<FeedResponse, FeedError>),
+    ) {
         let until_ts = until.map_or(0, |until| until.0);
-        self.send(Step::Poll(Poll { until_ts }), POLL_TIMEOUT).await
+        let request = self.request(Step::Poll(Poll { until_ts, is_repeated: true }));
+        let last =
+            self.kv.send_feed_step(request, POLL_TIMEOUT, |response| each(Ok(response))).await;
+        each(last);
     }
 
     /// Keeps the session while the caller of the watch reads nothing, until the store has dropped it.
@@ -103,7 +111,8 @@ impl Session {
             && !matches!(self.opened.get(), Some(Err(FeedError::Final(_) | FeedError::Full(_))))
         {
             let (kv, request) = (self.kv.clone(), self.request(Step::Close(Close {})));
-            runtime.spawn(async move { drop(kv.send_feed_step(request, STEP_TIMEOUT).await) });
+            runtime
+                .spawn(async move { drop(kv.send_feed_step(request, STEP_TIMEOUT, drop).await) });
         }
     }
 }

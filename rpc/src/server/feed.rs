@@ -1,21 +1,32 @@
-//! The `Feed` service over a [`StoreService`]. It confines a tenant to its own keys, and keeps a
-//! response's permit until the socket has the last byte.
+//! The `Feed` service over a [`StoreService`]. It confines a tenant to its own keys, repeats polls, and
+//! keeps a response's permit until the socket has the last byte.
 
 use std::sync::Arc;
 
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
+use tokio::time::Instant;
+use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::chunked::{Chunked, Message, respond};
 use super::tikv::connection_quota;
 use crate::auth::{Access, KeyKind};
+use crate::feed::POLL_WAIT;
+use crate::proto::feedpb::feed_request::Step;
 use crate::proto::feedpb::feed_server::{Feed, FeedServer};
 use crate::proto::feedpb::{FeedRequest, FeedResponse};
 use crate::service::{Caller, StoreService};
 
 /// The largest request: it has four keys.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
+
+/// A poll is not repeated once its responses have so many bytes. That bounds what a client holds for a
+/// consumer that does not read.
+const MAX_REPEATED_BYTES: usize = 1 << 20;
+
+/// What a response takes beside its encoding.
+const RESPONSE_OVERHEAD_BYTES: usize = 256;
 
 /// Serves the calls of the `Feed` service from a store.
 #[derive(Debug)]
@@ -30,7 +41,10 @@ impl<S: StoreService> FeedService<S> {
 
 #[tonic::async_trait]
 impl<S: StoreService> Feed for FeedService<S> {
-    async fn step(&self, request: Request<FeedRequest>) -> Result<Response<FeedResponse>, Status> {
+    async fn step(
+        &self,
+        request: Request<FeedRequest>,
+    ) -> Result<Response<BoxStream<FeedResponse>>, Status> {
         let access = Access::of(request.extensions());
         let connection = connection_quota(request.extensions());
         let request = request.into_inner();
@@ -38,11 +52,40 @@ impl<S: StoreService> Feed for FeedService<S> {
         let kind = if request.is_raw { KeyKind::Raw } else { KeyKind::Txn };
         access.check_range(kind, &request.start_key, &request.end_key)?;
         let caller = Caller { connection, ..Caller::default() };
-        let (response, permit) = self.0.feed(request, caller).await?;
-        if permit.is_none() {
-            return Ok(Response::new(response));
-        }
-        let message = Message::whole(&response, response.encoded_len(), vec![permit]);
-        Ok(respond(FeedResponse::default(), stream::iter([Ok(message)])))
+        let mut call =
+            Call { store: self.0.clone(), request, caller, began: Instant::now(), bytes: 0 };
+        let (first, has_more) = call.respond().await?;
+        let others = stream::try_unfold((call, has_more), |(mut call, has_more)| async move {
+            if !has_more {
+                return Ok(None);
+            }
+            let (message, has_more) = call.respond().await?;
+            Ok(Some((message, (call, has_more))))
+        });
+        Ok(respond(Box::pin(stream::empty()), stream::iter([Ok(first)]).chain(Box::pin(others))))
+    }
+}
+
+/// One call of `Step`.
+struct Call<S> {
+    store: Arc<S>,
+    request: FeedRequest,
+    caller: Caller,
+    began: Instant,
+    /// Of its responses so far.
+    bytes: usize,
+}
+
+impl<S: StoreService> Call<S> {
+    /// Serves the step once. Returns the response, and whether another follows.
+    async fn respond(&mut self) -> Result<(Message, bool), Status> {
+        let (mut response, permit) =
+            self.store.feed(self.request.clone(), self.caller.clone()).await?;
+        let bytes = response.encoded_len() + RESPONSE_OVERHEAD_BYTES;
+        self.bytes += bytes;
+        response.has_more = matches!(self.request.step, Some(Step::Poll(poll)) if poll.is_repeated)
+            && self.bytes < MAX_REPEATED_BYTES
+            && self.began.elapsed() < POLL_WAIT;
+        Ok((Message::whole(&response, bytes, vec![permit]), response.has_more))
     }
 }

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use esker::model::KeyRange;
 use esker::watch::{self, Event};
-use esker::{ErrorKind, KvClient, TxnClient};
+use esker::{Bytes, ErrorKind, KvClient, TxnClient};
 use esker_rpc::proto::esker::StoreDetailRequest;
 use esker_rpc::proto::esker::admin_client::AdminClient;
 use esker_rpc::proto::feedpb::feed_client::FeedClient;
 use esker_rpc::proto::feedpb::feed_request::Step;
-use esker_rpc::proto::feedpb::{FeedRequest, Open, Poll, Subscribe};
+use esker_rpc::proto::feedpb::{FeedRequest, FeedResponse, Open, Poll, Subscribe};
+use esker_rpc::proto::kvrpcpb::Context;
 use futures_util::{StreamExt, stream};
 use tonic::Code;
 
@@ -135,6 +136,65 @@ async fn malformed_steps_are_refused_one_by_one() {
             feed.clone().step(request.clone()).await.map_or_else(|it| it.code(), |_| Code::Ok);
         assert_eq!(code, expected, "{:?}", request.step);
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_poll_streams_changes_in_order_and_a_mebibyte_at_most() {
+    const VALUE_BYTES: usize = 400 << 10;
+    let cluster = start(1).await;
+    let client = cluster.client().await.unwrap();
+    let store = cluster.placement().get_stores(true).await.unwrap().remove(0);
+    let mut feed = FeedClient::connect(format!("http://{}", store.address)).await.unwrap();
+    let step = |step: Step| FeedRequest {
+        cluster_id: cluster.placement().cluster_id(),
+        store_id: store.id,
+        session: 7,
+        is_raw: true,
+        start_key: "a".into(),
+        end_key: "b".into(),
+        step: Some(step),
+    };
+    let region = cluster.placement().region_by_key(Bytes::from("a")).await.unwrap().unwrap().region;
+    let (region_id, region_epoch) = (region.id.0, Some(region.epoch.into()));
+    let subscribe = Subscribe {
+        context: Some(Context { region_id, region_epoch, ..Context::default() }),
+        start_key: "a".into(),
+        end_key: "b".into(),
+        ..Subscribe::default()
+    };
+    for first in [Step::Open(Open::default()), Step::Subscribe(subscribe)] {
+        let mut responses = feed.step(step(first)).await.unwrap().into_inner();
+        assert_eq!(responses.message().await.unwrap(), Some(FeedResponse::default()));
+        assert_eq!(responses.message().await.unwrap(), None);
+    }
+    let poll = step(Step::Poll(Poll { is_repeated: true, ..Poll::default() }));
+    let (mut call, mut changes_of_call, mut has_repeated) = (None, 0, false);
+    for count in 0..12 {
+        client.put("a", vec![count; VALUE_BYTES]).await.unwrap();
+        let change = loop {
+            let mut responses = match call.take() {
+                Some(responses) => responses,
+                None => feed.step(poll.clone()).await.unwrap().into_inner(),
+            };
+            let response = responses.message().await.unwrap().expect("one was announced");
+            let change = response.updates.into_iter().flat_map(|update| update.changes).next();
+            changes_of_call += usize::from(change.is_some());
+            if response.has_more {
+                assert!(changes_of_call * VALUE_BYTES < 1 << 20);
+                (call, has_repeated) = (Some(responses), true);
+            } else {
+                assert_eq!(responses.message().await.unwrap(), None);
+                changes_of_call = 0;
+            }
+            if let Some(change) = change {
+                break change;
+            }
+        };
+        assert_eq!(change.value[0], count);
+    }
+    assert!(has_repeated);
+    drop(call);
     cluster.stop().await;
 }
 

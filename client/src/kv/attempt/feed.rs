@@ -13,8 +13,8 @@ use esker_rpc::proto::feedpb::feed_client::FeedClient;
 use esker_rpc::proto::feedpb::{FeedRequest, FeedResponse};
 use esker_rpc::proto::kvrpcpb::Context;
 use esker_rpc::service::Caller;
-use tokio::time::timeout;
-use tonic::{Code, Status};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Status, Streaming};
 
 use super::Transport;
 use crate::error::{Cause, ClientError, ErrorKind};
@@ -63,6 +63,17 @@ fn feed_error(store: StoreId, status: &Status) -> FeedError {
     }
 }
 
+/// A stream that was reset may seem to end in order, so only a response says that it is the last.
+async fn next_response(responses: &mut Streaming<FeedResponse>) -> Result<FeedResponse, Status> {
+    let cut_off = || Status::unavailable("the call ended before its last response");
+    let response = responses.message().await?.ok_or_else(cut_off)?;
+    if !response.has_more {
+        // A stream that is dropped before its end is reset.
+        responses.trailers().await?;
+    }
+    Ok(response)
+}
+
 impl Route {
     /// The store that is taken to lead the region.
     pub(crate) fn store(&self) -> StoreId {
@@ -86,36 +97,45 @@ impl KvClient {
         Ok(self.route(key).await?)
     }
 
-    /// Sends a step to the store that it names, by a function call if that is in this process.
+    /// Sends a step to the store that it names, by a function call if that is in this process. Returns
+    /// the last response, and hands those before it to `earlier`. Each may take `limit`.
     pub(crate) async fn send_feed_step(
         &self,
         request: FeedRequest,
         limit: Duration,
+        earlier: impl Fn(FeedResponse),
     ) -> Result<FeedResponse, FeedError> {
         let store = StoreId(request.store_id);
-        let send = async {
-            let transport = match self.open_transport(store) {
-                Some(transport) => transport,
-                None => {
-                    let connected = self.connect_transport(store).await;
-                    connected.map_err(|error| FeedError::Session(error.reason()))?
-                }
-            };
-            let response = match transport {
-                Transport::Local(_, service) => {
-                    service.feed(request, Caller::default()).await.map(|(response, _)| response)
-                }
-                Transport::Remote(connection) => {
-                    let mut client = FeedClient::new(connection.channel())
-                        .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES);
-                    client.step(request).await.map(tonic::Response::into_inner)
-                }
-            };
-            response.map_err(|status| feed_error(store, &status))
+        let failed = |status: Status| feed_error(store, &status);
+        let late = |_| FeedError::Session(format!("store {store}: no response within {limit:?}"));
+        let mut deadline = Instant::now() + limit;
+        let transport = match self.open_transport(store) {
+            Some(transport) => transport,
+            None => {
+                let connected =
+                    timeout_at(deadline, self.connect_transport(store)).await.map_err(late)?;
+                connected.map_err(|error| FeedError::Session(error.reason()))?
+            }
         };
-        timeout(limit, send).await.unwrap_or_else(|_| {
-            Err(FeedError::Session(format!("store {store}: no response within {limit:?}")))
-        })
+        let mut client = match transport {
+            Transport::Local(_, service) => {
+                let served = timeout_at(deadline, service.feed(request, Caller::default())).await;
+                return served.map_err(late)?.map(|(response, _)| response).map_err(failed);
+            }
+            Transport::Remote(connection) => FeedClient::new(connection.channel())
+                .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES),
+        };
+        let call = timeout_at(deadline, client.step(request)).await.map_err(late)?;
+        let mut responses = call.map_err(failed)?.into_inner();
+        loop {
+            let response = timeout_at(deadline, next_response(&mut responses)).await;
+            let response = response.map_err(late)?.map_err(failed)?;
+            if !response.has_more {
+                return Ok(response);
+            }
+            earlier(response);
+            deadline = Instant::now() + limit;
+        }
     }
 
     /// The store of a route does not respond, so the next lookup names another.
@@ -126,5 +146,31 @@ impl KvClient {
     /// The store of a route does not lead its region, or the region has changed.
     pub(crate) fn note_region_error(&self, route: &Arc<Route>, error: errorpb::Error) -> FeedError {
         self.handle_region_error("watch", route, error).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::body::Body;
+    use tonic::codec::{DecodeBuf, Decoder};
+
+    use super::*;
+
+    struct Responses;
+
+    impl Decoder for Responses {
+        type Item = FeedResponse;
+        type Error = Status;
+
+        fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<FeedResponse>, Status> {
+            Ok(prost::Message::decode(bytes).ok())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_call_that_ends_before_its_last_response_loses_the_session() {
+        let mut ended = Streaming::new_empty(Responses, Body::empty());
+        let status = next_response(&mut ended).await.unwrap_err();
+        assert!(matches!(feed_error(StoreId(1), &status), FeedError::Session(_)), "{status}");
     }
 }

@@ -369,6 +369,6 @@ impl Builder {
             }
         }
         let updates = std::mem::take(&mut self.updates).into_values().collect();
-        FeedResponse { region_error: None, updates, locks: std::mem::take(&mut self.locks) }
+        FeedResponse { updates, locks: std::mem::take(&mut self.locks), ..FeedResponse::default() }
     }
 }
