@@ -28,8 +28,17 @@ fn name(kind: ChangeKind) -> &'static str {
 /// take a short way.
 fn write_cell(out: &mut impl Write, bytes: &Bytes) -> io::Result<()> {
     out.write_all(b"  ")?;
-    if bytes.len() <= "(top)".len() || !bytes.iter().all(|byte| (b' '..=b'~').contains(byte)) {
+    // With no early exit, the compiler tests many bytes at once.
+    let (mut is_text, mut is_plain) = (bytes.len() > "(top)".len(), true);
+    for byte in &bytes[..] {
+        is_text &= (b' '..=b'~').contains(byte);
+        is_plain &= !matches!(byte, b' ' | b'\\');
+    }
+    if !is_text {
         return out.write_all(Text(bytes.clone()).bound().as_bytes());
+    }
+    if is_plain {
+        return out.write_all(bytes);
     }
     let mut written = 0;
     for (at, byte) in bytes.iter().enumerate() {
