@@ -59,7 +59,7 @@ const BATCH: usize = 10_000;
 
 /// Values that fill memtables, and how many at most.
 const LARGE_VALUE: usize = 64 << 10;
-const LARGE_VALUES: usize = 2_000;
+const LARGE_VALUES: usize = 4_000;
 /// At the same time.
 const CONCURRENT_WRITES: usize = 16;
 

@@ -25,8 +25,9 @@ const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// consumer that does not read.
 const MAX_REPEATED_BYTES: usize = 1 << 20;
 
-/// What a response takes beside its encoding.
-const RESPONSE_OVERHEAD_BYTES: usize = 256;
+/// The responses of one call. The crate `h2` closes a connection with more unread small frames than a
+/// connection's watches make at this number.
+const MAX_RESPONSES: usize = 16;
 
 /// Serves the calls of the `Feed` service from a store.
 #[derive(Debug)]
@@ -52,8 +53,14 @@ impl<S: StoreService> Feed for FeedService<S> {
         let kind = if request.is_raw { KeyKind::Raw } else { KeyKind::Txn };
         access.check_range(kind, &request.start_key, &request.end_key)?;
         let caller = Caller { connection, ..Caller::default() };
-        let mut call =
-            Call { store: self.0.clone(), request, caller, began: Instant::now(), bytes: 0 };
+        let mut call = Call {
+            store: self.0.clone(),
+            request,
+            caller,
+            began: Instant::now(),
+            bytes: 0,
+            responses: 0,
+        };
         let (first, has_more) = call.respond().await?;
         let others = stream::try_unfold((call, has_more), |(mut call, has_more)| async move {
             if !has_more {
@@ -72,7 +79,8 @@ struct Call<S> {
     request: FeedRequest,
     caller: Caller,
     began: Instant,
-    /// Of its responses so far.
+    responses: usize,
+    /// Of those responses.
     bytes: usize,
 }
 
@@ -81,9 +89,13 @@ impl<S: StoreService> Call<S> {
     async fn respond(&mut self) -> Result<(Message, bool), Status> {
         let (mut response, permit) =
             self.store.feed(self.request.clone(), self.caller.clone()).await?;
-        let bytes = response.encoded_len() + RESPONSE_OVERHEAD_BYTES;
+        let bytes = response.encoded_len();
+        self.responses += 1;
         self.bytes += bytes;
         response.has_more = matches!(self.request.step, Some(Step::Poll(poll)) if poll.is_repeated)
+            // So a call has one response at most that its connection's quota does not count.
+            && (!permit.is_none() || self.caller.connection.is_none())
+            && self.responses < MAX_RESPONSES
             && self.bytes < MAX_REPEATED_BYTES
             && self.began.elapsed() < POLL_WAIT;
         Ok((Message::whole(&response, bytes, vec![permit]), response.has_more))

@@ -140,8 +140,7 @@ async fn malformed_steps_are_refused_one_by_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repeated_poll_streams_changes_in_order_and_a_mebibyte_at_most() {
-    const VALUE_BYTES: usize = 400 << 10;
+async fn a_poll_is_repeated_until_it_has_sent_a_mebibyte_or_sixteen_responses() {
     let cluster = start(1).await;
     let client = cluster.client().await.unwrap();
     let store = cluster.placement().get_stores(true).await.unwrap().remove(0);
@@ -169,9 +168,10 @@ async fn a_repeated_poll_streams_changes_in_order_and_a_mebibyte_at_most() {
         assert_eq!(responses.message().await.unwrap(), None);
     }
     let poll = step(Step::Poll(Poll { is_repeated: true, ..Poll::default() }));
-    let (mut call, mut changes_of_call, mut has_repeated) = (None, 0, false);
-    for count in 0..12 {
-        client.put("a", vec![count; VALUE_BYTES]).await.unwrap();
+    let (mut call, mut sent, mut has_repeated) = (None, Vec::new(), false);
+    for count in 0..48 {
+        let bytes = if count < 8 { 400 << 10 } else { 1 };
+        client.put("a", vec![count; bytes]).await.unwrap();
         let change = loop {
             let mut responses = match call.take() {
                 Some(responses) => responses,
@@ -179,13 +179,13 @@ async fn a_repeated_poll_streams_changes_in_order_and_a_mebibyte_at_most() {
             };
             let response = responses.message().await.unwrap().expect("one was announced");
             let change = response.updates.into_iter().flat_map(|update| update.changes).next();
-            changes_of_call += usize::from(change.is_some());
+            sent.push(change.as_ref().map_or(0, |change| change.value.len()));
             if response.has_more {
-                assert!(changes_of_call * VALUE_BYTES < 1 << 20);
+                assert!(sent.len() < 16 && sent.iter().sum::<usize>() < 1 << 20, "{sent:?}");
                 (call, has_repeated) = (Some(responses), true);
             } else {
                 assert_eq!(responses.message().await.unwrap(), None);
-                changes_of_call = 0;
+                sent.clear();
             }
             if let Some(change) = change {
                 break change;

@@ -112,7 +112,8 @@ pub(super) async fn poll(
         storage.dispatch_changes().await;
     }
     let response = polling.with_session(|session| builder.finish(session, scanned, safe_point))?;
-    let permit = reserve(&storage, caller, response.encoded_len()).await.map_err(status)?;
+    let bytes = response.encoded_len();
+    let permit = reserve(&storage, caller, bytes, asked.is_repeated).await.map_err(status)?;
     polling.has_responded = true;
     Ok((response, permit))
 }
@@ -193,16 +194,19 @@ async fn scan(
     Ok((builder, scanned))
 }
 
+/// A small response needs no permit, but a poll is repeated only after one that has it.
 async fn reserve(
     storage: &Storage,
     caller: Caller,
     bytes: usize,
+    is_repeated: bool,
 ) -> Result<ResponsePermit, StorageError> {
-    if bytes <= SMALL_VALUE_BYTES {
+    let is_small = bytes <= SMALL_VALUE_BYTES;
+    if is_small && !is_repeated {
         return Ok(ResponsePermit::default());
     }
     let mut reservation = storage.reserve_response(caller.connection);
-    if !reservation.try_reserve(bytes) {
+    if !reservation.try_reserve(bytes) && !is_small {
         reservation.wait_for(bytes, bytes).await?;
     }
     Ok(reservation.finish(bytes))
