@@ -40,7 +40,7 @@ const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// How long a watch goes on while its certificate is refused. That outlasts the reload of a new one.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The outcome of a task, or one of a poll's.
+/// The outcome of a task, or one response to a poll.
 enum Done {
     Located(u64, Result<Arc<Route>, FeedError>),
     Subscribed(u64, Result<(), FeedError>),

@@ -82,7 +82,7 @@ impl Session {
         }
     }
 
-    /// Hands each outcome of a poll to `each` as it comes. The last is an error, or says so.
+    /// Hands each response to `each` as it comes. The last is an error, or has no `has_more`.
     pub async fn poll(
         &self,
         until: Option<Timestamp>,

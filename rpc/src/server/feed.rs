@@ -25,8 +25,8 @@ const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// consumer that does not read.
 const MAX_REPEATED_BYTES: usize = 1 << 20;
 
-/// The responses of one call. The crate `h2` closes a connection with more unread small frames than a
-/// connection's watches make at this number.
+/// The responses of one call. The crate `h2` closes a connection that has too many unread small frames.
+/// At this number, all watches of a connection stay below its limit.
 const MAX_RESPONSES: usize = 16;
 
 /// Serves the calls of the `Feed` service from a store.

@@ -57,7 +57,7 @@ const DISPATCH_PAUSE: Duration = Duration::from_millis(10);
 /// costs a second poll. Each change may go to every session, so with many sessions they are fewer.
 const DISPATCHED_CHANGES: RangeInclusive<usize> = 64..=1024;
 
-/// The changes under one lock times the sessions, within that range.
+/// The changes under one lock are this number divided by the sessions, clamped to that range.
 const MAX_DISPATCHED_ITEMS: usize = 16_384;
 
 /// Catch-up scans that read at the same time.

@@ -63,7 +63,7 @@ fn feed_error(store: StoreId, status: &Status) -> FeedError {
     }
 }
 
-/// A stream that was reset may seem to end in order, so only a response says that it is the last.
+/// A reset stream can look like one that ended normally, so only `has_more` marks the end.
 async fn next_response(responses: &mut Streaming<FeedResponse>) -> Result<FeedResponse, Status> {
     let cut_off = || Status::unavailable("the call ended before its last response");
     let response = responses.message().await?.ok_or_else(cut_off)?;
