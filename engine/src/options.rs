@@ -40,6 +40,8 @@ const LOG_MEMTABLES_PER_FLUSH: i32 = 2;
 /// gather during one long compaction of another family.
 const KV_SLOWDOWN_FILES: i32 = 48;
 const KV_STOP_FILES: i32 = 64;
+/// One flush and two compactions, so that a long compaction of one family does not hold up the others.
+const MIN_BACKGROUND_JOBS: usize = 3;
 /// A compaction of the `kv` instance takes in about this much, unless level 0 has more, so that the other
 /// families soon have their turn.
 const KV_COMPACTION_BYTES: u64 = 8 * KV_SST_BYTES;
@@ -128,7 +130,7 @@ impl Default for EngineOptions {
             log_write_buffer_bytes: 128 * MIB,
             log_preallocation_bytes: LOG_PREALLOCATION_BYTES,
             direct_io: true,
-            max_background_jobs: cores.clamp(2, 8) as i32,
+            max_background_jobs: cores.clamp(MIN_BACKGROUND_JOBS, 8) as i32,
             max_open_files: 1024,
             lose_memtables_on_close: false,
             compacts: true,
