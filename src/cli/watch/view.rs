@@ -29,20 +29,13 @@ fn name(kind: ChangeKind) -> &'static str {
 fn write_cell(out: &mut impl Write, bytes: &Bytes) -> io::Result<()> {
     out.write_all(b"  ")?;
     // With no early exit, the compiler tests many bytes at once.
-    let (mut is_text, mut is_plain) = (bytes.len() > "(top)".len(), true);
-    for byte in &bytes[..] {
-        is_text &= (b' '..=b'~').contains(byte);
-        is_plain &= !matches!(byte, b' ' | b'\\');
-    }
-    if !is_text {
+    let is_text = bytes.iter().fold(true, |is_text, byte| is_text & (b' '..=b'~').contains(byte));
+    if !is_text || bytes.len() <= "(top)".len() {
         return out.write_all(Text(bytes.clone()).bound().as_bytes());
     }
-    if is_plain {
-        return out.write_all(bytes);
-    }
     let mut written = 0;
-    for (at, byte) in bytes.iter().enumerate() {
-        let escape: &[u8] = match byte {
+    for at in memchr::memchr2_iter(b' ', b'\\', bytes) {
+        let escape: &[u8] = match bytes[at] {
             b'\\' => b"\\\\",
             b' ' if at == 0 || at + 1 == bytes.len() || bytes[at - 1] == b' ' => b"\\x20",
             _ => continue,
@@ -55,7 +48,9 @@ fn write_cell(out: &mut impl Write, bytes: &Bytes) -> io::Result<()> {
 }
 
 fn write_change(out: &mut impl Write, change: &Change) -> io::Result<()> {
-    write!(out, "{:NAME_WIDTH$}", name(change.kind))?;
+    let (name, mut cell) = (name(change.kind), [b' '; NAME_WIDTH]);
+    cell[..name.len()].copy_from_slice(name.as_bytes());
+    out.write_all(&cell)?;
     if let Some(at) = change.commit_ts {
         write!(out, "  {}", at.0)?;
     }
