@@ -5,7 +5,7 @@ Cost: updates of 64 clients, with and without `esker watch` on all their keys, i
 The watcher shares the machine, so its own processor time counts too. The goal is at least 0.90.
 
 Latency: from the acknowledgement of a write until `esker watch` has printed it, while the same watch
-carries about half of the peak load. The goal is a p99 of 20 ms. The probes are written by the package
+carries at least half of the peak load. The goal is a p99 of 20 ms. The probes are written by the package
 `tikv-client`: pip install tikv-client.
 """
 
@@ -26,6 +26,8 @@ from local_cluster import call, cluster
 COST_GOAL = 0.90
 LATENCY_GOAL_MS = 20
 CLIENTS = 64
+# The first of these that reaches half of the peak is the load under the probes.
+LATENCY_CLIENTS = (4, 6, 8, 12, 16, 24, 32, 48, 64)
 PROBE_INTERVAL_SECONDS = 0.005
 # What the keys of the load begin with. A digit follows, so the probes lie among them.
 PREFIXES = {"raw": "user", "txn": "txn/user"}
@@ -92,9 +94,8 @@ class Bench:
 
         return commit
 
-    def latency(self, peak: float) -> tuple[float, list[float]]:
+    def latency(self, clients: int) -> tuple[float, list[float]]:
         """The rate of the load, and the sorted milliseconds of the probes."""
-        clients = next((n for n in (4, 6, 8, 12, 16, 24) if self.rate(n, 1) >= 0.55 * peak), 32)
         write, seconds = self.writer(), 2 * self.options.seconds
         acknowledged: dict[bytes, float] = {}
         printed: dict[bytes, float] = {}
@@ -144,7 +145,10 @@ def main() -> None:
         ):
             bench = Bench(options, client, mode)
             peak, ratios = bench.cost()
-            rate, delays = bench.latency(peak)
+            for clients in LATENCY_CLIENTS:
+                rate, delays = bench.latency(clients)
+                if rate >= peak / 2:
+                    break
         ratio = statistics.median(ratios)
         p50, p99 = delays[len(delays) // 2], delays[len(delays) * 99 // 100]
         verdict = "met" if ratio >= COST_GOAL and p99 <= LATENCY_GOAL_MS else "missed"
