@@ -8,6 +8,7 @@
 //! | `k` | key | the current version |
 //! | `l` | revision, number | the [`LogEntry`]s of one batch, up to that revision |
 //! | `m` | | the [`Head`] |
+//! | `n` | a commit's number, inverted | a record of the journal: the rows of one batch |
 //!
 //! A value is stored once: the log only names versions. Contents are protobuf messages, and the head has
 //! the format's version.
@@ -22,6 +23,7 @@ use prost::Message;
 use crate::error::{Error, Result};
 use crate::proto::mvccpb::KeyValue;
 use crate::span::Span;
+use crate::storage::Writes;
 
 /// The keyspace that holds etcd's data. Placement neither lists it nor gives out its id.
 pub const KEYSPACE_ID: u32 = 0xff_fffd;
@@ -38,6 +40,7 @@ const HISTORY: u8 = b'h';
 const PAIRS: u8 = b'k';
 const LOG: u8 = b'l';
 const HEAD: u8 = b'm';
+const JOURNAL: u8 = b'n';
 
 /// The keyspace's four bytes, and the table.
 const PREFIX_BYTES: usize = 5;
@@ -46,7 +49,7 @@ const NUMBER_BYTES: usize = 8;
 /// A row's key and content.
 pub type Row = (Bytes, Bytes);
 
-/// The state of the whole store. Every commit writes it, which orders the commits.
+/// The state of the whole store. Every batch writes it.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Head {
     #[prost(uint32, tag = "1")]
@@ -62,17 +65,27 @@ pub struct Head {
     /// The cluster whose sequencer wrote it. After a restore it is another one.
     #[prost(fixed64, tag = "5")]
     pub cluster: u64,
+    /// The number of batches that were committed.
+    #[prost(uint64, tag = "6")]
+    pub commits: u64,
 }
 
 impl Head {
     /// The head of a store that was never written.
-    pub const EMPTY: Head =
-        Head { format: FORMAT, revision: 1, compacted: -1, max_row_bytes: 0, cluster: 0 };
+    pub const EMPTY: Head = Head {
+        format: FORMAT,
+        revision: 1,
+        compacted: -1,
+        max_row_bytes: 0,
+        cluster: 0,
+        commits: 0,
+    };
 
     pub fn read(row: &Row) -> Result<Head> {
         let head: Head = decode(row)?;
+        let is_valid = head.revision > 0 && head.compacted <= head.revision;
         match head.format {
-            FORMAT if head.revision > 0 && head.compacted <= head.revision => Ok(head),
+            FORMAT if is_valid && i64::try_from(head.commits).is_ok() => Ok(head),
             0 | FORMAT => Err(unreadable(&row.0)),
             format => Err(Error::Precondition(format!(
                 "etcd's keyspace has format {format}, and this release reads {FORMAT}: run a later release"
@@ -136,6 +149,22 @@ pub struct LogEntry {
 pub struct LogRecord {
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<LogEntry>,
+}
+
+#[derive(Message)]
+struct JournalRecord {
+    #[prost(message, repeated, tag = "1")]
+    writes: Vec<JournalWrite>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct JournalWrite {
+    /// Without the keyspace.
+    #[prost(bytes = "bytes", tag = "1")]
+    row: Bytes,
+    /// `None` deletes the row.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    content: Option<Bytes>,
 }
 
 fn keyspace(id: u32) -> [u8; 4] {
@@ -229,6 +258,41 @@ pub fn log_row(last: i64, number: u32) -> Bytes {
 /// The log records that have entries from a revision on.
 pub fn log_rows(from: i64) -> Range<Bytes> {
     log_row(from.max(0), 0)..table_end(LOG)
+}
+
+/// The latest record is next to the head, so that a split leaves both in one region.
+pub fn record_row(commit: u64) -> Bytes {
+    row(JOURNAL, &(!commit).to_be_bytes(), b"")
+}
+
+/// The records of the commits after one.
+pub fn record_rows(commit: u64) -> Range<Bytes> {
+    row(JOURNAL, b"", b"")..record_row(commit)
+}
+
+pub fn encode_record(writes: &Writes) -> Bytes {
+    let writes = writes.iter().map(|(row, content)| JournalWrite {
+        row: row.slice(PREFIX_BYTES - 1..),
+        content: content.clone(),
+    });
+    JournalRecord { writes: writes.collect() }.encode_to_vec().into()
+}
+
+/// The head and the rows in what must be the record of this commit.
+pub fn decode_record(record: &Row, commit: u64) -> Result<(Head, Writes)> {
+    let writes = decode::<JournalRecord>(record)?.writes.into_iter().map(|write| {
+        let (table, rest) = write.row.split_first()?;
+        Some((row(*table, rest, b""), write.content))
+    });
+    let writes = writes.collect::<Option<Writes>>().unwrap_or_default();
+    let head = match writes.last_key_value() {
+        Some((last, Some(head))) if *last == head_row() => Head::read(&(head_row(), head.clone()))?,
+        _ => return Err(unreadable(&record.0)),
+    };
+    if record.0 != record_row(commit) || head.commits != commit {
+        return Err(unreadable(&record_row(commit)));
+    }
+    Ok((head, writes))
 }
 
 pub fn lease_row(lease: i64) -> Bytes {

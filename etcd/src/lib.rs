@@ -5,7 +5,7 @@
 //!
 //! | module | what is in it | I/O |
 //! |---|---|---|
-//! | `layout`, `span`, `log` | the rows of the keyspace | none |
+//! | `layout`, `span`, `log`, `journal` | the rows of the keyspace | none |
 //! | `state` | the cache, the latest changes, counts, leases and subscribers | none |
 //! | `view`, `eval` | the meaning of requests | reads, behind a trait |
 //! | `sequencer`, `watch`, `election` | batches and fencing; streams of changes; locks | the same, and commits |
@@ -18,6 +18,7 @@ pub mod concurrency;
 mod election;
 mod error;
 mod eval;
+mod journal;
 mod layout;
 mod log;
 pub mod proto;

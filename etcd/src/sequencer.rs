@@ -1,6 +1,6 @@
 //! The sequencer: the one writer of etcd's keyspace, on placement's leader.
 //!
-//! Commands flow in, and leave in batches as transactions of the stores (`run`). Reads do not queue: they
+//! Commands flow in, and leave in batches as transactions of the stores (`run`, `commit`). Reads do not queue: they
 //! are served from the cache or from a view of the last commit.
 //!
 //! It guarantees that
@@ -10,6 +10,7 @@
 //! - a sequencer never outlives a doubt. When a commit fails, or the stored head is not its own, it closes,
 //!   and the next one starts from what the stores have.
 
+mod commit;
 mod reclaim;
 mod renewals;
 mod run;
@@ -156,7 +157,7 @@ impl Sequencer {
     }
 
     fn view_of(&self, state: &State) -> View {
-        View::new(Arc::clone(&self.storage), state.at, state.head)
+        View::new(Arc::clone(&self.storage), state.at, Arc::clone(&state.journal), state.head)
     }
 
     fn enqueue(&self, job: Job) -> Result<()> {

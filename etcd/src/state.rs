@@ -16,14 +16,17 @@ use self::counts::Counts;
 use self::leases::Leases;
 use self::recent::Recent;
 use self::subscribers::Subscribers;
+use crate::journal::Journal;
 use crate::layout::Head;
 use crate::log::Change;
 use crate::quotas::Quotas;
+use crate::storage::Writes;
 
 pub struct State {
     pub head: Head,
-    /// A timestamp at which the stores have this head.
+    /// A timestamp at which the stores have this head, with this journal.
     pub at: Timestamp,
+    pub journal: Arc<Journal>,
     pub cache: Cache,
     pub counts: Counts,
     pub leases: Leases,
@@ -32,10 +35,11 @@ pub struct State {
 }
 
 impl State {
-    pub fn new(head: Head, at: Timestamp, quotas: &Quotas) -> State {
+    pub fn new(head: Head, at: Timestamp, journal: Journal, quotas: &Quotas) -> State {
         State {
             head,
             at,
+            journal: Arc::new(journal),
             cache: Cache::new(quotas.cache_bytes),
             counts: Counts::default(),
             leases: Leases::default(),
@@ -44,9 +48,14 @@ impl State {
         }
     }
 
-    /// Takes in a commit.
-    pub fn apply(&mut self, head: Head, at: Timestamp, changes: &[Arc<Change>]) {
+    /// Takes in a batch. `record` is empty unless it was journaled.
+    pub fn apply(&mut self, head: Head, at: Timestamp, record: Writes, changes: &[Arc<Change>]) {
         assert!(head.revision >= self.head.revision, "the revision never falls");
+        if !record.is_empty() {
+            Arc::make_mut(&mut self.journal).push(record);
+        } else if head != self.head {
+            self.journal = Arc::new(Journal::new(head));
+        }
         (self.head, self.at) = (head, at);
         for change in changes {
             let pair = (!change.is_delete()).then(|| change.pair.clone());

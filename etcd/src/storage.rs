@@ -41,6 +41,9 @@ pub trait Storage: Send + Sync {
 
     async fn begin(&self) -> Result<Box<dyn Commit>>;
 
+    /// How many of the first rows would commit together in one phase. At least one, if there is one.
+    fn one_phase_rows(&self, writes: &Writes) -> usize;
+
     /// Gives the keyspace regions of its own.
     async fn reserve(&self) -> Result<()>;
 }
@@ -87,6 +90,12 @@ impl Storage for TxnClient {
         // The head orders the commits, so they need no second timestamp.
         let options = TxnOptions { causal: true, ..TxnOptions::default() };
         Ok(Box::new(TxnClient::begin(self, options).await?))
+    }
+
+    fn one_phase_rows(&self, writes: &Writes) -> usize {
+        let sizes =
+            writes.iter().map(|(row, content)| (row, content.as_ref().map_or(0, Bytes::len)));
+        self.one_phase_count(sizes)
     }
 
     async fn reserve(&self) -> Result<()> {

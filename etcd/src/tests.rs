@@ -1,6 +1,7 @@
 //! Tests of sequencers on rows in memory, with paused time.
 
 mod failures;
+mod journal;
 mod leases;
 mod memory;
 mod model;

@@ -1,4 +1,4 @@
-//! Views: etcd's keys at one timestamp of the stores, with the writes of a batch on top.
+//! Views: etcd's keys at one timestamp of the stores, with the journal and the writes of a batch on top.
 //!
 //! Rows flow in, and pairs of any revision that is not compacted flow out. A pair at an older revision
 //! is the current version if that is old enough, and otherwise the version of the history that was current then.
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use esker_model::Timestamp;
 
 use crate::error::Result;
+use crate::journal::Journal;
 use crate::layout::{self, Head, Row};
 use crate::proto::mvccpb::KeyValue;
 use crate::span::{Span, successor};
@@ -33,17 +34,28 @@ const MAX_STEPPED_VERSIONS: usize = 64;
 pub struct View {
     storage: Arc<dyn Storage>,
     at: Timestamp,
+    journal: Arc<Journal>,
     pub head: Head,
     /// Rows that are not committed yet.
     pub writes: Writes,
-    /// Current versions as they are in the stores, by key. They save reads.
+    /// Current versions as they are committed, by key. They save reads.
     known: HashMap<Bytes, Option<KeyValue>>,
 }
 
 impl View {
-    /// `head` is what the stores have at `at`.
-    pub fn new(storage: Arc<dyn Storage>, at: Timestamp, head: Head) -> View {
-        View { storage, at, head, writes: Writes::new(), known: HashMap::new() }
+    /// `journal` and `head` are what the stores have at `at`.
+    pub fn new(
+        storage: Arc<dyn Storage>,
+        at: Timestamp,
+        journal: Arc<Journal>,
+        head: Head,
+    ) -> View {
+        View { storage, at, journal, head, writes: Writes::new(), known: HashMap::new() }
+    }
+
+    /// A view of the rows as they lie in the stores, without the journal.
+    pub fn stored_at(storage: Arc<dyn Storage>, at: Timestamp, head: Head) -> View {
+        View::new(storage, at, Arc::new(Journal::new(head)), head)
     }
 
     /// How many rows one read may ask for.
@@ -51,10 +63,18 @@ impl View {
         (MAX_READ_BYTES / self.head.max_row_bytes.max(1)).clamp(2, MAX_READ_ROWS) as usize
     }
 
-    /// Those of the rows that are in the stores.
+    /// Those of the rows that are committed.
     pub async fn stored(&self, rows: &[Bytes]) -> Result<HashMap<Bytes, Bytes>> {
-        let mut found = HashMap::new();
-        for part in rows.chunks(self.max_rows()) {
+        let (mut found, mut missing) = (HashMap::new(), Vec::new());
+        for row in rows {
+            match self.journal.rows.get(row) {
+                Some(content) => {
+                    found.extend(content.clone().map(|content| (row.clone(), content)))
+                }
+                None => missing.push(row.clone()),
+            }
+        }
+        for part in missing.chunks(self.max_rows()) {
             found.extend(self.storage.get(self.at, part.to_vec()).await?);
         }
         Ok(found)
@@ -85,7 +105,8 @@ impl View {
     /// The current version of a key.
     pub async fn pair(&self, key: &[u8]) -> Result<Option<KeyValue>> {
         let row = layout::pair_row(key);
-        let found = match (self.writes.get(&row), self.known.get(key)) {
+        let written = self.writes.get(&row).or_else(|| self.journal.rows.get(&row));
+        let found = match (written, self.known.get(key)) {
             (Some(written), _) => written.clone().map(|content| (row, content)),
             (None, Some(known)) => return Ok(known.clone()),
             (None, None) => self.storage.get(self.at, vec![row]).await?.pop(),
@@ -169,7 +190,7 @@ impl Rows<'_> {
     }
 
     async fn read_more(&mut self) -> Result<()> {
-        let View { storage, at, writes, .. } = self.view;
+        let View { storage, at, journal, writes, .. } = self.view;
         let stored = storage.scan(*at, self.left.clone(), self.scan, self.limit as u32).await?;
         let mut covered = self.left.clone();
         match stored.last().filter(|_| stored.len() == self.limit) {
@@ -190,7 +211,8 @@ impl Rows<'_> {
         let wanted = if self.expected > 0 { self.expected } else { self.limit * 2 };
         self.limit = wanted.min(usual).min(most).max(1);
 
-        let mut written = writes.range(covered).peekable();
+        let mut written =
+            journal.rows.range(covered.clone()).chain(writes.range(covered)).peekable();
         if written.peek().is_none() {
             self.read.extend(stored);
             return Ok(());

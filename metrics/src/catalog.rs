@@ -284,6 +284,7 @@ pub static CATALOG: &[Family] = &[
     // etcd's API.
     counter("esker_etcd_requests_total", "Calls that etcd's clients have made to this member."),
     counter("esker_etcd_batches_total", "Batches that this member's sequencer has committed."),
+    counter("esker_etcd_checkpoints_total", "Checkpoints of this member's sequencer."),
     gauge("esker_etcd_revision", "The current revision; 0 without a sequencer."),
     gauge("esker_etcd_leases", "Leases that the sequencer holds."),
     gauge("esker_etcd_watches", "Watches that the sequencer serves."),

@@ -322,7 +322,8 @@ func show(message proto.Message, err error) string {
 func TestResponsesAgreeWithEtcd(t *testing.T) {
 	reference, tested := &side{}, &side{}
 	reference.conns = append(reference.conns, startCluster(t, clusterOptions{system: etcd, nodes: 1}).direct[0].ActiveConnection())
-	clients := startCluster(t, clusterOptions{}).direct
+	c := startCluster(t, clusterOptions{})
+	clients := c.direct
 	if *target == etcd {
 		// The followers of etcd put revisions that lag into the headers of leases and watches.
 		clients = startCluster(t, clusterOptions{nodes: 1}).direct
@@ -351,6 +352,9 @@ func TestResponsesAgreeWithEtcd(t *testing.T) {
 	}
 	count := size(*seeds, 3, 50)
 	for seed := *firstSeed; seed < *firstSeed+uint64(count); seed++ {
+		if seed == *firstSeed+uint64(count/2) {
+			c.splitTables()
+		}
 		g := generator{rand.New(rand.NewPCG(seed, 0)), &reference.revisions}
 		var open []func()
 		closeWatches := func() {

@@ -216,7 +216,11 @@ func record(t *testing.T, seed uint64) (h history) {
 	}
 	time.Sleep(time.Second)
 	random := rand.New(rand.NewPCG(seed, math.MaxUint64))
-	for _, kind := range random.Perm(size(0, 2, 10)) {
+	faults := random.Perm(size(0, 2, 10))
+	for i, kind := range faults {
+		if i == len(faults)/2 {
+			c.splitTables()
+		}
 		injectFault(t, c, kind, random)
 	}
 	eventually(t, "enough writes, also on a slow machine", func(ctx context.Context) error {

@@ -174,6 +174,7 @@ func TestKubernetes(t *testing.T) {
 		c.awaitAll()
 	}
 	acrossAKill(count/4, "create", "--validate=false")
+	c.splitTables()
 
 	limit := fmt.Sprint(max(count/20, 1))
 	listed := strings.Fields(try(k.run("get", "configmaps", "--chunk-size", limit, "-o", "name")).of(t))

@@ -130,7 +130,7 @@ func watchLatency(t *testing.T, c *cluster) []float64 {
 	return []float64{p99(responded), p99(due)}
 }
 
-func keyspaceRegions(t *testing.T, c *cluster) []region {
+func keyspaceRegions(t testing.TB, c *cluster) []region {
 	regions := slices.DeleteFunc(try(c.regions()).of(t), func(region region) bool {
 		return !strings.HasPrefix(region.Start, keyspacePrefix)
 	})

@@ -6,13 +6,54 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
+	"net/http"
 	"os"
 	"strings"
 	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// A split would give each commit a second phase, and one member would still order them all.
+// splitTables gives history, pairs and head a region each, so that batches go through the journal.
+func (c *cluster) splitTables() {
+	if *target != esker {
+		return
+	}
+	eventually(c.t, "the split of the keyspace", func(context.Context) error {
+		regions := keyspaceRegions(c.t, c)
+		if len(regions) == 3 {
+			return nil
+		}
+		_, err := c.regionCommand("split", fmt.Sprint(regions[0].ID), "--txn", "--key", keyspacePrefix+"k", "--key", keyspacePrefix+"l")
+		return errors.Join(err, fmt.Errorf("it had %d regions", len(regions)))
+	})
+}
+
+func TestCheckpointsAndTheJournalOutlastAKillOfAllNodes(t *testing.T) {
+	if *target != esker {
+		t.Skip("etcd has no regions")
+	}
+	const puts = 300
+	c := startCluster(t, clusterOptions{})
+	first := try(c.direct[0].Put(bounded(t), "before", "")).of(t).Header.Revision
+	c.splitTables()
+	for i := range puts {
+		try(c.direct[i%members].Put(bounded(t), fmt.Sprint("key/", i%100), fmt.Sprint(i))).of(t)
+	}
+	page := try(http.Get("http://" + c.endpoints[c.leader()] + "/metrics")).of(t)
+	metrics := string(try(io.ReadAll(page.Body)).of(t))
+	must(t, page.Body.Close())
+	equal(t, "one checkpoint", strings.Contains(metrics, "\nesker_etcd_checkpoints_total 1\n"), true)
+	c.restart(0, 1, 2)
+	for i := range puts {
+		found := try(c.direct[0].Get(bounded(t), fmt.Sprint("key/", i%100), clientv3.WithRev(first+1+int64(i)))).of(t)
+		equal(t, "a version", valueOf(found.Kvs...), fmt.Sprint(i))
+	}
+}
+
+// A split would have each batch written twice, and one member would still order them all.
 func TestLoadDoesNotSplitTheKeyspace(t *testing.T) {
 	if *target != esker {
 		t.Skip("etcd has no regions")

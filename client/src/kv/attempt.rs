@@ -110,6 +110,10 @@ impl KvClient {
         Ok((route, response))
     }
 
+    pub(crate) fn cached_route(&self, key: &[u8]) -> Option<Arc<Route>> {
+        self.shared.cache.get(key)
+    }
+
     /// The region that holds a key, from the cache or from placement. Takes as long as placement
     /// does: see [`Attempts::with_lookup_deadline`].
     pub(super) async fn route(&self, key: &Bytes) -> Result<Arc<Route>, Failure> {

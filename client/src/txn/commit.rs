@@ -85,6 +85,37 @@ struct Progress {
     is_done: bool,
 }
 
+/// What a key counts for in the size of a prewrite.
+fn prewrite_size(key: &Bytes, value_bytes: usize, primary: &[u8]) -> usize {
+    key_size(key) + value_bytes + primary.len()
+}
+
+impl TxnClient {
+    /// How many writes, from the first, one transaction would commit in one phase: those that share a
+    /// region and fit into one request. Each is a key, in key order, and the length of its value.
+    ///
+    /// It is an estimate by the regions that this client has met, and at least 1 if there is a write.
+    pub fn one_phase_count<'k>(
+        &self,
+        writes: impl IntoIterator<Item = (&'k Bytes, usize)>,
+    ) -> usize {
+        let mut writes = writes.into_iter();
+        let Some((first, value_bytes)) = writes.next() else { return 0 };
+        let route = self.kv.cached_route(&PrewriteRequest::routing_key(first));
+        let mut bytes = prewrite_size(first, value_bytes, first);
+        let fitting = writes.take_while(|(key, value_bytes)| {
+            bytes += prewrite_size(key, *value_bytes, first);
+            let key = PrewriteRequest::routing_key(key);
+            let is_near = match &route {
+                Some(route) => route.contains(&key),
+                None => self.kv.cached_route(&key).is_none(),
+            };
+            is_near && bytes <= PrewriteRequest::MAX_BYTES
+        });
+        1 + fitting.count()
+    }
+}
+
 impl<'a> Commit<'a> {
     pub(super) fn new(
         client: &'a TxnClient,
@@ -192,7 +223,7 @@ impl<'a> Commit<'a> {
             let is_retry = !progress.ambiguous.is_empty();
             let request = |mutations| self.first_phase(mutations, least, is_retry);
             let size = |mutation: &Mutation| {
-                key_size(&mutation.key) + mutation.value.len() + self.primary.len()
+                prewrite_size(&mutation.key, mutation.value.len(), &self.primary)
             };
             let fan_out =
                 self.client.kv.fan_out(left, |mutation| &mutation.key, size, request).await;

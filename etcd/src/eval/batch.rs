@@ -237,8 +237,9 @@ impl<'a> Batch<'a> {
         for (row, content) in log::records(&self.changes) {
             self.write(row, Some(content));
         }
-        let View { head, mut writes, .. } = self.view;
+        let View { mut head, mut writes, .. } = self.view;
         if is_forced || !writes.is_empty() || head != self.committed {
+            head.commits += 1;
             writes.insert(layout::head_row(), Some(head.encode_to_vec().into()));
         }
         Effects { head, writes, changes: self.changes, leases: self.leases }

@@ -1,7 +1,7 @@
 //! The deletion of what compaction has made obsolete: the log below the compacted revision, and the
 //! versions that its entries superseded.
 //!
-//! No view of a later commit reads those rows and no batch writes them. So their deletion needs no fence,
+//! No view of a later commit reads those rows and neither a batch nor the journal has them. So their deletion needs no fence,
 //! and runs beside the batches. The stores' garbage collection then frees the space.
 
 use std::convert::Infallible;
@@ -42,7 +42,7 @@ pub async fn run(sequencer: &Sequencer) -> Infallible {
 async fn step(sequencer: &Sequencer, from: i64, compacted: i64) -> Result<i64> {
     let commit = sequencer.storage.begin().await?;
     let head = sequencer.state.lock().head;
-    let view = View::new(sequencer.storage.clone(), commit.start(), head);
+    let view = View::stored_at(sequencer.storage.clone(), commit.start(), head);
     let obsolete = layout::log_row(from, 0)..layout::log_row(compacted, 0);
     let (mut rows, mut writes) = (view.rows(obsolete, Scan::Ascending, STEP_ROWS), Writes::new());
     let mut next = from;

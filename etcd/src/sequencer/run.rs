@@ -1,9 +1,9 @@
 //! The sequencer's task: the takeover, and the loop of batches.
 //!
-//! **Fencing.** Every commit writes the head. A batch takes its start timestamp, then confirms placement's
-//! lease, then commits. A later sequencer writes the head before it serves, so after that timestamp. The
-//! batch therefore either commits first, and the later sequencer reads it, or conflicts. That holds however
-//! early the timestamp was taken.
+//! **Fencing.** A batch takes its start timestamp, then confirms placement's lease, then commits. A later
+//! sequencer commits its claim before it serves, so after that timestamp. The batch therefore either commits
+//! first, and the later sequencer reads it, or conflicts with the claim (`commit`). That holds however early
+//! the timestamp was taken.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,12 +15,14 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::commit::read_journal;
 use super::{
     Job, MAX_CONCURRENT_SCANS, MAX_QUEUED_COMMANDS, Phase, Reply, Sequencer, Term, reclaim,
 };
 use crate::error::{Error, Result};
 use crate::eval::batch::{Batch, Command, Effects};
 use crate::eval::validate::visit_keys;
+use crate::journal::Journal;
 use crate::layout::{self, Head};
 use crate::proto::mvccpb::KeyValue;
 use crate::quotas::{Budget, Quotas};
@@ -91,9 +93,13 @@ pub async fn start(
     let stored = storage.get(at, vec![layout::head_row()]).await?.pop();
     let head = stored.as_ref().map(Head::read).transpose()?;
     check_restore(&*term, &head.unwrap_or(Head::EMPTY)).await?;
+    let (journal, latest) = match head {
+        Some(base) => read_journal(&storage, at, base).await?,
+        None => (Journal::new(Head::EMPTY), Head::EMPTY),
+    };
     let (sender, queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
     let sequencer = Arc::new(Sequencer {
-        state: Mutex::new(State::new(head.unwrap_or(Head::EMPTY), at, &quotas)),
+        state: Mutex::new(State::new(latest, at, journal, &quotas)),
         storage,
         term,
         quotas,
@@ -179,7 +185,7 @@ impl Task {
         batch.set_cluster(sequencer.term.cluster());
         let mut effects = batch.finish(true);
         sequencer.confirm().await?;
-        let at = prepared.commit.commit(std::mem::take(&mut effects.writes)).await?;
+        let at = sequencer.commit_claim(prepared.commit, &mut effects).await?;
         sequencer.publish(effects, at, Duration::ZERO);
         sequencer.phase.send_if_modified(|phase| {
             let is_first = *phase == Phase::Unclaimed;
@@ -260,7 +266,7 @@ impl Task {
         let (mut at, has_writes) = (commit.start(), !effects.writes.is_empty());
         if has_writes {
             self.is_in_doubt = true;
-            let committed = commit.commit(std::mem::take(&mut effects.writes)).await;
+            let committed = sequencer.commit(commit, &mut effects).await;
             self.is_in_doubt = matches!(committed, Err(Error::OutcomeUnknown(_)));
             at = committed?;
             metrics::counter!("esker_etcd_batches_total").increment(1);
@@ -278,6 +284,7 @@ impl Task {
         if self.queue.is_empty() && self.waiting.is_empty() {
             tokio::task::yield_now().await;
         }
+        sequencer.checkpoint().await?;
         sequencer.prepare().await.map(Some)
     }
 }
@@ -301,13 +308,13 @@ impl Drop for Task {
 
 impl Sequencer {
     /// Fails unless the stored head is this sequencer's.
-    async fn check_head(&self, at: Timestamp) -> Result<()> {
+    pub(super) async fn check_head(&self, at: Timestamp) -> Result<()> {
         let stored = self.storage.get(at, vec![layout::head_row()]).await?.pop();
         let (stored, phase) = (stored.as_ref().map(Head::read).transpose()?, *self.phase.borrow());
         if phase == Phase::Closed {
             return Err(Error::LeaderChanged);
         }
-        if stored != (phase == Phase::Claimed).then_some(self.state.lock().head) {
+        if stored != (phase == Phase::Claimed).then_some(self.state.lock().journal.base) {
             return Err(Error::Storage("another writer has changed the keyspace".to_owned()));
         }
         Ok(())
@@ -324,7 +331,8 @@ impl Sequencer {
     async fn view_with(&self, at: Timestamp, keys: &[Bytes]) -> Result<View> {
         let (mut view, missing) = {
             let mut state = self.state.lock();
-            let mut view = View::new(Arc::clone(&self.storage), at, state.head);
+            let mut view =
+                View::new(Arc::clone(&self.storage), at, Arc::clone(&state.journal), state.head);
             let missing = view.take_cached(&mut state.cache, keys);
             (view, missing)
         };
@@ -358,12 +366,12 @@ impl Sequencer {
 
     /// Shows a batch that is committed, `delay` after it was evaluated.
     fn publish(&self, effects: Effects, at: Timestamp, delay: Duration) {
-        let Effects { head, changes, leases, .. } = effects;
+        let Effects { head, writes, changes, leases } = effects;
         let mut state = self.state.lock();
         if self.is_closed() {
             return;
         }
-        state.apply(head, at, &changes);
+        state.apply(head, at, writes, &changes);
         for (id, lease) in leases {
             state.leases.set(id, lease.map(|lease| lease.delayed(delay)));
         }

@@ -100,6 +100,8 @@ async fn a_renewal_behind_a_long_queue_saves_its_lease_unless_it_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn a_revocation_reads_each_of_many_keys_once() {
     let memory = Memory::new();
+    // No journal, whose rows would not be counted.
+    memory.lock().is_one_region = true;
     let leader = Leader::start(&memory).await;
     leader.grant(1, 60).await;
     for round in 0..50 {

@@ -22,6 +22,8 @@ pub enum Fault {
     LoseResponse,
     /// It arrives when the sender is dropped.
     Delay(oneshot::Receiver<()>),
+    /// It is applied, and its response arrives when the sender is dropped.
+    DelayResponse(oneshot::Receiver<()>),
 }
 
 type Versions = Vec<(Timestamp, Option<Bytes>)>;
@@ -31,8 +33,12 @@ pub struct Inner {
     began: Instant,
     last: Timestamp,
     pub fault: Option<Fault>,
+    /// Commits that pass before the fault.
+    pub spared_commits: usize,
     /// How long the next `get` takes.
     pub stall: Option<Duration>,
+    /// Whether all rows share a region. Otherwise each table has its own.
+    pub is_one_region: bool,
     pub rows_scanned: usize,
     pub begins: usize,
     pub commits: usize,
@@ -51,6 +57,12 @@ impl Inner {
         self.last =
             self.last.next().max(Timestamp::new(self.began.elapsed().as_millis() as u64, 0));
         self.last
+    }
+
+    fn next_fault(&mut self) -> Option<Fault> {
+        let is_due = self.spared_commits == 0;
+        self.spared_commits = self.spared_commits.saturating_sub(1);
+        self.fault.take_if(|_| is_due)
     }
 
     pub fn write(&mut self, writes: Writes) -> Timestamp {
@@ -75,7 +87,9 @@ impl Memory {
             began: Instant::now(),
             last,
             fault,
+            spared_commits: 0,
             stall,
+            is_one_region: false,
             rows_scanned,
             begins,
             commits,
@@ -124,6 +138,13 @@ impl Storage for Memory {
         Ok(Box::new(Begun { memory: self.clone(), start }))
     }
 
+    fn one_phase_rows(&self, writes: &Writes) -> usize {
+        let is_one_region = self.lock().is_one_region;
+        let region = |row: &Bytes| if is_one_region { 0 } else { row[4] };
+        let first = writes.keys().next().map(region);
+        writes.keys().take_while(|row| Some(region(row)) == first).count()
+    }
+
     async fn reserve(&self) -> Result<()> {
         Ok(())
     }
@@ -141,12 +162,25 @@ impl Commit for Begun {
     }
 
     async fn commit(self: Box<Self>, writes: Writes) -> Result<Timestamp> {
-        let fault = self.memory.lock().fault.take();
-        let is_lost = matches!(fault, Some(Fault::LoseResponse));
-        match fault {
+        let mut fault = self.memory.lock().next_fault();
+        match &mut fault {
             Some(Fault::Delay(arrival)) => _ = arrival.await,
             _ => tokio::task::yield_now().await,
         }
+        let at = self.apply(writes)?;
+        match fault {
+            Some(Fault::LoseResponse) => {
+                return Err(Error::OutcomeUnknown("the response is lost".to_owned()));
+            }
+            Some(Fault::DelayResponse(arrival)) => _ = arrival.await,
+            _ => {}
+        }
+        Ok(at)
+    }
+}
+
+impl Begun {
+    fn apply(&self, writes: Writes) -> Result<Timestamp> {
         let mut inner = self.memory.lock();
         let is_newer = |row: &Bytes| {
             inner
@@ -159,7 +193,6 @@ impl Commit for Begun {
             return Err(Error::Storage("a write conflict".to_owned()));
         }
         inner.commits += 1;
-        let at = inner.write(writes);
-        if is_lost { Err(Error::OutcomeUnknown("the response is lost".to_owned())) } else { Ok(at) }
+        Ok(inner.write(writes))
     }
 }

@@ -105,7 +105,12 @@ async fn ranges_and_watches_of_any_revision_agree_with_a_model() {
         let (mut random, memory) = (StdRng::seed_from_u64(seed), Memory::new());
         let keys = [2, 12, 80][seed as usize % 3];
         // Little memory, so that the stores and the stored log are read.
-        let quotas = || Quotas { cache_bytes: 4_000, recent_bytes: 6_000, ..Quotas::new(0) };
+        let quotas = || Quotas {
+            cache_bytes: 4_000,
+            recent_bytes: 6_000,
+            journal_bytes: 20_000,
+            ..Quotas::new(0)
+        };
         let mut leader = Leader::start_with(&memory, TestTerm::default(), quotas()).await;
         if seed % 2 == 0 {
             // One large row makes every read from the stores short.
@@ -119,6 +124,7 @@ async fn ranges_and_watches_of_any_revision_agree_with_a_model() {
         let mut model = Model { revisions: vec![BTreeMap::new(); 2], events: Vec::new() };
         let mut compacted = 1;
         for round in 0..100 {
+            memory.lock().is_one_region = random.random_range(0..3) == 0;
             let mut writes = Vec::new();
             for _ in 0..random.random_range(1..8) {
                 let several = txn([0; 3].map(|_| random_write(&mut random, keys)));
@@ -134,6 +140,7 @@ async fn ranges_and_watches_of_any_revision_agree_with_a_model() {
                 leader.compact(compacted).await;
             }
             if round % 30 == 29 {
+                drop(leader);
                 leader = Leader::start_with(&memory, TestTerm::default(), quotas()).await;
             }
 
