@@ -19,7 +19,7 @@ const RECORD_OVERHEAD: usize = 2 << 10;
 pub struct Journal {
     /// The head that the stores have. The records follow its commit.
     pub base: Head,
-    /// The latest content of each row in the records, the head's included.
+    /// The latest content of each row in the records. The head among them may precede a claim.
     pub rows: Writes,
     pub bytes: usize,
 }
@@ -42,7 +42,7 @@ impl Journal {
     pub fn replay(&mut self, last: Head, record: &Row) -> Result<Head> {
         let (head, writes) = layout::decode_record(record, last.commits + 1)?;
         self.push(writes);
-        Ok(head)
+        Ok(head.with_claim_of(last))
     }
 
     /// The deletions of all records up to that of the commit of `head`.

@@ -10,8 +10,8 @@
 //! | `m` | | the [`Head`] |
 //! | `n` | a commit's number, inverted | a record of the journal: the rows of one batch |
 //!
-//! A value is stored once: the log only names versions. Contents are protobuf messages, and the head has
-//! the format's version.
+//! The log only names versions, so outside the journal a value is stored once. Contents are protobuf
+//! messages, and the head has the format's version.
 
 use std::ops::Range;
 
@@ -31,8 +31,8 @@ pub const KEYSPACE_ID: u32 = 0xff_fffd;
 /// The longest key. Its memcomparable form, a revision and the prefix fit into a key of Esker.
 pub const MAX_KEY_BYTES: usize = 7 << 10;
 
-/// The only format so far.
-const FORMAT: u32 = 1;
+/// The format that a claim writes. Format 1 is the same without a journal.
+pub const FORMAT: u32 = 2;
 
 const ATTACHMENTS: u8 = b'a';
 const LEASES: u8 = b'e';
@@ -68,6 +68,9 @@ pub struct Head {
     /// The number of batches that were committed.
     #[prost(uint64, tag = "6")]
     pub commits: u64,
+    /// The number of sequencers that have claimed the keyspace.
+    #[prost(uint64, tag = "7")]
+    pub claims: u64,
 }
 
 impl Head {
@@ -79,14 +82,24 @@ impl Head {
         max_row_bytes: 0,
         cluster: 0,
         commits: 0,
+        claims: 0,
     };
+
+    /// This head, with what a claim has set in another.
+    pub fn with_claim_of(self, other: Head) -> Head {
+        Head { format: other.format, cluster: other.cluster, claims: other.claims, ..self }
+    }
+
+    pub fn content(&self) -> Option<Bytes> {
+        Some(self.encode_to_vec().into())
+    }
 
     pub fn read(row: &Row) -> Result<Head> {
         let head: Head = decode(row)?;
         let is_valid = head.revision > 0 && head.compacted <= head.revision;
         match head.format {
-            FORMAT if is_valid && i64::try_from(head.commits).is_ok() => Ok(head),
-            0 | FORMAT => Err(unreadable(&row.0)),
+            1..=FORMAT if is_valid && i64::try_from(head.commits).is_ok() => Ok(head),
+            0..=FORMAT => Err(unreadable(&row.0)),
             format => Err(Error::Precondition(format!(
                 "etcd's keyspace has format {format}, and this release reads {FORMAT}: run a later release"
             ))),
@@ -337,7 +350,8 @@ mod tests {
     fn a_later_format_is_refused_and_so_is_a_corrupt_head() {
         let read = |content: Vec<u8>| Head::read(&(head_row(), content.into()));
         assert_eq!(read(Head::EMPTY.encode_to_vec()), Ok(Head::EMPTY));
-        let later = read(Head { format: 2, ..Head::EMPTY }.encode_to_vec());
+        assert!(read(Head { format: 1, ..Head::EMPTY }.encode_to_vec()).is_ok());
+        let later = read(Head { format: FORMAT + 1, ..Head::EMPTY }.encode_to_vec());
         assert!(later.unwrap_err().to_string().contains("run a later release"));
         for corrupt in [vec![], vec![0xff; 9], Head { revision: 0, ..Head::EMPTY }.encode_to_vec()]
         {

@@ -53,7 +53,7 @@ impl State {
         assert!(head.revision >= self.head.revision, "the revision never falls");
         if !record.is_empty() {
             Arc::make_mut(&mut self.journal).push(record);
-        } else if head != self.head {
+        } else if head.commits != self.head.commits {
             self.journal = Arc::new(Journal::new(head));
         }
         (self.head, self.at) = (head, at);

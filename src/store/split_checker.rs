@@ -72,7 +72,7 @@ impl SplitCause {
     }
 }
 
-/// One sequencer writes all of etcd's keys, so a split spreads no load. It only gives each commit a second phase.
+/// One sequencer writes all of etcd's keys, so a split spreads no load. It only has each batch written twice.
 #[cfg(feature = "etcd")]
 fn is_etcd_key(key: &[u8]) -> bool {
     let [_, id @ ..] = esker_etcd::KEYSPACE_ID.to_be_bytes();

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use prost::Message as _;
 use tokio::time::Instant;
 
 use crate::error::{Error, Result};
@@ -228,19 +227,22 @@ impl<'a> Batch<'a> {
         }
     }
 
-    pub fn set_cluster(&mut self, cluster: u64) {
-        self.view.head.cluster = cluster;
+    /// Makes it a claim of the keyspace, which changes the head and does not count as a commit.
+    pub fn claim(&mut self, cluster: u64) {
+        let head = &mut self.view.head;
+        (head.format, head.cluster) = (layout::FORMAT, cluster);
+        head.claims = head.claims.wrapping_add(1);
     }
 
-    /// Adds the log and the head. With `is_forced`, the head is written even if nothing has changed.
-    pub fn finish(mut self, is_forced: bool) -> Effects {
+    /// Adds the log and the head.
+    pub fn finish(mut self) -> Effects {
         for (row, content) in log::records(&self.changes) {
             self.write(row, Some(content));
         }
         let View { mut head, mut writes, .. } = self.view;
-        if is_forced || !writes.is_empty() || head != self.committed {
-            head.commits += 1;
-            writes.insert(layout::head_row(), Some(head.encode_to_vec().into()));
+        if !writes.is_empty() || head != self.committed {
+            head.commits += u64::from(head.claims == self.committed.claims);
+            writes.insert(layout::head_row(), head.content());
         }
         Effects { head, writes, changes: self.changes, leases: self.leases }
     }

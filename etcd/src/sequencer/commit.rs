@@ -1,7 +1,8 @@
 //! How a batch reaches the stores: directly, or as a record of the journal and later by a checkpoint.
 //!
-//! **Fencing.** A sequencer's next commit writes the head or the next record. Its checkpoint writes rows of
-//! the journal. A claim writes all of these, so it conflicts with whatever its predecessor has begun.
+//! **Fencing.** A sequencer's next commit writes the head or the next record, and a claim writes both. A late
+//! part of a checkpoint is harmless: the successor's journal hides its rows until the successor has written
+//! them, and then it conflicts.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -37,18 +38,26 @@ pub async fn read_journal(
 }
 
 impl Sequencer {
-    /// Commits the first batch of a term, and the journal with it.
+    /// Commits a claim. The journal stays, so that a region which it names is not needed to serve reads.
     pub(super) async fn commit_claim(
         &self,
         commit: Box<dyn Commit>,
         effects: &mut Effects,
     ) -> Result<Timestamp> {
         // A record that has come since the journal was read leaves the stored head as it was.
-        let next = vec![layout::record_row(effects.head.commits)];
-        if !self.storage.get(commit.start(), next).await?.is_empty() {
+        let next = layout::record_row(effects.head.commits + 1);
+        if !self.storage.get(commit.start(), vec![next.clone()]).await?.is_empty() {
             return Err(Error::LeaderChanged);
         }
-        commit.commit(self.with_journal(effects)).await
+        let journal = Arc::clone(&self.state.lock().journal);
+        let has_records = journal.bytes > 0;
+        let base =
+            if has_records { journal.base.with_claim_of(effects.head) } else { effects.head };
+        let mut writes = take(&mut effects.writes);
+        writes.extend([(layout::head_row(), base.content()), (next, None)]);
+        let at = commit.commit(writes).await?;
+        self.state.lock().journal = Arc::new(Journal { base, ..Arc::unwrap_or_clone(journal) });
+        Ok(at)
     }
 
     /// Commits a batch. Its writes stay in `effects` if they have become a record.
@@ -57,17 +66,23 @@ impl Sequencer {
         commit: Box<dyn Commit>,
         effects: &mut Effects,
     ) -> Result<Timestamp> {
-        let (has_records, is_compaction) = {
+        let (journal, compacted) = {
             let state = self.state.lock();
-            (state.journal.bytes > 0, state.head.compacted != effects.head.compacted)
+            (Arc::clone(&state.journal), state.head.compacted)
         };
-        // After a compaction, `reclaim` must find its rows in the stores.
-        let must_be_direct = is_compaction || journal::size(&effects.writes) > MAX_RECORD_BYTES;
+        // After a compaction, `reclaim` must find its rows in the stores. The journal is full if a predecessor's
+        // checkpoint has failed.
+        let must_be_direct = compacted != effects.head.compacted
+            || journal.bytes >= self.quotas.journal_bytes
+            || journal::size(&effects.writes) > MAX_RECORD_BYTES;
         let is_one_phase = || self.storage.one_phase_rows(&effects.writes) == effects.writes.len();
-        let writes = if !has_records && (must_be_direct || is_one_phase()) {
+        let writes = if journal.bytes == 0 && (must_be_direct || is_one_phase()) {
             take(&mut effects.writes)
         } else if must_be_direct {
-            self.with_journal(effects)
+            let mut writes = journal.rows.clone();
+            writes.append(&mut effects.writes);
+            writes.extend(journal.deletions(effects.head));
+            writes
         } else {
             let record = layout::encode_record(&effects.writes);
             Writes::from([(layout::record_row(effects.head.commits), Some(record))])
@@ -75,17 +90,8 @@ impl Sequencer {
         commit.commit(writes).await
     }
 
-    /// Takes the writes of a batch, and adds those that empty the journal.
-    fn with_journal(&self, effects: &mut Effects) -> Writes {
-        let journal = Arc::clone(&self.state.lock().journal);
-        let mut writes = journal.rows.clone();
-        writes.append(&mut effects.writes);
-        writes.extend(journal.deletions(effects.head));
-        writes
-    }
-
-    /// Empties the journal if it is full. The records hold until the head is written, so each region's rows
-    /// commit on their own, in one phase.
+    /// Empties the journal if it is full. Reads take its rows from the records until the head is written,
+    /// so each region's rows commit on their own, in one phase.
     pub(super) async fn checkpoint(&self) -> Result<()> {
         let (journal, head) = {
             let state = self.state.lock();
@@ -95,8 +101,7 @@ impl Sequencer {
             return Ok(());
         }
         let mut rows = journal.rows.clone();
-        let mut last = rows.split_off(&layout::head_row());
-        last.extend(journal.deletions(head));
+        rows.remove(&layout::head_row());
         let mut parts = Vec::new();
         while !rows.is_empty() {
             let next = rows.keys().nth(self.storage.one_phase_rows(&rows)).cloned();
@@ -110,14 +115,15 @@ impl Sequencer {
         }
         let commits: Vec<_> =
             commits.into_iter().zip(parts).map(|(commit, part)| commit.commit(part)).collect();
-        // None is dropped halfway, which could leave its locks behind.
+        // One failure does not drop the others, which could leave their locks behind.
         let results: Vec<_> =
             stream::iter(commits).buffer_unordered(MAX_CONCURRENT_PARTS).collect().await;
         results.into_iter().try_for_each(|result| result.map(drop))?;
 
         let commit = self.storage.begin().await?;
         self.check_head(commit.start()).await?;
-        let at = commit.commit(last).await?;
+        let last = journal.deletions(head).chain([(layout::head_row(), head.content())]);
+        let at = commit.commit(last.collect()).await?;
         let mut state = self.state.lock();
         (state.at, state.journal) = (at, Arc::new(Journal::new(head)));
         metrics::counter!("esker_etcd_checkpoints_total").increment(1);

@@ -182,8 +182,8 @@ impl Task {
         if !imported.is_empty() {
             batch.import(imported, sequencer.term.earlier_revision().await);
         }
-        batch.set_cluster(sequencer.term.cluster());
-        let mut effects = batch.finish(true);
+        batch.claim(sequencer.term.cluster());
+        let mut effects = batch.finish();
         sequencer.confirm().await?;
         let at = sequencer.commit_claim(prepared.commit, &mut effects).await?;
         sequencer.publish(effects, at, Duration::ZERO);
@@ -261,7 +261,7 @@ impl Task {
             }
         }
 
-        let mut effects = batch.finish(false);
+        let mut effects = batch.finish();
         sequencer.confirm().await?;
         let (mut at, has_writes) = (commit.start(), !effects.writes.is_empty());
         if has_writes {

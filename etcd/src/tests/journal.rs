@@ -84,7 +84,7 @@ async fn a_checkpoint_that_fails_or_is_late_at_any_commit_changes_nothing() {
         new.write(put("a", "3", 0)).await;
         new.write(put("a", "4", 0)).await;
         sleep(MOMENT).await;
-        assert_eq!(records(&memory), 0);
+        assert!(records(&memory) < 2, "the successor has written the rows");
         drop(arrive);
         old.sequencer.closed().await;
 
@@ -107,8 +107,8 @@ async fn a_checkpoint_that_begins_after_a_takeover_writes_nothing() {
         sleep(MOMENT).await;
         let new = start(&memory).await;
         new.write(put("a", "3", 0)).await;
-        new.write(put("a", "4", 0)).await;
-        sleep(MOMENT).await;
+        let revision = new.write(put("a", "4", 0)).await;
+        new.compact(revision).await;
         drop(respond);
     };
     tokio::join!(old.kv(put("a", "2", 0)), taking_over).0.unwrap();
@@ -133,6 +133,25 @@ async fn a_record_that_arrives_between_a_successors_read_and_its_claim_is_kept()
         tokio::join!(sequencer::start(Arc::new(memory.clone()), term, quotas), writing);
     assert_eq!(started.err(), Some(Error::LeaderChanged));
     assert_eq!(Leader::start(&memory).await.get("a").await.unwrap().value, "acknowledged");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_region_that_refuses_a_checkpoint_stops_no_read_and_lets_no_journal_grow() {
+    let memory = Memory::new();
+    let old = start(&memory).await;
+    old.write(put("a", "1", 0)).await;
+    memory.lock().full_table = Some(b'h');
+    old.kv(put("a", "2", 0)).await.unwrap();
+    old.sequencer.closed().await;
+    for _ in 0..3 {
+        let new = start(&memory).await;
+        assert_eq!(new.get("a").await.unwrap().value, "2");
+        assert_eq!(new.kv(put("a", "refused", 0)).await, Err(Error::LeaderChanged));
+        assert_eq!(records(&memory), 2);
+    }
+    memory.lock().full_table = None;
+    assert_eq!(start(&memory).await.write(put("b", "", 0)).await, 4);
+    assert_eq!(records(&memory), 0);
 }
 
 #[tokio::test(start_paused = true)]

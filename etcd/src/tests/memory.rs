@@ -39,6 +39,8 @@ pub struct Inner {
     pub stall: Option<Duration>,
     /// Whether all rows share a region. Otherwise each table has its own.
     pub is_one_region: bool,
+    /// A table whose region refuses writes.
+    pub full_table: Option<u8>,
     pub rows_scanned: usize,
     pub begins: usize,
     pub commits: usize,
@@ -90,6 +92,7 @@ impl Memory {
             spared_commits: 0,
             stall,
             is_one_region: false,
+            full_table: None,
             rows_scanned,
             begins,
             commits,
@@ -191,6 +194,9 @@ impl Begun {
         };
         if writes.keys().any(is_newer) {
             return Err(Error::Storage("a write conflict".to_owned()));
+        }
+        if writes.keys().any(|row| Some(row[4]) == inner.full_table) {
+            return Err(Error::Storage("a disk is full".to_owned()));
         }
         inner.commits += 1;
         Ok(inner.write(writes))
