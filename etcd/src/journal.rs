@@ -19,7 +19,7 @@ const RECORD_OVERHEAD: usize = 2 << 10;
 pub struct Journal {
     /// The head that the stores have. The records follow its commit.
     pub base: Head,
-    /// The latest content of each row in the records. The head among them may precede a claim.
+    /// The latest content of each row in the records, unless the stores have it. The head among them may precede a claim.
     pub rows: Writes,
     pub bytes: usize,
 }
@@ -43,6 +43,14 @@ impl Journal {
         let (head, writes) = layout::decode_record(record, last.commits + 1)?;
         self.push(writes);
         Ok(head.with_claim_of(last))
+    }
+
+    /// What is left after a checkpoint of an earlier state of this journal, which ended with the head `base`.
+    pub fn after(&self, written: &Journal, base: Head) -> Journal {
+        let left =
+            self.rows.iter().filter(|(row, content)| written.rows.get(*row) != Some(content));
+        let rows = left.map(|(row, content)| (row.clone(), content.clone())).collect();
+        Journal { base, rows, bytes: self.bytes - written.bytes }
     }
 
     /// The deletions of all records up to that of the commit of `head`.

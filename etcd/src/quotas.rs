@@ -28,7 +28,7 @@ pub struct Quotas {
     pub cache_bytes: usize,
     /// The latest events.
     pub recent_bytes: usize,
-    /// A journal of this size is checkpointed. Writes wait for that, so it is small.
+    /// The journal. A checkpoint begins at half of this.
     pub journal_bytes: usize,
 }
 
@@ -45,7 +45,7 @@ impl Quotas {
             watches: Quota::new(share(8, 128)),
             cache_bytes: share(8, 64),
             recent_bytes: share(32, 32).min(256 * MIB),
-            journal_bytes: MIB / 2,
+            journal_bytes: MIB,
         }
     }
 }

@@ -10,6 +10,7 @@
 //! - a sequencer never outlives a doubt. When a commit fails, or the stored head is not its own, it closes,
 //!   and the next one starts from what the stores have.
 
+mod checkpoint;
 mod commit;
 mod reclaim;
 mod renewals;

@@ -1,15 +1,11 @@
-//! How a batch reaches the stores: directly, or as a record of the journal and later by a checkpoint.
+//! How a batch reaches the stores: directly, or as a record of the journal.
 //!
-//! **Fencing.** A sequencer's next commit writes the head or the next record, and a claim writes both. A late
-//! part of a checkpoint is harmless: the successor's journal hides its rows until the successor has written
-//! them, and then it conflicts.
+//! **Fencing.** A sequencer's next commit writes the head or the next record, and a claim writes both.
 
 use std::mem::take;
 use std::sync::Arc;
 
 use esker_model::Timestamp;
-use futures_util::future::try_join_all;
-use futures_util::{StreamExt as _, stream};
 
 use super::Sequencer;
 use crate::error::{Error, Result};
@@ -18,9 +14,6 @@ use crate::journal::{self, Journal, MAX_RECORD_BYTES};
 use crate::layout::{self, Head};
 use crate::storage::{Commit, Scan, Storage, Writes};
 use crate::view::View;
-
-/// Transactions of a checkpoint that are in flight at the same time.
-const MAX_CONCURRENT_PARTS: usize = 64;
 
 /// The journal that follows the stored head, and the head after it.
 pub async fn read_journal(
@@ -60,21 +53,25 @@ impl Sequencer {
         Ok(at)
     }
 
+    /// Whether a batch cannot be a record, and takes the journal with it.
+    pub(super) fn must_be_direct(&self, effects: &Effects) -> bool {
+        let is_large = journal::size(&effects.writes) > MAX_RECORD_BYTES;
+        let state = self.state.lock();
+        // After a compaction, `reclaim` must find its rows in the stores. A batch finds the journal full only
+        // if a predecessor's checkpoint has failed.
+        is_large
+            || state.head.compacted != effects.head.compacted
+            || state.journal.bytes >= self.quotas.journal_bytes
+    }
+
     /// Commits a batch. Its writes stay in `effects` if they have become a record.
     pub(super) async fn commit(
         &self,
         commit: Box<dyn Commit>,
         effects: &mut Effects,
     ) -> Result<Timestamp> {
-        let (journal, compacted) = {
-            let state = self.state.lock();
-            (Arc::clone(&state.journal), state.head.compacted)
-        };
-        // After a compaction, `reclaim` must find its rows in the stores. The journal is full if a predecessor's
-        // checkpoint has failed.
-        let must_be_direct = compacted != effects.head.compacted
-            || journal.bytes >= self.quotas.journal_bytes
-            || journal::size(&effects.writes) > MAX_RECORD_BYTES;
+        let must_be_direct = self.must_be_direct(effects);
+        let journal = Arc::clone(&self.state.lock().journal);
         let is_one_phase = || self.storage.one_phase_rows(&effects.writes) == effects.writes.len();
         let writes = if journal.bytes == 0 && (must_be_direct || is_one_phase()) {
             take(&mut effects.writes)
@@ -88,45 +85,5 @@ impl Sequencer {
             Writes::from([(layout::record_row(effects.head.commits), Some(record))])
         };
         commit.commit(writes).await
-    }
-
-    /// Empties the journal if it is full. Reads take its rows from the records until the head is written,
-    /// so each region's rows commit on their own, in one phase.
-    pub(super) async fn checkpoint(&self) -> Result<()> {
-        let (journal, head) = {
-            let state = self.state.lock();
-            (Arc::clone(&state.journal), state.head)
-        };
-        if journal.bytes < self.quotas.journal_bytes {
-            return Ok(());
-        }
-        let mut rows = journal.rows.clone();
-        rows.remove(&layout::head_row());
-        let mut parts = Vec::new();
-        while !rows.is_empty() {
-            let next = rows.keys().nth(self.storage.one_phase_rows(&rows)).cloned();
-            let rest = next.map(|next| rows.split_off(&next)).unwrap_or_default();
-            parts.push(std::mem::replace(&mut rows, rest));
-        }
-
-        let commits = try_join_all(parts.iter().map(|_| self.storage.begin())).await?;
-        if let Some(latest) = commits.iter().map(|commit| commit.start()).max() {
-            self.check_head(latest).await?;
-        }
-        let commits: Vec<_> =
-            commits.into_iter().zip(parts).map(|(commit, part)| commit.commit(part)).collect();
-        // One failure does not drop the others, which could leave their locks behind.
-        let results: Vec<_> =
-            stream::iter(commits).buffer_unordered(MAX_CONCURRENT_PARTS).collect().await;
-        results.into_iter().try_for_each(|result| result.map(drop))?;
-
-        let commit = self.storage.begin().await?;
-        self.check_head(commit.start()).await?;
-        let last = journal.deletions(head).chain([(layout::head_row(), head.content())]);
-        let at = commit.commit(last.collect()).await?;
-        let mut state = self.state.lock();
-        (state.at, state.journal) = (at, Arc::new(Journal::new(head)));
-        metrics::counter!("esker_etcd_checkpoints_total").increment(1);
-        Ok(())
     }
 }

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::checkpoint::Checkpoint;
 use super::commit::read_journal;
 use super::{
     Job, MAX_CONCURRENT_SCANS, MAX_QUEUED_COMMANDS, Phase, Reply, Sequencer, Term, reclaim,
@@ -81,6 +82,7 @@ pub struct Task {
     pending: Vec<Pending>,
     /// Whether the present batch may have been committed.
     is_in_doubt: bool,
+    checkpoint: Option<Checkpoint>,
 }
 
 /// Takes over the keyspace. An empty one is left untouched until the first write.
@@ -111,8 +113,15 @@ pub async fn start(
         compacted: watch::Sender::new(Head::EMPTY.compacted),
         reclaimed: watch::Sender::new(Head::EMPTY.compacted),
     });
-    let (waiting, pending, is_in_doubt) = Default::default();
-    let mut task = Task { sequencer: Arc::clone(&sequencer), queue, waiting, pending, is_in_doubt };
+    let (waiting, pending, is_in_doubt, checkpoint) = Default::default();
+    let mut task = Task {
+        sequencer: Arc::clone(&sequencer),
+        queue,
+        waiting,
+        pending,
+        is_in_doubt,
+        checkpoint,
+    };
     let imported = if head.is_none() { sequencer.term.earlier_pairs().await } else { Vec::new() };
     if head.is_some() || !imported.is_empty() {
         task.claim(imported).await?;
@@ -232,7 +241,7 @@ impl Task {
         };
         let view = sequencer.view_with(prepared.commit.start(), &keys).await?;
         let now = Instant::now();
-        let (now_ms, commit) = (prepared.time_ms(now), prepared.commit);
+        let (now_ms, mut commit) = (prepared.time_ms(now), prepared.commit);
         // Taken before the commands, so that a renewal among them is not overwritten.
         let due = sequencer.state.lock().leases.take_due(gathered, MAX_DUE_LEASES);
         let mut batch = Batch::new(view, &sequencer.state, now, now_ms);
@@ -262,6 +271,10 @@ impl Task {
         }
 
         let mut effects = batch.finish();
+        if let Some(checkpoint) = self.checkpoint.take_if(|_| sequencer.must_be_direct(&effects)) {
+            checkpoint.finish(&sequencer).await?;
+            commit = sequencer.prepare().await?.commit;
+        }
         sequencer.confirm().await?;
         let (mut at, has_writes) = (commit.start(), !effects.writes.is_empty());
         if has_writes {
@@ -284,7 +297,7 @@ impl Task {
         if self.queue.is_empty() && self.waiting.is_empty() {
             tokio::task::yield_now().await;
         }
-        sequencer.checkpoint().await?;
+        Checkpoint::advance(&mut self.checkpoint, &sequencer).await?;
         sequencer.prepare().await.map(Some)
     }
 }

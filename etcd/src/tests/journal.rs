@@ -10,16 +10,16 @@ use crate::layout;
 
 const MOMENT: Duration = Duration::from_millis(10);
 
-/// The tables of pairs, history and log, and then the head.
-const CHECKPOINT_COMMITS: usize = 4;
+/// The commits of a checkpoint, counted from the second record: three tables, and after the third record the head.
+const CHECKPOINT_COMMITS: [usize; 4] = [1, 2, 3, 5];
 
 fn records(memory: &Memory) -> usize {
     memory.lock().current().iter().filter(|(row, _)| *row > layout::head_row()).count()
 }
 
-/// It checkpoints after every second small batch.
+/// Two small batches begin a checkpoint, and three fill the journal.
 async fn start(memory: &Memory) -> Leader {
-    let quotas = Quotas { journal_bytes: 3 << 10, ..Quotas::new(0) };
+    let quotas = Quotas { journal_bytes: 6 << 10, ..Quotas::new(0) };
     Leader::start_with(memory, TestTerm::default(), quotas).await
 }
 
@@ -60,14 +60,14 @@ async fn checkpoints_bound_the_journal_and_leave_earlier_views_as_they_were() {
         leader.write(put("a", &round.to_string(), 0)).await;
         most = most.max(records(&memory));
     }
-    assert!((200..=256).contains(&most), "{most} records");
+    assert!((200..=512).contains(&most), "{most} records");
     assert_eq!(view.pair(b"a").await.unwrap().unwrap().value, "first");
     assert_eq!(leader.range(span("a", "b")).await.unwrap().kvs[0].value, "599");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_checkpoint_that_fails_or_is_late_at_any_commit_changes_nothing() {
-    for (spared, is_late) in (1..=CHECKPOINT_COMMITS).flat_map(|n| [(n, false), (n, true)]) {
+    for (spared, is_late) in CHECKPOINT_COMMITS.into_iter().flat_map(|n| [(n, false), (n, true)]) {
         let memory = Memory::new();
         let old = start(&memory).await;
         let first = old.write(put("a", "1", 0)).await;
@@ -75,24 +75,45 @@ async fn a_checkpoint_that_fails_or_is_late_at_any_commit_changes_nothing() {
         memory.lock().fault =
             Some(if is_late { Fault::Delay(arrival) } else { Fault::LoseResponse });
         memory.lock().spared_commits = spared;
-        old.kv(put("a", "2", 0)).await.unwrap();
-        sleep(MOMENT).await;
+        for value in ["2", "3"] {
+            old.kv(put("a", value, 0)).await.unwrap();
+            sleep(MOMENT).await;
+        }
         assert!(memory.lock().fault.is_none(), "the checkpoint has met the fault");
 
         let new = start(&memory).await;
-        assert_eq!(new.get("a").await.unwrap().value, "2");
-        new.write(put("a", "3", 0)).await;
-        new.write(put("a", "4", 0)).await;
-        sleep(MOMENT).await;
-        assert!(records(&memory) < 2, "the successor has written the rows");
+        assert_eq!(new.get("a").await.unwrap().value, "3");
+        new.write(put("a", &"4".repeat(200_000), 0)).await;
+        assert_eq!(records(&memory), 0);
         drop(arrive);
         old.sequencer.closed().await;
 
         let last = start(&memory).await;
-        assert_eq!(last.get("a").await.unwrap().value, "4", "commit {spared}, late: {is_late}");
+        assert_eq!(last.get("a").await.unwrap().version, 4, "commit {spared}, late: {is_late}");
         let mut stream = last.stream();
         stream.create("a", "", first).await;
         assert_eq!(revisions(&stream.drain().await), [first, first + 1, first + 2, first + 3]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_pass_a_slow_checkpoint_until_the_journal_is_full_or_one_is_direct() {
+    for (passing, value) in [(1, String::new()), (0, "x".repeat(200_000))] {
+        let memory = Memory::new();
+        let leader = start(&memory).await;
+        leader.write(put("a", "", 0)).await;
+        let (arrive, arrival) = oneshot::channel::<()>();
+        memory.lock().fault = Some(Fault::Delay(arrival));
+        memory.lock().spared_commits = 1;
+        for _ in 0..=passing {
+            leader.write(put("a", "", 0)).await;
+            sleep(MOMENT).await;
+        }
+        let mut waiting = std::pin::pin!(leader.write(put("a", &value, 0)));
+        assert!(tokio::time::timeout(MOMENT, &mut waiting).await.is_err());
+        drop(arrive);
+        waiting.await;
+        assert_eq!(start(&memory).await.get("a").await.unwrap().version, 3 + passing);
     }
 }
 
@@ -142,15 +163,16 @@ async fn a_region_that_refuses_a_checkpoint_stops_no_read_and_lets_no_journal_gr
     old.write(put("a", "1", 0)).await;
     memory.lock().full_table = Some(b'h');
     old.kv(put("a", "2", 0)).await.unwrap();
+    old.kv(put("b", "", 0)).await.unwrap();
     old.sequencer.closed().await;
     for _ in 0..3 {
         let new = start(&memory).await;
         assert_eq!(new.get("a").await.unwrap().value, "2");
         assert_eq!(new.kv(put("a", "refused", 0)).await, Err(Error::LeaderChanged));
-        assert_eq!(records(&memory), 2);
+        assert_eq!(records(&memory), 3);
     }
     memory.lock().full_table = None;
-    assert_eq!(start(&memory).await.write(put("b", "", 0)).await, 4);
+    assert_eq!(start(&memory).await.write(put("b", "", 0)).await, 5);
     assert_eq!(records(&memory), 0);
 }
 

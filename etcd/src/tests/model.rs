@@ -108,7 +108,7 @@ async fn ranges_and_watches_of_any_revision_agree_with_a_model() {
         let quotas = || Quotas {
             cache_bytes: 4_000,
             recent_bytes: 6_000,
-            journal_bytes: 20_000,
+            journal_bytes: 30_000,
             ..Quotas::new(0)
         };
         let mut leader = Leader::start_with(&memory, TestTerm::default(), quotas()).await;
