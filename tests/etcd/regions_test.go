@@ -10,6 +10,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -45,7 +46,7 @@ func TestCheckpointsAndTheJournalOutlastAKillOfAllNodes(t *testing.T) {
 	page := try(http.Get("http://" + c.endpoints[c.leader()] + "/metrics")).of(t)
 	metrics := string(try(io.ReadAll(page.Body)).of(t))
 	must(t, page.Body.Close())
-	equal(t, "one checkpoint", strings.Contains(metrics, "\nesker_etcd_checkpoints_total 1\n"), true)
+	equal(t, "a checkpoint", regexp.MustCompile(`\nesker_etcd_checkpoints_total [1-9]`).MatchString(metrics), true)
 	c.restart(0, 1, 2)
 	for i := range puts {
 		found := try(c.direct[0].Get(bounded(t), fmt.Sprint("key/", i%100), clientv3.WithRev(first+1+int64(i)))).of(t)

@@ -2,8 +2,8 @@
 //! the head is written and the records are deleted.
 //!
 //! Until then reads take those rows from the journal, so each region's **part** commits on its own, in one phase.
-//! A deposed sequencer's part is harmless: the successor's journal hides its rows until the successor has
-//! written them, and then it conflicts.
+//! A late part, of a failed checkpoint or a deposed sequencer, is harmless: the journal hides its rows until a
+//! later checkpoint has written them, and then it conflicts.
 
 use std::sync::Arc;
 
@@ -20,38 +20,56 @@ use crate::layout::{self, Head};
 const MAX_CONCURRENT_PARTS: usize = 64;
 
 /// A checkpoint that has begun. Dropping it lets its parts end, so that they leave no locks.
-pub struct Checkpoint {
+struct Checkpoint {
     /// The journal that it writes, and the head after that.
     journal: Arc<Journal>,
     head: Head,
     parts: JoinHandle<Result<()>>,
 }
 
-impl Checkpoint {
-    /// Finishes the running checkpoint if its parts are written or the journal is full. Begins one if the
-    /// journal is half full.
-    pub async fn advance(
-        running: &mut Option<Checkpoint>,
-        sequencer: &Arc<Sequencer>,
-    ) -> Result<()> {
-        let limit = sequencer.quotas.journal_bytes;
-        let is_full = sequencer.state.lock().journal.bytes >= limit;
-        if let Some(checkpoint) = running.take_if(|it| is_full || it.parts.is_finished()) {
+/// Runs one checkpoint at a time. No batch may commit during a call, and the next needs a new start timestamp.
+#[derive(Default)]
+pub struct Checkpointer(Option<Checkpoint>);
+
+impl Checkpointer {
+    /// Finishes a checkpoint whose parts have ended, and begins one if the journal has more than `max_bytes`.
+    pub async fn advance(&mut self, sequencer: &Arc<Sequencer>, max_bytes: usize) -> Result<()> {
+        if let Some(checkpoint) = self.0.take_if(|running| running.parts.is_finished()) {
             checkpoint.finish(sequencer).await?;
         }
-        let state = sequencer.state.lock();
-        if running.is_none() && state.journal.bytes >= limit / 2 {
-            let journal = Arc::clone(&state.journal);
-            let parts = tokio::spawn(write_parts(Arc::clone(sequencer), Arc::clone(&journal)));
-            *running = Some(Checkpoint { journal, head: state.head, parts });
+        if self.0.is_none() && sequencer.journal_bytes() > max_bytes {
+            self.0 = Some(Checkpoint::begin(sequencer));
         }
         Ok(())
     }
 
-    /// No batch may commit meanwhile. A direct commit after it needs a new start timestamp.
-    pub async fn finish(self, sequencer: &Sequencer) -> Result<()> {
+    /// Waits until the journal has at most `max_bytes`. `false` if a region does not take its rows.
+    pub async fn shrink(&mut self, sequencer: &Arc<Sequencer>, max_bytes: usize) -> Result<bool> {
+        while sequencer.journal_bytes() > max_bytes {
+            let checkpoint = self.0.take().unwrap_or_else(|| Checkpoint::begin(sequencer));
+            if !checkpoint.finish(sequencer).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl Checkpoint {
+    fn begin(sequencer: &Arc<Sequencer>) -> Checkpoint {
+        let state = sequencer.state.lock();
+        let journal = Arc::clone(&state.journal);
+        let parts = tokio::spawn(write_parts(Arc::clone(sequencer), Arc::clone(&journal)));
+        Checkpoint { journal, head: state.head, parts }
+    }
+
+    /// `false` if a part has failed, which leaves the journal as it is.
+    async fn finish(self, sequencer: &Sequencer) -> Result<bool> {
         let Checkpoint { journal, head, parts } = self;
-        parts.await.map_err(|error| Error::Storage(error.to_string()))??;
+        if let Err(error) = parts.await.map_err(|error| Error::Storage(error.to_string()))? {
+            tracing::warn!("etcd's journal is not written to its regions yet: {error}");
+            return Ok(false);
+        }
         let commit = sequencer.storage.begin().await?;
         sequencer.check_head(commit.start()).await?;
         let writes = journal.deletions(head).chain([(layout::head_row(), head.content())]);
@@ -61,7 +79,7 @@ impl Checkpoint {
         let mut state = sequencer.state.lock();
         (state.at, state.journal) = (at, rest);
         metrics::counter!("esker_etcd_checkpoints_total").increment(1);
-        Ok(())
+        Ok(true)
     }
 }
 

@@ -53,37 +53,30 @@ impl Sequencer {
         Ok(at)
     }
 
-    /// Whether a batch cannot be a record, and takes the journal with it.
-    pub(super) fn must_be_direct(&self, effects: &Effects) -> bool {
-        let is_large = journal::size(&effects.writes) > MAX_RECORD_BYTES;
-        let state = self.state.lock();
-        // After a compaction, `reclaim` must find its rows in the stores. A batch finds the journal full only
-        // if a predecessor's checkpoint has failed.
-        is_large
-            || state.head.compacted != effects.head.compacted
-            || state.journal.bytes >= self.quotas.journal_bytes
+    pub(super) fn journal_bytes(&self) -> usize {
+        self.state.lock().journal.bytes
     }
 
-    /// Commits a batch. Its writes stay in `effects` if they have become a record.
+    /// Whether a batch cannot be a record. After a compaction, `reclaim` must find its rows in the stores.
+    pub(super) fn must_be_direct(&self, effects: &Effects) -> bool {
+        journal::size(&effects.writes) > MAX_RECORD_BYTES
+            || self.state.lock().head.compacted != effects.head.compacted
+    }
+
+    /// Commits a batch, directly only if the journal is empty. Its writes stay in `effects` if they have become
+    /// a record.
     pub(super) async fn commit(
         &self,
         commit: Box<dyn Commit>,
         effects: &mut Effects,
     ) -> Result<Timestamp> {
-        let must_be_direct = self.must_be_direct(effects);
-        let journal = Arc::clone(&self.state.lock().journal);
         let is_one_phase = || self.storage.one_phase_rows(&effects.writes) == effects.writes.len();
-        let writes = if journal.bytes == 0 && (must_be_direct || is_one_phase()) {
-            take(&mut effects.writes)
-        } else if must_be_direct {
-            let mut writes = journal.rows.clone();
-            writes.append(&mut effects.writes);
-            writes.extend(journal.deletions(effects.head));
-            writes
-        } else {
-            let record = layout::encode_record(&effects.writes);
-            Writes::from([(layout::record_row(effects.head.commits), Some(record))])
-        };
-        commit.commit(writes).await
+        if self.journal_bytes() == 0 && (self.must_be_direct(effects) || is_one_phase()) {
+            return commit.commit(take(&mut effects.writes)).await;
+        }
+        let record = layout::encode_record(&effects.writes);
+        commit
+            .commit(Writes::from([(layout::record_row(effects.head.commits), Some(record))]))
+            .await
     }
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::checkpoint::Checkpoint;
+use super::checkpoint::Checkpointer;
 use super::commit::read_journal;
 use super::{
     Job, MAX_CONCURRENT_SCANS, MAX_QUEUED_COMMANDS, Phase, Reply, Sequencer, Term, reclaim,
@@ -54,6 +54,9 @@ const FRESH_TIME: Duration = Duration::from_millis(1);
 /// How long the last batch may take after its term, so that its callers learn the outcome.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The pause after a checkpoint has failed with the journal full.
+const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// A caller, and what it is told when its batch has committed.
 type Pending = (Option<oneshot::Sender<Result<Reply>>>, Result<Reply>);
 
@@ -82,7 +85,7 @@ pub struct Task {
     pending: Vec<Pending>,
     /// Whether the present batch may have been committed.
     is_in_doubt: bool,
-    checkpoint: Option<Checkpoint>,
+    checkpointer: Checkpointer,
 }
 
 /// Takes over the keyspace. An empty one is left untouched until the first write.
@@ -113,14 +116,14 @@ pub async fn start(
         compacted: watch::Sender::new(Head::EMPTY.compacted),
         reclaimed: watch::Sender::new(Head::EMPTY.compacted),
     });
-    let (waiting, pending, is_in_doubt, checkpoint) = Default::default();
+    let (waiting, pending, is_in_doubt, checkpointer) = Default::default();
     let mut task = Task {
         sequencer: Arc::clone(&sequencer),
         queue,
         waiting,
         pending,
         is_in_doubt,
-        checkpoint,
+        checkpointer,
     };
     let imported = if head.is_none() { sequencer.term.earlier_pairs().await } else { Vec::new() };
     if head.is_some() || !imported.is_empty() {
@@ -205,8 +208,16 @@ impl Task {
     }
 
     /// After a commit it prepares the next transaction, while the responses are on their way.
-    async fn run_batch(&mut self, prepared: Option<Prepared>) -> Result<Option<Prepared>> {
+    async fn run_batch(&mut self, mut prepared: Option<Prepared>) -> Result<Option<Prepared>> {
         let sequencer = Arc::clone(&self.sequencer);
+        let (journal_limit, mut is_writable) = (sequencer.quotas.journal_bytes, true);
+        if sequencer.journal_bytes() > journal_limit {
+            prepared = None;
+            is_writable = self.checkpointer.shrink(&sequencer, journal_limit).await?;
+        }
+        if !is_writable {
+            sleep(CHECKPOINT_RETRY_DELAY).await;
+        }
         // Leases expire by this time: a renewal that arrives while the stores stall is not in the batch.
         let gathered = Instant::now();
         while self.waiting.len() < MAX_BATCH_COMMANDS
@@ -216,6 +227,10 @@ impl Task {
         }
         // A caller that has gone has been told that the outcome is unknown, if anything.
         self.waiting.retain(|job| !job.reply.as_ref().is_some_and(oneshot::Sender::is_closed));
+        if !is_writable {
+            self.refuse_writes();
+        }
+        let is_idle = self.waiting.is_empty();
         let is_unclaimed = *sequencer.phase.borrow() == Phase::Unclaimed;
         if is_unclaimed && self.waiting.iter().any(|job| !matches!(job.command, Command::Sync)) {
             self.claim(Vec::new()).await?;
@@ -243,7 +258,8 @@ impl Task {
         let now = Instant::now();
         let (now_ms, mut commit) = (prepared.time_ms(now), prepared.commit);
         // Taken before the commands, so that a renewal among them is not overwritten.
-        let due = sequencer.state.lock().leases.take_due(gathered, MAX_DUE_LEASES);
+        let max_due = if is_writable { MAX_DUE_LEASES } else { 0 };
+        let due = sequencer.state.lock().leases.take_due(gathered, max_due);
         let mut batch = Batch::new(view, &sequencer.state, now, now_ms);
         while batch.bytes() < MAX_BATCH_BYTES
             && let Some(job) = self.waiting.front()
@@ -271,8 +287,10 @@ impl Task {
         }
 
         let mut effects = batch.finish();
-        if let Some(checkpoint) = self.checkpoint.take_if(|_| sequencer.must_be_direct(&effects)) {
-            checkpoint.finish(&sequencer).await?;
+        if sequencer.journal_bytes() > 0 && sequencer.must_be_direct(&effects) {
+            if !self.checkpointer.shrink(&sequencer, 0).await? {
+                return Err(unwritten_journal());
+            }
             commit = sequencer.prepare().await?.commit;
         }
         sequencer.confirm().await?;
@@ -291,15 +309,32 @@ impl Task {
             }
         }
         if !has_writes {
+            if is_idle && is_writable {
+                self.checkpointer.advance(&sequencer, 0).await?;
+            }
             return Ok(None);
         }
         // The responses and events wait for this thread, and no command waits for the next transaction.
         if self.queue.is_empty() && self.waiting.is_empty() {
             tokio::task::yield_now().await;
         }
-        Checkpoint::advance(&mut self.checkpoint, &sequencer).await?;
+        self.checkpointer.advance(&sequencer, journal_limit / 2).await?;
         sequencer.prepare().await.map(Some)
     }
+
+    fn refuse_writes(&mut self) {
+        for job in std::mem::take(&mut self.waiting) {
+            if matches!(job.command, Command::Sync) {
+                self.waiting.push_back(job);
+            } else if let Some(reply) = job.reply {
+                let _ = reply.send(Err(unwritten_journal()));
+            }
+        }
+    }
+}
+
+fn unwritten_journal() -> Error {
+    Error::Storage("a region of etcd's keyspace takes no writes".to_owned())
 }
 
 impl Drop for Task {

@@ -159,21 +159,37 @@ async fn a_record_that_arrives_between_a_successors_read_and_its_claim_is_kept()
 #[tokio::test(start_paused = true)]
 async fn a_region_that_refuses_a_checkpoint_stops_no_read_and_lets_no_journal_grow() {
     let memory = Memory::new();
-    let old = start(&memory).await;
-    old.write(put("a", "1", 0)).await;
     memory.lock().full_table = Some(b'h');
-    old.kv(put("a", "2", 0)).await.unwrap();
-    old.kv(put("b", "", 0)).await.unwrap();
-    old.sequencer.closed().await;
-    for _ in 0..3 {
-        let new = start(&memory).await;
-        assert_eq!(new.get("a").await.unwrap().value, "2");
-        assert_eq!(new.kv(put("a", "refused", 0)).await, Err(Error::LeaderChanged));
-        assert_eq!(records(&memory), 3);
+    let old = start(&memory).await;
+    old.grant(1, 5).await;
+    for value in ["0", "1", "1", "2"] {
+        old.write(put("a", value, 1)).await;
+        sleep(MOMENT).await;
     }
+    let check = async |leader: &Leader| {
+        for _ in 0..10 {
+            assert!(matches!(leader.kv(put("b", "", 0)).await, Err(Error::Storage(_))));
+            assert_eq!(leader.get("a").await.unwrap().value, "2");
+        }
+        assert!(records(&memory) == 3 && !leader.sequencer.is_closed());
+    };
+    check(&old).await;
+    let new = start(&memory).await;
+    check(&new).await;
     memory.lock().full_table = None;
-    assert_eq!(start(&memory).await.write(put("b", "", 0)).await, 5);
+    new.write(put("b", "", 0)).await;
+    assert_eq!(new.get("a").await, None, "its lease has expired");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_journal_is_emptied() {
+    let memory = Memory::new();
+    let leader = Leader::start(&memory).await;
+    leader.write(put("a", "1", 0)).await;
+    assert_eq!(records(&memory), 1);
+    sleep(Duration::from_secs(3)).await;
     assert_eq!(records(&memory), 0);
+    assert_eq!(Leader::start(&memory).await.get("a").await.unwrap().value, "1");
 }
 
 #[tokio::test(start_paused = true)]

@@ -133,6 +133,8 @@ async fn a_lease_that_is_revoked_in_parts_is_not_renewed_between_them() {
 #[tokio::test(start_paused = true)]
 async fn steady_renewals_commit_nothing() {
     let memory = Memory::new();
+    // No checkpoint, whose commits would be counted.
+    memory.lock().is_one_region = true;
     let leader = Leader::start(&memory).await;
     leader.grant(1, 9).await;
     renew(&leader, 1).await.unwrap();
