@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use crate::common::process::MAX_WAIT;
 use crate::common::{alone, eventually};
 use bytes::Bytes;
-use esker_client::KvClient;
+use esker_client::{ClientError, KvClient};
 use esker_model::StoreId;
 use esker_rpc::proto::kvrpcpb::{Context, RawGetRequest, RawScanRequest};
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
@@ -247,7 +247,7 @@ async fn a_data_engine_that_holds_up_writes_costs_no_leader_its_lease() {
     let node = &cluster.nodes[0];
     node.disk.stall_compactions();
     let client = cluster.operator.kv().clone().with_deadline(MAX_WAIT);
-    let mut filling = JoinSet::new();
+    let mut filling: JoinSet<Result<(), ClientError>> = JoinSet::new();
     let how = if is_long() { "Stopping writes" } else { "Stalling writes" };
     let mut written = 0;
     while !holds_up_writes(node, how) {
