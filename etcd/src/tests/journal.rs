@@ -67,14 +67,14 @@ async fn checkpoints_bound_the_journal_and_leave_earlier_views_as_they_were() {
 
 #[tokio::test(start_paused = true)]
 async fn a_checkpoint_that_fails_or_is_late_at_any_commit_changes_nothing() {
-    for (spared, is_late) in CHECKPOINT_COMMITS.into_iter().flat_map(|n| [(n, false), (n, true)]) {
+    for (number, is_late) in CHECKPOINT_COMMITS.into_iter().flat_map(|n| [(n, false), (n, true)]) {
         let memory = Memory::new();
         let old = start(&memory).await;
         let first = old.write(put("a", "1", 0)).await;
         let (arrive, arrival) = oneshot::channel::<()>();
         memory.lock().fault =
             Some(if is_late { Fault::Delay(arrival) } else { Fault::LoseResponse });
-        memory.lock().spared_commits = spared;
+        memory.lock().commits_before_fault = number;
         for value in ["2", "3"] {
             old.kv(put("a", value, 0)).await.unwrap();
             sleep(MOMENT).await;
@@ -89,7 +89,7 @@ async fn a_checkpoint_that_fails_or_is_late_at_any_commit_changes_nothing() {
         old.sequencer.closed().await;
 
         let last = start(&memory).await;
-        assert_eq!(last.get("a").await.unwrap().version, 4, "commit {spared}, late: {is_late}");
+        assert_eq!(last.get("a").await.unwrap().version, 4, "commit {number}, late: {is_late}");
         let mut stream = last.stream();
         stream.create("a", "", first).await;
         assert_eq!(revisions(&stream.drain().await), [first, first + 1, first + 2, first + 3]);
@@ -104,7 +104,7 @@ async fn batches_pass_a_slow_checkpoint_until_the_journal_is_full_or_one_is_dire
         leader.write(put("a", "", 0)).await;
         let (arrive, arrival) = oneshot::channel::<()>();
         memory.lock().fault = Some(Fault::Delay(arrival));
-        memory.lock().spared_commits = 1;
+        memory.lock().commits_before_fault = 1;
         for _ in 0..=passing {
             leader.write(put("a", "", 0)).await;
             sleep(MOMENT).await;

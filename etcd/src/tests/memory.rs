@@ -33,8 +33,7 @@ pub struct Inner {
     began: Instant,
     last: Timestamp,
     pub fault: Option<Fault>,
-    /// Commits that pass before the fault.
-    pub spared_commits: usize,
+    pub commits_before_fault: usize,
     /// How long the next `get` takes.
     pub stall: Option<Duration>,
     /// Whether all rows share a region. Otherwise each table has its own.
@@ -62,8 +61,8 @@ impl Inner {
     }
 
     fn next_fault(&mut self) -> Option<Fault> {
-        let is_due = self.spared_commits == 0;
-        self.spared_commits = self.spared_commits.saturating_sub(1);
+        let is_due = self.commits_before_fault == 0;
+        self.commits_before_fault = self.commits_before_fault.saturating_sub(1);
         self.fault.take_if(|_| is_due)
     }
 
@@ -89,7 +88,7 @@ impl Memory {
             began: Instant::now(),
             last,
             fault,
-            spared_commits: 0,
+            commits_before_fault: 0,
             stall,
             is_one_region: false,
             full_table: None,
