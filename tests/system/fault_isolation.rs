@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use crate::common::process::MAX_WAIT;
 use crate::common::{alone, eventually};
 use bytes::Bytes;
-use esker_client::{ClientError, KvClient};
+use esker_client::KvClient;
 use esker_model::StoreId;
 use esker_rpc::proto::kvrpcpb::{Context, RawGetRequest, RawScanRequest};
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
@@ -228,9 +228,6 @@ async fn a_paused_process_loses_its_regions_for_a_while_and_shows_nothing_old() 
     }
 }
 
-/// How often RocksDB's log is read while no write ends.
-const LOG_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Whether the data engine has begun to hold up writes because of its files in level 0.
 fn holds_up_writes(node: &Node, how: &str) -> bool {
     let log = fs::read_to_string(node.data_dir.join("store/kv/LOG")).expect("RocksDB has a log");
@@ -247,22 +244,18 @@ async fn a_data_engine_that_holds_up_writes_costs_no_leader_its_lease() {
     let node = &cluster.nodes[0];
     node.disk.stall_compactions();
     let client = cluster.operator.kv().clone().with_deadline(MAX_WAIT);
-    let mut filling: JoinSet<Result<(), ClientError>> = JoinSet::new();
+    let mut filling = JoinSet::new();
     let how = if is_long() { "Stopping writes" } else { "Stalling writes" };
     let mut written = 0;
     while !holds_up_writes(node, how) {
-        if filling.len() >= CONCURRENT_WRITES {
-            // None of them ends once the engine has stopped, and only its log tells of that.
-            if let Ok(ended) = tokio::time::timeout(LOG_INTERVAL, filling.join_next()).await {
-                ended.expect("there are some").expect("no panic").expect("written");
-            }
-            continue;
-        }
         assert!(written < LARGE_VALUES, "the engine takes everything");
         let key = format!("{}large/{written}", prefix(written % leaders::REGIONS));
         let (client, value) = (client.clone(), vec![b'v'; LARGE_VALUE]);
         filling.spawn(async move { client.put(key, value).await });
         written += 1;
+        if filling.len() >= CONCURRENT_WRITES {
+            filling.join_next().await.expect("there are some").expect("no panic").expect("written");
+        }
     }
     traffic.take();
     sleep(STALL).await;
