@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::layout::{self, Head, Row};
 use crate::storage::Writes;
 
-/// A larger batch is not journaled: a second phase costs it less than writing it twice.
+/// A larger batch is not journaled, because the journal would write it twice.
 pub const MAX_RECORD_BYTES: usize = 128 << 10;
 
 /// What a record counts for beside its rows. It bounds the records that one checkpoint deletes.
@@ -19,7 +19,7 @@ const RECORD_OVERHEAD: usize = 2 << 10;
 pub struct Journal {
     /// The head that the stores have. The records follow its commit.
     pub base: Head,
-    /// The latest content of each row in the records, unless the stores have it. The head among them may precede a claim.
+    /// The latest content of each row that a checkpoint has yet to write. The head among them is never read.
     pub rows: Writes,
     pub bytes: usize,
 }

@@ -49,7 +49,7 @@ const NUMBER_BYTES: usize = 8;
 /// A row's key and content.
 pub type Row = (Bytes, Bytes);
 
-/// The state of the whole store. Every batch writes it.
+/// The state of the whole store. Every batch writes it, directly or in its record.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Head {
     #[prost(uint32, tag = "1")]
@@ -278,7 +278,7 @@ pub fn record_row(commit: u64) -> Bytes {
     row(JOURNAL, &(!commit).to_be_bytes(), b"")
 }
 
-/// The records of the commits after one.
+/// The records that follow this commit.
 pub fn record_rows(commit: u64) -> Range<Bytes> {
     row(JOURNAL, b"", b"")..record_row(commit)
 }

@@ -1,7 +1,7 @@
 //! The sequencer: the one writer of etcd's keyspace, on placement's leader.
 //!
-//! Commands flow in, and leave in batches as transactions of the stores (`run`, `commit`). Reads do not queue: they
-//! are served from the cache or from a view of the last commit.
+//! Commands flow in, and leave in batches as transactions of the stores (`run`, `commit`). Reads do not
+//! queue: they are served from the cache or from a view of the last commit.
 //!
 //! It guarantees that
 //!

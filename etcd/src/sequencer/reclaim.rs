@@ -1,8 +1,8 @@
 //! The deletion of what compaction has made obsolete: the log below the compacted revision, and the
 //! versions that its entries superseded.
 //!
-//! No view of a later commit reads those rows and neither a batch nor the journal has them. So their deletion needs no fence,
-//! and runs beside the batches. The stores' garbage collection then frees the space.
+//! No view of a later commit reads those rows and neither a batch nor the journal has them. So their
+//! deletion needs no fence, and runs beside the batches. The stores' garbage collection then frees the space.
 
 use std::convert::Infallible;
 use std::time::Duration;
