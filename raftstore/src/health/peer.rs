@@ -245,6 +245,14 @@ impl Peer {
         true
     }
 
+    /// Names this store as the leader again after a transfer that has failed, which changes no role.
+    pub(crate) fn forget_failed_transfer(&mut self) {
+        if self.health.transferee.is_some() && !self.is_transferring() {
+            self.health.transferee = None;
+            self.delegate.set_leader(Some(self.me.store));
+        }
+    }
+
     /// Of the peers that have all that is committed, the one whose store leads least. Otherwise
     /// placement would soon move some of the regions again. A store that leads nothing comes last: it
     /// may have given way itself.

@@ -58,6 +58,7 @@ impl Peer {
         }
         self.log.trim_cache(&mut self.group);
         self.watch_disk(now, out);
+        self.forget_failed_transfer();
         self.serve_confirmed(&shared.kv);
         self.delegate.set_committed(self.group.commit_index());
         // Before the messages of this turn leave: among them may be the one that

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use esker_model::StoreId;
+use esker_model::{RegionId, StoreId};
+use esker_raft::MessageBody;
 use esker_raftstore::ReplicaRole;
+use esker_raftstore::envelope::Content;
 
 use crate::cluster::{Cluster, TICK};
 
@@ -72,6 +74,29 @@ fn a_store_with_a_stalled_disk_sheds_all_leaders_within_two_seconds() {
     cluster.run(10 * SECOND);
     assert_eq!(cluster.leader(regions[0]), Some(1), "it leads like any other");
     cluster.await_agreement(&[1, 2, 3]);
+}
+
+/// Watches and follower reads go by that.
+#[test]
+fn a_store_whose_transfers_have_failed_knows_that_it_still_leads() {
+    let (mut cluster, regions) = led_by_the_first();
+    let known = |cluster: &mut Cluster| -> Vec<_> {
+        let delegates = cluster.store(1).handle.delegates();
+        let known = regions.iter().map(|region| delegates.get(RegionId(*region)).unwrap().leader());
+        known.map(|store| store.map(|store| store.0)).collect()
+    };
+    cluster.lose(|envelope| {
+        let Content::Consensus(consensus) = &envelope.content else { return false };
+        matches!(consensus.message.body, MessageBody::TimeoutNow)
+    });
+    stick(&mut cluster, 1, true);
+    let region = cluster.region_of(b"a");
+    let _ = cluster.start_put(1, &region, "a", "1");
+    cluster.run_until("the transfers begin", |cluster| !known(cluster).contains(&Some(1)));
+    stick(&mut cluster, 1, false);
+    cluster.run(30 * SECOND);
+    assert_eq!(leaders(&mut cluster, &regions), [Some(1); 3]);
+    assert_eq!(known(&mut cluster), [Some(1); 3]);
 }
 
 #[test]
