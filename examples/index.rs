@@ -41,6 +41,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             Event::Transaction(commit) => update_index(&db, &commit.changes).await?,
             // The index is complete up to here. A service stores `at`, and resumes with `since(at)`.
             Event::Resolved(at) if at >= last_write => break,
+            Event::RangeDeleted(_) => return Err("users were destroyed: rebuild the index".into()),
             _ => {}
         }
     }

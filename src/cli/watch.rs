@@ -46,7 +46,8 @@ const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 pub struct WatchArguments {
     #[command(flatten)]
     keys: KeyArguments,
-    /// Watches the raw keys of `esker kv`, not those of `esker txn`
+    /// Watches the raw keys of `esker kv`, not those of `esker txn`. They have no history, so
+    /// --since, --snapshot, --previous and --ordered do not apply
     #[arg(long, conflicts_with_all = ["since", "snapshot", "previous", "ordered"])]
     raw: bool,
     /// Prints the commits after a timestamp, or after a time before now such as -5m [default: now]

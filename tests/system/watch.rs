@@ -12,6 +12,7 @@ use esker::{AdminClient, Bytes, Cluster, ClusterOptions, PlacementClient};
 use tokio::time::timeout;
 
 use crate::common::eventually;
+use crate::common::http::metric;
 use crate::common::process::MAX_WAIT;
 
 async fn start(stores: u32) -> Cluster {
@@ -19,6 +20,14 @@ async fn start(stores: u32) -> Cluster {
     let cluster = Cluster::start(options).await.expect("the cluster starts");
     cluster.ready().await.expect("its regions have their replicas");
     cluster
+}
+
+async fn await_metric(address: &str, name: &str, is_due: impl Fn(f64) -> bool) {
+    eventually(name, MAX_WAIT, async || match metric(address, name).await {
+        Some(value) if is_due(value) => Ok(()),
+        value => Err(format!("{value:?}")),
+    })
+    .await;
 }
 
 async fn next(watch: &mut Watch) -> Event {

@@ -6,6 +6,7 @@
 //! fails or ends is looked up again, and goes on from where its keys are complete.
 
 mod delivery;
+mod snapshot;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -27,11 +28,12 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::delivery::Delivery;
+use self::snapshot::Page;
 use super::session::Session;
 use super::span::{Span, Stage};
 use super::{Event, WatchOptions};
 use crate::error::{Cause, ClientError, ErrorKind, waited_since};
-use crate::kv::{FeedError, KvClient, Pair, Route};
+use crate::kv::{FeedError, KvClient, Route};
 use crate::txn::{Snapshot, TxnClient};
 
 /// Lookups of one watch that are in flight at the same time.
@@ -45,7 +47,7 @@ enum Done {
     Located(u64, Result<Arc<Route>, FeedError>),
     Subscribed(u64, Result<(), FeedError>),
     Polled(StoreId, u64, Result<FeedResponse, FeedError>),
-    SnapshotRead(Result<Vec<Pair>, ClientError>),
+    SnapshotRead(Result<Page, ClientError>),
     LocksResolved,
     Nothing,
 }
@@ -136,7 +138,7 @@ impl Driver {
     /// Returns when every span has been live, or when a snapshot of transactional keys has begun.
     pub async fn establish(&mut self) -> Result<(), ClientError> {
         if self.keys == Keys::Transactional && self.wants_snapshot() {
-            self.read_snapshot(self.range.start().clone());
+            self.begin_snapshot();
             poll_fn(|context| self.poll_task(context)).await?;
             self.is_established = true;
             return Ok(());
@@ -247,7 +249,7 @@ impl Driver {
                     }
                 }
             }
-            Done::SnapshotRead(pairs) => self.deliver_snapshot(pairs?),
+            Done::SnapshotRead(page) => self.deliver_page(page?),
             Done::LocksResolved => self.delivery.is_resolving_locks = false,
             Done::Nothing => {}
         }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use esker::client::placement::GcStatus;
 use esker::model::Timestamp;
+use esker::watch::{self, Event, WatchOptions};
 use esker::{Bytes, ClientError, Cluster, ClusterOptions, PlacementClient, TxnOptions};
 use esker_rpc::proto::esker::ChangeSetting;
 use esker_rpc::proto::esker::scheduling_request::Change;
@@ -113,6 +114,23 @@ async fn collection_runs_by_itself_behind_barriers_transactions_and_snapshots() 
     assert_eq!(snapshot.get("a/read").await?, some("seen"));
     drop(snapshot);
     only_one_version_is_left(&world, &"a/read".into()).await;
+    world.stop().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn collection_waits_for_a_watch_that_nobody_reads() -> Outcome {
+    let world = World::start().await;
+    let key = Bytes::from("a/watched");
+    let since = world.write(std::slice::from_ref(&key), "old").await;
+    let options = WatchOptions::new().since(since);
+    let mut watch = world.client.watch_with(watch::key(key.clone()), options).await?;
+    let last = world.write(std::slice::from_ref(&key), "new").await;
+    set_life_time(world.cluster.placement(), "1s").await?;
+    held_at(&world, since.previous(), "transaction or snapshot").await;
+
+    while !matches!(watch.next().await?, Event::Resolved(at) if at > last) {}
+    only_one_version_is_left(&world, &key).await;
     world.stop().await;
     Ok(())
 }

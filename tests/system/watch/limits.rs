@@ -15,19 +15,10 @@ use futures_util::{StreamExt, stream};
 use tonic::Code;
 
 use super::raw::replay_until;
-use super::{next, next_change, range, start};
+use super::{await_metric, next, next_change, range, start};
 use crate::common::certs::Certs;
 use crate::common::eventually;
-use crate::common::http::metric;
 use crate::common::process::MAX_WAIT;
-
-async fn await_metric(address: &str, name: &str, is_due: impl Fn(f64) -> bool) {
-    eventually(name, MAX_WAIT, async || match metric(address, name).await {
-        Some(value) if is_due(value) => Ok(()),
-        value => Err(format!("{value:?}")),
-    })
-    .await;
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_that_does_not_read_is_dropped_and_told_of_the_gap() {

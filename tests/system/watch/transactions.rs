@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use esker::model::{KeyRange, Timestamp, memcomparable};
 use esker::watch::{self, ChangeKind, Event, Watch, WatchOptions};
-use esker::{Bytes, ErrorKind, TxnClient};
+use esker::{Bytes, ClusterOptions, ErrorKind, NodeSettings, TxnClient};
 use esker_rpc::proto::kvrpcpb::{Context, Mutation, PrewriteRequest};
 use esker_rpc::service::Reply;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::{merge, move_leader, next, next_change, range, start};
+use super::{await_metric, merge, move_leader, next, next_change, range, start};
 use crate::common::cluster::{Cluster, Nodes};
 use crate::common::process::MAX_WAIT;
 
@@ -103,6 +103,73 @@ async fn a_snapshot_is_followed_by_commits_with_their_previous_values() {
             assert_eq!(change.previous, std::mem::replace(&mut previous, value));
         }
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_goes_on_where_its_pages_outgrow_the_largest_response() {
+    const SMALL: usize = 8;
+    const LARGE: usize = 48;
+    let mut settings = NodeSettings::default();
+    settings.set("response-quota-mib", "64").unwrap();
+    let options = ClusterOptions { stores: 1, ..ClusterOptions::default() };
+    let cluster = esker::Cluster::start_with(options, |_, node| node.settings(settings.clone()));
+    let cluster = cluster.await.unwrap();
+    let client = cluster.txn_client().await.unwrap();
+    let mut written = Vec::new();
+    for number in 0..SMALL + LARGE {
+        let (key, bytes) = (format!("k{number:02}"), if number < SMALL { 1 } else { 1 << 20 });
+        client.put(key.clone(), vec![b'v'; bytes]).await.unwrap();
+        written.push((Bytes::from(key), bytes));
+    }
+    let whole = client.snapshot(client.timestamp().await.unwrap()).scan("k", "l", 64).await;
+    let error = whole.map(|pairs| pairs.len()).unwrap_err();
+    assert!(error.to_string().contains("the response is larger than"), "{error}");
+
+    let options = WatchOptions::new().snapshot(true);
+    let mut watch = client.watch_with(watch::prefix("k"), options).await.unwrap();
+    let mut existing = Vec::new();
+    while let Event::Change(change) = next(&mut watch).await {
+        existing.push((change.key, change.value.unwrap().len()));
+    }
+    assert_eq!(existing, written);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_whose_queue_was_dropped_gets_every_commit_once() {
+    let cluster = start(1).await;
+    let (client, address) = (cluster.txn_client().await.unwrap(), cluster.placement_address());
+    let mut stalled = client.watch(KeyRange::all()).await.unwrap();
+    // The queue has commit records, which hold only short values: long keys fill it.
+    let keys: Vec<String> = (0..200).map(|number| format!("{number:07000}")).collect();
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    let mut written = Vec::new();
+    for round in 0..16 {
+        written.extend(write(&client, &keys, round.to_string()).await);
+    }
+    await_metric(address, "esker_feed_overflows_total", |count| count >= 1.0).await;
+    let now = client.timestamp().await.unwrap();
+    assert!(by_key(collect(&mut stalled, now).await) == by_key(written));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_destroyed_range_is_reported_in_the_clients_keys() {
+    let cluster = start(1).await;
+    let client = cluster.txn_client().await.unwrap();
+    let mut watch = client.watch(range("b", "y")).await.unwrap();
+    let written = write(&client, &["c"], "1").await;
+    assert_eq!(collect(&mut watch, written[0].0).await, written);
+    let other = tikv_client::TransactionClient::new(vec![cluster.placement_address()]).await;
+    other.unwrap().unsafe_destroy_range("a".to_owned().."m".to_owned()).await.unwrap();
+    let event = loop {
+        match next(&mut watch).await {
+            Event::Resolved(_) => {}
+            event => break event,
+        }
+    };
+    assert_eq!(event, Event::RangeDeleted(range("b", "m")));
     cluster.stop().await;
 }
 

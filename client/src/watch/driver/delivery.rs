@@ -5,28 +5,18 @@
 //! resolved timestamp back until the buffer is full, the watch **pauses**. It takes no changes until all
 //! that it has delivered could be resolved, and then subscribes again.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use esker_model::{KeyRange, Timestamp};
-use esker_rpc::convert::{bound, end_key};
+use esker_rpc::convert::bound;
 use esker_rpc::feed::Keys;
 use esker_rpc::proto::feedpb::{self, FeedResponse, SpanUpdate};
 use esker_rpc::proto::kvrpcpb::LockInfo;
-use tokio::time::sleep;
 
 use super::{Done, Driver};
-use crate::error::{ClientError, ErrorKind};
-use crate::kv::{Pair, after};
+use crate::error::ClientError;
 use crate::watch::order::CommitOrder;
 use crate::watch::span::Span;
 use crate::watch::{Change, ChangeKind, Event, WatchOptions};
-
-/// The pairs of a snapshot that are read at a time.
-const MAX_SNAPSHOT_PAIRS: u32 = 512;
-
-/// The pause before a part of a snapshot is read again.
-const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) struct Delivery {
     /// The last resolved timestamp among the events, or the start.
@@ -82,56 +72,6 @@ fn change_of(change: feedpb::Change) -> Change {
 }
 
 impl Driver {
-    fn snapshot_pairs(&self) -> u32 {
-        self.kv.scan_page.min(MAX_SNAPSHOT_PAIRS)
-    }
-
-    /// Reads the snapshot of transactional keys from this key on.
-    pub(super) fn read_snapshot(&mut self, from: Bytes) {
-        let Some((_, snapshot)) = &self.txn else { return };
-        let (snapshot, to, limit) = (snapshot.clone(), end_key(&self.range), self.snapshot_pairs());
-        // The first failure is that of the call that begins the watch.
-        let retries = from != self.range.start();
-        self.tasks.spawn(async move {
-            loop {
-                match snapshot.scan(from.clone(), to.clone(), limit).await {
-                    Err(error)
-                        if retries
-                            && matches!(
-                                error.kind(),
-                                ErrorKind::Unavailable | ErrorKind::Conflict
-                            ) => {}
-                    read => return Done::SnapshotRead(read),
-                }
-                sleep(SNAPSHOT_RETRY_DELAY).await;
-            }
-        });
-    }
-
-    pub(super) fn deliver_snapshot(&mut self, pairs: Vec<Pair>) {
-        let at = self.delivery.resolved;
-        let last = pairs.last().filter(|_| pairs.len() == self.snapshot_pairs() as usize);
-        let next = last.map(|(key, _)| after(key));
-        self.events.extend(pairs.into_iter().map(|(key, value)| {
-            Event::Change(Change {
-                kind: ChangeKind::Existing,
-                key,
-                value: Some(value),
-                previous: None,
-                start_ts: None,
-                commit_ts: Some(at),
-                expires_at: None,
-            })
-        }));
-        match next {
-            Some(from) => self.read_snapshot(from),
-            None => {
-                self.events.push_back(Event::Resolved(at));
-                self.subscribe_all();
-            }
-        }
-    }
-
     pub(super) fn deliver(&mut self, response: FeedResponse) -> Result<(), ClientError> {
         let mut has_progress = false;
         for update in response.updates {

@@ -386,3 +386,69 @@ impl Sessions {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn range_of(number: u64) -> KeyRange {
+        let key = |number: u64| Bytes::from(number.to_be_bytes().to_vec());
+        KeyRange::new(key(number), Some(key(number + 1))).unwrap()
+    }
+
+    fn open(sessions: &mut Sessions, id: u64) -> Result<Name, Status> {
+        let name = Name { id, keys: Keys::Raw, range: KeyRange::all() };
+        sessions.open(name.clone(), Open::default(), None).map(|()| name)
+    }
+
+    fn span(number: u64) -> Span {
+        let (since, cursor, resolved, replicas, unled_since) = Default::default();
+        Span { range: range_of(number), since, cursor, resolved, replicas, unled_since }
+    }
+
+    #[test]
+    fn a_session_beyond_the_limit_is_refused_until_another_ends() {
+        let mut sessions = Sessions::default();
+        let refusal = (0..).find_map(|id| open(&mut sessions, id).err()).unwrap();
+        assert_eq!((refusal.code(), sessions.all.len()), (Code::ResourceExhausted, 4096));
+        sessions.remove(7);
+        open(&mut sessions, 4096).unwrap();
+    }
+
+    #[test]
+    fn a_span_beyond_the_limit_is_refused_until_another_ends() {
+        let mut sessions = Sessions::default();
+        let name = open(&mut sessions, 1).unwrap();
+        let refusal = (0..).find_map(|id| sessions.subscribe(&name, id, span(id)).err()).unwrap();
+        let spans = sessions.all[&1].spans.len();
+        assert_eq!(refusal.code(), Code::ResourceExhausted);
+        assert!((100_000..150_000).contains(&spans), "{spans}");
+        sessions.touch(&name).unwrap().end(7);
+        sessions.subscribe(&name, 7, span(7)).unwrap();
+    }
+
+    /// tikv#9996.
+    #[test]
+    fn the_longest_queue_is_dropped_when_all_together_are_too_long() {
+        let mut sessions = Sessions::default();
+        for id in 0..6 {
+            let name = open(&mut sessions, id).unwrap();
+            sessions.subscribe(&name, 1, span(id)).unwrap();
+        }
+        sessions.raw = IntervalTree::new((0..6).map(|id| (KeyRange::all(), id)));
+        let value = Bytes::from(vec![0; MIB]);
+        for (id, changes) in [(0, 12), (1, 15), (2, 12), (3, 12), (4, 12), (5, 12)] {
+            for _ in 0..changes {
+                let (key, value) = (range_of(id).start().clone(), value.clone());
+                sessions.dispatch(vec![Tapped::Put { cf: Cf::Default, key, value }]);
+                assert!(sessions.queued_bytes() <= 64 * MIB);
+            }
+        }
+        assert_eq!(Vec::from_iter(sessions.all.keys().copied()), [0, 2, 3, 4, 5]);
+        assert!(sessions.all.values().all(|session| session.queue.len() == 12));
+    }
+}
