@@ -12,6 +12,7 @@
 
 mod checkpoint;
 mod commit;
+mod jobs;
 mod reclaim;
 mod renewals;
 mod run;

@@ -42,7 +42,7 @@ pub trait Storage: Send + Sync {
     async fn begin(&self) -> Result<Box<dyn Commit>>;
 
     /// How many of the first rows would commit together in one phase. At least one, if there is one.
-    fn one_phase_rows(&self, writes: &Writes) -> usize;
+    async fn one_phase_rows(&self, writes: &Writes) -> Result<usize>;
 
     /// Gives the keyspace regions of its own.
     async fn reserve(&self) -> Result<()>;
@@ -92,10 +92,8 @@ impl Storage for TxnClient {
         Ok(Box::new(TxnClient::begin(self, options).await?))
     }
 
-    fn one_phase_rows(&self, writes: &Writes) -> usize {
-        let sizes =
-            writes.iter().map(|(row, content)| (row, content.as_ref().map_or(0, Bytes::len)));
-        self.one_phase_count(sizes)
+    async fn one_phase_rows(&self, writes: &Writes) -> Result<usize> {
+        Ok(self.one_phase_count(writes).await?)
     }
 
     async fn reserve(&self) -> Result<()> {

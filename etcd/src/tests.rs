@@ -5,6 +5,7 @@ mod journal;
 mod leases;
 mod memory;
 mod model;
+mod outages;
 mod watches;
 
 use std::sync::Arc;

@@ -11,7 +11,9 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 )
 
 func createWatch(key string) *pb.WatchRequest {
@@ -40,6 +42,18 @@ func TestBadInput(t *testing.T) {
 		t.Cleanup(cancel)
 		return try(pb.NewWatchClient(conn).Watch(ctx)).of(t)
 	}
+
+	t.Run("other calls are refused by name", func(t *testing.T) {
+		if *target != esker {
+			t.Skip("etcd serves them")
+		}
+		for _, method := range []string{"KV/RangeStream", "Maintenance/Defragment", "Cluster/MemberAdd", "Auth/AuthEnable"} {
+			err := client.ActiveConnection().Invoke(bounded(t), "/etcdserverpb."+method, &pb.StatusRequest{}, &pb.StatusResponse{})
+			if status.Code(err) != codes.Unimplemented || !strings.Contains(err.Error(), method) {
+				t.Errorf("%s: %v", method, err)
+			}
+		}
+	})
 
 	t.Run("each has etcd's error", func(t *testing.T) {
 		ctx, client := bounded(t), c.direct[follower]

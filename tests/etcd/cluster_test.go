@@ -275,17 +275,30 @@ func startCluster(t testing.TB, options clusterOptions) *cluster {
 }
 
 type region struct {
-	ID     int
-	Start  string `json:"start_key"`
-	End    string `json:"end_key"`
-	Peers  []struct{ Role string }
+	ID    int
+	Start string `json:"start_key"`
+	End   string `json:"end_key"`
+	Peers []struct {
+		Role  string
+		Store int
+	}
 	Leader struct{ Store int }
 }
 
-// regionCommand runs `esker region`, and returns its JSON.
+// admin runs a command of `esker`, and returns its JSON.
+func (c *cluster) admin(args ...string) ([]byte, error) {
+	return command(c.t.Context(), *eskerPath, append(args, "--json", "--placement", c.endpoints[0])...).Output()
+}
+
 func (c *cluster) regionCommand(args ...string) ([]byte, error) {
-	args = append(append([]string{"region"}, args...), "--json", "--placement", c.endpoints[0])
-	return command(c.t.Context(), *eskerPath, args...).Output()
+	return c.admin(append([]string{"region"}, args...)...)
+}
+
+// addStore starts a node of Esker that is no member of placement.
+func (c *cluster) addStore(flags ...string) *process {
+	data := filepath.Join(c.t.TempDir(), "store")
+	return startProcess(c.t, data+".log", append([]string{*eskerPath, "start", "--data-dir", data,
+		"--listen", freeAddress(), "--join", strings.Join(c.endpoints, ",")}, flags...)...)
 }
 
 func (c *cluster) regions() (regions []region, err error) {
@@ -302,7 +315,7 @@ func (c *cluster) checkReplicas(context.Context) error {
 	}
 	end := ""
 	for _, region := range regions {
-		if region.Start != end || strings.Count(fmt.Sprint(region.Peers), "{voter}") != len(c.nodes) {
+		if region.Start != end || strings.Count(fmt.Sprint(region.Peers), "{voter ") != len(c.nodes) {
 			return fmt.Errorf("region %d follows a gap, or has only %v", region.ID, region.Peers)
 		}
 		end = region.End

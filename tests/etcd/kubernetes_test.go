@@ -13,6 +13,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -184,10 +185,13 @@ func TestKubernetes(t *testing.T) {
 	}
 	first := k.list("?limit=1")
 
-	// A consistent list of a cached kind waits for a progress notice.
+	// A consistent list of a cached kind waits for a progress notice, if another kind was written last.
 	try(k.run("create", "secret", "generic", "cached")).of(t)
 	try(k.run("label", "secret", "cached", "changed=yes")).of(t)
+	try(k.run("create", "namespace", "later")).of(t)
 	equal(t, "the cached list", try(k.run("get", "secrets", "-l", "changed", "-o", "name", "--chunk-size", "0")).of(t), "secret/cached\n")
+	fromCache := regexp.MustCompile(`\napiserver_watch_cache_consistent_read_total\{fallback="false",.*resource="secrets",success="true"\} [1-9]`)
+	equal(t, "the cache has served it", fromCache.MatchString(try(k.run("get", "--raw", "/metrics")).of(t)), true)
 
 	acrossAKill(count+count/4, "delete", "--wait=false", "--ignore-not-found")
 	equal(t, "the objects that are left", len(k.list("").Items), 0)

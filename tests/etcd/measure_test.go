@@ -117,6 +117,15 @@ func watchLatency(t *testing.T, c *cluster) []float64 {
 		})
 	}
 	group.Wait()
+	// The medians of the rounds hide a stall, and its time finds it in the nodes' logs.
+	slowest := 0
+	for i := range due {
+		if responded[i].Sub(due[i]) > responded[slowest].Sub(due[slowest]) {
+			slowest = i
+		}
+	}
+	t.Logf("%s: the slowest put took %v, from %s", filepath.Base(c.nodes[0].argv[0]),
+		responded[slowest].Sub(due[slowest]).Round(time.Millisecond), due[slowest].UTC().Format("15:04:05.000"))
 	all := slices.Concat(arrivals...)
 	equal(t, "the events", len(all), watchers*rounds)
 	p99 := func(since []time.Time) float64 {

@@ -110,8 +110,20 @@ impl KvClient {
         Ok((route, response))
     }
 
-    pub(crate) fn cached_route(&self, key: &[u8]) -> Option<Arc<Route>> {
-        self.shared.cache.get(key)
+    /// The region to which a request for this key would go.
+    pub(crate) async fn locate<R: RegionRequest>(
+        &self,
+        key: &Bytes,
+    ) -> Result<Arc<Route>, ClientError> {
+        let routing_key = R::routing_key(key);
+        let mut attempts = Attempts::new(R::CALL, key.clone(), self.deadline);
+        loop {
+            match attempts.with_lookup_deadline(self.route(&routing_key)).await {
+                Ok(route) => return Ok(route),
+                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Again(retry)) => attempts.next(retry).await?,
+            }
+        }
     }
 
     /// The region that holds a key, from the cache or from placement. Takes as long as placement

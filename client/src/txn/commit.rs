@@ -92,27 +92,25 @@ fn prewrite_size(key: &Bytes, value_bytes: usize, primary: &[u8]) -> usize {
 
 impl TxnClient {
     /// How many writes, from the first, one transaction would commit in one phase: those that share a
-    /// region and fit into one request. Each is a key, in key order, and the length of its value.
+    /// region and fit into one request. `None` is a deletion.
     ///
-    /// It is an estimate by the regions that this client has met, and at least 1 if there is a write.
-    pub fn one_phase_count<'k>(
+    /// It is at least 1 if there is a write. A split that this client has not met makes it too high.
+    ///
+    /// # Errors
+    /// When placement does not name the first key's region in time.
+    pub async fn one_phase_count(
         &self,
-        writes: impl IntoIterator<Item = (&'k Bytes, usize)>,
-    ) -> usize {
-        let mut writes = writes.into_iter();
-        let Some((first, value_bytes)) = writes.next() else { return 0 };
-        let route = self.kv.cached_route(&PrewriteRequest::routing_key(first));
-        let mut bytes = prewrite_size(first, value_bytes, first);
-        let fitting = writes.take_while(|(key, value_bytes)| {
-            bytes += prewrite_size(key, *value_bytes, first);
-            let key = PrewriteRequest::routing_key(key);
-            let is_near = match &route {
-                Some(route) => route.contains(&key),
-                None => self.kv.cached_route(&key).is_none(),
-            };
-            is_near && bytes <= PrewriteRequest::MAX_BYTES
+        writes: &BTreeMap<Bytes, Option<Bytes>>,
+    ) -> Result<usize, ClientError> {
+        let Some(first) = writes.keys().next() else { return Ok(0) };
+        let route = self.kv.locate::<PrewriteRequest>(first).await?;
+        let mut bytes = 0;
+        let fitting = writes.iter().take_while(|(key, value)| {
+            bytes += prewrite_size(key, value.as_ref().map_or(0, Bytes::len), first);
+            bytes <= PrewriteRequest::MAX_BYTES
+                && route.contains(&PrewriteRequest::routing_key(key))
         });
-        1 + fitting.count()
+        Ok(fitting.count().max(1))
     }
 }
 

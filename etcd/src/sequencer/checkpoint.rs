@@ -6,10 +6,12 @@
 //! later checkpoint has written them, and then it conflicts.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
+use tokio::time::timeout;
 
 use super::Sequencer;
 use crate::error::{Error, Result};
@@ -18,6 +20,9 @@ use crate::layout::{self, Head};
 
 /// Parts that are in flight at the same time.
 const MAX_CONCURRENT_PARTS: usize = 64;
+
+/// How long the queue waits for a checkpoint after one has failed. The checkpoint goes on beyond that.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A checkpoint that has begun. Dropping it lets its parts end, so that they leave no locks.
 struct Checkpoint {
@@ -29,16 +34,21 @@ struct Checkpoint {
 
 /// Runs one checkpoint at a time. No batch may commit during a call, and the next needs a new start timestamp.
 #[derive(Default)]
-pub struct Checkpointer(Option<Checkpoint>);
+pub struct Checkpointer {
+    running: Option<Checkpoint>,
+    /// Whether the last checkpoint to end has failed.
+    has_failed: bool,
+}
 
 impl Checkpointer {
     /// Finishes a checkpoint whose parts have ended, and begins one if the journal has more than `max_bytes`.
     pub async fn advance(&mut self, sequencer: &Arc<Sequencer>, max_bytes: usize) -> Result<()> {
-        if let Some(checkpoint) = self.0.take_if(|running| running.parts.is_finished()) {
-            checkpoint.finish(sequencer).await?;
+        if let Some(mut checkpoint) = self.running.take_if(|running| running.parts.is_finished()) {
+            let written = (&mut checkpoint.parts).await;
+            self.has_failed = !checkpoint.finish(sequencer, written).await?;
         }
-        if self.0.is_none() && sequencer.journal_bytes() > max_bytes {
-            self.0 = Some(Checkpoint::begin(sequencer));
+        if self.running.is_none() && sequencer.journal_bytes() > max_bytes {
+            self.running = Some(Checkpoint::begin(sequencer));
         }
         Ok(())
     }
@@ -46,8 +56,15 @@ impl Checkpointer {
     /// Waits until the journal has at most `max_bytes`. `false` if a region does not take its rows.
     pub async fn shrink(&mut self, sequencer: &Arc<Sequencer>, max_bytes: usize) -> Result<bool> {
         while sequencer.journal_bytes() > max_bytes {
-            let checkpoint = self.0.take().unwrap_or_else(|| Checkpoint::begin(sequencer));
-            if !checkpoint.finish(sequencer).await? {
+            let mut checkpoint =
+                self.running.take().unwrap_or_else(|| Checkpoint::begin(sequencer));
+            let limit = if self.has_failed { RETRY_TIMEOUT } else { Duration::MAX };
+            let Ok(written) = timeout(limit, &mut checkpoint.parts).await else {
+                self.running = Some(checkpoint);
+                return Ok(false);
+            };
+            self.has_failed = !checkpoint.finish(sequencer, written).await?;
+            if self.has_failed {
                 return Ok(false);
             }
         }
@@ -63,10 +80,14 @@ impl Checkpoint {
         Checkpoint { journal, head: state.head, parts }
     }
 
-    /// `false` if a part has failed, which leaves the journal as it is.
-    async fn finish(self, sequencer: &Sequencer) -> Result<bool> {
-        let Checkpoint { journal, head, parts } = self;
-        if let Err(error) = parts.await.map_err(|error| Error::Storage(error.to_string()))? {
+    /// Takes the outcome of the parts. `false` if one has failed, which leaves the journal as it is.
+    async fn finish(
+        self,
+        sequencer: &Sequencer,
+        written: Result<Result<()>, JoinError>,
+    ) -> Result<bool> {
+        let Checkpoint { journal, head, .. } = self;
+        if let Err(error) = written.map_err(|error| Error::Storage(error.to_string()))? {
             tracing::warn!("etcd's journal is not written to its regions yet: {error}");
             return Ok(false);
         }
@@ -87,7 +108,8 @@ async fn write_parts(sequencer: Arc<Sequencer>, journal: Arc<Journal>) -> Result
     let (storage, mut rows, mut parts) = (&sequencer.storage, journal.rows.clone(), Vec::new());
     rows.remove(&layout::head_row());
     while !rows.is_empty() {
-        let next = rows.keys().nth(storage.one_phase_rows(&rows)).cloned();
+        let count = storage.one_phase_rows(&rows).await?;
+        let next = rows.keys().nth(count).cloned();
         let rest = next.map(|next| rows.split_off(&next)).unwrap_or_default();
         parts.push(std::mem::replace(&mut rows, rest));
     }

@@ -70,8 +70,10 @@ impl Sequencer {
         commit: Box<dyn Commit>,
         effects: &mut Effects,
     ) -> Result<Timestamp> {
-        let is_one_phase = || self.storage.one_phase_rows(&effects.writes) == effects.writes.len();
-        if self.journal_bytes() == 0 && (self.must_be_direct(effects) || is_one_phase()) {
+        if self.journal_bytes() == 0
+            && (self.must_be_direct(effects)
+                || self.storage.one_phase_rows(&effects.writes).await? == effects.writes.len())
+        {
             return commit.commit(take(&mut effects.writes)).await;
         }
         let record = layout::encode_record(&effects.writes);

@@ -5,18 +5,18 @@
 //! first, and the later sequencer reads it, or conflicts with the claim (`commit`). That holds however early
 //! the timestamp was taken.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::checkpoint::Checkpointer;
 use super::commit::read_journal;
+use super::jobs::Jobs;
 use super::{
     Job, MAX_CONCURRENT_SCANS, MAX_QUEUED_COMMANDS, Phase, Reply, Sequencer, Term, reclaim,
 };
@@ -29,13 +29,12 @@ use crate::proto::mvccpb::KeyValue;
 use crate::quotas::{Budget, Quotas};
 use crate::state::State;
 use crate::state::cache::Cache;
-use crate::state::leases::Lease;
+use crate::state::leases::{Lease, TAKEOVER_GRACE};
 use crate::state::recent::Recent;
 use crate::storage::{Commit, Scan, Storage};
 use crate::view::View;
 
-/// A batch takes no further command when it has so many, or changes of this size.
-const MAX_BATCH_COMMANDS: usize = 1024;
+/// A batch takes no further command when it has changes of this size.
 const MAX_BATCH_BYTES: usize = 2 << 20;
 
 /// Leases that one batch records or revokes by itself. Each revocation reads from the stores.
@@ -54,11 +53,8 @@ const FRESH_TIME: Duration = Duration::from_millis(1);
 /// How long the last batch may take after its term, so that its callers learn the outcome.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause after a checkpoint has failed with the journal full.
-const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// A caller, and what it is told when its batch has committed.
-type Pending = (Option<oneshot::Sender<Result<Reply>>>, Result<Reply>);
+/// The least time that a batch takes while writes are refused.
+const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A transaction that has begun, and has found the sequencer's head.
 struct Prepared {
@@ -78,14 +74,21 @@ impl Prepared {
 /// The task of a sequencer. Dropping it closes the sequencer.
 pub struct Task {
     sequencer: Arc<Sequencer>,
-    queue: mpsc::Receiver<Job>,
-    /// Taken from the queue, and not evaluated.
-    waiting: VecDeque<Job>,
-    /// Evaluated, and not committed.
-    pending: Vec<Pending>,
-    /// Whether the present batch may have been committed.
-    is_in_doubt: bool,
+    jobs: Jobs,
     checkpointer: Checkpointer,
+    obstacle: Option<Obstacle>,
+    /// The due leases of the present batch, as they were before it.
+    due: Vec<(i64, Lease)>,
+    /// No lease is due before this time, so that a holder whose renewal was refused can repeat it.
+    grace_end: Instant,
+}
+
+/// Why a batch was abandoned before its commit. Nothing is in doubt then, so reads and watches go on.
+enum Obstacle {
+    /// The writes that wait get this error.
+    FailedRead(Error),
+    /// The batch needed an empty journal. Writes are refused until there is one.
+    Journal,
 }
 
 /// Takes over the keyspace. An empty one is left untouched until the first write.
@@ -116,14 +119,13 @@ pub async fn start(
         compacted: watch::Sender::new(Head::EMPTY.compacted),
         reclaimed: watch::Sender::new(Head::EMPTY.compacted),
     });
-    let (waiting, pending, is_in_doubt, checkpointer) = Default::default();
     let mut task = Task {
         sequencer: Arc::clone(&sequencer),
-        queue,
-        waiting,
-        pending,
-        is_in_doubt,
-        checkpointer,
+        jobs: Jobs::new(queue),
+        checkpointer: Checkpointer::default(),
+        obstacle: None,
+        due: Vec::new(),
+        grace_end: Instant::now(),
     };
     let imported = if head.is_none() { sequencer.term.earlier_pairs().await } else { Vec::new() };
     if head.is_some() || !imported.is_empty() {
@@ -167,13 +169,13 @@ impl Task {
             if let Some(evicted) = evicted {
                 tokio::task::spawn_blocking(move || drop(evicted));
             }
-            if self.waiting.is_empty() {
+            if self.jobs.waiting.is_empty() {
                 let sync = Instant::now() + SYNC_INTERVAL;
                 tokio::select! {
                     biased;
-                    job = self.queue.recv() => self.waiting.extend(job),
+                    job = self.jobs.queue.recv() => self.jobs.waiting.extend(job),
                     () = sequencer.closed() => break,
-                    () = sleep_until(due.map_or(sync, |due| due.min(sync))) => {}
+                    () = sleep_until(due.map_or(sync, |due| due.max(self.grace_end).min(sync))) => {}
                 }
             }
             prepared = self.run_batch(prepared).await?;
@@ -210,59 +212,129 @@ impl Task {
     /// After a commit it prepares the next transaction, while the responses are on their way.
     async fn run_batch(&mut self, mut prepared: Option<Prepared>) -> Result<Option<Prepared>> {
         let sequencer = Arc::clone(&self.sequencer);
-        let (journal_limit, mut is_writable) = (sequencer.quotas.journal_bytes, true);
-        if sequencer.journal_bytes() > journal_limit {
+        if self.obstacle.is_some() || sequencer.journal_bytes() > sequencer.quotas.journal_bytes {
             prepared = None;
-            is_writable = self.checkpointer.shrink(&sequencer, journal_limit).await?;
         }
-        if !is_writable {
-            sleep(CHECKPOINT_RETRY_DELAY).await;
-        }
+        let refusal = self.await_writable().await?;
         // Leases expire by this time: a renewal that arrives while the stores stall is not in the batch.
         let gathered = Instant::now();
-        while self.waiting.len() < MAX_BATCH_COMMANDS
-            && let Ok(job) = self.queue.try_recv()
-        {
-            self.waiting.push_back(job);
+        match &refusal {
+            Some(error) => {
+                self.jobs.refuse_writes(error);
+                self.grace_end = gathered + TAKEOVER_GRACE;
+            }
+            None => self.jobs.gather(),
         }
-        // A caller that has gone has been told that the outcome is unknown, if anything.
-        self.waiting.retain(|job| !job.reply.as_ref().is_some_and(oneshot::Sender::is_closed));
-        if !is_writable {
-            self.refuse_writes();
-        }
-        let is_idle = self.waiting.is_empty();
-        let is_unclaimed = *sequencer.phase.borrow() == Phase::Unclaimed;
-        if is_unclaimed && self.waiting.iter().any(|job| !matches!(job.command, Command::Sync)) {
+        let is_sync = |job: &Job| matches!(job.command, Command::Sync);
+        if *sequencer.phase.borrow() == Phase::Unclaimed && !self.jobs.waiting.iter().all(is_sync) {
             self.claim(Vec::new()).await?;
         }
 
+        // Other commands renew the view, or record a time, and need a timestamp of the present.
+        let is_plain = |job: &Job| matches!(job.command, Command::Kv(_));
+        let has_due = sequencer.state.lock().leases.next_due().is_some_and(|due| due <= gathered);
+        let is_idle = self.jobs.waiting.is_empty();
+        let may_be_old = !has_due && !is_idle && self.jobs.waiting.iter().all(is_plain);
+        let max_age = if may_be_old { SYNC_INTERVAL } else { FRESH_TIME };
+        let (mut prepared, is_reused) = match prepared.filter(|it| it.ready_at.elapsed() < max_age)
+        {
+            Some(prepared) => (prepared, true),
+            None => (sequencer.prepare().await?, false),
+        };
+        let due_by = Some(gathered).filter(|time| *time >= self.grace_end);
+        let (mut effects, evaluated_at) = match self.evaluate(&mut prepared, due_by).await {
+            Err(error @ Error::Storage(_)) => {
+                // A safe point that was moved explicitly may have passed an old timestamp.
+                self.abandon_batch((!is_reused).then_some(Obstacle::FailedRead(error)));
+                return Ok(None);
+            }
+            evaluated => evaluated?,
+        };
+
+        let mut commit = prepared.commit;
+        if sequencer.journal_bytes() > 0 && sequencer.must_be_direct(&effects) {
+            if !self.checkpointer.shrink(&sequencer, 0).await? {
+                self.abandon_batch(Some(Obstacle::Journal));
+                return Ok(None);
+            }
+            commit = sequencer.prepare().await?.commit;
+        }
+        sequencer.confirm().await?;
+        let (mut at, has_writes) = (commit.start(), !effects.writes.is_empty());
+        if has_writes {
+            self.jobs.is_in_doubt = true;
+            let committed = sequencer.commit(commit, &mut effects).await;
+            self.jobs.is_in_doubt = matches!(committed, Err(Error::OutcomeUnknown(_)));
+            at = committed?;
+            metrics::counter!("esker_etcd_batches_total").increment(1);
+        }
+        sequencer.publish(effects, at, evaluated_at.elapsed());
+        self.jobs.respond();
+        if !has_writes {
+            if is_idle && refusal.is_none() {
+                self.checkpointer.advance(&sequencer, 0).await?;
+            }
+            return Ok(None);
+        }
+        // The responses and events wait for this thread, and no command waits for the next transaction.
+        if self.jobs.queue.is_empty() && self.jobs.waiting.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        self.checkpointer.advance(&sequencer, sequencer.quotas.journal_bytes / 2).await?;
+        sequencer.prepare().await.map(Some)
+    }
+
+    fn abandon_batch(&mut self, obstacle: Option<Obstacle>) {
+        self.obstacle = obstacle;
+        self.jobs.requeue();
+        let leases = &mut self.sequencer.state.lock().leases;
+        self.due.drain(..).for_each(|(id, lease)| leases.set(id, Some(lease)));
+    }
+
+    /// Waits until the journal has room. Returns the error for writes, after a pause, if this batch can have none.
+    async fn await_writable(&mut self) -> Result<Option<Error>> {
+        let retry_at = Instant::now() + REFUSAL_INTERVAL;
+        let error = match self.obstacle.take() {
+            Some(Obstacle::FailedRead(error)) => error,
+            obstacle => {
+                let limit =
+                    if obstacle.is_some() { 0 } else { self.sequencer.quotas.journal_bytes };
+                if self.checkpointer.shrink(&self.sequencer, limit).await? {
+                    return Ok(None);
+                }
+                self.obstacle = obstacle;
+                Error::Storage("a region of etcd's keyspace takes no writes".to_owned())
+            }
+        };
+        sleep_until(retry_at).await;
+        Ok(Some(error))
+    }
+
+    /// Evaluates waiting jobs, and then the leases that are due by a time. Returns also the time of the batch.
+    async fn evaluate(
+        &mut self,
+        prepared: &mut Prepared,
+        due_by: Option<Instant>,
+    ) -> Result<(Effects, Instant)> {
+        let (sequencer, jobs) = (&*self.sequencer, &mut self.jobs);
+        self.due.clear();
         let mut keys = Vec::new();
-        for job in &self.waiting {
+        for job in &jobs.waiting {
             if let Command::Kv(request) = &job.command {
                 visit_keys(request, &mut |key, end| {
                     keys.extend(end.is_empty().then(|| Bytes::copy_from_slice(key)));
                 });
             }
         }
-        // Other commands renew the view, or record a time, and need a timestamp of the present.
-        let is_plain = |job: &Job| matches!(job.command, Command::Kv(_));
-        let has_due = sequencer.state.lock().leases.next_due().is_some_and(|due| due <= gathered);
-        let may_be_old = !has_due && !self.waiting.is_empty() && self.waiting.iter().all(is_plain);
-        let max_age = if may_be_old { SYNC_INTERVAL } else { FRESH_TIME };
-        let prepared = prepared.filter(|prepared| prepared.ready_at.elapsed() < max_age);
-        let prepared = match prepared {
-            Some(prepared) => prepared,
-            None => sequencer.prepare().await?,
-        };
         let view = sequencer.view_with(prepared.commit.start(), &keys).await?;
         let now = Instant::now();
-        let (now_ms, mut commit) = (prepared.time_ms(now), prepared.commit);
         // Taken before the commands, so that a renewal among them is not overwritten.
-        let max_due = if is_writable { MAX_DUE_LEASES } else { 0 };
-        let due = sequencer.state.lock().leases.take_due(gathered, max_due);
-        let mut batch = Batch::new(view, &sequencer.state, now, now_ms);
+        if let Some(time) = due_by {
+            self.due = sequencer.state.lock().leases.take_due(time, MAX_DUE_LEASES);
+        }
+        let mut batch = Batch::new(view, &sequencer.state, now, prepared.time_ms(now));
         while batch.bytes() < MAX_BATCH_BYTES
-            && let Some(job) = self.waiting.front()
+            && let Some(job) = jobs.waiting.front()
         {
             let mut budget = Budget::new(&sequencer.quotas);
             let outcome = match batch.execute(&job.command, &job.prefix, &mut budget).await {
@@ -270,87 +342,28 @@ impl Task {
                 outcome => outcome,
             };
             let (revision, permit) = (batch.revision(), budget.into_permit());
-            let reply = self.waiting.pop_front().and_then(|job| job.reply);
-            self.pending.push((reply, outcome.map(|outcome| Reply { revision, outcome, permit })));
+            let result = outcome.map(|outcome| Reply { revision, outcome, permit });
+            jobs.pending.extend(jobs.waiting.pop_front().map(|job| (job, result)));
         }
         let max_bytes = batch.bytes() + MAX_BATCH_BYTES;
-        for (id, lease) in due {
+        for &(id, ref lease) in &self.due {
             if batch.has_changed_lease(id) || sequencer.renewals.contains(id) {
                 continue;
             }
-            if lease.deadline > gathered {
-                batch.set_lease(id, Some(lease));
+            if Some(lease.deadline) > due_by {
+                batch.set_lease(id, Some(lease.recorded()));
             } else if batch.bytes() < max_bytes {
                 let mut budget = Budget::new(&sequencer.quotas);
                 batch.execute(&Command::Revoke(id), &Bytes::new(), &mut budget).await?;
             }
         }
-
-        let mut effects = batch.finish();
-        if sequencer.journal_bytes() > 0 && sequencer.must_be_direct(&effects) {
-            if !self.checkpointer.shrink(&sequencer, 0).await? {
-                return Err(unwritten_journal());
-            }
-            commit = sequencer.prepare().await?.commit;
-        }
-        sequencer.confirm().await?;
-        let (mut at, has_writes) = (commit.start(), !effects.writes.is_empty());
-        if has_writes {
-            self.is_in_doubt = true;
-            let committed = sequencer.commit(commit, &mut effects).await;
-            self.is_in_doubt = matches!(committed, Err(Error::OutcomeUnknown(_)));
-            at = committed?;
-            metrics::counter!("esker_etcd_batches_total").increment(1);
-        }
-        sequencer.publish(effects, at, now.elapsed());
-        for (reply, result) in self.pending.drain(..) {
-            if let Some(reply) = reply {
-                let _ = reply.send(result);
-            }
-        }
-        if !has_writes {
-            if is_idle && is_writable {
-                self.checkpointer.advance(&sequencer, 0).await?;
-            }
-            return Ok(None);
-        }
-        // The responses and events wait for this thread, and no command waits for the next transaction.
-        if self.queue.is_empty() && self.waiting.is_empty() {
-            tokio::task::yield_now().await;
-        }
-        self.checkpointer.advance(&sequencer, journal_limit / 2).await?;
-        sequencer.prepare().await.map(Some)
+        Ok((batch.finish(), now))
     }
-
-    fn refuse_writes(&mut self) {
-        for job in std::mem::take(&mut self.waiting) {
-            if matches!(job.command, Command::Sync) {
-                self.waiting.push_back(job);
-            } else if let Some(reply) = job.reply {
-                let _ = reply.send(Err(unwritten_journal()));
-            }
-        }
-    }
-}
-
-fn unwritten_journal() -> Error {
-    Error::Storage("a region of etcd's keyspace takes no writes".to_owned())
 }
 
 impl Drop for Task {
     fn drop(&mut self) {
         self.sequencer.close();
-        self.queue.close();
-        while let Ok(job) = self.queue.try_recv() {
-            self.waiting.push_back(job);
-        }
-        let evaluated = if self.is_in_doubt { Error::LeaderFailed } else { Error::LeaderChanged };
-        for reply in self.pending.drain(..).filter_map(|(reply, _)| reply) {
-            let _ = reply.send(Err(evaluated.clone()));
-        }
-        for reply in self.waiting.drain(..).filter_map(|job| job.reply) {
-            let _ = reply.send(Err(Error::LeaderChanged));
-        }
     }
 }
 

@@ -26,7 +26,7 @@ pub const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 
 /// How far the time of timestamps may jump ahead when placement's leader changes. A new sequencer adds it
 /// to every recorded deadline. It is also the time that holders have to find that sequencer.
-const TAKEOVER_GRACE: Duration = Duration::from_secs(4);
+pub const TAKEOVER_GRACE: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Debug)]
 pub struct Lease {
@@ -80,6 +80,11 @@ impl Lease {
         let left = Duration::from_millis(deadline_ms.saturating_sub(now_ms)) + TAKEOVER_GRACE;
         let deadline = now + left.min(seconds(ttl));
         Lease { ttl, owner, deadline, is_revoked: false, is_recorded: true, due: deadline }
+    }
+
+    /// The lease once its row has the deadline.
+    pub fn recorded(&self) -> Lease {
+        Lease { is_recorded: true, due: self.deadline, ..self.clone() }
     }
 
     /// The same lease, later by the time that its commit took. Clients count from the response.
@@ -150,16 +155,12 @@ impl Leases {
         self.by_due.first().map(|(due, _)| *due)
     }
 
-    /// Up to `limit` leases whose deadlines have passed or are to be recorded. From now on, their renewals
-    /// wait for the sequencer. Those that have expired stay due until they are removed.
+    /// Up to `limit` leases whose deadlines have passed or are to be recorded, as they were. From now on, their
+    /// renewals wait for the sequencer. Those that have expired stay due until they are removed.
     pub fn take_due(&mut self, now: Instant, limit: usize) -> Vec<(i64, Lease)> {
         let due = self.by_due.iter().take_while(|(due, _)| *due <= now).take(limit);
-        let seal = |(_, id): &(Instant, i64)| {
-            let lease = self.by_id[id].clone();
-            (*id, Lease { is_recorded: true, due: lease.deadline, ..lease })
-        };
-        let taken: Vec<(i64, Lease)> = due.map(seal).collect();
-        taken.iter().for_each(|(id, lease)| self.set(*id, Some(lease.clone())));
+        let taken: Vec<(i64, Lease)> = due.map(|(_, id)| (*id, self.by_id[id].clone())).collect();
+        taken.iter().for_each(|(id, lease)| self.set(*id, Some(lease.recorded())));
         taken
     }
 }

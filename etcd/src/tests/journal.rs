@@ -7,6 +7,7 @@ use super::memory::Fault;
 use super::*;
 use crate::error::Error;
 use crate::layout;
+use crate::state::leases::TAKEOVER_GRACE;
 
 const MOMENT: Duration = Duration::from_millis(10);
 
@@ -178,6 +179,7 @@ async fn a_region_that_refuses_a_checkpoint_stops_no_read_and_lets_no_journal_gr
     check(&new).await;
     memory.lock().full_table = None;
     new.write(put("b", "", 0)).await;
+    sleep(TAKEOVER_GRACE + MOMENT).await;
     assert_eq!(new.get("a").await, None, "its lease has expired");
 }
 

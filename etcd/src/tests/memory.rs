@@ -38,8 +38,11 @@ pub struct Inner {
     pub stall: Option<Duration>,
     /// Whether all rows share a region. Otherwise each table has its own.
     pub is_one_region: bool,
-    /// A table whose region refuses writes.
+    /// A table whose region refuses writes, and one whose region refuses reads.
     pub full_table: Option<u8>,
+    pub unreadable_table: Option<u8>,
+    /// How long such a refusal takes.
+    pub refusal_time: Duration,
     pub rows_scanned: usize,
     pub begins: usize,
     pub commits: usize,
@@ -92,6 +95,8 @@ impl Memory {
             stall,
             is_one_region: false,
             full_table: None,
+            unreadable_table: None,
+            refusal_time: Duration::ZERO,
             rows_scanned,
             begins,
             commits,
@@ -100,6 +105,21 @@ impl Memory {
 
     pub fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock()
+    }
+
+    /// Fails if one of the rows is of this table.
+    async fn refuse(&self, table: Option<u8>, rows: &[Bytes]) -> Result<()> {
+        if rows.iter().all(|row| Some(row[4]) != table) {
+            return Ok(());
+        }
+        let time = self.lock().refusal_time;
+        tokio::time::sleep(time).await;
+        Err(Error::Storage("a region is unavailable".to_owned()))
+    }
+
+    async fn check_readable(&self, rows: &[Bytes]) -> Result<()> {
+        let table = self.lock().unreadable_table;
+        self.refuse(table, rows).await
     }
 }
 
@@ -111,6 +131,7 @@ impl Storage for Memory {
             Some(stall) => tokio::time::sleep(stall).await,
             None => tokio::task::yield_now().await,
         }
+        self.check_readable(&rows).await?;
         let inner = self.lock();
         Ok(rows.iter().filter_map(|row| visible(row, inner.rows.get(row)?, at)).collect())
     }
@@ -123,6 +144,7 @@ impl Storage for Memory {
         limit: u32,
     ) -> Result<Vec<Row>> {
         tokio::task::yield_now().await;
+        self.check_readable(std::slice::from_ref(&rows.start)).await?;
         let (mut inner, limit) = (self.lock(), limit as usize);
         let found = inner.rows.range(rows).filter_map(|(row, versions)| visible(row, versions, at));
         let found: Vec<Row> = match scan {
@@ -140,11 +162,11 @@ impl Storage for Memory {
         Ok(Box::new(Begun { memory: self.clone(), start }))
     }
 
-    fn one_phase_rows(&self, writes: &Writes) -> usize {
+    async fn one_phase_rows(&self, writes: &Writes) -> Result<usize> {
         let is_one_region = self.lock().is_one_region;
         let region = |row: &Bytes| if is_one_region { 0 } else { row[4] };
         let first = writes.keys().next().map(region);
-        writes.keys().take_while(|row| Some(region(row)) == first).count()
+        Ok(writes.keys().take_while(|row| Some(region(row)) == first).count())
     }
 
     async fn reserve(&self) -> Result<()> {
@@ -169,6 +191,8 @@ impl Commit for Begun {
             Some(Fault::Delay(arrival)) => _ = arrival.await,
             _ => tokio::task::yield_now().await,
         }
+        let (table, rows) = (self.memory.lock().full_table, Vec::from_iter(writes.keys().cloned()));
+        self.memory.refuse(table, &rows).await?;
         let at = self.apply(writes)?;
         match fault {
             Some(Fault::LoseResponse) => {
@@ -193,9 +217,6 @@ impl Begun {
         };
         if writes.keys().any(is_newer) {
             return Err(Error::Storage("a write conflict".to_owned()));
-        }
-        if writes.keys().any(|row| Some(row[4]) == inner.full_table) {
-            return Err(Error::Storage("a disk is full".to_owned()));
         }
         inner.commits += 1;
         Ok(inner.write(writes))
