@@ -4,7 +4,7 @@
 //! its regions over, once; no region of another store changes its leader, and its clients go on.
 //!
 //! With `ESKER_TEST_SCALE` above 1, the tests also wait until a store that shed its leaders leads
-//! again, fill the data engine until it stops writes, and scan more deleted keys.
+//! again, and scan more deleted keys.
 
 mod disk;
 mod leaders;
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use crate::common::process::MAX_WAIT;
 use crate::common::{alone, eventually};
 use bytes::Bytes;
+use disk::Disk;
 use esker_client::KvClient;
 use esker_model::StoreId;
 use esker_rpc::proto::kvrpcpb::{Context, RawGetRequest, RawScanRequest};
@@ -228,26 +229,36 @@ async fn a_paused_process_loses_its_regions_for_a_while_and_shows_nothing_old() 
     }
 }
 
-/// Whether the data engine has begun to hold up writes because of its files in level 0.
-fn holds_up_writes(node: &Node, how: &str) -> bool {
+/// Whether the data engine has begun to hold up writes, in this way and for this reason.
+fn holds_up_writes(node: &Node, how: &str, why: &str) -> bool {
     let log = fs::read_to_string(node.data_dir.join("store/kv/LOG")).expect("RocksDB has a log");
-    log.lines().any(|line| line.contains(how) && line.contains("level-0 files"))
+    log.lines().any(|line| line.contains(how) && line.contains(why))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(all(target_os = "linux", target_env = "gnu")), ignore = "needs glibc")]
-async fn a_data_engine_that_holds_up_writes_costs_no_leader_its_lease() {
+async fn a_data_engine_that_slows_writes_costs_no_leader_its_lease() {
+    hold_up_writes(Disk::stall_compactions, "Stalling writes", "level-0 files").await;
+}
+
+/// Files in level 0 slow writes so much that they would take many minutes to reach their own limit.
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(all(target_os = "linux", target_env = "gnu")), ignore = "needs glibc")]
+async fn a_data_engine_that_stops_writes_costs_no_leader_its_lease() {
+    hold_up_writes(Disk::stall_flushes, "Stopping writes", "immutable memtables").await;
+}
+
+async fn hold_up_writes(stall: fn(&Disk), how: &str, why: &str) {
     let _alone = alone().await;
     let cluster = Observed::start("write-buffer-mib = 1\n").await;
     let traffic = Traffic::start(cluster.operator.kv()).await;
     let before = cluster.leader_terms().await;
     let node = &cluster.nodes[0];
-    node.disk.stall_compactions();
+    stall(&node.disk);
     let client = cluster.operator.kv().clone().with_deadline(MAX_WAIT);
     let mut filling = JoinSet::new();
-    let how = if is_long() { "Stopping writes" } else { "Stalling writes" };
     let mut written = 0;
-    while !holds_up_writes(node, how) {
+    while !holds_up_writes(node, how, why) {
         assert!(written < LARGE_VALUES, "the engine takes everything");
         let key = format!("{}large/{written}", prefix(written % leaders::REGIONS));
         let (client, value) = (client.clone(), vec![b'v'; LARGE_VALUE]);

@@ -11,8 +11,9 @@ use crate::common::process::MAX_WAIT;
 /// Whether this platform lets a library stand before another one in the way that this needs.
 pub const CAN_BE_HELD_UP: bool = cfg!(all(target_os = "linux", target_env = "gnu"));
 
-/// The name of the threads on which RocksDB compacts. Its flushes have other ones.
+/// The names of the threads on which RocksDB compacts, and of those on which it flushes.
 const COMPACTIONS: &str = "rocksdb:low";
+const FLUSHES: &str = "rocksdb:high";
 
 /// The disk of one node.
 pub struct Disk {
@@ -44,6 +45,11 @@ impl Disk {
     /// something to compact.
     pub fn stall_compactions(&self) {
         self.order(&format!("0 {COMPACTIONS}"));
+    }
+
+    /// The same for flushes.
+    pub fn stall_flushes(&self) {
+        self.order(&format!("0 {FLUSHES}"));
     }
 
     /// The disk is well again.
