@@ -25,7 +25,8 @@ pub const MIN_TTL_SECONDS: i64 = 2;
 pub const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 
 /// How far the time of timestamps may jump ahead when placement's leader changes. A new sequencer adds it
-/// to every recorded deadline. It is also the time that holders have to find that sequencer.
+/// to every recorded deadline. It is also the time that holders have to find that sequencer, or to repeat
+/// a renewal that was refused.
 pub const TAKEOVER_GRACE: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Debug)]
