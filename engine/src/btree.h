@@ -83,6 +83,12 @@ class BTree {
 
     Shared<Node*>* children() { return static_cast<Inner*>(this)->nodes; }
 
+    void Prefetch() const {
+      for (size_t line = 0; line < sizeof(Node); line += kCacheLineBytes) {
+        __builtin_prefetch(reinterpret_cast<const char*>(this) + line);
+      }
+    }
+
     // The number of slots before `key`, and with `or_equal` also at it.
     size_t Rank(const Key& key, bool or_equal) const {
       const uint64_t head = key.Head(prefix);
@@ -93,8 +99,10 @@ class BTree {
         high += other <= head;
       }
       const auto is_before = [&](size_t at) { return Key::Of(entries[at]).Compare(key) < or_equal; };
+      if (low == high) return low;
       // Among equal heads, a new version comes first and an appended key last.
-      if (low == high || !is_before(low)) return low;
+      __builtin_prefetch(entries[high - 1]);
+      if (!is_before(low)) return low;
       if (++low == high || is_before(high - 1)) return high;
       for (--high; low < high;) {
         const size_t middle = (low + high) / 2;
@@ -183,13 +191,16 @@ class BTree {
   };
 
  public:
+  // Null at first, and then the leaf of an earlier insert, which is tried first.
+  using Hint = Shared<Node*>;
+
   explicit BTree(ROCKSDB_NAMESPACE::Allocator& allocator) : allocator_(allocator) { root_ = NewNode(true); }
 
-  // Returns false, and adds nothing, if an entry has the same key. A `hint` is null at first, and then
-  // remembers the leaf of the last insert, which is tried first.
-  bool Insert(const char* entry, void** hint = nullptr) {
+  // Returns false, and adds nothing, if an entry has the same key. `hint` may be null.
+  bool Insert(const char* entry, Hint* hint) {
     const Key key = Key::Of(entry);
-    Position at = hint && *hint ? PlaceIn(*static_cast<Node*>(*hint), key) : Position{};
+    Node* const hinted = hint ? static_cast<Node*>(*hint) : nullptr;
+    Position at = hinted ? PlaceIn(*hinted, key) : Position{};
     while (!at.node || !at.TryLock()) {
       const Path path = Descend([&](const Node& node) { return node.Rank(key, true); }, true);
       const bool is_full = path.last.node->count == kSlots;
@@ -287,8 +298,10 @@ class BTree {
 
   // It has no node unless the leaf can take the key.
   static Position PlaceIn(Node& leaf, const Key& key) {
+    leaf.Prefetch();
     const uint64_t version = leaf.version.load(std::memory_order_acquire);
     const char *const lower = leaf.lower, *const upper = leaf.upper;
+    __builtin_prefetch(upper);
     const bool fits = version % 2 == 0 && leaf.count < kSlots && (!lower || Key::Of(lower).Compare(key) <= 0) &&
                       (!upper || key.Compare(Key::Of(upper)) < 0);
     return fits ? Position{&leaf, version, leaf.Rank(key, true)} : Position{};
@@ -311,9 +324,7 @@ class BTree {
         if (node->is_leaf || (stops_at_full && node->count == kSlots)) return {parent, at};
         parent = at;
         node = node->children()[at.rank];
-        for (size_t line = 0; line < sizeof(Node); line += kCacheLineBytes) {
-          __builtin_prefetch(reinterpret_cast<const char*>(node) + line);
-        }
+        node->Prefetch();
       }
     }
   }

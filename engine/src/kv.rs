@@ -285,6 +285,12 @@ impl KvEngine {
         EngineStatistics::read(&self.shared.db, &self.shared.at, &families)
     }
 
+    /// Faults in up to 8 MiB for the next writes, which would each wait a millisecond for a fresh huge page. Call
+    /// it a few times a second under load. Returns how many bytes that were.
+    pub fn prefault_memory(&self) -> usize {
+        self.shared.memtables.prefault()
+    }
+
     /// Returns the memory of flushed memtables to the system, unless writes have needed more since the last
     /// call. Call it about once a second. Returns how many bytes that were.
     pub fn trim_memory(&self) -> usize {

@@ -497,6 +497,11 @@ impl LogEngine {
         db.flush_cf_opt(self.shared.family(), &options).map_err(at.error("a flush"))
     }
 
+    /// As [`KvEngine::prefault_memory`](crate::KvEngine::prefault_memory).
+    pub fn prefault_memory(&self) -> usize {
+        self.shared.memtables.prefault()
+    }
+
     /// As [`KvEngine::trim_memory`](crate::KvEngine::trim_memory).
     pub fn trim_memory(&self) -> usize {
         self.shared.memtables.trim()

@@ -2,12 +2,14 @@
 
 #include <sys/mman.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cstdint>
 #include <cstdlib>
 #include <memory>
 #include <mutex>
 #include <new>
+#include <span>
 #include <string_view>
 #include <utility>
 #include <vector>
@@ -17,6 +19,7 @@
 #include "memory/arena.h"
 #include "options.h"
 #include "rocksdb/memtablerep.h"
+#include "rocksdb/slice_transform.h"
 #include "rocksdb/write_buffer_manager.h"
 
 using namespace ROCKSDB_NAMESPACE;
@@ -31,11 +34,15 @@ constexpr size_t kBlockBytes = 2 << 20;
 constexpr size_t kMaxPooledBytes = kBlockBytes / 16;
 // The part of a memtable that its hash index takes: a slot for every 256 bytes.
 constexpr size_t kHashIndexShare = 32;
+// The most spare blocks that are mapped before they are needed.
+constexpr size_t kMaxPrefaultedBlocks = 4;
+// The insert hints of a memtable: a region needs one or two.
+constexpr size_t kHintSlots = 32 << 10;
+constexpr size_t kPageBytes = 4 << 10;
 constexpr size_t kAlignment = alignof(void*);
 constexpr size_t kCacheLineBytes = 64;
 
-// The blocks of one engine. It maps one only when it has no spare one, so it never holds more than the
-// memtables once had together.
+// The blocks of one engine. It never holds more than the memtables once had together, and the prefaulted ones.
 class Pool {
  public:
   explicit Pool(size_t limit) : limit(std::make_shared<WriteBufferManager>(limit)) {}
@@ -46,6 +53,7 @@ class Pool {
     {
       const std::lock_guard lock(mutex_);
       was_used_ = true;
+      ++taken_;
       if (!spare_.empty()) {
         char* const block = spare_.back();
         spare_.pop_back();
@@ -58,6 +66,22 @@ class Pool {
   void Give(const std::vector<char*>& blocks) {
     const std::lock_guard lock(mutex_);
     spare_.insert(spare_.end(), blocks.begin(), blocks.end());
+  }
+
+  // Has a few more blocks ready than were taken since the last call. Returns the bytes that it has mapped.
+  size_t Prefault() {
+    size_t missing;
+    {
+      const std::lock_guard lock(mutex_);
+      const size_t wanted = std::min(2 * std::exchange(taken_, 0), kMaxPrefaultedBlocks);
+      missing = wanted - std::min(wanted, spare_.size());
+    }
+    size_t mapped = 0;
+    for (char* block; mapped < missing && (block = Map()); ++mapped) {
+      for (size_t at = 0; at < kBlockBytes; at += kPageBytes) block[at] = 0;
+      Give({block});
+    }
+    return mapped * kBlockBytes;
   }
 
   size_t Trim() {
@@ -97,6 +121,8 @@ class Pool {
   std::vector<char*> spare_;
   // Whether a block was taken since the last trim.
   bool was_used_ = false;
+  // The blocks that were taken since the last prefault.
+  size_t taken_ = 0;
 };
 
 // Lays allocations side by side, for any number of threads. The first block's worth comes from RocksDB's
@@ -157,25 +183,43 @@ class Blocks final : public Allocator {
   std::vector<char*> blocks_;
 };
 
+// An array whose zeros the system provides when they are first touched. It is empty if there is no memory.
+template <typename T>
+class Zeroed {
+ public:
+  explicit Zeroed(size_t count) {
+    if (count == 0) return;
+    void* const mapped = mmap(nullptr, count * sizeof(T), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
+    if (mapped != MAP_FAILED) items_ = {static_cast<T*>(mapped), count};
+  }
+  Zeroed(const Zeroed&) = delete;
+  ~Zeroed() {
+    if (!empty()) munmap(items_.data(), items_.size_bytes());
+  }
+
+  bool empty() const { return items_.empty(); }
+  size_t size() const { return items_.size(); }
+  T& operator[](size_t at) const { return items_[at]; }
+
+ private:
+  std::span<T> items_;
+};
+
 // The newest entry of each key, without locks. A bucket's slots fill in order and never change their key.
 // So an empty slot proves that a key is absent, and a full bucket proves nothing.
 class HashIndex {
  public:
-  explicit HashIndex(size_t bytes) : bytes_(bytes / kCacheLineBytes * kCacheLineBytes) {
-    if (bytes_ == 0) return;
-    // The system provides the zeros when they are first touched.
-    void* const mapped = mmap(nullptr, bytes_, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
-    if (mapped != MAP_FAILED) slots_ = static_cast<Slot*>(mapped);
-  }
-  HashIndex(const HashIndex&) = delete;
-  ~HashIndex() {
-    if (slots_) munmap(slots_, bytes_);
-  }
+  explicit HashIndex(size_t bytes) : slots_(bytes / kCacheLineBytes * kBucketSlots) {}
 
-  size_t bytes() const { return bytes_; }
+  size_t bytes() const { return slots_.size() * sizeof(Slot); }
+
+  // Lets the cache miss of a later `Add` overlap with the work before it.
+  void Prefetch(std::string_view key) const {
+    if (!slots_.empty()) __builtin_prefetch(Locate(key).first);
+  }
 
   void Add(const char* entry) {
-    if (!slots_) return;
+    if (slots_.empty()) return;
     const Key key = Key::Of(entry);
     const auto [bucket, tag] = Locate(key.user);
     const uint64_t address = reinterpret_cast<uintptr_t>(entry);
@@ -191,7 +235,7 @@ class HashIndex {
 
   // Returns whether the index knows the key's newest entry, which is null if there is none.
   bool Find(std::string_view key, const char** newest) const {
-    if (!slots_) return false;
+    if (slots_.empty()) return false;
     const auto [bucket, tag] = Locate(key);
     for (const Slot* slot = bucket; slot < bucket + kBucketSlots; ++slot) {
       const uint64_t found = slot->load(std::memory_order_acquire);
@@ -217,11 +261,28 @@ class HashIndex {
 
   std::pair<Slot*, uint64_t> Locate(std::string_view key) const {
     const uint64_t hash = std::hash<std::string_view>{}(key);
-    return {slots_ + hash % (bytes_ / kCacheLineBytes) * kBucketSlots, hash & kTagMask};
+    return {&slots_[hash % (slots_.size() / kBucketSlots) * kBucketSlots], hash & kTagMask};
   }
 
-  const size_t bytes_;
-  Slot* slots_ = nullptr;
+  const Zeroed<Slot> slots_;
+};
+
+// An insert hint for each key prefix. RocksDB's own map of hints misses the cache three times for each insert.
+// Prefixes may share a slot, because the tree checks every hint.
+class Hints {
+ public:
+  explicit Hints(std::shared_ptr<const SliceTransform> prefixes)
+      : prefixes_(std::move(prefixes)), slots_(prefixes_ ? kHintSlots : 0) {}
+
+  // Null for a key without a prefix.
+  BTree::Hint* Of(Slice key) {
+    if (slots_.empty() || !prefixes_->InDomain(key)) return nullptr;
+    return &slots_[std::hash<std::string_view>{}(prefixes_->Transform(key).ToStringView()) % kHintSlots];
+  }
+
+ private:
+  const std::shared_ptr<const SliceTransform> prefixes_;
+  const Zeroed<BTree::Hint> slots_;
 };
 
 class Entries final : public MemTableRep::Iterator {
@@ -246,29 +307,32 @@ class Entries final : public MemTableRep::Iterator {
 
 class Memtable final : public MemTableRep {
  public:
-  Memtable(std::shared_ptr<Pool> pool, size_t hash_bytes, Allocator* arena)
+  Memtable(std::shared_ptr<Pool> pool, size_t hash_bytes, std::shared_ptr<const SliceTransform> hint_prefixes,
+           Allocator* arena)
       : MemTableRep(arena),
         pool_(std::move(pool)),
         tracker_(pool_->limit.get()),
         nodes_(*pool_, *arena, tracker_),
         entries_(*pool_, *arena, tracker_),
         hash_(hash_bytes),
+        hints_(std::move(hint_prefixes)),
         tree_(nodes_) {}
 
   KeyHandle Allocate(size_t bytes, char** entry) override { return *entry = entries_.Allocate(bytes); }
 
-  bool InsertKeyWithHint(KeyHandle handle, void** hint) override {
+  bool InsertKey(KeyHandle handle) override {
     const char* const entry = static_cast<const char*>(handle);
-    if (!tree_.Insert(entry, hint)) return false;
+    const std::string_view key = Key::Of(entry).user;
+    hash_.Prefetch(key);
+    if (!tree_.Insert(entry, hints_.Of(key))) return false;
     hash_.Add(entry);
     return true;
   }
 
-  bool InsertKey(KeyHandle handle) override { return InsertKeyWithHint(handle, nullptr); }
   void Insert(KeyHandle handle) override { InsertKey(handle); }
   void InsertConcurrently(KeyHandle handle) override { InsertKey(handle); }
   bool InsertKeyConcurrently(KeyHandle handle) override { return InsertKey(handle); }
-  // RocksDB would free this kind of hint.
+  bool InsertKeyWithHint(KeyHandle handle, void**) override { return InsertKey(handle); }
   bool InsertKeyWithHintConcurrently(KeyHandle handle, void**) override { return InsertKey(handle); }
 
   bool Contains(const char* entry) const override {
@@ -316,12 +380,14 @@ class Memtable final : public MemTableRep {
   Blocks nodes_;
   Blocks entries_;
   HashIndex hash_;
+  Hints hints_;
   BTree tree_;
 };
 
 class Factory final : public MemTableRepFactory {
  public:
-  Factory(std::shared_ptr<Pool> pool, size_t hash_bytes) : pool_(std::move(pool)), hash_bytes_(hash_bytes) {}
+  Factory(std::shared_ptr<Pool> pool, size_t hash_bytes, std::shared_ptr<const SliceTransform> hint_prefixes)
+      : pool_(std::move(pool)), hash_bytes_(hash_bytes), hint_prefixes_(std::move(hint_prefixes)) {}
 
   const char* Name() const override { return "esker.Memtable"; }
   bool IsInsertConcurrentlySupported() const override { return true; }
@@ -330,12 +396,13 @@ class Factory final : public MemTableRepFactory {
   using MemTableRepFactory::CreateMemTableRep;
   MemTableRep* CreateMemTableRep(const MemTableRep::KeyComparator&, Allocator* arena, const SliceTransform*,
                                  Logger*) override {
-    return new Memtable(pool_, hash_bytes_, arena);
+    return new Memtable(pool_, hash_bytes_, hint_prefixes_, arena);
   }
 
  private:
   const std::shared_ptr<Pool> pool_;
   const size_t hash_bytes_;
+  const std::shared_ptr<const SliceTransform> hint_prefixes_;
 };
 
 }  // namespace
@@ -358,8 +425,11 @@ void esker_memtables_limit(const esker_memtables* memtables, rocksdb_options_t* 
 
 void esker_memtables_install(const esker_memtables* memtables, rocksdb_options_t* family, bool hashed) {
   const size_t hash_bytes = hashed ? family->rep.write_buffer_size / kHashIndexShare : 0;
-  family->rep.memtable_factory = std::make_shared<Factory>(memtables->pool, hash_bytes);
+  auto hint_prefixes = std::exchange(family->rep.memtable_insert_with_hint_prefix_extractor, nullptr);
+  family->rep.memtable_factory = std::make_shared<Factory>(memtables->pool, hash_bytes, std::move(hint_prefixes));
 }
+
+size_t esker_memtables_prefault(const esker_memtables* memtables) { return memtables->pool->Prefault(); }
 
 size_t esker_memtables_trim(const esker_memtables* memtables) { return memtables->pool->Trim(); }
 

@@ -6,6 +6,7 @@
 //! - A B+ tree (`btree.h`) orders the entries, in place of a skip list. It knows only the bytewise order.
 //! - A hash index can lead a point read straight to a key's newest entry, or prove the key absent.
 //! - Memory comes in huge pages, and passes from a flushed memtable to the next without a page fault.
+//!   Fresh pages can be faulted in ahead, on another thread than the writer's.
 //!
 //! Nothing of this reaches a file.
 
@@ -26,6 +27,7 @@ unsafe extern "C" {
         family: *mut rocksdb_options_t,
         is_hashed: bool,
     );
+    fn esker_memtables_prefault(memtables: *const c_void) -> usize;
     fn esker_memtables_trim(memtables: *const c_void) -> usize;
 }
 
@@ -53,13 +55,20 @@ impl Memtables {
         unsafe { esker_memtables_limit(self.raw, database.as_raw_ptr()) };
     }
 
-    /// Has a column family use these memtables, with or without a hash index.
+    /// Has a column family use these memtables, with or without a hash index. They take over its option for
+    /// insert hints, which must be set before.
     pub fn install(&self, family: &mut Options, is_hashed: bool) {
         family.set_write_buffer_size(self.memtable_bytes);
         if self.memtable_bytes >= MIN_MEMTABLE_BYTES {
             // Safety: both pointers are alive.
             unsafe { esker_memtables_install(self.raw, family.as_raw_ptr(), is_hashed) };
         }
+    }
+
+    /// Maps the memory that writes will need next at their present rate. Returns how many bytes that were.
+    pub fn prefault(&self) -> usize {
+        // Safety: the pointer is alive.
+        unsafe { esker_memtables_prefault(self.raw) }
     }
 
     /// Returns the memory of flushed memtables to the system, unless some was needed since the last call.

@@ -210,3 +210,40 @@ fn the_memory_of_a_flushed_memtable_is_counted_and_returned_when_writes_end() {
         thread::yield_now();
     }
 }
+
+#[test]
+fn memory_is_prefaulted_within_a_bound_while_writes_take_it_and_returned_afterwards() {
+    const MOST: usize = 8 << 20;
+    let kv = Fixture::in_memory().kv();
+    assert_eq!(kv.prefault_memory(), 0, "nothing was written");
+    for first in [0_u32, 12 << 10] {
+        let mut batch = KvBatch::new();
+        for number in first..first + (12 << 10) {
+            batch.put(Cf::Default, &number.to_be_bytes(), &[7; 1 << 10]);
+        }
+        kv.write(&batch).expect("a write");
+        assert_eq!([kv.prefault_memory(), kv.prefault_memory()], [MOST, 0]);
+    }
+    assert_eq!([kv.trim_memory(), kv.trim_memory()], [0, MOST]);
+}
+
+#[test]
+fn appends_of_more_prefixes_than_insert_hints_stay_in_order() {
+    const PREFIXES: u64 = 40_000;
+    let key = |prefix: u64, at: u8| [&b"d"[..], &prefix.to_be_bytes(), &[at]].concat();
+    let kv = Fixture::in_memory().kv();
+    for at in 0..3 {
+        let mut batch = KvBatch::new();
+        for number in 0..PREFIXES {
+            batch.put(Cf::Meta, &key(number * 7_919 % PREFIXES, at), b"");
+        }
+        kv.write(&batch).expect("a write");
+    }
+    let mut iter = kv.snapshot().iter(Cf::Meta, b"d", Some(b"e"));
+    iter.seek_to_first();
+    for expected in (0..PREFIXES).flat_map(|prefix| (0..3).map(move |at| key(prefix, at))) {
+        assert!(iter.valid().expect("a step") && iter.key() == expected);
+        iter.next();
+    }
+    assert!(!iter.valid().expect("a step"));
+}

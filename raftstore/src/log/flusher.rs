@@ -146,9 +146,15 @@ impl Flusher {
         }
         let log_bytes = self.log.written_bytes();
         let grown = log_bytes - std::mem::replace(&mut self.checked_log_bytes, log_bytes);
+        // A lower rate would not use the memory before it is trimmed.
+        let stays_busy = grown >= BUSY_LOG_BYTES && self.interval == BUSY_CHECK_INTERVAL;
         self.interval =
             if grown >= BUSY_LOG_BYTES { BUSY_CHECK_INTERVAL } else { FLUSH_CHECK_INTERVAL };
         self.next_check = now + self.interval;
+        if stays_busy {
+            self.log.prefault_memory();
+            self.kv.prefault_memory();
+        }
         if now >= self.next_maintenance || grown < BUSY_LOG_BYTES {
             self.next_maintenance = now + FLUSH_CHECK_INTERVAL;
             self.log.sync_watermark();
