@@ -392,20 +392,17 @@ impl TryFrom<wire::MergeStep> for MergeStep {
 }
 
 /// Where a tagged command's mutations are, checked to be there.
-fn check_tagged(command: &wire::RaftCommand) -> Result<(), &'static str> {
+fn check_tagged(all: &[TaggedCommand], mutations: usize) -> Result<(), &'static str> {
     let mut next = 0;
-    for tagged in &command.tagged {
+    for tagged in all {
         let (first, count) = (tagged.first as usize, tagged.count as usize);
         if count == 0 || first < next {
             return Err("its tagged commands overlap or are out of order");
         }
         next = first.saturating_add(count);
     }
-    if next > command.mutations.len() {
+    if next > mutations {
         return Err("a tagged command has mutations that are not there");
-    }
-    if !command.tagged.is_empty() && command.admin.is_some() {
-        return Err("an admin command carries a tag");
     }
     Ok(())
 }
@@ -416,12 +413,20 @@ impl Command {
     /// # Errors
     /// When it cannot be carried out as it stands.
     pub fn decode(stored: Bytes) -> Result<Command, CommandError> {
+        plain::decode(&stored).map_or_else(|| Command::decode_any(stored), Ok)
+    }
+
+    /// The same without the fast path for plain writes.
+    fn decode_any(stored: Bytes) -> Result<Command, CommandError> {
         let command = wire::RaftCommand::decode(stored)
             .map_err(|error| CommandError::Decode(error.to_string()))?;
         if command.format != format_of(&command) {
             return Err(CommandError::Format { found: command.format, known: WITNESS_FORMAT });
         }
-        check_tagged(&command).map_err(CommandError::Tags)?;
+        check_tagged(&command.tagged, command.mutations.len()).map_err(CommandError::Tags)?;
+        if !command.tagged.is_empty() && command.admin.is_some() {
+            return Err(CommandError::Tags("an admin command carries a tag"));
+        }
         let epoch = convert::epoch(command.epoch)?;
         if command.checksum && (command.admin.is_some() || !command.mutations.is_empty()) {
             return Err(CommandError::Contradiction("its checksum and the changes beside it"));
@@ -654,19 +659,11 @@ mod tests {
 
     #[test]
     fn tags_without_their_mutations_are_refused() {
-        let command = |tagged: &[(u32, u32)], mutations| wire::RaftCommand {
-            mutations: vec![wire::Mutation::default(); mutations],
-            tagged: tagged
-                .iter()
-                .map(|(first, count)| TaggedCommand {
-                    first: *first,
-                    count: *count,
-                    ..TaggedCommand::default()
-                })
-                .collect(),
-            ..wire::RaftCommand::default()
+        let check = |tagged: &[(u32, u32)], mutations| {
+            let tag = |&(first, count)| TaggedCommand { first, count, ..TaggedCommand::default() };
+            check_tagged(&tagged.iter().map(tag).collect::<Vec<_>>(), mutations)
         };
-        assert_eq!(check_tagged(&command(&[(0, 1), (2, 2)], 4)), Ok(()));
+        assert_eq!(check(&[(0, 1), (2, 2)], 4), Ok(()));
         for (tagged, mutations) in [
             (&[(0, 2)][..], 1),
             (&[(0, 0)], 1),
@@ -674,7 +671,7 @@ mod tests {
             (&[(0, 2), (1, 1)], 3),
             (&[(u32::MAX, u32::MAX)], 1),
         ] {
-            assert!(check_tagged(&command(tagged, mutations)).is_err(), "{tagged:?}");
+            assert!(check(tagged, mutations).is_err(), "{tagged:?}");
         }
     }
 }

@@ -119,7 +119,7 @@ impl Applier {
                 Some(known) => known.forgets_little(write.now_s, self.dedup_capacity),
                 None => progress.is_dedup_empty,
             };
-            is_witness || !write.is_tagged || has_table
+            is_witness || !write.is_tagged() || has_table
         })
     }
 }
