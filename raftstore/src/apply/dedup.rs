@@ -30,6 +30,8 @@
 //! 'd' region index  → format, clock reading, the tagged commands that this entry applied
 //! ```
 
+mod commands;
+
 use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -40,10 +42,10 @@ use esker_rpc::convert;
 use esker_rpc::proto::esker::command::{RegionSnapshot as SnapshotData, RememberedEntry};
 use prost::Message as _;
 
+use self::commands::{CommandId, Commands};
 use crate::command::TaggedCommand;
 use crate::config::DEDUP_TTL_SECONDS;
 use crate::error::StoreError;
-use crate::store::id_hash::IdSet;
 
 const PREFIX: u8 = b'd';
 const FORMAT: u8 = 1;
@@ -56,9 +58,6 @@ const SNAPSHOT_FORMAT: u32 = 1;
 /// The same for a witness.
 const WITNESS_SNAPSHOT_FORMAT: u32 = 2;
 
-/// Names a write: its client, and which of that client's writes it is.
-type CommandId = (u64, u64);
-
 /// What a tagged command is to the region that applies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
@@ -67,12 +66,13 @@ pub(crate) enum Verdict {
     Forgotten,
 }
 
-/// One entry's tagged commands.
+/// An entry with tagged commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
     index: LogIndex,
     at_s: u64,
-    commands: Vec<CommandId>,
+    /// How many of the table's commands are its.
+    commands: usize,
 }
 
 /// A region's deduplication table as of its applied index.
@@ -82,7 +82,8 @@ pub(crate) struct DedupTable {
     forgotten: LogIndex,
     /// In the order of the log.
     entries: VecDeque<Entry>,
-    known: IdSet<CommandId>,
+    /// The commands of these entries.
+    known: Commands,
 }
 
 fn key(region: RegionId, index: LogIndex) -> [u8; KEY_BYTES] {
@@ -113,10 +114,10 @@ fn corrupt(region: RegionId, why: impl ToString) -> StoreError {
     }
 }
 
-fn encode(commands: &[CommandId], out: &mut Vec<u8>) {
+fn encode(commands: impl Iterator<Item = CommandId>, out: &mut Vec<u8>) {
     for (client, sequence) in commands {
-        out.put_u64(*client);
-        out.put_u64(*sequence);
+        out.put_u64(client);
+        out.put_u64(sequence);
     }
 }
 
@@ -156,15 +157,11 @@ impl DedupTable {
             let commands =
                 decode(stored).ok_or_else(|| corrupt(region, "a record of it is truncated"))?;
             let index = LogIndex(u64::from_be_bytes(index));
-            dedup.push(Entry { index, at_s, commands });
+            dedup.entries.push_back(Entry { index, at_s, commands: commands.len() });
+            commands.into_iter().for_each(|command| dedup.known.push(command));
             iter.next();
         }
         Ok(dedup)
-    }
-
-    fn push(&mut self, entry: Entry) {
-        self.known.extend(&entry.commands);
-        self.entries.push_back(entry);
     }
 
     /// How many commands are recorded.
@@ -178,8 +175,7 @@ impl DedupTable {
     /// the client had learnt how far the lost log was. The horizon says nothing about the log that
     /// goes on.
     pub(crate) fn judge(&self, index: LogIndex, tagged: &TaggedCommand) -> Verdict {
-        let is_known = self.known.contains(&(tagged.client, tagged.sequence));
-        if is_known {
+        if self.known.contains((tagged.client, tagged.sequence)) {
             Verdict::Duplicate
         } else if tagged.horizon < self.forgotten.0 || tagged.horizon >= index.0 {
             Verdict::Forgotten
@@ -190,14 +186,13 @@ impl DedupTable {
 
     /// Records that the entry at `index`, which is being applied, has applied this command too.
     pub(crate) fn add(&mut self, index: LogIndex, at_s: u64, tagged: &TaggedCommand) {
-        let id = (tagged.client, tagged.sequence);
-        self.known.insert(id);
+        self.known.push((tagged.client, tagged.sequence));
         match self.entries.back_mut() {
-            Some(last) if last.index == index => last.commands.push(id),
+            Some(last) if last.index == index => last.commands += 1,
             last => {
                 // Clocks of leaders differ; the region's goes forward.
                 let at_s = last.map_or(at_s, |last| last.at_s.max(at_s));
-                self.entries.push_back(Entry { index, at_s, commands: vec![id] });
+                self.entries.push_back(Entry { index, at_s, commands: 1 });
             }
         }
     }
@@ -211,19 +206,17 @@ impl DedupTable {
         limit: usize,
     ) {
         let Some(last) = self.entries.back().filter(|last| last.index == index) else { return };
-        let mut stored = Vec::with_capacity(9 + last.commands.len() * COMMAND_BYTES);
+        let mut stored = Vec::with_capacity(9 + last.commands * COMMAND_BYTES);
         stored.put_u8(FORMAT);
         stored.put_u64(last.at_s);
-        encode(&last.commands, &mut stored);
+        encode(self.known.range(self.len() - last.commands..self.len()), &mut stored);
         batch.put(Cf::Meta, &key(region, index), &stored);
         let oldest = last.at_s.saturating_sub(DEDUP_TTL_SECONDS);
         let before = self.forgotten;
         while let Some(first) = self.entries.front()
             && (first.at_s < oldest || self.known.len() > limit)
         {
-            for command in &first.commands {
-                self.known.remove(command);
-            }
+            self.known.remove_oldest(first.commands);
             batch.delete(Cf::Meta, &key(region, first.index));
             self.forgotten = first.index;
             self.entries.pop_front();
@@ -243,9 +236,10 @@ impl DedupTable {
 
     /// What goes with a snapshot of the region as it is now.
     pub(crate) fn snapshot_data(&self, region: &Region) -> SnapshotData {
+        let mut known = self.known.range(0..self.len());
         let dedup = self.entries.iter().map(|entry| {
-            let mut commands = Vec::with_capacity(entry.commands.len() * COMMAND_BYTES);
-            encode(&entry.commands, &mut commands);
+            let mut commands = Vec::with_capacity(entry.commands * COMMAND_BYTES);
+            encode(known.by_ref().take(entry.commands), &mut commands);
             RememberedEntry { index: entry.index.0, at_s: entry.at_s, commands: commands.into() }
         });
         SnapshotData {

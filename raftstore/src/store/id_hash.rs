@@ -4,13 +4,12 @@
 //! Each table has a random seed, as those of the standard library have: stores visit their regions
 //! in different orders, and no pattern of ids collides everywhere.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
 
 use esker_raft::mix;
 
 pub type IdMap<K, V> = HashMap<K, V, IdHasher>;
-pub type IdSet<K> = HashSet<K, IdHasher>;
 
 /// The seed of a table, and the state of one hash.
 #[derive(Clone, Copy, Debug)]
