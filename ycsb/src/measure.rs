@@ -1,9 +1,12 @@
-//! Latencies and failures. Each client records its own, and they are added up at the end, so that
-//! no client waits for another to record a number.
+//! Latencies and failures. Clients record them in several shards, which are added up at the end, so
+//! that a client hardly ever waits for another to record a number.
 
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 use serde::Serialize;
 
 /// The longest latency that is distinguished from longer ones.
@@ -11,6 +14,9 @@ const MAX_LATENCY: Duration = Duration::from_secs(600);
 
 /// Significant decimal digits of a recorded latency.
 const PRECISION: u8 = 3;
+
+/// More clients share their histograms, each of which takes about 100 KiB.
+const SHARDS: usize = 64;
 
 /// A kind of request, as the report names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -58,7 +64,7 @@ pub struct Tally {
 
 impl Tally {
     fn new() -> Self {
-        // It grows as needed: thousands of clients each have one, and most of its range stays empty.
+        // It grows as needed: most of its range stays empty.
         let latencies = Histogram::new(PRECISION).expect("the histogram accepts this precision");
         Tally { latencies, errors: 0 }
     }
@@ -69,7 +75,7 @@ impl Tally {
     }
 }
 
-/// What one client, or all of them together, measured.
+/// What some clients, or all of them together, measured.
 #[derive(Debug, Default)]
 pub struct Measurements {
     /// By kind. Only kinds that were requested have a tally.
@@ -82,21 +88,20 @@ pub struct Measurements {
 }
 
 impl Measurements {
-    /// Records the outcome of a request that was sent at `start`, and returns its result.
+    /// Records the outcome of a request that took this time, and returns its result.
     pub fn record<T, E: std::fmt::Display>(
         &mut self,
         kind: Kind,
-        start: Instant,
+        during: Range<Instant>,
         outcome: Result<T, E>,
     ) -> Result<T, E> {
-        let now = Instant::now();
         let tally = self.tallies[kind as usize].get_or_insert_with(|| Box::new(Tally::new()));
         match &outcome {
-            Ok(_) => tally.record(now - start),
+            Ok(_) => tally.record(during.end - during.start),
             Err(error) => {
                 tally.errors += 1;
                 if self.first_error.is_none() {
-                    self.first_error = Some((now, error.to_string()));
+                    self.first_error = Some((during.end, error.to_string()));
                 }
             }
         }
@@ -111,7 +116,7 @@ impl Measurements {
         self.first_error.as_ref().map(|(_, error)| error.as_str())
     }
 
-    /// Adds what another client measured.
+    /// Adds what other clients measured.
     pub fn add(&mut self, other: Measurements) {
         assert!(other.failed_operations <= other.operations, "failures count as operations");
         self.operations += other.operations;
@@ -133,14 +138,33 @@ impl Measurements {
     }
 }
 
+/// Where the clients of one phase record.
+pub(crate) struct Shards([Arc<Mutex<Measurements>>; SHARDS]);
+
+impl Shards {
+    pub fn new() -> Shards {
+        Shards(std::array::from_fn(|_| Arc::default()))
+    }
+
+    pub fn of_client(&self, number: usize) -> Arc<Mutex<Measurements>> {
+        Arc::clone(&self.0[number % SHARDS])
+    }
+
+    pub fn into_sum(self) -> Measurements {
+        let mut all = Measurements::default();
+        self.0.iter().for_each(|shard| all.add(std::mem::take(&mut shard.lock())));
+        all
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ago(micros: u64) -> Instant {
-        Instant::now()
-            .checked_sub(Duration::from_micros(micros))
-            .expect("the machine has been up for longer than this test looks back")
+    fn last(micros: u64) -> Range<Instant> {
+        let now = Instant::now();
+        let start = now.checked_sub(Duration::from_micros(micros));
+        start.expect("the machine has been up for longer than this test looks back")..now
     }
 
     #[test]
@@ -148,10 +172,10 @@ mod tests {
         let mut one = Measurements { operations: 2, ..Measurements::default() };
         let mut two =
             Measurements { operations: 3, failed_operations: 1, ..Measurements::default() };
-        let _ = one.record::<_, String>(Kind::Read, ago(1_000), Ok(()));
-        let _ = two.record::<_, String>(Kind::Read, ago(50_000), Ok(()));
-        let _ = two.record::<_, String>(Kind::Scan, ago(10), Ok(()));
-        let _ = two.record::<(), _>(Kind::Read, ago(10), Err("refused"));
+        let _ = one.record::<_, String>(Kind::Read, last(1_000), Ok(()));
+        let _ = two.record::<_, String>(Kind::Read, last(50_000), Ok(()));
+        let _ = two.record::<_, String>(Kind::Scan, last(10), Ok(()));
+        let _ = two.record::<(), _>(Kind::Read, last(10), Err("refused"));
         one.add(two);
         let reads = one.tally(Kind::Read).expect("both read");
         assert_eq!((reads.latencies.len(), reads.errors), (2, 1));
@@ -162,12 +186,23 @@ mod tests {
     }
 
     #[test]
+    fn clients_that_share_a_shard_are_all_counted() {
+        let (shards, clients) = (Shards::new(), 3 * SHARDS + 1);
+        for client in 0..clients {
+            let _ =
+                shards.of_client(client).lock().record::<_, String>(Kind::Read, last(10), Ok(()));
+        }
+        let reads = shards.into_sum().tally(Kind::Read).map(|tally| tally.latencies.len());
+        assert_eq!(reads, Some(clients as u64));
+    }
+
+    #[test]
     fn the_first_error_of_all_clients_is_kept() {
         let mut early = Measurements::default();
         let mut late = Measurements::default();
-        let _ = early.record::<(), _>(Kind::Read, Instant::now(), Err("first"));
-        let _ = early.record::<(), _>(Kind::Read, Instant::now(), Err("second"));
-        let _ = late.record::<(), _>(Kind::Read, Instant::now(), Err("third"));
+        let _ = early.record::<(), _>(Kind::Read, last(0), Err("first"));
+        let _ = early.record::<(), _>(Kind::Read, last(0), Err("second"));
+        let _ = late.record::<(), _>(Kind::Read, last(0), Err("third"));
         late.add(early);
         assert_eq!(late.first_error(), Some("first"));
     }

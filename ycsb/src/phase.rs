@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::database::{Database, DatabaseError};
-use super::measure::{Kind, Measurements};
+use super::measure::{Kind, Measurements, Shards};
 use super::record::{self, RecordShape};
 use super::report::{CutShort, Phase, PhaseReport};
 use super::workload::{InsertSequence, Transaction, Transactions, Workload, stream};
@@ -84,10 +85,10 @@ pub async fn load<D: Database>(
     progress: &Arc<Progress>,
 ) -> PhaseReport {
     let start = Instant::now();
-    let mut clients = JoinSet::new();
+    let (mut clients, shards) = (JoinSet::new(), Shards::new());
     let (stop, stopped) = watch::channel(None);
     for client in 0..options.threads {
-        let mut loader = Client::new(database, options, progress);
+        let mut loader = Client::new(database, options, progress, shards.of_client(client));
         let mut stop = Stop(stopped.clone());
         let numbers = share(options.records, options.threads, client);
         let batch = options.batch as u64;
@@ -104,11 +105,10 @@ pub async fn load<D: Database>(
                 stop.back_off_after(&outcome).await;
                 next = end;
             }
-            loader.measured
         });
     }
-    let (measured, cut_short) = join(clients, progress, options, stop).await;
-    report(Phase::Load, options, start, &measured, cut_short)
+    let cut_short = join(clients, progress, options, stop).await;
+    report(Phase::Load, options, start, &shards.into_sum(), cut_short)
 }
 
 /// Makes the workload's requests on the records that [`load`] inserted.
@@ -151,10 +151,10 @@ async fn clients<D: Database>(
     first: u64,
 ) -> (Measurements, Option<CutShort>) {
     let start = Instant::now();
-    let mut clients = JoinSet::new();
+    let (mut clients, shards) = (JoinSet::new(), Shards::new());
     let (stop, stopped) = watch::channel(None);
     for number in 0..options.threads {
-        let mut client = Client::new(database, options, progress);
+        let mut client = Client::new(database, options, progress, shards.of_client(number));
         let mut stop = Stop(stopped.clone());
         let mut transactions = transactions.for_client(options.seed, first + number as u64);
         let (operations, deadline) = match length {
@@ -176,26 +176,25 @@ async fn clients<D: Database>(
                 client.end(1, outcome.is_ok());
                 stop.back_off_after(&outcome).await;
             }
-            client.measured
         });
     }
-    join(clients, progress, options, stop).await
+    let cut_short = join(clients, progress, options, stop).await;
+    (shards.into_sum(), cut_short)
 }
 
 /// Waits for all clients, and stops them when none has succeeded for too long.
 async fn join(
-    mut clients: JoinSet<Measurements>,
+    mut clients: JoinSet<()>,
     progress: &Progress,
     options: &Options,
     stop: watch::Sender<Option<CutShort>>,
-) -> (Measurements, Option<CutShort>) {
-    let mut all = Measurements::default();
+) -> Option<CutShort> {
     let mut watchdog = tokio::time::interval(POLL_INTERVAL);
     let mut last = (progress.succeeded.load(Ordering::Relaxed), Instant::now());
     loop {
         tokio::select! {
             client = clients.join_next() => match client {
-                Some(Ok(measured)) => all.add(measured),
+                Some(Ok(())) => {}
                 Some(Err(panic)) => std::panic::resume_unwind(panic.into_panic()),
                 None => break,
             },
@@ -210,8 +209,7 @@ async fn join(
             }
         }
     }
-    let cut_short = *stop.borrow();
-    (all, cut_short)
+    *stop.borrow()
 }
 
 fn report(
@@ -268,25 +266,43 @@ impl Stop {
 struct Client<D> {
     database: Arc<D>,
     shape: RecordShape,
-    measured: Measurements,
+    measured: Arc<Mutex<Measurements>>,
     progress: Arc<Progress>,
 }
 
 impl<D: Database> Client<D> {
-    fn new(database: &Arc<D>, options: &Options, progress: &Arc<Progress>) -> Self {
+    fn new(
+        database: &Arc<D>,
+        options: &Options,
+        progress: &Arc<Progress>,
+        measured: Arc<Mutex<Measurements>>,
+    ) -> Self {
         Client {
             database: Arc::clone(database),
             shape: options.shape,
-            measured: Measurements::default(),
+            measured,
             progress: Arc::clone(progress),
         }
     }
 
+    /// Records the outcome of a request that was sent at `start`, and returns it.
+    fn record<T>(
+        &self,
+        kind: Kind,
+        start: Instant,
+        outcome: Result<T, DatabaseError>,
+    ) -> Result<T, DatabaseError> {
+        // A wait for the lock is no part of the latency.
+        let during = start..Instant::now();
+        self.measured.lock().record(kind, during, outcome)
+    }
+
     /// Counts operations that ended.
     fn end(&mut self, operations: u64, successful: bool) {
-        self.measured.operations += operations;
+        let mut measured = self.measured.lock();
+        measured.operations += operations;
         if !successful {
-            self.measured.failed_operations += operations;
+            measured.failed_operations += operations;
         }
         self.progress.add(operations, successful);
     }
@@ -305,7 +321,7 @@ impl<D: Database> Client<D> {
             Transaction::ReadModifyWrite { record } => {
                 let start = Instant::now();
                 let outcome = self.read_modify_write(record, transactions).await;
-                self.measured.record(Kind::ReadModifyWrite, start, outcome)?;
+                self.record(Kind::ReadModifyWrite, start, outcome)?;
             }
         }
         Ok(())
@@ -319,13 +335,13 @@ impl<D: Database> Client<D> {
             Ok(None) => Err(DatabaseError::NotFound { key }),
             Err(error) => Err(error),
         };
-        self.measured.record(Kind::Read, start, outcome)
+        self.record(Kind::Read, start, outcome)
     }
 
     async fn update(&mut self, record: u64, value: Bytes) -> Result<(), DatabaseError> {
         let start = Instant::now();
         let outcome = self.database.write(record::key(record), value).await;
-        self.measured.record(Kind::Update, start, outcome)
+        self.record(Kind::Update, start, outcome)
     }
 
     async fn read_modify_write(
@@ -342,11 +358,7 @@ impl<D: Database> Client<D> {
         let Some(number) = transactions.inserts().begin() else {
             // A client that has to wait for the others lets them run meanwhile.
             tokio::task::yield_now().await;
-            return self.measured.record(
-                Kind::Insert,
-                Instant::now(),
-                Err(DatabaseError::InsertsAhead),
-            );
+            return self.record(Kind::Insert, Instant::now(), Err(DatabaseError::InsertsAhead));
         };
         let value = self.shape.fill(transactions.random());
         let outcome = self.insert(vec![(record::key(number), value)]).await;
@@ -359,13 +371,13 @@ impl<D: Database> Client<D> {
         if records.len() > 1 {
             // What is rare is in a box: the future of every operation would be as large.
             let outcome = Box::pin(self.database.write_batch(records)).await;
-            return self.measured.record(Kind::InsertBatch, start, outcome);
+            return self.record(Kind::InsertBatch, start, outcome);
         }
         let Some((key, value)) = records.pop() else {
             return Ok(());
         };
         let outcome = self.database.write(key, value).await;
-        self.measured.record(Kind::Insert, start, outcome)
+        self.record(Kind::Insert, start, outcome)
     }
 
     async fn scan(&mut self, record: u64, length: u64) -> Result<(), DatabaseError> {
@@ -375,7 +387,7 @@ impl<D: Database> Client<D> {
             Ok(found) => self.check_scan(&key, &found, length),
             Err(error) => Err(error),
         };
-        self.measured.record(Kind::Scan, start, outcome)
+        self.record(Kind::Scan, start, outcome)
     }
 
     /// A scan starts at a record that exists, and every record has all its fields.

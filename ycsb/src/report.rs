@@ -140,10 +140,13 @@ mod tests {
     fn report() -> PhaseReport {
         let mut measured = Measurements::default();
         (measured.operations, measured.failed_operations) = (3, 1);
-        let _ = measured.record::<_, String>(Kind::Read, Instant::now(), Ok(()));
-        let _ = measured.record::<_, String>(Kind::Update, Instant::now(), Ok(()));
-        let _ =
-            measured.record::<(), _>(Kind::Update, Instant::now(), Err("region 2 has no leader"));
+        let _ = measured.record::<_, String>(Kind::Read, Instant::now()..Instant::now(), Ok(()));
+        let _ = measured.record::<_, String>(Kind::Update, Instant::now()..Instant::now(), Ok(()));
+        let _ = measured.record::<(), _>(
+            Kind::Update,
+            Instant::now()..Instant::now(),
+            Err("region 2 has no leader"),
+        );
         PhaseReport::new(Phase::Run, Workload::A, 100, 4, Duration::from_secs(2), &measured, None)
     }
 
