@@ -50,7 +50,7 @@ use crate::store::journal::{Journal, JournalRecord};
 use crate::store::shared::Shared;
 use crate::worker::backlog::Backlog;
 use crate::worker::range_index::RangeIndex;
-use crate::worker::routing::{WorkerRouting, partition};
+use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
@@ -327,8 +327,10 @@ impl Applier {
             }
         }
         let events = &self.events;
-        let worker_of = |outcome: &ApplyResult| self.routing.of(outcome.region);
-        let applied = partition(self.touched.drain(..), events.len(), worker_of);
+        let mut applied: Vec<Vec<ApplyResult>> = events.iter().map(|_| Vec::new()).collect();
+        for outcome in self.touched.drain(..) {
+            applied[self.routing.of(outcome.region)].push(outcome);
+        }
         for (worker, applied) in events.iter().zip(applied) {
             if !applied.is_empty() {
                 let _ = worker.send(Event::Applied(applied));

@@ -53,10 +53,7 @@ impl RaftLogs {
     /// Queues one turn's appends for the log writer, and leaves `pending` empty.
     pub fn append(&self, pending: &mut LogTask) {
         let batch = self.spare.try_recv().unwrap_or_default();
-        // The next turn has about as many.
-        let durable = Vec::with_capacity(pending.durable.len());
-        let messages = Vec::with_capacity(pending.messages.len());
-        let task = std::mem::replace(pending, LogTask { batch, durable, messages });
+        let task = std::mem::replace(pending, LogTask { batch, ..LogTask::default() });
         self.backlog.add(task.batch.bytes());
         // The log writer is gone only when the store ends.
         let _ = self.tasks.send(task);

@@ -139,7 +139,6 @@ impl Worker {
         let now = clock.now();
         // Before anything shows what has happened meanwhile.
         self.detect_stall(now);
-        self.peers.prefetch(inputs.iter().filter_map(Input::region));
         for event in events.drain(..) {
             self.on_event(now, event)?;
         }
@@ -147,7 +146,6 @@ impl Worker {
             self.on_input(now, input)?;
         }
         self.inbox.recycle(inputs, events);
-        self.peers.prefetch(self.deadlines.due(now));
         while let Some(region) = self.deadlines.pop_due(now) {
             if let Some(peer) = self.peers.get_mut(&region) {
                 if let Some(later) = peer.next_deadline().filter(|later| *later > now) {
@@ -267,9 +265,10 @@ impl Worker {
             return Ok(());
         }
         let queues = self.shared.apply.senders();
-        let applier_of =
-            |task: &ApplyTask| self.shared.routing.applier_of(self.number, task.region());
-        let tasks = routing::partition(self.out.apply.drain(..), queues.len(), applier_of);
+        let mut tasks: Vec<Vec<ApplyTask>> = queues.iter().map(|_| Vec::new()).collect();
+        for task in self.out.apply.drain(..) {
+            tasks[self.shared.routing.applier_of(self.number, task.region())].push(task);
+        }
         let limit = self.shared.config.inline_apply;
         for ((applier, queue), tasks) in self.appliers.iter().zip(queues).zip(tasks) {
             if !tasks.is_empty()
@@ -285,7 +284,6 @@ impl Worker {
         let Some(event) = self.pass_on(event) else { return Ok(()) };
         match event {
             Event::Persisted(durable) => {
-                self.peers.prefetch(durable.iter().map(|done| done.region));
                 for done @ Durable { region, generation, number } in durable {
                     if let Some(peer) = self.current(region, generation) {
                         let was_quiescent = peer.is_quiescent();

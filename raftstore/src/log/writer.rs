@@ -20,7 +20,7 @@ use crate::health::slow_disk::SlowDiskDetector;
 use crate::message::{Event, LogTask};
 use crate::router::outbox::Outbox;
 use crate::worker::backlog::Backlog;
-use crate::worker::routing::{WorkerRouting, partition};
+use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
@@ -86,8 +86,10 @@ impl LogWriter {
         if !messages.is_empty() {
             self.outbox.send_all(&mut messages);
         }
-        let by_worker =
-            partition(durable.into_iter(), self.events.len(), |done| self.routing.of(done.region));
+        let mut by_worker = vec![Vec::new(); self.events.len()];
+        for done in durable {
+            by_worker[self.routing.of(done.region)].push(done);
+        }
         for (worker, durable) in by_worker.into_iter().enumerate() {
             if !durable.is_empty() {
                 // A worker that is gone is stopping, and so is this writer.

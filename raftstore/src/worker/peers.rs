@@ -8,9 +8,6 @@ use esker_model::RegionId;
 use crate::peer::Peer;
 use crate::store::id_hash::IdMap;
 
-/// So many peers are prefetched at once. More would push the first out of the processor's cache.
-const MAX_PREFETCHED_PEERS: usize = 128;
-
 pub(crate) struct Peers {
     peers: IdMap<RegionId, Box<Peer>>,
     /// The generation that was given out last.
@@ -36,17 +33,6 @@ impl Peers {
 
     pub fn get_mut(&mut self, region: &RegionId) -> Option<&mut Peer> {
         self.peers.get_mut(region).map(|peer| &mut **peer)
-    }
-
-    /// Begins to load these regions' peers into the processor's cache. With many regions most peers are not
-    /// there, and the misses would otherwise come one after another.
-    pub fn prefetch(&self, regions: impl Iterator<Item = RegionId> + Clone) {
-        let peers = regions.take(MAX_PREFETCHED_PEERS).filter_map(|region| self.get(&region));
-        peers.clone().for_each(prefetch);
-        for peer in peers {
-            prefetch(&*peer.descriptor);
-            prefetch(&*peer.delegate);
-        }
     }
 
     pub fn contains_key(&self, region: &RegionId) -> bool {
@@ -78,18 +64,3 @@ impl Peers {
         self.peers.values_mut().map(|peer| &mut **peer)
     }
 }
-
-#[cfg(target_arch = "x86_64")]
-fn prefetch<T>(value: &T) {
-    use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-    const CACHE_LINE_BYTES: usize = 64;
-    let start = std::ptr::from_ref(value).cast::<i8>();
-    for offset in (0..size_of::<T>()).step_by(CACHE_LINE_BYTES) {
-        // Safety: every x86-64 processor has the instruction, which takes any address.
-        unsafe { _mm_prefetch::<_MM_HINT_T0>(start.wrapping_add(offset)) };
-    }
-}
-
-/// Stable Rust has no prefetch for other processors.
-#[cfg(not(target_arch = "x86_64"))]
-fn prefetch<T>(_: &T) {}

@@ -26,21 +26,6 @@ pub fn home_worker(region: RegionId, workers: usize) -> usize {
     (mixed(region) >> 16) as usize % workers
 }
 
-/// Divides the items among so many queues, keeps their order, and allocates each list once.
-pub fn partition<T>(
-    mut items: impl ExactSizeIterator<Item = T>,
-    queues: usize,
-    queue_of: impl Fn(&T) -> usize,
-) -> Vec<Vec<T>> {
-    let mut lists: Vec<Vec<T>> = std::iter::repeat_with(Vec::new).take(queues).collect();
-    while let Some(item) = items.next() {
-        let list = &mut lists[queue_of(&item)];
-        list.reserve_exact(1 + items.len());
-        list.push(item);
-    }
-    lists
-}
-
 /// The workers of a store's regions.
 #[derive(Debug)]
 pub struct WorkerRouting {
