@@ -285,8 +285,8 @@ impl KvEngine {
         EngineStatistics::read(&self.shared.db, &self.shared.at, &families)
     }
 
-    /// Faults in up to 8 MiB for the next writes, which would each wait a millisecond for a fresh huge page. Call
-    /// it a few times a second under load. Returns how many bytes that were.
+    /// Faults in up to 8 MiB, so that no write waits for a fresh huge page. Call it a few times a second under
+    /// load. Returns the bytes that it has mapped.
     pub fn prefault_memory(&self) -> usize {
         self.shared.memtables.prefault()
     }

@@ -68,7 +68,7 @@ class Pool {
     spare_.insert(spare_.end(), blocks.begin(), blocks.end());
   }
 
-  // Has a few more blocks ready than were taken since the last call. Returns the bytes that it has mapped.
+  // Has twice as many blocks ready as were taken since the last call, within the bound. Returns the bytes mapped.
   size_t Prefault() {
     size_t missing;
     {
@@ -267,7 +267,7 @@ class HashIndex {
   const Zeroed<Slot> slots_;
 };
 
-// An insert hint for each key prefix. RocksDB's own map of hints misses the cache three times for each insert.
+// An insert hint for each key prefix. A flat table has fewer cache misses than RocksDB's own map of hints.
 // Prefixes may share a slot, because the tree checks every hint.
 class Hints {
  public:
