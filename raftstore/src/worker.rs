@@ -11,6 +11,7 @@
 pub(crate) mod backlog;
 pub(crate) mod backpressure;
 pub(crate) mod balance;
+mod campaigns;
 mod deadlines;
 mod inbox;
 pub(crate) mod interest;
@@ -41,6 +42,7 @@ use crate::store::shared::Shared;
 
 use self::backpressure::Backpressure;
 use self::balance::Balancer;
+use self::campaigns::Campaigns;
 use self::deadlines::Deadlines;
 use self::inbox::Inbox;
 pub(crate) use self::inbox::Queues;
@@ -66,6 +68,7 @@ pub struct Worker {
     pub(crate) merged_logs: MergedLogs,
     pub(crate) stalls: stalls::Stalls,
     pub(crate) elections: elections::ElectionPacer,
+    pub(crate) campaigns: Campaigns,
     removal_notices: RemovalNotices,
     /// Regions that something happened to in this turn.
     pub(crate) touched: Touched,
@@ -101,6 +104,7 @@ impl Worker {
             merged_logs: MergedLogs::default(),
             stalls: stalls::Stalls::default(),
             elections: elections::ElectionPacer::default(),
+            campaigns: Campaigns::default(),
             touched: Touched::default(),
             out: Outputs::default(),
             stopping: false,
@@ -119,7 +123,8 @@ impl Worker {
         let shedding = self.shedding.as_ref().map(shed_leaders::LeaderShedding::deadline);
         let heartbeat = self.begins_heartbeats().then_some(self.liveness_timer.deadline());
         let (elections, events) = (self.elections.deadline(), self.removal_notices.deadline());
-        [regions, shedding, heartbeat, elections, events, self.rounds.deadline()]
+        let (campaigns, rounds) = (self.campaigns.deadline(), self.rounds.deadline());
+        [regions, shedding, heartbeat, elections, campaigns, events, rounds]
             .into_iter()
             .flatten()
             .min()
@@ -147,22 +152,23 @@ impl Worker {
         }
         self.inbox.recycle(inputs, events);
         while let Some(region) = self.deadlines.pop_due(now) {
-            if let Some(peer) = self.peers.get_mut(&region) {
+            if let Some(peer) = self.peers.get(&region) {
                 if let Some(later) = peer.next_deadline().filter(|later| *later > now) {
                     self.deadlines.schedule(region, Some(later));
                     continue;
                 }
-                peer.tick_unless_quiescent(now, self.shared.quiescence.liveness());
-                if let Some(report) = peer.housekeep(now, &self.shared, &mut self.out) {
-                    self.shared.outbox.report_region(report);
+                if peer.is_election_due(now) {
+                    self.campaigns.enqueue(now, region);
+                } else {
+                    self.on_timer(now, region);
                 }
-                self.touched.insert(region);
             }
             taken += 1;
         }
         self.watch_disk(now);
         self.tick_liveness(now);
         self.step_elections(now);
+        self.admit_campaigns(now);
         self.removal_notices.send_due(now, &mut self.out.messages);
         self.drop_merged_logs();
         self.collect(now)?;
@@ -185,6 +191,16 @@ impl Worker {
         wakeup.clear();
         let is_busy = self.turn(clock)?;
         Ok(is_busy || !wakeup.try_sleep())
+    }
+
+    /// Lets the region act on its deadlines.
+    fn on_timer(&mut self, now: Time, region: RegionId) {
+        let Some(peer) = self.peers.get_mut(&region) else { return };
+        peer.tick_unless_quiescent(now, self.shared.quiescence.liveness());
+        if let Some(report) = peer.housekeep(now, &self.shared, &mut self.out) {
+            self.shared.outbox.report_region(report);
+        }
+        self.touched.insert(region);
     }
 
     /// Lets the touched regions say what they want, and begins a round if writes need not wait.

@@ -30,9 +30,7 @@ impl<R: LogReader> Group<R> {
     pub fn next_deadline(&self) -> Option<Time> {
         match &self.role {
             Role::Follower(follower) => {
-                let waits = self.is_promotable() && self.supported.is_none();
-                let election = waits.then_some(follower.deadline);
-                [election, follower.reads.deadline()].into_iter().flatten().min()
+                [self.election_due(), follower.reads.deadline()].into_iter().flatten().min()
             }
             Role::Candidate(candidate) => Some(candidate.deadline),
             Role::Leader(leader) if leader.is_quiescent() => None,
@@ -44,6 +42,19 @@ impl<R: LogReader> Group<R> {
                 let witness_deadline = waits.then_some(leader.transfer_by);
                 [transfer, quorum, heartbeat, witness_deadline].into_iter().flatten().min()
             }
+        }
+    }
+
+    /// From when on [`Group::tick`] starts a campaign, if this peer may lead then. A driver of many
+    /// groups may withhold that tick, to bound the elections in flight.
+    #[must_use]
+    pub fn election_due(&self) -> Option<Time> {
+        match &self.role {
+            Role::Follower(follower) => {
+                (self.is_promotable() && self.supported.is_none()).then_some(follower.deadline)
+            }
+            Role::Candidate(candidate) => Some(candidate.deadline),
+            Role::Leader(_) => None,
         }
     }
 

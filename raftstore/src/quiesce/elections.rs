@@ -3,7 +3,8 @@
 //! A store may have led many thousands of quiescent regions. If all of them campaigned together,
 //! the requests of all other regions would wait behind their messages and their writes
 //! (tikv#17101). So a worker tells its followers of the loss in steps. A follower that gets a
-//! request or a message does not wait for its step.
+//! request or a message does not wait for its step. The campaigns that follow are admitted like all
+//! others (`worker/campaigns.rs`).
 //!
 //! Nothing here bears on a lease. A follower that has not been told only stays in lease for longer
 //! than it must.

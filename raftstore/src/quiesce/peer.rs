@@ -63,11 +63,11 @@ impl Peer {
     }
 
     /// Has a quiescent follower check whether it is still supporting its leader. Returns whether
-    /// this is one.
+    /// this is one. If its support has ended, its election timer runs again.
     pub fn check_support(&mut self, now: Time) -> bool {
         let supports_leader = self.is_quiescent() && !self.is_leader() && !self.is_destroying();
         if supports_leader {
-            self.tick(now);
+            self.group.advance_clock(now);
         }
         supports_leader
     }

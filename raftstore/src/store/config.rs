@@ -143,6 +143,9 @@ pub const ELECTION_STEP_INTERVAL: Duration = Duration::from_millis(10);
 pub const MAX_UNPACED_ELECTIONS: usize = 64;
 /// Regions of one worker in one step, where that takes no longer than [`ELECTION_SPREAD_TIME`].
 pub const MIN_ELECTIONS_PER_STEP: usize = 4;
+/// Campaigns of one worker that began with an election timeout and are not over. So many keep a
+/// store busy, and their messages wait for far less than an election timeout.
+pub const MAX_CONCURRENT_CAMPAIGNS: usize = 256;
 
 /// When a store is back, the leaders of regions with a replica there check what has changed for
 /// placement after so long: then they have heard of it.

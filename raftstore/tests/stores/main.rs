@@ -4,6 +4,7 @@
 
 mod backpressure;
 mod balance;
+mod campaigns;
 mod chaos;
 mod cluster;
 mod consistency;

@@ -1,0 +1,85 @@
+//! Tests of the admission of campaigns, when all regions need a leader at once.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use esker_model::{RegionId, StoreId};
+use esker_raftstore::StoreConfig;
+use esker_raftstore::config::MAX_CONCURRENT_CAMPAIGNS;
+use esker_raftstore::envelope::Content;
+
+use super::cluster::{Cluster, TICK, config};
+
+const REGIONS: usize = 600;
+/// By then every election timeout has passed, and no campaign has lasted for another one.
+const ALL_DUE: Duration = Duration::from_millis(1_900);
+
+/// Three stores of one worker each have crashed, and these start again. No Raft message arrives.
+fn restarted(stores: &[u64]) -> Cluster {
+    let config = StoreConfig { quiesce_idle_regions: true, workers: 1, ..config() };
+    let mut cluster = Cluster::replicated_with(config);
+    let keys: Vec<String> = (1..REGIONS).map(|number| format!("k{number:03}")).collect();
+    for part in keys.chunks(100) {
+        let last = cluster.region_of(b"z").id.0;
+        cluster.split(last, &part.iter().map(String::as_str).collect::<Vec<_>>());
+        cluster.run(Duration::from_secs(1));
+    }
+    for store in 1..=3 {
+        cluster.store(store).handle.engine().persist().unwrap();
+        cluster.crash(store);
+    }
+    stores.iter().for_each(|store| cluster.start(StoreId(*store)));
+    assert_eq!(cluster.store(1).handle.delegates().count(), REGIONS);
+    cluster.lose(|message| matches!(message.content, Content::Consensus(_)));
+    cluster.carried = Some(Vec::new());
+    cluster
+}
+
+/// The regions that have campaigned on the first store since its start.
+fn campaigned(cluster: &Cluster) -> BTreeSet<RegionId> {
+    let carried = cluster.carried.iter().flatten();
+    let raft = carried.filter(|message| matches!(message.content, Content::Consensus(_)));
+    raft.filter(|message| message.address.from.store == StoreId(1))
+        .map(|message| message.address.region)
+        .collect()
+}
+
+#[test]
+fn after_a_restart_of_all_stores_campaigns_wait_for_earlier_ones() {
+    let mut cluster = restarted(&[1, 2, 3]);
+    cluster.run(ALL_DUE);
+    assert_eq!(campaigned(&cluster).len(), MAX_CONCURRENT_CAMPAIGNS);
+    cluster.heal();
+    cluster.run(Duration::from_secs(1));
+    let led: usize = (1..=3).map(|store| cluster.store(store).handle.leases()).sum();
+    assert_eq!(led, REGIONS);
+}
+
+#[test]
+fn a_region_that_a_client_asks_for_campaigns_first() {
+    let mut cluster = restarted(&[1, 2, 3]);
+    cluster.run(ALL_DUE);
+    let first = campaigned(&cluster);
+    let mut requested = cluster.store(1).handle.delegates().descriptors();
+    requested.retain(|region| !first.contains(&region.id));
+    requested.sort_by_key(|region| region.id);
+    requested.truncate(10);
+    for region in &requested {
+        drop(cluster.start_read(1, region, Cluster::context(region)));
+    }
+    cluster.run_until("more regions campaign", |cluster| {
+        campaigned(cluster).len() >= first.len() + requested.len()
+    });
+    let next = campaigned(&cluster);
+    assert!(next.len() < first.len() + 100, "{} have campaigned", next.len());
+    assert!(requested.iter().all(|region| next.contains(&region.id)));
+}
+
+#[test]
+fn regions_without_a_majority_hold_up_no_other_campaign() {
+    let mut cluster = restarted(&[1]);
+    cluster.run(ALL_DUE);
+    // The other stores count as silent one election timeout after the first check.
+    cluster.run(30 * TICK);
+    assert_eq!(campaigned(&cluster).len(), REGIONS);
+}
