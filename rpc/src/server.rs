@@ -21,10 +21,12 @@ mod opening;
 mod origin;
 mod peer_stream;
 mod preface;
+mod read_ahead;
 mod refusal;
 mod socket;
 mod tikv;
 pub(crate) mod unserved;
+mod wake_relay;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -38,6 +40,7 @@ use tonic::service::Routes;
 use connections::Connections;
 use opening::Opener;
 use origin::OriginPolicy;
+use wake_relay::WakeRelay;
 
 use crate::auth::Guard;
 use crate::tls::{Tls, TlsMode};
@@ -149,7 +152,9 @@ pub async fn serve_port(
     let origin = OriginPolicy::new(listener.local_addr().ok().map(|it| it.ip()), &names);
     // Two routers that both have a fallback cannot be merged.
     let router = http.merge(services.into_axum_router().reset_fallback()).with_state(());
-    let calls = Arc::new(calls::Calls { origin, guard, inline, router });
+    // Without a relay, tasks are woken directly.
+    let relay = WakeRelay::start().ok();
+    let calls = Arc::new(calls::Calls { origin, guard, inline, router, relay });
     let connections = CloseOnDrop(Connections::new(limits));
     let serving = async {
         let stop = watch::Sender::new(());

@@ -208,6 +208,8 @@ pub(crate) struct Responses<S, I> {
     is_unflushed: bool,
     /// Whether the responses in `outgoing` have waited for the runtime's other tasks.
     has_gathered: bool,
+    /// Whether a command that ends in a task of its own has begun since none was in flight.
+    awaits_tasks: bool,
     /// Commands that are not served, until their responses are sent. They count as in flight.
     unserved: Vec<(u64, Unserved)>,
     /// A large response that is sent after the small ones that were ready before it.
@@ -244,6 +246,7 @@ where
             outgoing: Outgoing::default(),
             is_unflushed: false,
             has_gathered: false,
+            awaits_tasks: false,
             unserved: Vec::new(),
             large: None,
             failed: None,
@@ -364,6 +367,12 @@ where
             return Work::Other(ready(Done::small(id, None)).boxed());
         };
         let (is_long, region_error) = (may_take_long(&request), request.region_error());
+        self.awaits_tasks = self.awaits_tasks && !self.in_flight.is_empty()
+            || is_long
+            || matches!(
+                request,
+                Request::Prewrite(_) | Request::Commit(_) | Request::ResolveLock(_)
+            );
         let caller = Caller { connection: self.connection.clone(), ..Caller::default() };
         let mut response = auth::handle(&*self.service, request, caller, &self.access);
         if is_long {
@@ -415,7 +424,8 @@ where
     }
 }
 
-/// Has the task woken after the others that can run. That wakes no other thread.
+/// Has the task woken after the others that can run. If there are none, the runtime wakes another
+/// thread for nothing.
 fn wake_after_others(context: &mut Context<'_>) {
     let _ = pin!(yield_now()).poll(context);
 }
@@ -523,8 +533,9 @@ where
         this.begin(context);
         this.poll_response_timer(context);
         // Commands that one Raft write has completed end in tasks of their own, one after another.
-        // Each would cost a message.
-        let may_grow = this.outgoing.len() > 0
+        // Each would cost a message. Raw writes end in this task, and are not worth a yield.
+        let may_grow = this.awaits_tasks
+            && this.outgoing.len() > 0
             && !this.has_full_message()
             && this.waiting.is_none()
             && !this.in_flight.is_empty();

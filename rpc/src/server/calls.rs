@@ -18,9 +18,11 @@ use tokio::time::timeout;
 use tonic::{Status, TimeoutExpired};
 use tower::Service as _;
 
+use super::BATCH_COMMANDS_PATH;
 use super::connections::{Connection, OpenCall};
 use super::inline::InlineService;
 use super::origin::OriginPolicy;
+use super::wake_relay::{RelayedWaker, WakeRelay};
 use crate::admission::elements::bounded;
 use crate::admission::requests::timeout_of;
 use crate::auth::Guard;
@@ -31,6 +33,7 @@ pub(super) struct Calls {
     pub guard: Arc<Guard>,
     pub inline: Option<Arc<dyn InlineService>>,
     pub router: Router,
+    pub relay: Option<Arc<WakeRelay>>,
 }
 
 impl Calls {
@@ -53,8 +56,10 @@ impl Calls {
         let call = connection.begin_call(request.version() == Version::HTTP_2, Instant::now());
         // Only the router drops the body by itself.
         let has_body = request.method() != Method::HEAD;
+        let relay = self.relay.as_ref().filter(|_| request.uri().path() == BATCH_COMMANDS_PATH);
         let respond = |response: Response| {
-            let counted = |body| Body::new(Counted { body, scope, _call: call });
+            let waker = relay.map(WakeRelay::waker);
+            let counted = |body| Body::new(Counted { body, scope, waker, _call: call });
             response.map(|body| counted(if has_body { body } else { Body::empty() }))
         };
         if let Some(refusal) = self.origin.refusal(&request) {
@@ -78,6 +83,8 @@ impl Calls {
 struct Counted {
     body: Body,
     scope: Scope,
+    /// Of a `BatchCommands` stream, which the store's threads wake after each round.
+    waker: Option<RelayedWaker>,
     _call: OpenCall,
 }
 
@@ -89,8 +96,11 @@ impl HttpBody for Counted {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let scope = self.scope;
-        scope.run(|| Pin::new(&mut self.body).poll_frame(context))
+        let Counted { body, scope, waker, .. } = &mut *self;
+        scope.run(|| match waker {
+            Some(waker) => Pin::new(body).poll_frame(&mut waker.context(context)),
+            None => Pin::new(body).poll_frame(context),
+        })
     }
 
     fn is_end_stream(&self) -> bool {

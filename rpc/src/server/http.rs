@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use super::calls::Calls;
 use super::cork::{Cork, Corked};
 use super::inline::Executor;
+use super::read_ahead::ReadAhead;
 use super::socket::Severable;
 use super::{
     CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_CONCURRENT_STREAMS,
@@ -52,7 +53,7 @@ async fn serve(socket: Severable, calls: Arc<Calls>, mut stop: watch::Receiver<(
         let served = Arc::clone(&calls).serve(Arc::clone(&registered), request, is_inline);
         Box::pin(served.map(Ok::<_, Infallible>))
     });
-    let socket = TokioIo::new(Corked::new(socket, Arc::clone(&cork)));
+    let socket = TokioIo::new(Corked::new(ReadAhead::new(socket), Arc::clone(&cork)));
     let mut connection = pin!(builder.serve_connection(socket, service));
     let ended = async {
         tokio::select! {
