@@ -68,7 +68,7 @@ pub struct Worker {
     pub(crate) merged_logs: MergedLogs,
     pub(crate) stalls: stalls::Stalls,
     pub(crate) elections: elections::ElectionPacer,
-    pub(crate) campaigns: Campaigns,
+    campaigns: Campaigns,
     removal_notices: RemovalNotices,
     /// Regions that something happened to in this turn.
     pub(crate) touched: Touched,
@@ -157,9 +157,7 @@ impl Worker {
                     self.deadlines.schedule(region, Some(later));
                     continue;
                 }
-                if peer.is_election_due(now) {
-                    self.campaigns.enqueue(now, region);
-                } else {
+                if !self.campaigns.enqueue_if_due(now, peer) {
                     self.on_timer(now, region);
                 }
             }

@@ -6,7 +6,8 @@
 //! election timeout. Those would step down, and the elections would repeat. With a bound, elections
 //! go at the speed of the stores. A region that a client asks for goes first.
 //!
-//! Waiting only delays a campaign, so it is safe. The peer still votes, and follows a leader.
+//! Waiting delays a peer's timers and nothing else, so it is safe. The peer still votes, and follows
+//! a leader.
 
 use esker_model::RegionId;
 use esker_raft::{RoleKind, Time};
@@ -36,15 +37,22 @@ impl Campaigns {
         self.waiting.first().map(|_| self.check_at)
     }
 
-    /// The region's election timeout has passed.
-    pub fn enqueue(&mut self, now: Time, region: RegionId) {
-        self.waiting.schedule(region, Some(now));
+    /// Has the peer wait if its election timeout has passed, unless it retries an admitted campaign.
+    /// Returns whether it waits.
+    pub fn enqueue_if_due(&mut self, now: Time, peer: &Peer) -> bool {
+        let is_admitted = || self.in_flight.get(&peer.id()).is_some_and(|until| now < *until);
+        let must_wait = peer.is_election_due(now) && !is_admitted();
+        if must_wait {
+            self.waiting.schedule(peer.id(), Some(now));
+        }
+        must_wait
     }
 
-    /// A client asks for the region, which goes first if it waits.
-    pub fn prioritize(&mut self, now: Time, region: RegionId) {
-        if self.waiting.contains(region) {
-            self.requested.schedule(region, Some(now));
+    /// A client asks for the peer's region, which goes first if it needs a leader.
+    pub fn prioritize(&mut self, now: Time, peer: &mut Peer) {
+        peer.check_support(now);
+        if self.enqueue_if_due(now, peer) {
+            self.requested.schedule(peer.id(), Some(now));
         }
     }
 
@@ -66,9 +74,12 @@ impl Worker {
         if now >= check_at && self.campaigns.in_flight.len() >= MAX_CONCURRENT_CAMPAIGNS {
             self.campaigns.check_at = now + ELECTION_STEP_INTERVAL;
             let liveness = self.shared.quiescence.liveness();
-            // Regions that have lost their majority must not hold up the others.
-            let is_in_flight =
-                |peer: &Peer| peer.is_electing() && peer.has_live_majority(now, liveness);
+            // Regions that have lost their majority must not hold up the others. Without store
+            // liveness, that may be any of them.
+            let has_liveness = self.shared.config.quiesce_idle_regions;
+            let is_in_flight = |peer: &Peer| {
+                has_liveness && peer.is_electing() && peer.has_live_majority(now, liveness)
+            };
             self.campaigns.in_flight.retain(|region, until| {
                 now < *until && self.peers.get(region).is_some_and(is_in_flight)
             });
@@ -87,7 +98,7 @@ impl Worker {
 
 impl Peer {
     /// Whether a tick would have this peer campaign, if it may.
-    pub(crate) fn is_election_due(&self, now: Time) -> bool {
+    fn is_election_due(&self, now: Time) -> bool {
         !self.is_destroying() && self.group.election_due().is_some_and(|due| due <= now)
     }
 

@@ -20,10 +20,6 @@ impl Deadlines {
         self.deadlines.first().map(|(time, _)| *time)
     }
 
-    pub fn contains(&self, region: RegionId) -> bool {
-        self.scheduled.contains_key(&region)
-    }
-
     /// Removes the region with the earliest deadline, if that has come.
     pub fn pop_due(&mut self, now: Time) -> Option<RegionId> {
         debug_assert_eq!(self.deadlines.len(), self.scheduled.len());

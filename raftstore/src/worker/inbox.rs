@@ -90,7 +90,7 @@ impl Worker {
                         self.rounds.count_write(bytes);
                         self.rounds.gather(region);
                     } else {
-                        self.campaigns.prioritize(now, region);
+                        self.campaigns.prioritize(now, peer);
                         self.touched.insert(region);
                     }
                 }
@@ -100,7 +100,7 @@ impl Worker {
             },
             Input::Read(request) => match self.peers.get_mut(&request.region) {
                 Some(peer) => {
-                    self.campaigns.prioritize(now, request.region);
+                    self.campaigns.prioritize(now, peer);
                     self.touched.insert(request.region);
                     peer.on_read(request, self.shared.health.space());
                 }
@@ -110,7 +110,7 @@ impl Worker {
             },
             Input::Admin(request) => match self.peers.get_mut(&request.region) {
                 Some(peer) => {
-                    self.campaigns.prioritize(now, request.region);
+                    self.campaigns.prioritize(now, peer);
                     self.touched.insert(request.region);
                     peer.on_admin(now, request, &self.shared);
                 }

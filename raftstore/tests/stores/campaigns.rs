@@ -15,8 +15,8 @@ const REGIONS: usize = 600;
 const ALL_DUE: Duration = Duration::from_millis(1_900);
 
 /// Three stores of one worker each have crashed, and these start again. No Raft message arrives.
-fn restarted(stores: &[u64]) -> Cluster {
-    let config = StoreConfig { quiesce_idle_regions: true, workers: 1, ..config() };
+fn restarted(stores: &[u64], quiesce_idle_regions: bool) -> Cluster {
+    let config = StoreConfig { quiesce_idle_regions, workers: 1, ..config() };
     let mut cluster = Cluster::replicated_with(config);
     let keys: Vec<String> = (1..REGIONS).map(|number| format!("k{number:03}")).collect();
     for part in keys.chunks(100) {
@@ -46,18 +46,19 @@ fn campaigned(cluster: &Cluster) -> BTreeSet<RegionId> {
 
 #[test]
 fn after_a_restart_of_all_stores_campaigns_wait_for_earlier_ones() {
-    let mut cluster = restarted(&[1, 2, 3]);
+    let mut cluster = restarted(&[1, 2, 3], true);
     cluster.run(ALL_DUE);
     assert_eq!(campaigned(&cluster).len(), MAX_CONCURRENT_CAMPAIGNS);
     cluster.heal();
-    cluster.run(Duration::from_secs(1));
+    // A pre-vote that was lost repeatedly is retried after up to two election timeouts.
+    cluster.run(Duration::from_secs(2));
     let led: usize = (1..=3).map(|store| cluster.store(store).handle.leases()).sum();
     assert_eq!(led, REGIONS);
 }
 
 #[test]
 fn a_region_that_a_client_asks_for_campaigns_first() {
-    let mut cluster = restarted(&[1, 2, 3]);
+    let mut cluster = restarted(&[1, 2, 3], true);
     cluster.run(ALL_DUE);
     let first = campaigned(&cluster);
     let mut requested = cluster.store(1).handle.delegates().descriptors();
@@ -77,9 +78,22 @@ fn a_region_that_a_client_asks_for_campaigns_first() {
 
 #[test]
 fn regions_without_a_majority_hold_up_no_other_campaign() {
-    let mut cluster = restarted(&[1]);
-    cluster.run(ALL_DUE);
-    // The other stores count as silent one election timeout after the first check.
-    cluster.run(30 * TICK);
-    assert_eq!(campaigned(&cluster).len(), REGIONS);
+    for quiesces in [true, false] {
+        let mut cluster = restarted(&[1], quiesces);
+        cluster.run(ALL_DUE);
+        // The other stores count as silent one election timeout after the first check.
+        cluster.run(30 * TICK);
+        assert_eq!(campaigned(&cluster).len(), REGIONS, "quiesces: {quiesces}");
+    }
+}
+
+#[test]
+fn an_admitted_campaign_retries_without_waiting_again() {
+    let mut cluster = restarted(&[1, 2, 3], true);
+    cluster.run(Duration::from_millis(1_400));
+    let admitted = campaigned(&cluster);
+    cluster.carried = Some(Vec::new());
+    cluster.run(Duration::from_millis(500));
+    let retried = campaigned(&cluster);
+    assert!(retried.is_subset(&admitted) && retried.len() > admitted.len() / 2, "{retried:?}");
 }

@@ -533,7 +533,7 @@ where
         this.begin(context);
         this.poll_response_timer(context);
         // Commands that one Raft write has completed end in tasks of their own, one after another.
-        // Each would cost a message. Raw writes end in this task, and are not worth a yield.
+        // Each would cost a message. Raw puts end in this task, and are not worth a yield.
         let may_grow = this.awaits_tasks
             && this.outgoing.len() > 0
             && !this.has_full_message()

@@ -17,7 +17,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-/// The relay of one port. Its task ends with its last [`RelayedWaker`].
+/// The relay of one port. Its task ends when the port and its last [`RelayedWaker`] are gone.
 pub(super) struct WakeRelay {
     queue: Arc<Queue>,
     task: JoinHandle<()>,
