@@ -33,7 +33,9 @@ measure() {
     echo "esker: $*" >&2
     "$@" || failed+=("$*")
 }
-measure "${command[@]}" --soak 30
+pgo=$(scripts/cargo-target-dir.sh)/pgo
+measure scripts/build-pgo.sh "$pgo"
+measure "${command[@]}" --esker "$pgo/esker" --soak 30
 measure "${MAKE:-make}" --no-print-directory bench-micro
 measure "$CARGO" build --release
 esker=$(scripts/cargo-target-dir.sh)/release/esker
