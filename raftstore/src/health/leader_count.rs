@@ -6,11 +6,19 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 /// The count of one store.
 #[derive(Debug, Default)]
-pub struct LeaderCount(AtomicUsize);
+pub struct LeaderCount {
+    current: AtomicUsize,
+    transfers: AtomicUsize,
+}
 
 impl LeaderCount {
     pub fn get(&self) -> usize {
-        self.0.load(Relaxed)
+        self.current.load(Relaxed)
+    }
+
+    /// How many leaderships were transferred to the store since it started.
+    pub fn transfers(&self) -> usize {
+        self.transfers.load(Relaxed)
     }
 }
 
@@ -19,8 +27,9 @@ impl LeaderCount {
 pub struct LeaderGuard(Arc<LeaderCount>);
 
 impl LeaderGuard {
-    pub fn begin(count: &Arc<LeaderCount>) -> LeaderGuard {
-        count.0.fetch_add(1, Relaxed);
+    pub fn begin(count: &Arc<LeaderCount>, was_transferred: bool) -> LeaderGuard {
+        count.transfers.fetch_add(usize::from(was_transferred), Relaxed);
+        count.current.fetch_add(1, Relaxed);
         metrics::counter!("esker_region_leader_changes_total").increment(1);
         LeaderGuard(count.clone())
     }
@@ -28,6 +37,6 @@ impl LeaderGuard {
 
 impl Drop for LeaderGuard {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Relaxed);
+        self.0.current.fetch_sub(1, Relaxed);
     }
 }

@@ -42,6 +42,8 @@ pub struct PeerHealth {
     leading: Option<LeaderGuard>,
     /// The store to which this peer has transferred its leadership, until it is known who leads.
     transferee: Option<StoreId>,
+    /// The leader has asked this peer to campaign, and it is not known yet who leads.
+    is_transferee: bool,
     /// What the followers had made durable that is not durable here, and since when: see
     /// [`crate::health::slow_disk`]. Only a leader knows.
     behind: Option<(LogIndex, Time)>,
@@ -61,13 +63,18 @@ impl PeerHealth {
 
     /// Adds this peer to the store's count of leaders, or takes it out.
     pub fn count_as_leader(&mut self, leads: bool, count: &Arc<LeaderCount>) {
-        self.leading = leads.then(|| LeaderGuard::begin(count));
+        self.leading = leads.then(|| LeaderGuard::begin(count, self.is_transferee));
+    }
+
+    /// The leader transfers its leadership to this peer.
+    pub fn on_timeout_now(&mut self) {
+        self.is_transferee = true;
     }
 
     /// Takes the store of the region's leader, if there is one. Returns the store that the region counts for.
     pub fn on_leader_changed(&mut self, leader: Option<StoreId>) -> Option<StoreId> {
         if leader.is_some() {
-            self.transferee = None;
+            (self.transferee, self.is_transferee) = (None, false);
         }
         // Until the region has a leader again, it counts for the transferee's store. The other workers
         // transfer their leaders meanwhile, and would all choose the same store.

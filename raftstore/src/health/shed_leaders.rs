@@ -83,7 +83,7 @@ impl Worker {
             return;
         }
         // A store that runs well again keeps what it gets all the same. No better one was there for
-        // these regions: the others may have was paused as well, and all would hand each region on
+        // these regions: the others may have been paused as well, and all would hand each region on
         // and on.
         let keeps = shedding.has_transferred_all
             && !shedding.is_stopping

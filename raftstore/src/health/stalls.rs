@@ -5,7 +5,7 @@
 //! would wait again with the next stall. So a store that has lost most of what it led sheds its
 //! leaders for a while, as with a slow disk ([`crate::health::slow_disk`]).
 //!
-//! Where all stores was paused together, as those of one process do, each leads about as many
+//! Where all stores were paused together, as those of one process do, each leads about as many
 //! regions afterwards as before. Then there is no reason to prefer one to another. Nor is there
 //! where nobody has taken its regions over: otherwise all would shed leaders, and hand each region
 //! on and on.
@@ -26,6 +26,8 @@ pub(crate) struct Stalls {
     /// How many regions the store led at the last heartbeat. When it goes on after a stall, they
     /// may be gone before they can be counted.
     led: usize,
+    /// How many leaderships had been transferred to the store by then.
+    transfers: usize,
     /// A stall of which it is not known yet what it cost.
     last: Option<Stall>,
 }
@@ -44,7 +46,9 @@ impl Worker {
         if now < due + self.shared.config.election_timeout {
             return;
         }
-        self.stalls.led = self.stalls.led.max(self.shared.health.leaders().get());
+        if self.shared.health.leaders().get() > self.stalls.led {
+            self.count_leaders();
+        }
         self.stalls.last = Some(Stall { ended: now, lasted: now - due });
         self.shared.health.disk().set_in_doubt(true);
     }
@@ -52,7 +56,7 @@ impl Worker {
     /// Decides what follows from a stall, when each region has a leader again.
     pub(crate) fn evaluate_stall(&mut self, now: Time) {
         let Some(Stall { ended, lasted }) = self.stalls.last else {
-            self.stalls.led = self.shared.health.leaders().get();
+            self.count_leaders();
             return;
         };
         let has_settled = now > ended && self.led_by(None) == 0;
@@ -61,13 +65,21 @@ impl Worker {
         }
         self.stalls.last = None;
         let disk = self.shared.health.disk();
-        let kept = self.led_by(Some(self.shared.store)) + self.led_by(None);
+        // Placement refills a store that has lost its leaders, until it hears of the stall.
+        let refilled = self.shared.health.leaders().transfers() - self.stalls.transfers;
+        let led = self.led_by(Some(self.shared.store)).saturating_sub(refilled);
+        let kept = led + self.led_by(None);
         if kept * 2 < self.stalls.led
             && let Some(change) = disk.on_pause(now, lasted)
         {
             self.log_disk_change(change);
         }
         disk.set_in_doubt(false);
+    }
+
+    fn count_leaders(&mut self) {
+        let leaders = self.shared.health.leaders();
+        (self.stalls.led, self.stalls.transfers) = (leaders.get(), leaders.transfers());
     }
 
     /// How many of the regions here a store leads, or how many have no leader.

@@ -30,6 +30,10 @@ impl Peer {
         let sender = address.from;
         self.members.heard(now, sender, self.descriptor.peer(sender.id).is_some());
         let Consensus { message, applied, .. } = consensus;
+        if matches!(message.body, MessageBody::TimeoutNow) && self.group.leader() == Some(sender.id)
+        {
+            self.health.on_timeout_now();
+        }
         let end = self.group.last_index();
         let end_term = self.group.term_at(end);
         let stepped = self.group.step(now, message);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use esker_model::{RegionId, StoreId};
+use esker_raftstore::Admin;
 
 use crate::cluster::{Cluster, value};
 use crate::slow_disk::{await_that_the_first_leads_none, leaders, led_by_the_first};
@@ -44,6 +45,30 @@ fn a_paused_store_does_not_get_its_leaders_back_at_once() {
     cluster.run(5 * SECOND);
     assert_eq!(cluster.leader(regions[0]), Some(1), "it leads like any other");
     cluster.await_agreement(&[1, 2, 3]);
+}
+
+#[test]
+fn leaders_transferred_to_a_paused_store_do_not_hide_its_loss() {
+    let (mut cluster, regions) = led_by_the_first();
+    freeze(&mut cluster, 1);
+    await_that_the_first_leads_none(&mut cluster, &regions);
+    cluster.run(SECOND);
+    thaw(&mut cluster, 1);
+    // Within one tick, so that the store has not decided yet.
+    for region in &regions {
+        cluster.settle();
+        let leader = cluster.leader(*region).unwrap();
+        let descriptor = cluster.region_on(leader, *region).unwrap();
+        let transfer = Admin::TransferLeader(descriptor.peer_on(StoreId(1)).map(|peer| peer.id));
+        let _ =
+            cluster.store(leader).handle.admin(descriptor.id, descriptor.epoch, transfer).start();
+    }
+    cluster.settle();
+    assert_eq!(leaders(&mut cluster, &regions), [Some(1); 3]);
+    assert!(!cluster.store(1).handle.is_shedding_leaders());
+    cluster.run(3 * SECOND);
+    assert!(cluster.store(1).handle.is_shedding_leaders());
+    assert!(!leaders(&mut cluster, &regions).contains(&Some(1)));
 }
 
 #[test]
