@@ -3,9 +3,14 @@
 use std::env;
 use std::path::PathBuf;
 
-const SOURCES: [&str; 4] =
-    ["src/compression.cc", "src/file_system.cc", "src/memtable.cc", "src/partitioner.cc"];
-const HEADERS: [&str; 2] = ["src/btree.h", "src/options.h"];
+const SOURCES: [&str; 5] = [
+    "src/compression.cc",
+    "src/file_system.cc",
+    "src/memtable.cc",
+    "src/pacer.cc",
+    "src/partitioner.cc",
+];
+const HEADERS: [&str; 3] = ["src/btree.h", "src/options.h", "src/pacer.h"];
 
 fn main() {
     let sources = env::var_os("DEP_ROCKSDB_CARGO_MANIFEST_DIR");

@@ -15,6 +15,7 @@
 #include <utility>
 
 #include "options.h"
+#include "pacer.h"
 #include "rocksdb/env.h"
 #include "rocksdb/file_system.h"
 
@@ -175,6 +176,18 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
   uint64_t logged_ = wal_bytes.load(std::memory_order_relaxed);
 };
 
+// An SST file whose reads wait for the pacer if a compaction makes them.
+class PacedInput final : public FSRandomAccessFileOwnerWrapper {
+ public:
+  using FSRandomAccessFileOwnerWrapper::FSRandomAccessFileOwnerWrapper;
+
+  IOStatus Read(uint64_t offset, size_t bytes, const IOOptions& options, Slice* result,
+                char* scratch, IODebugContext* debug) const override {
+    esker::PaceCompaction(bytes, wal_bytes);
+    return target()->Read(offset, bytes, options, result, scratch, debug);
+  }
+};
+
 class Files final : public FileSystemWrapper {
  public:
   explicit Files(bool direct_wal)
@@ -213,6 +226,7 @@ class Files final : public FileSystemWrapper {
     if (!status.ok() && std::exchange(options.use_direct_reads, false)) {
       status = target()->NewRandomAccessFile(path, options, file, debug);
     }
+    if (status.ok()) *file = std::make_unique<PacedInput>(std::move(*file));
     return status;
   }
 

@@ -9,7 +9,8 @@
 //! refuses direct I/O, the file is opened without it.
 //!
 //! A sync also waits for whatever else the disk was given. So an SST file has one small write in flight,
-//! and pauses between its writes while it outruns the WALs.
+//! and pauses between its writes while it outruns the WALs. A compaction's reads wait for the
+//! [pacer](crate::pacer).
 
 use librocksdb_sys::rocksdb_options_t;
 use rocksdb::{AsRawPtr, Options};

@@ -32,6 +32,7 @@ use crate::location::Location;
 use crate::memtable::Memtables;
 use crate::operations::{BatchChange, KEYS_END, Operations};
 use crate::options::EngineOptions;
+use crate::pacer::Suspension;
 use crate::partitioner::Regions;
 use crate::sequential::Detector;
 use crate::snapshot::KvSnapshot;
@@ -276,6 +277,7 @@ impl KvEngine {
         self.persist()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        let _unpaced = Suspension::begin();
         shared.db.compact_range_cf_opt(family, Some(start), end, &options);
         Ok(())
     }

@@ -56,6 +56,7 @@ mod migration;
 mod open;
 mod operations;
 mod options;
+mod pacer;
 mod partitioner;
 mod ranges;
 mod sequential;

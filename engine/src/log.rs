@@ -46,6 +46,7 @@ use crate::location::Location;
 use crate::memtable::Memtables;
 use crate::operations::Operations;
 use crate::options::{EngineOptions, LOG_PREFIX_BYTES};
+use crate::pacer::Suspension;
 use crate::ranges::approximate_size;
 use crate::stamp::Stamp;
 use crate::statistics::EngineStatistics;
@@ -483,6 +484,7 @@ impl LogEngine {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         let (family, all) = (self.shared.family(), None::<&[u8]>);
+        let _unpaced = Suspension::begin();
         self.shared.db.compact_range_cf_opt(family, all, all, &options);
     }
 

@@ -17,6 +17,7 @@ use crate::environment::{Environment, MemoryEnv};
 use crate::family::{Cf, VERSION_BYTES};
 use crate::file_system;
 use crate::memtable::Memtables;
+use crate::pacer::Pacer;
 use crate::partitioner::LEVELS;
 
 const KIB: usize = 1 << 10;
@@ -157,7 +158,7 @@ impl EngineOptions {
     }
 
     /// The options of a whole instance.
-    fn database(&self) -> Options {
+    fn database(&self, memtable_bytes: usize) -> Options {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
@@ -174,7 +175,10 @@ impl EngineOptions {
         options.set_writable_file_max_buffer_size(BACKGROUND_IO_BYTES as u64);
         options.set_compaction_readahead_size(BACKGROUND_IO_BYTES);
         match &self.environment {
-            Environment::Disk => file_system::install(&mut options, self.direct_io),
+            Environment::Disk => {
+                file_system::install(&mut options, self.direct_io);
+                Pacer::new(memtable_bytes).install(&mut options);
+            }
             Environment::Memory(memory) => {
                 options.set_env(memory.env());
                 options.set_log_level(LogLevel::Fatal);
@@ -214,7 +218,7 @@ impl EngineOptions {
     }
 
     pub(crate) fn kv_database(&self, memtables: &Memtables) -> Options {
-        let mut options = self.database();
+        let mut options = self.database(self.write_buffer_bytes);
         memtables.limit(&mut options);
         // Without a WAL, only this option makes a crash leave one prefix of the writes across all
         // families.
@@ -281,7 +285,7 @@ impl EngineOptions {
     }
 
     pub(crate) fn log_database(&self) -> Options {
-        let mut options = self.database();
+        let mut options = self.database(self.log_write_buffer_bytes);
         // The log's files are read only for a follower that lags, and when they are compacted.
         options.set_use_direct_io_for_flush_and_compaction(self.direct_io);
         options.set_use_direct_reads(self.direct_io);
