@@ -22,6 +22,9 @@ const MIN_RATIO: f64 = 1.5;
 /// The ratio is higher by as much as pays the debt while this many memtables fill. So no compaction
 /// holds its thread for long enough that level 0 of another family could slow writes.
 const REPAYMENT_MEMTABLES: f64 = 16.0;
+/// A larger debt is not paced. It is a quarter of that at which RocksDB slows writes, which large
+/// memtables and a high write amplification would otherwise reach.
+const MAX_PACED_DEBT: u64 = 16 << 30;
 /// Compactions are paced for [`BUSY_PERIOD`] each time the WALs have grown by this much.
 const BUSY_WAL_BYTES: u64 = 1 << 20;
 const BUSY_PERIOD: Duration = Duration::from_secs(1);
@@ -114,7 +117,10 @@ impl Pacer {
             bucket.busy_from_bytes = bucket.wal_bytes;
             bucket.busy_until = Some(now + BUSY_PERIOD);
         }
-        bucket.busy_until.filter(|until| now < *until && !is_suspended)?;
+        let is_busy = bucket.busy_until.is_some_and(|until| now < until);
+        if !is_busy || is_suspended || bucket.debt > MAX_PACED_DEBT {
+            return None;
+        }
         let ratio = MIN_RATIO + bucket.debt as f64 / self.repayment_bytes;
         let earned = ratio * (logged as f64).max(MIN_WAL_BYTES_PER_SECOND * elapsed.as_secs_f64());
         bucket.credit = (bucket.credit + earned - bytes as f64).min(ratio * MAX_SAVED_WAL_BYTES);
@@ -206,6 +212,12 @@ mod tests {
     fn compactions_run_at_full_speed_under_few_writes() {
         assert!(compacted(0, 1, 0) > 11_000);
         assert!(compacted(10_000, 1, 0) > 11_000);
+    }
+
+    #[test]
+    fn a_large_debt_is_paid_at_full_speed() {
+        assert!(compacted(10 * MIB, 1, MAX_PACED_DEBT) < 2_000);
+        assert!(compacted(10 * MIB, 1, MAX_PACED_DEBT + 1) > 12_000);
     }
 
     #[test]
