@@ -28,7 +28,7 @@ const MAX_PACED_DEBT: u64 = 16 << 30;
 /// Compactions are paced for [`BUSY_PERIOD`] each time the WALs have grown by this much.
 const BUSY_WAL_BYTES: u64 = 1 << 20;
 const BUSY_PERIOD: Duration = Duration::from_secs(1);
-/// Slower WALs count as this fast, so that no compaction holds a shared thread for minutes.
+/// Slower WALs count as this fast, which bounds how long a compaction holds a shared thread.
 const MIN_WAL_BYTES_PER_SECOND: f64 = (4 << 20) as f64;
 /// How far compactions may be ahead of their pace.
 const MAX_ADVANCE_BYTES: f64 = (256 << 10) as f64;
