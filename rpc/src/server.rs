@@ -23,6 +23,7 @@ mod peer_stream;
 mod preface;
 mod read_ahead;
 mod refusal;
+mod repoll;
 mod socket;
 mod tikv;
 pub(crate) mod unserved;

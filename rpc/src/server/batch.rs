@@ -9,7 +9,7 @@
 
 use std::future::ready;
 use std::iter::Zip;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -23,12 +23,13 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
-use tokio::task::{JoinHandle, yield_now};
+use tokio::task::JoinHandle;
 use tokio::time::{self, Sleep, sleep, sleep_until};
 use tonic::Status;
 
 use super::chunked::{CHUNK_BYTES, Message};
 use super::in_flight::InFlight;
+use super::repoll::wake_after_others;
 use super::tikv::undetermined;
 use super::unserved::{Batch, Command, RefusedBatch, Unserved};
 use crate::admission::requests::{AdmissionSlot, Admitted, RESPONSE_TIMEOUT, RequestPermit};
@@ -422,12 +423,6 @@ where
             Message::whole(&batch, batch.encoded_len(), Vec::new())
         })
     }
-}
-
-/// Has the task woken after the others that can run. If there are none, the runtime wakes another
-/// thread for nothing.
-fn wake_after_others(context: &mut Context<'_>) {
-    let _ = pin!(yield_now()).poll(context);
 }
 
 /// Whether a command reads so much that it needs a task of its own. All other commands of a stream

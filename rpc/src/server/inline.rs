@@ -8,22 +8,25 @@ use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 
 use axum::extract::Request;
 use axum::response::Response;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use futures_util::task::AtomicWaker;
 use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::task::coop::unconstrained;
 
 use super::cork::Cork;
+use super::repoll::Repoller;
 
 /// Rounds after which a connection lets other tasks run.
 const MAX_ROUNDS: usize = 8;
+
+/// The same for the polls of a call in its own task: one that sends a message, and the next.
+const MAX_CALL_POLLS: usize = 2;
 
 /// gRPC methods that are served before the router, in the task of their connection. A call must not block or
 /// compute for long, because the connection's other calls wait meanwhile.
@@ -44,26 +47,6 @@ struct Shared {
     is_next_inline: AtomicBool,
     /// Inline calls that have begun in this round.
     begun: Mutex<Vec<BoxFuture<'static, ()>>>,
-    /// One of the three states below.
-    state: AtomicU8,
-    task: AtomicWaker,
-}
-
-const IDLE: u8 = 0;
-const POLLING: u8 = 1;
-const WOKEN: u8 = 2;
-
-/// A wake during a round asks for another round. Passed on to the runtime, it would wake another thread.
-impl Wake for Shared {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        if self.state.swap(WOKEN, Ordering::AcqRel) == IDLE {
-            self.task.wake();
-        }
-    }
 }
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
@@ -72,7 +55,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
             // A panic resets its own stream only, as in a task.
             self.0.begun.lock().push(Box::pin(AssertUnwindSafe(call).catch_unwind().map(drop)));
         } else {
-            tokio::spawn(call);
+            let (repoller, mut call) = (Repoller::new(MAX_CALL_POLLS), Box::pin(call));
+            tokio::spawn(poll_fn(move |task| repoller.poll(task, |it| call.as_mut().poll(it))));
         }
     }
 }
@@ -90,9 +74,7 @@ impl Executor {
         cork: &Cork,
     ) -> T {
         let (shared, mut calls) = (&self.0, FuturesUnordered::new());
-        let waker = Waker::from(Arc::clone(shared));
-        let mut round = || {
-            let context = &mut Context::from_waker(&waker);
+        let mut round = |context: &mut Context<'_>| {
             cork.set(!calls.is_empty());
             // The runtime's budget is left to the socket. Flow control bounds what the calls do.
             while let Poll::Ready(Some(())) = unconstrained(calls.next()).poll_unpin(context) {}
@@ -102,25 +84,11 @@ impl Executor {
             }
             for call in std::mem::take(&mut *shared.begun.lock()) {
                 calls.push(call);
-                shared.state.store(WOKEN, Ordering::Release);
+                context.waker().wake_by_ref();
             }
             ended
         };
-        poll_fn(|context| {
-            shared.task.register(context.waker());
-            for _ in 0..MAX_ROUNDS {
-                shared.state.swap(POLLING, Ordering::AcqRel);
-                if let Poll::Ready(ended) = round() {
-                    return Poll::Ready(ended);
-                }
-                let (set, failed) = (Ordering::AcqRel, Ordering::Acquire);
-                if shared.state.compare_exchange(POLLING, IDLE, set, failed).is_ok() {
-                    return Poll::Pending;
-                }
-            }
-            context.waker().wake_by_ref();
-            Poll::Pending
-        })
-        .await
+        let repoller = Repoller::new(MAX_ROUNDS);
+        poll_fn(|task| repoller.poll(task, &mut round)).await
     }
 }
