@@ -33,6 +33,9 @@ const MAX_EVENTS: usize = 256;
 /// How long a busy worker goes without checking its sockets, which costs a system call.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
+/// The same for the second turn after a sleep. It is usually short, and the last before the next sleep.
+const WOKEN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
 const WAKER: Token = Token(usize::MAX);
 
 /// Gives accepted peer streams to a store's workers. Cheap to clone.
@@ -84,6 +87,8 @@ pub(super) struct Poller {
     poll: Poll,
     events: Events,
     polled_at: Instant,
+    /// How long the sockets may go unchecked before the next turn.
+    poll_interval: Duration,
     accepted: Receiver<InboundStream>,
     /// By token.
     slots: Vec<Option<Slot>>,
@@ -107,6 +112,7 @@ impl Poller {
                 poll,
                 events: Events::with_capacity(MAX_EVENTS),
                 polled_at: Instant::now(),
+                poll_interval: BUSY_POLL_INTERVAL,
                 accepted,
                 slots: Vec::new(),
                 ready: VecDeque::new(),
@@ -118,9 +124,11 @@ impl Poller {
     /// Sleeps until a sender wakes the worker, a stream has bytes, or the timeout has passed, which
     /// is rounded up to milliseconds. Then reads the streams. A turn must follow.
     pub fn wait(&mut self, timeout: Option<Duration>) -> io::Result<()> {
+        let interval = std::mem::replace(&mut self.poll_interval, BUSY_POLL_INTERVAL);
         if timeout != Some(Duration::ZERO) && self.ready.is_empty() && self.wakeup.try_sleep() {
             self.poll(timeout)?;
-        } else if !self.slots.is_empty() && self.polled_at.elapsed() >= BUSY_POLL_INTERVAL {
+            self.poll_interval = WOKEN_POLL_INTERVAL;
+        } else if !self.slots.is_empty() && self.polled_at.elapsed() >= interval {
             self.poll(Some(Duration::ZERO))?;
         }
         self.wakeup.clear();
