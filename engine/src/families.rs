@@ -19,6 +19,7 @@ use crate::family::Cf;
 use crate::location::Location;
 use crate::memtable::Memtables;
 use crate::options::EngineOptions;
+use crate::pacer::Pacer;
 use crate::partitioner::Regions;
 
 /// RocksDB's handle of a column family. It must be dropped before its database.
@@ -80,8 +81,9 @@ impl Families {
         options: &EngineOptions,
         regions: &Arc<Regions>,
         memtables: &Memtables,
+        pacer: &Arc<Pacer>,
     ) -> Result<(DB, Families), rocksdb::Error> {
-        let database = options.kv_database(memtables);
+        let database = options.kv_database(memtables, pacer);
         // A new database has no list. Any other failure recurs in the open, which reports it.
         let existing = DB::list_cf(&database, path).unwrap_or_default();
         let descriptors = Cf::ALL

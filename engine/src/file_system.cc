@@ -2,6 +2,7 @@
 // files. See file_system.rs.
 
 #include <fcntl.h>
+#include <sys/statvfs.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -31,6 +32,13 @@ constexpr size_t kWalBufferBytes = 1 << 20;
 constexpr size_t kPaddingBytes = 64 << 10;
 // A larger write is not padded: too few like it would fit.
 constexpr size_t kMaxPaddedWriteBytes = 8 << 10;
+// A WAL is busy if it fills what was preallocated within this time. It then takes `kBusyBlocks` in one step,
+// if the disk has space for `kMinFreeSteps` of those.
+constexpr std::chrono::seconds kBusyTime{10};
+constexpr size_t kBusyBlocks = 32;
+constexpr uint64_t kMinFreeSteps = 64;
+// A disk with less free space gets that of a deleted file back at once.
+constexpr uint64_t kMinFreeBytes = uint64_t{8} << 30;
 
 // An SST file pauses only while it grows so many times as fast as the WALs, so it cannot fall behind them.
 constexpr uint64_t kMinLead = 4;
@@ -46,11 +54,17 @@ std::atomic<uint64_t> wal_bytes{0};
 
 size_t RoundUp(size_t bytes, size_t unit) { return (bytes + unit - 1) / unit * unit; }
 
+uint64_t FreeBytes(const std::string& path) {
+  struct statvfs disk;
+  return statvfs(path.c_str(), &disk) == 0 ? uint64_t{disk.f_bavail} * disk.f_frsize : 0;
+}
+
 // A WAL whose writes replace zeros. Only zeros lie behind its records.
 class Wal final : public FSWritableFileOwnerWrapper {
  public:
-  explicit Wal(std::unique_ptr<FSWritableFile> file)
+  Wal(std::unique_ptr<FSWritableFile> file, std::string path)
       : FSWritableFileOwnerWrapper(std::move(file)),
+        path_(std::move(path)),
         page_(std::max(kPageBytes, target()->GetRequiredBufferAlignment())),
         buffer_(static_cast<char*>(std::aligned_alloc(page_, kWalBufferBytes)), std::free) {}
 
@@ -58,6 +72,18 @@ class Wal final : public FSWritableFileOwnerWrapper {
   bool use_direct_io() const override { return false; }
 
   uint64_t GetFileSize(const IOOptions&, IODebugContext*) override { return start_ + used_; }
+
+  // A busy WAL gets few, large extents. With many, each sync would write a block of their tree too.
+  void PrepareWrite(size_t offset, size_t bytes, const IOOptions& options, IODebugContext* debug) override {
+    size_t block, blocks, end = offset + bytes;
+    target()->GetPreallocationStatus(&block, &blocks);
+    if (block == 0 || end <= block * blocks) return;
+    const auto now = std::chrono::steady_clock::now();
+    const bool is_busy = now - std::exchange(preallocated_at_, now) < kBusyTime && blocks > 0;
+    const size_t step = kBusyBlocks * block;
+    if (is_busy && FreeBytes(path_) >= kMinFreeSteps * step) end = RoundUp(end, step);
+    target()->PrepareWrite(offset, end - offset, options, debug);
+  }
 
   IOStatus Append(const Slice& data, const IOOptions& options, IODebugContext* debug) override {
     if (!buffer_) return IOStatus::IOError("no memory for the buffer of a WAL");
@@ -111,6 +137,7 @@ class Wal final : public FSWritableFileOwnerWrapper {
   }
 
  private:
+  const std::string path_;
   const size_t page_;
   // Holds `used_` bytes of the file from `start_` on, of which the file has `written_`.
   const std::unique_ptr<char, void (*)(void*)> buffer_;
@@ -119,13 +146,17 @@ class Wal final : public FSWritableFileOwnerWrapper {
   size_t written_ = 0;
   // With the padding.
   uint64_t file_bytes_ = 0;
+  std::chrono::steady_clock::time_point preallocated_at_;
 };
 
 // An SST file whose writes to the disk leave gaps for the WAL's.
 class PacedFile final : public FSWritableFileOwnerWrapper {
  public:
-  PacedFile(std::unique_ptr<FSWritableFile> file, std::string path)
-      : FSWritableFileOwnerWrapper(std::move(file)), path_(std::move(path)) {}
+  PacedFile(std::unique_ptr<FSWritableFile> file, const std::string& path)
+      : FSWritableFileOwnerWrapper(std::move(file)), descriptor_(open(path.c_str(), O_RDONLY | O_CLOEXEC)) {}
+  ~PacedFile() override {
+    if (descriptor_ >= 0) close(descriptor_);
+  }
 
   using FSWritableFileOwnerWrapper::PositionedAppend;
 
@@ -140,20 +171,18 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
   IOStatus RangeSync(uint64_t offset, uint64_t bytes, const IOOptions& options,
                      IODebugContext* debug) override {
     return Pace(bytes, options, [&] {
-      AwaitWriteback();
-      return target()->RangeSync(offset, bytes, options, debug);
+      return WriteBack(offset + bytes) ? IOStatus::OK() : target()->RangeSync(offset, bytes, options, debug);
     });
   }
 
  private:
-  // RocksDB's `strict_bytes_per_sync` does the same, but with a full sync where the call is missing. The
-  // file's own sync reports any error.
-  void AwaitWriteback() const {
+  // Waits for the last writeback, and begins that of all up to `end`. RocksDB's `strict_bytes_per_sync` does the
+  // same, but with a full sync where the call is missing. The file's own sync reports any error.
+  bool WriteBack([[maybe_unused]] uint64_t end) const {
 #ifdef __linux__
-    const int file = open(path_.c_str(), O_RDONLY | O_CLOEXEC);
-    if (file < 0) return;
-    sync_file_range(file, 0, 0, SYNC_FILE_RANGE_WAIT_BEFORE);
-    close(file);
+    return sync_file_range(descriptor_, 0, end, SYNC_FILE_RANGE_WAIT_BEFORE | SYNC_FILE_RANGE_WRITE) == 0;
+#else
+    return false;
 #endif
   }
 
@@ -165,14 +194,15 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
     const uint64_t logged = wal_bytes.load(std::memory_order_relaxed);
     const uint64_t advance = logged - std::exchange(logged_, logged);
     // RocksDB raises the priority when writes already wait for flushes or compactions.
-    if (advance > 0 && advance * kMinLead < bytes &&
-        options.rate_limiter_priority != Env::IO_USER) {
+    if (options.rate_limiter_priority == Env::IO_USER || esker::PaceFlush(bytes)) return status;
+    if (advance > 0 && advance * kMinLead < bytes) {
       std::this_thread::sleep_for(std::min<std::chrono::nanoseconds>(took, kMaxPause));
     }
     return status;
   }
 
-  const std::string path_;
+  // RocksDB does not give out its own.
+  const int descriptor_;
   uint64_t logged_ = wal_bytes.load(std::memory_order_relaxed);
 };
 
@@ -183,15 +213,18 @@ class PacedInput final : public FSRandomAccessFileOwnerWrapper {
 
   IOStatus Read(uint64_t offset, size_t bytes, const IOOptions& options, Slice* result,
                 char* scratch, IODebugContext* debug) const override {
-    esker::PaceCompaction(bytes, wal_bytes);
+    esker::PaceCompaction(bytes);
     return target()->Read(offset, bytes, options, result, scratch, debug);
   }
 };
 
+// Takes over the descriptor of a deleted file. See deleter.rs.
+using CloseDeleted = void (*)(int);
+
 class Files final : public FileSystemWrapper {
  public:
-  explicit Files(bool direct_wal)
-      : FileSystemWrapper(FileSystem::Default()), direct_wal_(direct_wal) {}
+  Files(bool direct_wal, CloseDeleted close_deleted)
+      : FileSystemWrapper(FileSystem::Default()), direct_wal_(direct_wal), close_deleted_(close_deleted) {}
 
   const char* Name() const override { return "esker.Files"; }
 
@@ -211,7 +244,7 @@ class Files final : public FileSystemWrapper {
       status = target()->NewWritableFile(path, options, file, debug);
     }
     if (status.ok() && is_wal) {
-      *file = std::make_unique<Wal>(std::move(*file));
+      *file = std::make_unique<Wal>(std::move(*file), path);
     } else if (status.ok() && path.ends_with(".sst")) {
       *file = std::make_unique<PacedFile>(std::move(*file), path);
     }
@@ -230,21 +263,31 @@ class Files final : public FileSystemWrapper {
     return status;
   }
 
+  IOStatus DeleteFile(const std::string& path, const IOOptions& options, IODebugContext* debug) override {
+    const bool is_paced = (path.ends_with(".log") || path.ends_with(".sst")) && FreeBytes(path) >= kMinFreeBytes;
+    // A link's target may be anybody's file.
+    const int descriptor = is_paced ? open(path.c_str(), O_WRONLY | O_NOFOLLOW | O_CLOEXEC) : -1;
+    const IOStatus status = target()->DeleteFile(path, options, debug);
+    if (descriptor >= 0) close_deleted_(descriptor);
+    return status;
+  }
+
  private:
   const bool direct_wal_;
+  const CloseDeleted close_deleted_;
 };
 
-Env* NewEnv(bool direct_wal) {
-  Env* const env = NewCompositeEnv(std::make_shared<Files>(direct_wal)).release();
+Env* NewEnv(bool direct_wal, CloseDeleted close_deleted) {
+  Env* const env = NewCompositeEnv(std::make_shared<Files>(direct_wal, close_deleted)).release();
   env->IncBackgroundThreadsIfNeeded(kFlushThreads, Env::HIGH);
   return env;
 }
 
 }  // namespace
 
-extern "C" void esker_use_file_system(rocksdb_options_t* database, bool direct_wal) {
+extern "C" void esker_use_file_system(rocksdb_options_t* database, bool direct_wal, CloseDeleted close_deleted) {
   // They are never destroyed, like RocksDB's default environment, whose threads they use.
-  static Env* const buffered = NewEnv(false);
-  static Env* const direct = NewEnv(true);
+  static Env* const buffered = NewEnv(false, close_deleted);
+  static Env* const direct = NewEnv(true, close_deleted);
   database->rep.env = direct_wal ? direct : buffered;
 }

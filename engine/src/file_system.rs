@@ -5,22 +5,39 @@
 //! extends a WAL is padded with zeros, and the next writes only replace those. The records keep
 //! RocksDB's plain format, whose readers take zeros for the end. A closed WAL has no padding.
 //!
+//! A busy WAL takes a memtable's worth of the disk at once, so that its extents fit into its inode.
+//!
 //! A WAL is read only after a restart, so it is written past the page cache. Wherever a file system
 //! refuses direct I/O, the file is opened without it.
 //!
 //! A sync also waits for whatever else the disk was given. So an SST file has one small write in flight,
-//! and pauses between its writes while it outruns the WALs. A compaction's reads wait for the
-//! [pacer](crate::pacer).
+//! and pauses between its writes while it outruns the WALs. Most flushes and compactions also wait for the
+//! [pacer](crate::pacer), and the [deleter] frees the space of large files.
+
+use std::ffi::c_int;
+use std::fs::File;
+use std::os::fd::FromRawFd;
 
 use librocksdb_sys::rocksdb_options_t;
 use rocksdb::{AsRawPtr, Options};
 
+use crate::deleter;
+
 unsafe extern "C" {
-    fn esker_use_file_system(database: *mut rocksdb_options_t, direct_wal: bool);
+    fn esker_use_file_system(
+        database: *mut rocksdb_options_t,
+        direct_wal: bool,
+        close_deleted: unsafe extern "C" fn(c_int),
+    );
+}
+
+unsafe extern "C" fn close_deleted(descriptor: c_int) {
+    // Safety: the file system has opened it, and gives it up.
+    deleter::close(unsafe { File::from_raw_fd(descriptor) });
 }
 
 /// Has a database keep its files in this file system.
 pub(crate) fn install(database: &mut Options, direct_wal: bool) {
     // Safety: the options are alive, and the file system lives as long as the process.
-    unsafe { esker_use_file_system(database.as_raw_ptr(), direct_wal) };
+    unsafe { esker_use_file_system(database.as_raw_ptr(), direct_wal, close_deleted) };
 }

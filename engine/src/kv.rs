@@ -32,7 +32,7 @@ use crate::location::Location;
 use crate::memtable::Memtables;
 use crate::operations::{BatchChange, KEYS_END, Operations};
 use crate::options::EngineOptions;
-use crate::pacer::Suspension;
+use crate::pacer::Pacer;
 use crate::partitioner::Regions;
 use crate::sequential::Detector;
 use crate::snapshot::KvSnapshot;
@@ -64,6 +64,7 @@ pub(crate) struct KvShared {
     pub options: EngineOptions,
     pub regions: Arc<Regions>,
     memtables: Memtables,
+    pacer: Arc<Pacer>,
     pub sequential: Detector,
     /// Taken to write while files are taken in, which holds up every other write.
     pub ingests: RwLock<()>,
@@ -88,8 +89,8 @@ impl KvEngine {
         let at = Location::new(EngineName::Kv, dir, options.write_buffer_bytes);
         let regions = Arc::new(Regions::default());
         let path = options.environment.database_path(dir);
-        let memtables = options.kv_memtables();
-        let (db, families) = Families::open(&path, options, &regions, &memtables)
+        let (memtables, pacer) = (options.kv_memtables(), options.kv_pacer());
+        let (db, families) = Families::open(&path, options, &regions, &memtables, &pacer)
             .map_err(|error| at.open_error(error))?;
         Ok(KvEngine {
             shared: Arc::new(KvShared {
@@ -99,6 +100,7 @@ impl KvEngine {
                 options: options.clone(),
                 regions,
                 memtables,
+                pacer,
                 sequential: Detector::default(),
                 ingests: RwLock::new(()),
             }),
@@ -149,6 +151,7 @@ impl KvEngine {
         let shared = &self.shared;
         let operations = batch.0.to_write_batch(|cf| shared.family(cf));
         shared.db.write_opt(operations, &options)?;
+        shared.pacer.count_write(batch.bytes());
         shared.sequential.observe(&batch.0);
         WRITE_SECONDS.record(started.elapsed());
         WRITE_BYTES.increment(batch.bytes() as u64);
@@ -263,6 +266,7 @@ impl KvEngine {
         let shared = &self.shared;
         let mut options = FlushOptions::default();
         options.set_wait(true);
+        let _unpaced = shared.pacer.suspend_flushes();
         shared.at.retry_on_disk_full(|| {
             let flushed = shared.families.with_all(|all| shared.db.flush_cfs_opt(all, &options));
             flushed.map_err(shared.at.error("a flush"))
@@ -277,7 +281,7 @@ impl KvEngine {
         self.persist()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let _unpaced = Suspension::begin();
+        let _unpaced = shared.pacer.suspend_all();
         shared.db.compact_range_cf_opt(family, Some(start), end, &options);
         Ok(())
     }

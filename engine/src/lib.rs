@@ -38,6 +38,7 @@
 
 mod atomic_file;
 mod corruption;
+mod deleter;
 mod directory;
 mod disk_full;
 mod durability;

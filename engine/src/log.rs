@@ -45,8 +45,8 @@ use crate::family::Cf;
 use crate::location::Location;
 use crate::memtable::Memtables;
 use crate::operations::Operations;
-use crate::options::{EngineOptions, LOG_PREFIX_BYTES};
-use crate::pacer::Suspension;
+use crate::options::{EngineOptions, LOG_PREFIX_BYTES, LOG_RANGE_DELETIONS_PER_MEMTABLE};
+use crate::pacer::Pacer;
 use crate::ranges::approximate_size;
 use crate::stamp::Stamp;
 use crate::statistics::EngineStatistics;
@@ -127,8 +127,9 @@ struct LogShared {
     watermark: RwLock<Option<Watermark>>,
     /// Whether closing the log stands for a crash: see [`EngineOptions::lose_memtables_on_close`].
     crashes_on_close: bool,
-    /// Bytes that were written since the log was opened.
-    written: AtomicU64,
+    pacer: Arc<Pacer>,
+    /// The part of a memtable that a range deletion uses up.
+    range_deletion_bytes: usize,
     /// See [`EngineOptions::compacts`].
     compacts: bool,
 }
@@ -151,7 +152,7 @@ pub(crate) fn flushed_state(
     options: &EngineOptions,
 ) -> Result<(u64, Option<Stamp>), EngineError> {
     let at = Location::new(EngineName::Log, dir, 0);
-    let mut database = options.log_database();
+    let mut database = options.log_database(&options.log_pacer());
     database.set_wal_dir(without_wal);
     let family =
         ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family(&options.log_memtables()));
@@ -201,12 +202,17 @@ impl LogShared {
         Ok(())
     }
 
+    fn count_range_deletions(&self, batch: &LogBatch) {
+        self.pacer.count_fill(batch.0.range_deletions() * self.range_deletion_bytes);
+    }
+
     /// Only for deletions: [`crate::wal`] takes a put for a synced write.
     fn write_unsynced(&self, batch: &LogBatch) -> Result<(), EngineError> {
         assert!(batch.0.only_deletes(), "an unsynced write to the log may only delete");
         if batch.is_empty() {
             return Ok(());
         }
+        self.count_range_deletions(batch);
         self.at.retry_on_disk_full(|| {
             let batch = batch.0.to_write_batch(|_| Some(self.family()));
             let _no_synced_write = self.sync_order.write();
@@ -219,15 +225,15 @@ impl LogEngine {
     /// Opens the log in `dir`, or makes an empty one there.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<LogEngine, EngineError> {
         let at = Location::new(EngineName::Log, dir, options.log_write_buffer_bytes);
-        let memtables = options.log_memtables();
+        let (memtables, pacer) = (options.log_memtables(), options.log_pacer());
         let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family(&memtables));
         let db = DB::open_cf_descriptors(
-            &options.log_database(),
+            &options.log_database(&pacer),
             options.environment.database_path(dir),
             [family],
         )
         .map_err(|error| at.open_error(error))?;
-        Ok(LogEngine::of(db, at, memtables, options))
+        Ok(LogEngine::of(db, at, memtables, pacer, options))
     }
 
     /// Opens the log in `dir` without changing a file. Writes to it fail.
@@ -236,14 +242,21 @@ impl LogEngine {
         options: &EngineOptions,
     ) -> Result<LogEngine, EngineError> {
         let at = Location::new(EngineName::Log, dir, 0);
-        let memtables = options.log_memtables();
+        let (memtables, pacer) = (options.log_memtables(), options.log_pacer());
         let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family(&memtables));
-        let db = DB::open_cf_descriptors_read_only(&options.log_database(), dir, [family], false)
-            .map_err(|error| at.open_error(error))?;
-        Ok(LogEngine::of(db, at, memtables, options))
+        let db =
+            DB::open_cf_descriptors_read_only(&options.log_database(&pacer), dir, [family], false)
+                .map_err(|error| at.open_error(error))?;
+        Ok(LogEngine::of(db, at, memtables, pacer, options))
     }
 
-    fn of(db: DB, at: Location, memtables: Memtables, options: &EngineOptions) -> LogEngine {
+    fn of(
+        db: DB,
+        at: Location,
+        memtables: Memtables,
+        pacer: Arc<Pacer>,
+        options: &EngineOptions,
+    ) -> LogEngine {
         // Everything in a log that was just opened comes from the disk.
         let synced = AtomicU64::new(db.latest_sequence_number());
         let shared = LogShared {
@@ -254,7 +267,9 @@ impl LogEngine {
             sync_order: RwLock::default(),
             watermark: RwLock::default(),
             crashes_on_close: options.lose_memtables_on_close,
-            written: AtomicU64::new(0),
+            pacer,
+            range_deletion_bytes: options.log_write_buffer_bytes
+                / LOG_RANGE_DELETIONS_PER_MEMTABLE as usize,
             compacts: options.compacts,
         };
         LogEngine { shared: Arc::new(shared) }
@@ -284,7 +299,8 @@ impl LogEngine {
         };
         let started = Instant::now();
         self.shared.write_synced(operations)?;
-        self.shared.written.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.shared.pacer.count_write(bytes);
+        batches.into_iter().for_each(|batch| self.shared.count_range_deletions(batch));
         WRITE_SECONDS.record(started.elapsed());
         WRITE_BYTES.increment(bytes as u64);
         Ok(())
@@ -395,7 +411,7 @@ impl LogEngine {
 
     /// About the bytes that were written since the log was opened.
     pub fn written_bytes(&self) -> u64 {
-        self.shared.written.load(Ordering::Relaxed)
+        self.shared.pacer.written_bytes()
     }
 
     /// How many handles keep the log open, this one included.
@@ -484,7 +500,7 @@ impl LogEngine {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         let (family, all) = (self.shared.family(), None::<&[u8]>);
-        let _unpaced = Suspension::begin();
+        let _unpaced = self.shared.pacer.suspend_all();
         self.shared.db.compact_range_cf_opt(family, all, all, &options);
     }
 

@@ -132,6 +132,10 @@ impl Operations {
         self.list.iter().all(|operation| !matches!(operation.kind, Kind::Put))
     }
 
+    pub fn range_deletions(&self) -> usize {
+        self.list.iter().filter(|operation| matches!(operation.kind, Kind::DeleteRange)).count()
+    }
+
     /// The optional family of each put that goes to one.
     pub fn optional_families(&self) -> impl Iterator<Item = Cf> {
         let puts = self.list.iter().filter(|operation| matches!(operation.kind, Kind::Put));

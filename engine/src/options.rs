@@ -54,7 +54,7 @@ const COMPACTION_DELETION_RATIO: f64 = 0.3;
 /// because it also drops what a reader's snapshot has kept.
 const LAST_LEVEL_REWRITE_DELAY_SECONDS: u32 = 24 * 3_600;
 /// Reads get slower with every range deletion in a memtable. A memtable with this many is full.
-const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 512;
+pub(crate) const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 512;
 /// Flushes and compactions read and write this much at a time, so that they do not hold up the log's fsync.
 const BACKGROUND_IO_BYTES: usize = 128 * KIB;
 /// A block of the `kv` instance stays uncompressed unless a KiB shrinks to this: every read that misses the
@@ -63,7 +63,10 @@ const MAX_COMPRESSED_BYTES_PER_KIB: usize = 768;
 /// RocksDB takes disk space for the log this much at a time, before it is written. By default
 /// RocksDB takes 1.1 memtables at once, of which an idle store never uses anything.
 const LOG_PREALLOCATION_BYTES: u64 = 4 * MIB as u64;
-/// The same for the list of an instance's files.
+/// A busy WAL takes so many times as much at once (`kBusyBlocks` in `file_system.cc`), which is to be no more
+/// than a memtable.
+const BUSY_WAL_PREALLOCATION_STEPS: u64 = 32;
+/// RocksDB takes this much at a time for the list of an instance's files.
 const MANIFEST_PREALLOCATION_BYTES: usize = 64 * KIB;
 const INFO_LOG_BYTES: usize = 8 * MIB;
 const INFO_LOG_FILES: usize = 4;
@@ -103,6 +106,7 @@ pub struct EngineOptions {
     /// The size of each memtable of the `log` instance.
     pub log_write_buffer_bytes: usize,
     /// What the `log` instance takes of the disk at a time, before it is written; 0 is 1.1 memtables.
+    /// Otherwise it is at most a 32nd of a memtable, and a busy log takes 32 times as much.
     pub log_preallocation_bytes: u64,
     /// Whether the files of the `log` instance bypass the page cache, where the file system allows
     /// it. A simulation's writes would then wait for the real disk.
@@ -158,7 +162,7 @@ impl EngineOptions {
     }
 
     /// The options of a whole instance.
-    fn database(&self, memtable_bytes: usize) -> Options {
+    fn database(&self, pacer: &Arc<Pacer>) -> Options {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
@@ -177,7 +181,7 @@ impl EngineOptions {
         match &self.environment {
             Environment::Disk => {
                 file_system::install(&mut options, self.direct_io);
-                Pacer::new(memtable_bytes).install(&mut options);
+                pacer.install(&mut options);
             }
             Environment::Memory(memory) => {
                 options.set_env(memory.env());
@@ -217,8 +221,12 @@ impl EngineOptions {
         Memtables::new(self.write_buffer_bytes, Some(limit))
     }
 
-    pub(crate) fn kv_database(&self, memtables: &Memtables) -> Options {
-        let mut options = self.database(self.write_buffer_bytes);
+    pub(crate) fn kv_pacer(&self) -> Arc<Pacer> {
+        Pacer::new(self.write_buffer_bytes, 1)
+    }
+
+    pub(crate) fn kv_database(&self, memtables: &Memtables, pacer: &Arc<Pacer>) -> Options {
+        let mut options = self.database(pacer);
         memtables.limit(&mut options);
         // Without a WAL, only this option makes a crash leave one prefix of the writes across all
         // families.
@@ -284,8 +292,12 @@ impl EngineOptions {
         Memtables::new(self.log_write_buffer_bytes, None)
     }
 
-    pub(crate) fn log_database(&self) -> Options {
-        let mut options = self.database(self.log_write_buffer_bytes);
+    pub(crate) fn log_pacer(&self) -> Arc<Pacer> {
+        Pacer::new(self.log_write_buffer_bytes, LOG_MEMTABLES_PER_FLUSH)
+    }
+
+    pub(crate) fn log_database(&self, pacer: &Arc<Pacer>) -> Options {
+        let mut options = self.database(pacer);
         // The log's files are read only for a follower that lags, and when they are compacted.
         options.set_use_direct_io_for_flush_and_compaction(self.direct_io);
         options.set_use_direct_reads(self.direct_io);
@@ -294,7 +306,8 @@ impl EngineOptions {
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         // With a single column family this bounds the preallocation and nothing else: a memtable is
         // still flushed when it is full.
-        options.set_max_total_wal_size(self.log_preallocation_bytes);
+        let step = (self.log_write_buffer_bytes as u64).div_ceil(BUSY_WAL_PREALLOCATION_STEPS);
+        options.set_max_total_wal_size(self.log_preallocation_bytes.min(step));
         options
     }
 

@@ -1,4 +1,4 @@
-// Tells pacer.rs an engine's compaction debt and what its compactions read.
+// Tells pacer.rs an engine's compaction debt, what its compactions read, and what its flushes write.
 
 #include "pacer.h"
 
@@ -17,7 +17,9 @@ using namespace ROCKSDB_NAMESPACE;
 struct esker_pacer_calls {
   const void* pacer;
   void (*set_debt)(const void* pacer, uint64_t debt, bool is_stalled);
-  uint64_t (*pause_micros)(const void* pacer, uint64_t bytes, uint64_t wal_bytes);
+  uint64_t (*compaction_pause)(const void* pacer, uint64_t bytes);
+  void (*begin_flush)(const void* pacer);
+  uint64_t (*flush_pause)(const void* pacer, uint64_t bytes);
   void (*forget)(const void* pacer);
 };
 
@@ -25,9 +27,14 @@ namespace {
 
 class Listener;
 
-// Set while this thread runs a paced compaction. RocksDB does not report the end of one that a close
-// interrupts, so this may outlive the listener.
-thread_local std::weak_ptr<const Listener> current;
+// Set while this thread runs a paced compaction or flush. RocksDB does not report the end of one that fails
+// or that a close interrupts, so these may outlive the listener.
+thread_local std::weak_ptr<const Listener> compacting, flushing;
+
+bool Sleep(uint64_t micros) {
+  std::this_thread::sleep_for(std::chrono::microseconds(micros));
+  return micros > 0;
+}
 
 class Listener final : public EventListener, public std::enable_shared_from_this<Listener> {
  public:
@@ -38,28 +45,39 @@ class Listener final : public EventListener, public std::enable_shared_from_this
 
   const char* Name() const override { return "esker.Pacer"; }
 
-  void OnFlushCompleted(DB* db, const FlushJobInfo&) override { ReportDebt(db); }
   void OnCompactionBegin(DB* db, const CompactionJobInfo&) override { ReportDebt(db); }
   void OnCompactionCompleted(DB* db, const CompactionJobInfo&) override { ReportDebt(db); }
   void OnExternalFileIngested(DB* db, const ExternalFileIngestionInfo&) override { ReportDebt(db); }
 
+  // Something waits for a flush that has any other reason.
+  void OnFlushBegin(DB*, const FlushJobInfo& job) override {
+    flushing.reset();
+    if (job.flush_reason != FlushReason::kWriteBufferFull) return;
+    flushing = weak_from_this();
+    calls_.begin_flush(calls_.pacer);
+  }
+
+  void OnFlushCompleted(DB* db, const FlushJobInfo&) override {
+    flushing.reset();
+    ReportDebt(db);
+  }
+
   // Compactions for any other reason are not in the debt.
   void OnSubcompactionBegin(const SubcompactionJobInfo& job) override {
-    current.reset();
+    compacting.reset();
     if (job.compaction_reason == CompactionReason::kLevelL0FilesNum ||
         job.compaction_reason == CompactionReason::kLevelMaxLevelSize) {
-      current = weak_from_this();
+      compacting = weak_from_this();
     }
   }
 
-  void OnSubcompactionCompleted(const SubcompactionJobInfo&) override { current.reset(); }
+  void OnSubcompactionCompleted(const SubcompactionJobInfo&) override { compacting.reset(); }
 
-  void Wait(uint64_t bytes, const std::atomic<uint64_t>& wal_bytes) const {
-    while (const uint64_t micros = calls_.pause_micros(calls_.pacer, std::exchange(bytes, 0),
-                                                       wal_bytes.load(std::memory_order_relaxed))) {
-      std::this_thread::sleep_for(std::chrono::microseconds(micros));
-    }
+  void PaceCompaction(uint64_t bytes) const {
+    while (Sleep(calls_.compaction_pause(calls_.pacer, std::exchange(bytes, 0)))) continue;
   }
+
+  bool PaceFlush(uint64_t bytes) const { return Sleep(calls_.flush_pause(calls_.pacer, bytes)); }
 
  private:
   void ReportDebt(DB* db) const {
@@ -76,10 +94,15 @@ class Listener final : public EventListener, public std::enable_shared_from_this
 
 }  // namespace
 
-void esker::PaceCompaction(uint64_t bytes, const std::atomic<uint64_t>& wal_bytes) {
-  if (const auto listener = current.lock()) listener->Wait(bytes, wal_bytes);
+void esker::PaceCompaction(uint64_t bytes) {
+  if (const auto listener = compacting.lock()) listener->PaceCompaction(bytes);
 }
 
-extern "C" void esker_pace_compactions(rocksdb_options_t* database, const esker_pacer_calls* calls) {
+bool esker::PaceFlush(uint64_t bytes) {
+  const auto listener = flushing.lock();
+  return listener && listener->PaceFlush(bytes);
+}
+
+extern "C" void esker_install_pacer(rocksdb_options_t* database, const esker_pacer_calls* calls) {
   database->rep.listeners.push_back(std::make_shared<Listener>(*calls));
 }

@@ -17,7 +17,8 @@ const FIXED_DESCRIPTORS: u64 = 96;
 /// What each of the store's workers needs in order to sleep: a poller and its waker.
 pub(crate) const WORKER_DESCRIPTORS: u64 = 2;
 
-/// RocksDB instances of a node: `kv` and `log`, of its store and of its placement member.
+/// RocksDB instances of a node: `kv` and `log`, of its store and of its placement member. The member's
+/// have few files, and leave descriptors for deleted files that are still being freed.
 const ENGINES: u64 = 4;
 
 /// Data files that one engine holds open, at least and at most.

@@ -33,6 +33,20 @@ fn a_log_takes_little_more_than_it_holds() {
     assert!(taken <= 6 * MIB, "{taken} bytes for one entry");
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_busy_wal_takes_its_space_at_once_but_no_more_than_a_memtable() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let options = EngineOptions { log_write_buffer_bytes: 4 << 20, ..EngineOptions::default() };
+    let log = LogEngine::open(directory.path(), &options).expect("a log");
+    let (mut index, entry) = (0, [7; 64 << 10]);
+    fill(&log, &mut index, 64 << 10, &entry);
+    assert!(allocated(directory.path()) < MIB);
+    fill(&log, &mut index, 128 << 10, &entry);
+    let taken = allocated(directory.path());
+    assert!((4 * MIB..5 * MIB).contains(&taken), "{taken} bytes");
+}
+
 #[test]
 fn entries_that_were_dropped_give_their_space_back() {
     const ENTRIES: u64 = 256;
