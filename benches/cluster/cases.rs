@@ -118,7 +118,7 @@ impl Case {
         }
         add(Load::updates(16), &[Esker, Etcd]);
         add(Load::READS, &every);
-        add(Load::YCSB_A, &[Esker, Baseline, Etcd, Embedded]);
+        add(Load::YCSB_A, &[Esker, Baseline, Ceiling, Etcd, Embedded]);
         add(Load { work: Work::YcsbF, ..Load::YCSB_A }, &[Esker, Etcd]);
         add(Load::SMALL_UPDATES, &[Esker, Embedded]);
         for value_bytes in [64 << 10, 1 << 20] {

@@ -14,8 +14,9 @@ pub struct Options {
     /// Rounds; the tables have the medians
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(0..=99))]
     pub rounds: u32,
-    /// Updates of 1,000 bytes that a load of 64 or more clients makes; 64,000 fill a memtable
-    #[arg(long, default_value_t = 128_000, value_parser = value_parser!(u64).range(1_000..))]
+    /// Updates of 1,000 bytes that a load of 64 or more clients makes; 256,000 bring four flushes of
+    /// the data, a compaction, and a flush of the log
+    #[arg(long, default_value_t = 256_000, value_parser = value_parser!(u64).range(1_000..))]
     pub updates: u64,
     /// Seconds that every other load runs for, and every load of etcd
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..=600))]
