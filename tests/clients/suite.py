@@ -177,6 +177,8 @@ def main() -> int:
         esker = shutil.copy(arguments.esker, f"{directory}/esker")
         if arguments.compare_ycsb:
             benchmark = ycsb.Benchmark(*install.go_ycsb(options.cache), arguments.compare_ycsb)
+            with new_cluster(esker) as cluster:
+                benchmark.compare_headline(cluster)
             benchmark.compare(lambda: new_cluster(esker))
             return 0
         results = [

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import json
+import os
 import pathlib
 import re
 import statistics
@@ -17,6 +18,10 @@ WORKLOADS = "abcfde"
 PHASE_TIMEOUT_SECONDS = 1800
 COMPARISON_THREADS = 16
 COMPARISON_ROUNDS = 3
+# As in the README's table.
+HEADLINE_THREADS = 64
+HEADLINE_RECORDS = 100_000
+HEADLINE_ROUNDS = 5
 
 SUMMARY_ROW = re.compile(r"^(\w+) +- Takes\(s\): [\d.]+, Count: (\d+)", re.MULTILINE)
 DURATION = re.compile(r"Run finished, takes (?:(\d+)m(?!s))?([\d.]+)(m?s)")
@@ -33,12 +38,22 @@ class Phase:
         return sum(count for kind, count in self.counts.items() if kind.endswith("_ERROR"))
 
 
+def processor_seconds(cluster: Cluster) -> tuple[float, float]:
+    """What the clients that have ended, and the running servers, have used."""
+    stats = [pathlib.Path(f"/proc/{it.pid}/stat").read_text() for it in cluster.processes.values()]
+    ticks = sum(int(field) for stat in stats for field in stat.rpartition(")")[2].split()[11:13])
+    times = os.times()
+    return times.children_user + times.children_system, ticks / os.sysconf("SC_CLK_TCK")
+
+
 @dataclasses.dataclass
 class Benchmark:
     binary: pathlib.Path
     workloads: pathlib.Path
     # Also the number of operations of each workload.
     records: int
+    # They have 1,000 bytes together.
+    fields: int = 10
 
     def go_ycsb(self, cluster: Cluster, mode: str, workload: str, threads: int) -> Phase:
         """Runs a workload, or loads the records if it is `load`."""
@@ -51,6 +66,8 @@ class Benchmark:
             "recordcount": self.records,
             "operationcount": self.records,
             "threadcount": threads,
+            "fieldcount": self.fields,
+            "fieldlength": 1000 // self.fields,
             # As in YCSB and `esker ycsb`. go-ycsb's files have uniform keys, and scans of 1 record.
             "requestdistribution": "latest" if workload == "d" else "zipfian",
             "maxscanlength": 100,
@@ -65,6 +82,8 @@ class Benchmark:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             errors="replace",
+            # Its heap is small, so by default it collects garbage many times a second.
+            env={**os.environ, "GOGC": "1000"},
             timeout=PHASE_TIMEOUT_SECONDS,
             check=False,
         )
@@ -92,13 +111,14 @@ class Benchmark:
             pairs = cluster.ask(command, "scan", *keys, "--limit", str(self.records))
             assert len(pairs) == self.records, f"{mode}: {len(pairs)} records were found"
 
-    def esker_ycsb(self, cluster: Cluster, mode: str, workload: str) -> float:
+    def esker_ycsb(self, cluster: Cluster, mode: str, workload: str, threads: int) -> float:
         """Operations per second. `esker ycsb` fails if any operation does."""
         phase = ["load", "--workload", "a"]
         if workload != "load":
             phase = ["run", "--workload", workload, "--operations", str(self.records)]
         command = [cluster.esker, "ycsb", *phase, "--mode", mode, "--records", str(self.records)]
-        command += ["--threads", str(COMPARISON_THREADS), "--placement", cluster.placement]
+        command += ["--threads", str(threads), "--placement", cluster.placement]
+        command += ["--fields", str(self.fields), "--value-size", str(1000 // self.fields)]
         output = subprocess.check_output([*command, "--json"], timeout=PHASE_TIMEOUT_SECONDS)
         return float(json.loads(output)["phases"][0]["throughput"])
 
@@ -125,8 +145,42 @@ class Benchmark:
                         assert not others, others[:10]
                         conflicts += len(failures)
                         theirs.append((self.records - len(failures)) / phase.seconds)
-                        ours.append(self.esker_ycsb(other, mode, workload))
+                        ours.append(self.esker_ycsb(other, mode, workload, COMPARISON_THREADS))
                     go, esker = statistics.median(theirs), statistics.median(ours)
                     cells = f"{go:,.0f} | {esker:,.0f} | {go / esker:.2f}"
                     share = conflicts / (rounds * self.records)
                     print(f"| {mode} | {workload} | {cells} | {share:.1%} |")
+
+    def compare_headline(self, cluster: Cluster) -> None:
+        """Prints medians of the README's puts and reads. The programs take turns.
+
+        go-ycsb reads before each update, so the puts of both programs are repeated loads.
+        """
+        benchmark = dataclasses.replace(self, records=HEADLINE_RECORDS, fields=1)
+
+        def theirs(workload: str) -> float:
+            phase = benchmark.go_ycsb(cluster, "raw", workload, HEADLINE_THREADS)
+            assert phase.errors == 0, phase.output[-4000:]
+            return benchmark.records / phase.seconds
+
+        def ours(workload: str) -> float:
+            return benchmark.esker_ycsb(cluster, "raw", workload, HEADLINE_THREADS)
+
+        def measure(run: Callable[[str], float], workload: str) -> list[float]:
+            before = processor_seconds(cluster)
+            rate = run(workload)
+            used = zip(before, processor_seconds(cluster), strict=True)
+            return [rate, *((end - start) * 1e6 / benchmark.records for start, end in used)]
+
+        print("| load, 64 threads | client | ops/s | client µs | servers µs |")
+        print("|---|---|--:|--:|--:|")
+        programs = {"go-ycsb": theirs, "`esker ycsb`": ours}
+        for load, workload in [("puts", "load"), ("reads", "c")]:
+            rounds = [
+                {name: measure(run, workload) for name, run in programs.items()}
+                for _ in range(HEADLINE_ROUNDS)
+            ]
+            for name in programs:
+                figures = zip(*(samples[name] for samples in rounds), strict=True)
+                cells = " | ".join(f"{statistics.median(values):,.0f}" for values in figures)
+                print(f"| {load} | {name} | {cells} |")
