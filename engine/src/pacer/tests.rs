@@ -1,3 +1,5 @@
+//! Tests of the pacer with RocksDB, and of its suspension.
+
 use rocksdb::{DB, WaitForCompactOptions};
 use tempfile::TempDir;
 
