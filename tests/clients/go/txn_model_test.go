@@ -247,14 +247,36 @@ func (h *txnHistory) complete(t *testing.T) {
 	}))
 	h.reads = append(h.reads, last)
 
+	// Few runs have an undetermined commit, so a known one shows that the lookup works.
+	known := h.committed[len(h.committed)-1]
+	if found := h.client.commitTS(t, known.keys[0], known.startTS); found != known.commitTS {
+		t.Fatalf("transaction %d committed at %d, not %d", known.startTS, known.commitTS, found)
+	}
 	for _, record := range h.undetermined {
-		for _, write := range h.client.versions(t, record.keys[0]).GetWrites() {
-			if write.StartTs == record.startTS && write.Type != kvrpcpb.Op_Rollback {
-				record.commitTS = write.CommitTs
-				h.committed = append(h.committed, record)
-			}
+		if record.commitTS = h.client.commitTS(t, record.keys[0], record.startTS); record.commitTS != 0 {
+			h.committed = append(h.committed, record)
 		}
 	}
+}
+
+// commitTS returns when a transaction that has ended committed a key, or 0. It does not use versions:
+// in a keyspace, client-go encodes the key of that request as if it were a region boundary.
+func (c txnClient) commitTS(t *testing.T, key string, startTS uint64) (commitTS uint64) {
+	t.Helper()
+	check(t, retry(func() error {
+		status := &kvrpcpb.CheckTxnStatusRequest{PrimaryKey: []byte(key), LockTs: startTS, RollbackIfNotExist: true}
+		response, err := c.send(key, tikvrpc.NewRequest(tikvrpc.CmdCheckTxnStatus, status))
+		if err != nil {
+			return err
+		}
+		body := response.Resp.(*kvrpcpb.CheckTxnStatusResponse)
+		if body.RegionError != nil || body.Error != nil {
+			return fmt.Errorf("status of %d at %s: %v", startTS, key, body)
+		}
+		commitTS = body.CommitVersion
+		return nil
+	}))
+	return commitTS
 }
 
 // versions returns a key's lock and commit records.
