@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 const MIN_RATIO: f64 = 1.5;
 /// The ratio is higher by as much as pays the debt while this many memtables fill. So no compaction
 /// holds its thread for long enough that level 0 of another family could slow writes.
-const REPAYMENT_MEMTABLES: f64 = 16.0;
+const REPAYMENT_MEMTABLES: f64 = 32.0;
 /// A larger debt is not paced. It is a quarter of that at which RocksDB slows writes, which large
 /// memtables and a high write amplification would otherwise reach.
 const MAX_PACED_DEBT: u64 = 16 << 30;
