@@ -22,6 +22,9 @@
 
 using namespace ROCKSDB_NAMESPACE;
 
+// A busy WAL preallocates so many blocks in one step.
+extern "C" const uint64_t esker_busy_wal_blocks = 32;
+
 namespace {
 
 // A WAL is written in whole pages, which suits both direct I/O and the page cache.
@@ -32,10 +35,9 @@ constexpr size_t kWalBufferBytes = 1 << 20;
 constexpr size_t kPaddingBytes = 64 << 10;
 // A larger write is not padded: too few like it would fit.
 constexpr size_t kMaxPaddedWriteBytes = 8 << 10;
-// A WAL is busy if it fills what was preallocated within this time. It then takes `kBusyBlocks` in one step,
-// if the disk has space for `kMinFreeSteps` of those.
+// A WAL is busy if it fills what was preallocated within this time. It then takes large steps, if the disk has
+// space for `kMinFreeSteps` of those.
 constexpr std::chrono::seconds kBusyTime{10};
-constexpr size_t kBusyBlocks = 32;
 constexpr uint64_t kMinFreeSteps = 64;
 // A disk with less free space gets that of a deleted file back at once.
 constexpr uint64_t kMinFreeBytes = uint64_t{8} << 30;
@@ -80,7 +82,7 @@ class Wal final : public FSWritableFileOwnerWrapper {
     if (block == 0 || end <= block * blocks) return;
     const auto now = std::chrono::steady_clock::now();
     const bool is_busy = now - std::exchange(preallocated_at_, now) < kBusyTime && blocks > 0;
-    const size_t step = kBusyBlocks * block;
+    const size_t step = esker_busy_wal_blocks * block;
     if (is_busy && FreeBytes(path_) >= kMinFreeSteps * step) end = RoundUp(end, step);
     target()->PrepareWrite(offset, end - offset, options, debug);
   }
@@ -153,7 +155,8 @@ class Wal final : public FSWritableFileOwnerWrapper {
 class PacedFile final : public FSWritableFileOwnerWrapper {
  public:
   PacedFile(std::unique_ptr<FSWritableFile> file, const std::string& path)
-      : FSWritableFileOwnerWrapper(std::move(file)), descriptor_(open(path.c_str(), O_RDONLY | O_CLOEXEC)) {}
+      : FSWritableFileOwnerWrapper(std::move(file)),
+        descriptor_(use_direct_io() ? -1 : open(path.c_str(), O_RDONLY | O_CLOEXEC)) {}
   ~PacedFile() override {
     if (descriptor_ >= 0) close(descriptor_);
   }
@@ -201,7 +204,7 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
     return status;
   }
 
-  // RocksDB does not give out its own.
+  // For writeback, because RocksDB does not give out its own.
   const int descriptor_;
   uint64_t logged_ = wal_bytes.load(std::memory_order_relaxed);
 };

@@ -24,6 +24,10 @@ use rocksdb::{AsRawPtr, Options};
 use crate::deleter;
 
 unsafe extern "C" {
+    /// A busy WAL preallocates so many blocks at once.
+    #[link_name = "esker_busy_wal_blocks"]
+    pub(crate) safe static BUSY_WAL_BLOCKS: u64;
+
     fn esker_use_file_system(
         database: *mut rocksdb_options_t,
         direct_wal: bool,
@@ -40,4 +44,44 @@ unsafe extern "C" fn close_deleted(descriptor: c_int) {
 pub(crate) fn install(database: &mut Options, direct_wal: bool) {
     // Safety: the options are alive, and the file system lives as long as the process.
     unsafe { esker_use_file_system(database.as_raw_ptr(), direct_wal, close_deleted) };
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use rocksdb::DB;
+
+    use super::*;
+
+    /// `kMinFreeBytes` in `file_system.cc`.
+    const MIN_FREE_BYTES: u64 = 8 << 30;
+
+    #[test]
+    fn a_deleted_wal_is_shortened_unless_the_disk_is_short_of_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = Options::default();
+        options.create_if_missing(true);
+        install(&mut options, false);
+        let db = DB::open(&options, dir.path()).unwrap();
+        db.put("key", vec![7; 5 << 20]).unwrap();
+        let mut paths = dir.path().read_dir().unwrap().map(|entry| entry.unwrap().path());
+        let path = paths.find(|path| path.extension().is_some_and(|it| it == "log")).unwrap();
+        let wal = File::open(&path).unwrap();
+        let bytes = || wal.metadata().unwrap().len();
+        assert!(bytes() > 5 << 20);
+        db.flush().unwrap();
+        drop(db);
+        assert!(!path.exists());
+
+        let disk = rustix::fs::statvfs(dir.path()).unwrap();
+        if disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES {
+            return assert!(bytes() > 5 << 20);
+        }
+        let began = Instant::now();
+        while bytes() > 0 {
+            assert!(began.elapsed() < Duration::from_secs(30), "{} bytes are left", bytes());
+            std::thread::yield_now();
+        }
+    }
 }

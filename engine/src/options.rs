@@ -63,9 +63,6 @@ const MAX_COMPRESSED_BYTES_PER_KIB: usize = 768;
 /// RocksDB takes disk space for the log this much at a time, before it is written. By default
 /// RocksDB takes 1.1 memtables at once, of which an idle store never uses anything.
 const LOG_PREALLOCATION_BYTES: u64 = 4 * MIB as u64;
-/// A busy WAL takes so many times as much at once (`kBusyBlocks` in `file_system.cc`), which is to be no more
-/// than a memtable.
-const BUSY_WAL_PREALLOCATION_STEPS: u64 = 32;
 /// RocksDB takes this much at a time for the list of an instance's files.
 const MANIFEST_PREALLOCATION_BYTES: usize = 64 * KIB;
 const INFO_LOG_BYTES: usize = 8 * MIB;
@@ -305,8 +302,8 @@ impl EngineOptions {
         // the plain format, so WALs are neither recycled nor compressed.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         // With a single column family this bounds the preallocation and nothing else: a memtable is
-        // still flushed when it is full.
-        let step = (self.log_write_buffer_bytes as u64).div_ceil(BUSY_WAL_PREALLOCATION_STEPS);
+        // still flushed when it is full. A busy WAL is to take no more than a memtable at once.
+        let step = (self.log_write_buffer_bytes as u64).div_ceil(file_system::BUSY_WAL_BLOCKS);
         options.set_max_total_wal_size(self.log_preallocation_bytes.min(step));
         options
     }

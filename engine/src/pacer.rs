@@ -103,6 +103,10 @@ impl Pacer {
         self.written.load(Relaxed)
     }
 
+    pub fn filled_bytes(&self) -> u64 {
+        self.filled.load(Relaxed)
+    }
+
     pub fn suspend_flushes(&self) -> Suspension {
         Suspension::begin(&self.suspensions.of_flushes)
     }
@@ -125,7 +129,7 @@ impl Pacer {
     }
 
     fn begin_flush(&self) {
-        self.flushes.lock().begin(self.filled.load(Relaxed));
+        self.flushes.lock().begin(self.filled_bytes());
     }
 
     /// Charges a write to a flush, and returns how long it pauses.
@@ -134,7 +138,7 @@ impl Pacer {
         if of_flushes.load(Relaxed) > 0 || of_all.load(Relaxed) > 0 {
             return Duration::ZERO;
         }
-        self.flushes.lock().pause(Instant::now(), bytes, self.filled.load(Relaxed))
+        self.flushes.lock().pause(Instant::now(), bytes, self.filled_bytes())
     }
 }
 

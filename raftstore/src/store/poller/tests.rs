@@ -152,6 +152,22 @@ fn bytes_on_a_stream_end_the_sleep_and_are_read_before_its_end() {
 }
 
 #[test]
+fn a_worker_that_is_busy_after_a_sleep_checks_its_sockets_again() {
+    let mut bench = Bench::new();
+    let mut sender = bench.connect(1, Vec::new());
+    assert_eq!(bench.wait(), [0; 0]);
+    sender.write_all(&heartbeat(1)).expect("it is open");
+    assert_eq!(bench.wait(), [1]);
+    sender.write_all(&heartbeat(1)).expect("it is open");
+    // The check is skipped once at most: after that, the shorter interval counts.
+    for _ in 0..2 {
+        bench.poller.polled_at -= BUSY_POLL_INTERVAL;
+        bench.poller.wait(Some(Duration::ZERO)).expect("it can wait");
+    }
+    assert_eq!(*bench.responses.0.lock(), [1]);
+}
+
+#[test]
 fn neither_a_flood_nor_huge_frames_hold_up_the_turn_or_the_heartbeat_of_another_store() {
     let consensus = Consensus { message: vec![0; 16 << 20].into(), ..Default::default() };
     let content = Some(raft_message::Content::Consensus(consensus));
