@@ -250,7 +250,11 @@ impl Worker {
             }
             self.backpressure.record(region, held);
             let deadline = peer.next_deadline();
-            self.deadlines.schedule(region, deadline);
+            if peer.is_quiescent() {
+                self.deadlines.replace(region, deadline);
+            } else {
+                self.deadlines.schedule(region, deadline);
+            }
         }
         self.touched.clear();
         Ok(())

@@ -122,10 +122,11 @@ impl StoredLog {
     }
 
     /// Whether so many of the log's entries are worth the entry that drops them.
-    fn exceeds_threshold(&self, entries: u64, config: &StoreConfig) -> bool {
+    fn is_worth_truncating(&self, entries: u64, config: &StoreConfig) -> bool {
         // By the average alone, the entry that dropped large ones would be worth another.
         let bytes = self.bytes_of(entries).min(self.appended_bytes);
         entries.max(bytes / COUNTED_ENTRY_BYTES) > config.log_gc_threshold
+            || bytes >= self.part.space().share()
     }
 
     /// Whether this region may give more to the log writer, besides so many bytes that it will.
@@ -274,6 +275,13 @@ impl StoredLog {
         self.next_check = self.next_check.min(time);
     }
 
+    /// The same if there are entries since the last check.
+    pub fn check_new_entries_by(&mut self, time: Time) {
+        if self.checked_at != self.state.last {
+            self.check_by(time);
+        }
+    }
+
     /// Whether it is time to check the log's length; then the next time is set.
     pub fn take_due(&mut self, now: Time, config: &StoreConfig) -> bool {
         let due = now >= self.next_check;
@@ -351,7 +359,6 @@ pub fn truncation_point(
     // What was agreed on may wait until it is durable, and need not be agreed on again.
     let agreed = stored.may_truncate.map_or(LogIndex(0), |(index, _)| index.next());
     let first = group.first_index().max(agreed);
-    let space = stored.part.space();
     let mut behind = applied.min(limit);
     for (peer, progress) in group.progress() {
         // One that has not responded to this leader may have all that came before its term.
@@ -369,9 +376,8 @@ pub fn truncation_point(
         }
     }
     let count = behind.next().0.checked_sub(first.0)?;
-    let is_large = stored.bytes_of(count) >= space.share();
     let old = stored.old.min(behind).next().0.saturating_sub(first.0);
-    if !stored.exceeds_threshold(count, config) && !is_large && old < MIN_AGED_ENTRIES {
+    if !stored.is_worth_truncating(count, config) && old < MIN_AGED_ENTRIES {
         return None;
     }
     Some((behind, group.term_at(behind)?))
@@ -453,7 +459,7 @@ mod tests {
                 |index| Entry { term: Term(6), index: LogIndex(index), payload: payload.clone() };
             let entries: Entries = (first..first + 3).map(entry).collect();
             stored.write(ReadyNumber(1), &entries, None, true, &mut LogBatch::new());
-            assert_eq!(stored.exceeds_threshold(3, &config), is_large);
+            assert_eq!(stored.is_worth_truncating(3, &config), is_large);
             assert!(stored.take_due(Time(0), &config));
             assert_eq!(stored.take_due(Time(0) + config.log_gc_interval / 4, &config), is_large);
             assert!(!stored.is_busy, "it has not changed since");

@@ -65,6 +65,56 @@ fn an_idle_region_sends_nothing_and_its_leader_reads_at_once() {
 }
 
 #[test]
+fn an_idle_region_quiesces_at_once_after_two_writes_and_stays_awake_for_more() {
+    let (mut cluster, _) = quiescent_cluster();
+    let soon = cluster.config.heartbeat_interval / 4;
+    let mut quiescent_after_put = |value: &str, time| {
+        cluster.put("a", value);
+        cluster.run(time);
+        let counts = |store| cluster.store(store).handle.quiesce_counts().quiescent();
+        let has_value = |store: &u64| cluster.local(*store, "a").as_deref() == Some(value);
+        ((1..=3).map(counts).sum::<usize>(), (1..=3).filter(has_value).count())
+    };
+    for _ in 0..2 {
+        assert_eq!(quiescent_after_put("2", soon), (3, 3));
+        assert_eq!(quiescent_after_put("3", soon), (3, 3));
+        assert_eq!(quiescent_after_put("4", soon).0, 0);
+        assert_eq!(quiescent_after_put("5", soon).0, 0);
+        assert_eq!(quiescent_after_put("6", Duration::from_secs(2)), (3, 3));
+    }
+}
+
+#[test]
+fn the_log_of_a_region_that_quiesces_after_each_write_is_truncated() {
+    let (mut cluster, leader) = quiescent_cluster();
+    let threshold = cluster.config.log_gc_threshold;
+    for _ in 0..3 * threshold {
+        cluster.put("a", "2");
+        cluster.run(2 * cluster.config.heartbeat_interval);
+    }
+    cluster.run(LONG);
+    let status = cluster.status(leader, 1).unwrap();
+    assert!(status.last.0 - status.first.0 <= threshold, "{status:?}");
+    assert_eq!(carried(&mut cluster), 0);
+}
+
+#[test]
+fn one_large_write_causes_no_chain_of_truncation_entries_while_the_flush_is_far_off() {
+    let config = StoreConfig { log_bytes: 16 << 20, flush_after: 100 * LONG, ..quiescing() };
+    let mut cluster = Cluster::replicated_with(config);
+    let keys: Vec<String> = (1..100).map(|number| format!("k{number:03}")).collect();
+    cluster.split(1, &keys.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.run(LONG);
+    let region = cluster.region_of(b"a").id.0;
+    let leader = cluster.leader(region).unwrap();
+    let before = cluster.status(leader, region).unwrap().last;
+    cluster.put("a", &"x".repeat(900 << 10));
+    cluster.run(LONG);
+    let entries = cluster.status(leader, region).unwrap().last.0 - before.0;
+    assert_eq!(entries, 3, "the write, a truncation before its commit, and one after");
+}
+
+#[test]
 fn a_quiescent_follower_that_is_removed_during_a_short_outage_leaves_within_seconds() {
     let (mut cluster, leader) = quiescent_cluster();
     let follower = (1..=3).find(|store| *store != leader).unwrap();
