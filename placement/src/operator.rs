@@ -39,8 +39,8 @@ use esker_model::{
 const MERGE_TIMEOUT_MS: u64 = 30_000;
 /// How long an operator may take that copies a replica: by a snapshot with a limited rate.
 const COPY_TIMEOUT_MS: u64 = 10 * 60_000;
-/// How long an operator may try to take a vote away before it yields to the repair of another replica.
-const REMOVAL_STALL_MS: u64 = 10_000;
+/// How long an operator may try to change the votes before it yields to the repair of another replica.
+const STALL_MS: u64 = 10_000;
 /// So many bytes of the replica give it another millisecond: a large one would be copied in vain again and again.
 const COPY_BYTES_PER_MS: u64 = 4 << 10;
 /// Why an operator ends whose region has other members than it was planned for.
@@ -430,18 +430,19 @@ impl Operator {
         !self.kind.comes_first() && !self.steps.iter().all(is_short)
     }
 
-    /// Whether it has failed for a while to demote or remove a replica. A leader refuses that while a lost
-    /// replica would leave the region to depend on a witness.
-    pub(crate) fn is_removal_stalled(&self, report: &RegionReport, now: Time) -> bool {
-        let only_removal_is_left = match self.steps.get(self.current) {
+    /// Whether it has failed for a while to demote or remove a replica, or to add a witness. None of that
+    /// is done while a lost replica would leave the region to depend on a witness.
+    pub(crate) fn is_stalled(&self, report: &RegionReport, now: Time) -> bool {
+        let awaits_no_copy = match self.steps.get(self.current) {
             // The time may have gone into a copy. A repair loses nothing by being planned anew after it.
             Some(Step::Exchange(votes)) if self.kind == OperatorKind::Replica => {
                 votes.promote.iter().all(|location| report.is_caught_up(location.peer))
             }
             Some(Step::Exchange(votes)) => votes.promote.is_empty(),
-            step => matches!(step, Some(Step::Remove(_))),
+            Some(Step::AddWitness(location)) => report.region.peer(location.peer).is_none(),
+            step => matches!(step, Some(Step::Remove(_) | Step::ExchangeWitness { .. })),
         };
-        only_removal_is_left && now.millis_since(self.reached) >= REMOVAL_STALL_MS
+        awaits_no_copy && now.millis_since(self.reached) >= STALL_MS
     }
 
     /// Milliseconds after which the operator times out.

@@ -80,7 +80,7 @@ impl Cluster {
     /// repaired first. What was copied so far can take the place of the lost one.
     pub(super) fn is_to_be_repaired(&self, report: &RegionReport, now: Time) -> Option<String> {
         let running = self.operators.get(report.region.id)?;
-        let yields = running.yields_to_repair() || running.is_removal_stalled(report, now);
+        let yields = running.yields_to_repair() || running.is_stalled(report, now);
         if !yields || running.is_merging() {
             return None;
         }
@@ -96,9 +96,14 @@ impl Cluster {
             }
             _ => false,
         };
+        let is_exchanged = |peer: &Peer| match steps.get(done) {
+            Some(Step::ExchangeWitness { remove, .. }) => remove.peer == peer.id,
+            _ => false,
+        };
         let is_lost = |peer: &&Peer| {
             let health = view.replica_health(report, peer);
             health.must_be_left()
+                && (running.yields_to_repair() || !is_exchanged(peer))
                 && (!removed.contains(&peer.store) || !health.is_live() && waits_for(peer))
         };
         let lost = report.region.peers.iter().find(is_lost)?;
@@ -325,6 +330,33 @@ mod tests {
             cluster.heartbeat(region.clone(), later, &mut ids()).unwrap();
             let next = cluster.operators.get(RegionId(1)).unwrap();
             assert_eq!(next.outcome(&region).removed, [StoreId(2)]);
+        }
+    }
+
+    #[test]
+    fn a_stalled_change_of_the_witness_yields_to_the_repair_of_another_replica() {
+        let add = PeerLocation { peer: PeerId(800), store: StoreId(4) };
+        let voters = || report(1, "", "").voters(&[1, 2]);
+        let remove = PeerLocation::from(voters().witness(3).build().region.peers[2]);
+        let exchange = Step::ExchangeWitness { add, remove };
+        for kind in [OperatorKind::Replica, OperatorKind::Admin] {
+            for (region, step, lost, yields) in [
+                (voters().witness(3), exchange.clone(), 2, true),
+                (voters().witness(3), exchange.clone(), 3, false),
+                (voters(), Step::AddWitness(add), 2, true),
+            ] {
+                let (mut cluster, region) = (cluster(5), region.down(lost, 60).build());
+                cluster.heartbeat(region.clone(), NOW, &mut || None).unwrap();
+                let operator = Operator::plan(&region, kind, "a test".into(), vec![step], NOW);
+                cluster.operators.admit(operator).unwrap();
+                cluster.stores.set_state(StoreId(lost), StoreState::Tombstone, NOW);
+                assert_eq!(cluster.is_to_be_repaired(&region, NOW.plus_millis(9_999)), None);
+                let later = NOW.plus_millis(10_000);
+                cluster.heartbeat(region.clone(), later, &mut ids()).unwrap();
+                let running = cluster.operators.get(RegionId(1)).unwrap();
+                assert_eq!(running.outcome(&region).removed == [StoreId(lost)], yields);
+                assert_eq!(running.created == later, yields);
+            }
         }
     }
 
