@@ -10,7 +10,8 @@
 //!
 //! A request that was lost may be applied at any time. So the outcome is unknown, and nothing is
 //! rolled back, if lost requests could complete the last column (tidb#20976). It is known again if
-//! a store responds with something that every attempt would meet, such as a newer version.
+//! a store responds with something that every attempt would meet, such as a newer version. Another
+//! transaction's lock may go, so after that conflict the client settles the outcome as a reader would.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -171,7 +172,18 @@ impl<'a> Commit<'a> {
         let mut progress = Progress::default();
         if let Err(error) = self.prewrite(&mut progress).await {
             if self.may_commit(&progress) {
-                return Err(unknown(CommitRequest::CALL, &self.primary, error));
+                let key = progress.ambiguous.first().unwrap_or(&self.primary).clone();
+                // Otherwise a store does not respond, and the caller has waited for it long enough.
+                let settled = if error.is_retryable() {
+                    Box::pin(self.client.resolve_outcome(self.start, key)).await.ok()
+                } else {
+                    None
+                };
+                match settled {
+                    Some(Some(commit)) => return Ok(commit),
+                    Some(None) => {}
+                    None => return Err(unknown(CommitRequest::CALL, &self.primary, error)),
+                }
             }
             return Err(Box::pin(self.roll_back(progress, error)).await);
         }

@@ -182,6 +182,32 @@ async fn an_outcome_is_unknown_only_if_a_lost_request_could_decide_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lock_that_the_retry_of_a_lost_prewrite_meets_is_a_conflict() -> Outcome {
+    let world = World::start().await;
+    for (kind, count) in [("one phase", 1), ("async", 3)] {
+        let keys = &spread(kind)[..count];
+        world.write(keys, "old").await;
+        let contended = keys[count - 1].clone();
+        let mut other = world.client.begin(options(true, true, true)).await?;
+        other.get_for_update(contended.clone()).await?;
+        let mut is_first = true;
+        let (client, tap) = world.tapped(MAX_WAIT, move |request| {
+            let is_lost = writes(request, &contended) && std::mem::take(&mut is_first);
+            if is_lost { Delivery::IsLost } else { Delivery::Arrives }
+        });
+        let ended = begin(&client, options(true, true, false), keys).await.expect("no panic");
+        assert!(matches!(ended, Err(ClientError::Conflict { .. })), "{kind}: {ended:?}");
+
+        other.rollback().await?;
+        let (store, prewrite) = tap.seen.borrow().held[0].clone();
+        world.deliver(store, prewrite).await;
+        find(&world, keys, "old", kind).await;
+    }
+    world.stop().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_unknown_outcome_is_settled_permanently_by_any_key_of_its_transaction() -> Outcome {
     let world = World::start().await;
     let kinds = [("one phase", "Prewrite"), ("async", "Prewrite"), ("two phases", "Commit")];
