@@ -11,7 +11,7 @@
 //! A request that was lost may be applied at any time. So the outcome is unknown, and nothing is
 //! rolled back, if lost requests could complete the last column (tidb#20976). It is known again if
 //! a store responds with something that every attempt would meet, such as a newer version. Another
-//! transaction's lock may go, so after that conflict the client settles the outcome as a reader would.
+//! transaction's lock may go, so after that conflict the client settles the outcome at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -173,7 +173,7 @@ impl<'a> Commit<'a> {
         if let Err(error) = self.prewrite(&mut progress).await {
             if self.may_commit(&progress) {
                 let key = progress.ambiguous.first().unwrap_or(&self.primary).clone();
-                // Otherwise a store does not respond, and the caller has waited for it long enough.
+                // After most other errors a store does not respond, and the caller has waited long enough.
                 let settled = if error.is_retryable() {
                     Box::pin(self.client.resolve_outcome(self.start, key)).await.ok()
                 } else {

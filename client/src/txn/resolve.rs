@@ -128,7 +128,8 @@ impl TxnClient {
 
     /// Settles a commit that ended with [`ClientError::OutcomeUnknown`], or whose future was
     /// dropped. Returns the timestamp at which the transaction committed, or `None` if it has not
-    /// and never will. A transaction that is still undecided is decided by this call.
+    /// and never will. A transaction that is still undecided is decided by this call. One that begins
+    /// after the call sees the commit.
     ///
     /// `key` must be one that the transaction wrote, and any of them will do. For another key the
     /// result says nothing. Any client may make this call, any number of times.
@@ -166,21 +167,22 @@ impl TxnClient {
         if let Some(error) = found.error {
             return Err(failure(call, &key, *error));
         }
-        if found.commit_ts != 0 {
-            return Ok(Some(Timestamp(found.commit_ts)));
-        }
         let unknown = |reason: &str| ClientError::OutcomeUnknown {
             call: "commit",
             key: display_key(&key),
             reason: reason.to_owned(),
         };
-        match self
-            .resolve(found.locks, Purpose::Evict)
-            .await?
-            .pop()
-            .map(|resolution| resolution.txn_status)
-        {
-            Some(TxnStatus::Committed(commit)) => Ok(Some(commit)),
+        let txn_status = if found.commit_ts != 0 {
+            Some(TxnStatus::Committed(Timestamp(found.commit_ts)))
+        } else {
+            let resolution = self.resolve(found.locks, Purpose::Evict).await?.pop();
+            resolution.map(|resolution| resolution.txn_status)
+        };
+        match txn_status {
+            Some(TxnStatus::Committed(commit)) if self.commit_wait(commit).await? => {
+                Ok(Some(commit))
+            }
+            Some(TxnStatus::Committed(_)) => Err(unknown("placement has not reached its commit")),
             Some(TxnStatus::Alive | TxnStatus::Later) => {
                 Err(unknown("a store has not ended the transaction"))
             }
@@ -189,6 +191,20 @@ impl TxnClient {
             }
             _ => Ok(None),
         }
+    }
+
+    /// Waits until every transaction that begins would see a commit, as a store does before it responds
+    /// to a prewrite. Returns whether that was within the deadline.
+    async fn commit_wait(&self, commit: Timestamp) -> Result<bool, ClientError> {
+        let (began, mut backoff) =
+            (Instant::now(), Backoff::new(MIN_LOCK_BACKOFF, MAX_LOCK_BACKOFF));
+        while self.timestamp().await? < commit.previous() {
+            if began.elapsed() >= self.kv.deadline {
+                return Ok(false);
+            }
+            tokio::time::sleep(backoff.step()).await;
+        }
+        Ok(true)
     }
 
     /// Resolves locks that an export at a timestamp has met, or without one an ingest. Returns the

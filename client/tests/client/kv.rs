@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use esker_client::kv::{KeyTtl, Pair, Swap};
-use esker_client::{ClientError, KvClient, PlacementClient};
-use esker_model::RegionId;
+use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
 use esker_model::limits::MAX_COMMAND_BYTES;
+use esker_model::{RegionId, Timestamp};
 use esker_rpc::proto::errorpb::{
     self, NotLeader, RaftEntryTooLarge, RegionNotFound, ServerIsBusy, UndeterminedResult,
 };
@@ -85,6 +85,19 @@ async fn single_keys_are_written_read_swapped_and_removed_wherever_they_live() {
         let swap = client.compare_and_swap(key, None, "z").await.expect("answered");
         assert_eq!(swap, Swap { swapped: true, previous: None });
     }
+}
+
+#[tokio::test]
+async fn a_settled_commit_is_returned_only_when_later_transactions_see_it() {
+    let cluster = Cluster::start().await;
+    let client = TxnClient::new(cluster.client.clone());
+    let start = client.timestamp().await.expect("a timestamp");
+    let commit = client.resolve_outcome(start, "a").await.expect("settled").expect("committed");
+    assert!(client.timestamp().await.expect("a timestamp") >= commit);
+
+    let hasty = TxnClient::new(cluster.client.clone().with_deadline(Duration::from_millis(500)));
+    let ahead = hasty.resolve_outcome(Timestamp::new(2, 0), "a").await;
+    assert!(matches!(ahead, Err(ClientError::OutcomeUnknown { .. })), "{ahead:?}");
 }
 
 #[tokio::test]

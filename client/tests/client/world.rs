@@ -348,6 +348,19 @@ impl StoreService for FakeStore {
                     }
                 }
             )),
+            // Every transaction has committed a few timestamps after its start.
+            Request::CheckSecondaryLocks(r) => Reply::CheckSecondaryLocks(served!(
+                state,
+                store,
+                "check",
+                r,
+                &[],
+                CheckSecondaryLocksResponse,
+                |_region| CheckSecondaryLocksResponse {
+                    commit_ts: r.start_version + 5,
+                    ..Default::default()
+                }
+            )),
             Request::RawPut(r) => Reply::RawPut(served!(
                 state,
                 store,
