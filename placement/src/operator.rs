@@ -435,10 +435,9 @@ impl Operator {
     pub(crate) fn is_stalled(&self, report: &RegionReport, now: Time) -> bool {
         let awaits_no_copy = match self.steps.get(self.current) {
             // The time may have gone into a copy. A repair loses nothing by being planned anew after it.
-            Some(Step::Exchange(votes)) if self.kind == OperatorKind::Replica => {
+            Some(Step::Exchange(votes)) => {
                 votes.promote.iter().all(|location| report.is_caught_up(location.peer))
             }
-            Some(Step::Exchange(votes)) => votes.promote.is_empty(),
             Some(Step::AddWitness(location)) => report.region.peer(location.peer).is_none(),
             step => matches!(step, Some(Step::Remove(_) | Step::ExchangeWitness { .. })),
         };

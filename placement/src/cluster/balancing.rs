@@ -306,8 +306,11 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_repair_of_a_replica_that_is_back_yields_to_that_of_a_lost_one() {
-        for role in [Role::Voter, Role::Learner] {
+    fn a_stalled_replacement_of_a_live_replica_yields_to_that_of_a_lost_one() {
+        let kinds = [OperatorKind::Replica, OperatorKind::Admin];
+        for (role, kind) in
+            [Role::Voter, Role::Learner].into_iter().flat_map(|role| kinds.map(|kind| (role, kind)))
+        {
             let mut cluster = cluster(4);
             let region = report(1, "", "").voters(&[1, 2]).witness(3).with(4, role).build();
             cluster.heartbeat(region.clone(), NOW, &mut || None).unwrap();
@@ -316,7 +319,7 @@ mod tests {
             let promote = if role == Role::Learner { vec![new] } else { Vec::new() };
             let votes = Exchange { promote, demote: vec![back], transferee: None };
             let steps = vec![Step::Exchange(votes), Step::LeaveJoint, Step::Remove(back)];
-            let (kind, why) = (OperatorKind::Replica, "for the test".to_owned());
+            let why = "for the test".to_owned();
             cluster.operators.admit(Operator::plan(&region, kind, why, steps, NOW)).unwrap();
             cluster.stores.set_state(StoreId(2), StoreState::Tombstone, NOW);
             let later = NOW.plus_millis(10_000);
@@ -354,7 +357,7 @@ mod tests {
                 let later = NOW.plus_millis(10_000);
                 cluster.heartbeat(region.clone(), later, &mut ids()).unwrap();
                 let running = cluster.operators.get(RegionId(1)).unwrap();
-                assert_eq!(running.outcome(&region).removed == [StoreId(lost)], yields);
+                assert_eq!(matches!(running.steps().0[0], Step::AddLearner(_)), yields);
                 assert_eq!(running.created == later, yields);
             }
         }
