@@ -250,11 +250,7 @@ impl Worker {
             }
             self.backpressure.record(region, held);
             let deadline = peer.next_deadline();
-            if peer.is_quiescent() {
-                self.deadlines.replace(region, deadline);
-            } else {
-                self.deadlines.schedule(region, deadline);
-            }
+            self.deadlines.schedule(region, deadline);
         }
         self.touched.clear();
         Ok(())

@@ -122,7 +122,7 @@ impl<R: LogReader> Group<R> {
     }
 
     pub(super) fn append_own(&mut self, payload: Payload) -> (LogIndex, Term) {
-        self.wake_for_entry();
+        self.wake();
         let Role::Leader(leader) = &mut self.role else {
             panic!("only a leader appends entries of its own");
         };
@@ -159,7 +159,6 @@ impl<R: LogReader> Group<R> {
             transfer: None,
             lease_void: false,
             quiesce: None,
-            entries_since_idle: u8::MAX,
             replicate: true,
             announced: if self.config.prompt_commits { LogIndex(u64::MAX) } else { LogIndex(0) },
         };
@@ -222,7 +221,6 @@ impl<R: LogReader> Group<R> {
             let freed = self.log.bytes_between(before.max(leader.term_start.prev()), index);
             leader.uncommitted_bytes = leader.uncommitted_bytes.saturating_sub(freed);
             leader.replicate = true;
-            self.quiesce_soon_if_sparse();
         }
     }
 

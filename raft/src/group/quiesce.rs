@@ -18,13 +18,6 @@ use crate::progress::Tracker;
 use crate::quorum::{self, Tally};
 use crate::types::{LogIndex, PeerId, Term, Time};
 
-/// After a long quiescence, a leader expects no further entry behind each of so many. A transaction
-/// makes two.
-const MAX_SPARSE_ENTRIES: u8 = 2;
-
-/// When they are committed, it gives the other followers this part of a heartbeat interval to reply.
-const SPARSE_DELAYS_PER_HEARTBEAT: u32 = 32;
-
 /// The leader that this peer supports, and that may be quiescent. Support outlives changes of role
 /// and of term, because the leader counts on it until the leader knows better.
 #[derive(Clone, Copy, Debug)]
@@ -126,12 +119,6 @@ impl<R: LogReader> Group<R> {
             Role::Follower(_) => self.supported.is_some(),
             Role::Candidate(_) => false,
         }
-    }
-
-    /// Whether this leader is quiescent, or has asked its followers for that.
-    #[must_use]
-    pub fn has_requested_quiescence(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if leader.quiesce.is_some())
     }
 
     /// Moves this peer's clock to `now`, and polls store liveness, but acts on no deadline. After
@@ -348,31 +335,6 @@ impl<R: LogReader> Group<R> {
             return;
         }
         leader.quiesce = None;
-    }
-
-    /// Wakes this leader for an entry of its own, and counts the entry.
-    pub(super) fn wake_for_entry(&mut self) {
-        if let Role::Leader(leader) = &mut self.role {
-            let is_long = |quiesce: &QuiesceRound| {
-                quiesce.is_complete && self.now - quiesce.at >= self.config.heartbeat_interval
-            };
-            let was_idle = leader.quiesce.as_deref().is_some_and(is_long);
-            let earlier = if was_idle { 0 } else { leader.entries_since_idle };
-            leader.entries_since_idle = earlier.saturating_add(1);
-        }
-        self.wake();
-    }
-
-    /// Brings the next heartbeat forward if a group that is seldom written has committed its log. So it
-    /// quiesces again while its state is still in the processors' caches.
-    pub(super) fn quiesce_soon_if_sparse(&mut self) {
-        if let Role::Leader(leader) = &mut self.role
-            && leader.entries_since_idle <= MAX_SPARSE_ENTRIES
-            && self.log.commit() == self.log.last_index()
-        {
-            let soon = self.now + self.config.heartbeat_interval / SPARSE_DELAYS_PER_HEARTBEAT;
-            leader.heartbeat_due = leader.heartbeat_due.min(soon);
-        }
     }
 
     /// Wakes this leader for a follower that is live and not quiescent, so that it expects to hear

@@ -63,8 +63,6 @@ pub(super) struct Leader {
     pub lease_void: bool,
     /// The request to quiesce, if nothing was sent to the followers since.
     pub quiesce: Option<Box<QuiesceRound>>,
-    /// Entries appended since the last long quiescence; it saturates.
-    pub entries_since_idle: u8,
     /// Whether something may have to be sent to a peer.
     pub replicate: bool,
     /// Followers are told at once of commits up to this index.

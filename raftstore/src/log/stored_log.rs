@@ -275,13 +275,6 @@ impl StoredLog {
         self.next_check = self.next_check.min(time);
     }
 
-    /// The same if there are entries since the last check.
-    pub fn check_new_entries_by(&mut self, time: Time) {
-        if self.checked_at != self.state.last {
-            self.check_by(time);
-        }
-    }
-
     /// Whether it is time to check the log's length; then the next time is set.
     pub fn take_due(&mut self, now: Time, config: &StoreConfig) -> bool {
         let due = now >= self.next_check;

@@ -78,10 +78,6 @@ impl Peer {
             return None;
         }
         self.poll_check(now, out);
-        if self.group.has_requested_quiescence() {
-            // Now, so that the region needs no later turn for it.
-            self.log.check_new_entries_by(now);
-        }
         if self.log.take_due(now, config) {
             self.count_log();
             if self.leads() {

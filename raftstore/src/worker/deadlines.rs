@@ -36,14 +36,7 @@ impl Deadlines {
     /// come.
     pub fn schedule(&mut self, region: RegionId, deadline: Option<Time>) {
         let scheduled = self.scheduled.get(&region).copied();
-        if scheduled.zip(deadline).is_none_or(|(is, to)| is > to) {
-            self.replace(region, deadline);
-        }
-    }
-
-    /// Checks the region at its deadline, and not before. For a deadline that is unlikely to move again.
-    pub fn replace(&mut self, region: RegionId, deadline: Option<Time>) {
-        if self.scheduled.get(&region).copied() == deadline {
+        if scheduled == deadline || scheduled.zip(deadline).is_some_and(|(is, to)| is <= to) {
             return;
         }
         if let Some(old) = self.scheduled.remove(&region) {

@@ -65,26 +65,6 @@ fn an_idle_region_sends_nothing_and_its_leader_reads_at_once() {
 }
 
 #[test]
-fn an_idle_region_quiesces_at_once_after_two_writes_and_stays_awake_for_more() {
-    let (mut cluster, _) = quiescent_cluster();
-    let soon = cluster.config.heartbeat_interval / 4;
-    let mut quiescent_after_put = |value: &str, time| {
-        cluster.put("a", value);
-        cluster.run(time);
-        let counts = |store| cluster.store(store).handle.quiesce_counts().quiescent();
-        let has_value = |store: &u64| cluster.local(*store, "a").as_deref() == Some(value);
-        ((1..=3).map(counts).sum::<usize>(), (1..=3).filter(has_value).count())
-    };
-    for _ in 0..2 {
-        assert_eq!(quiescent_after_put("2", soon), (3, 3));
-        assert_eq!(quiescent_after_put("3", soon), (3, 3));
-        assert_eq!(quiescent_after_put("4", soon).0, 0);
-        assert_eq!(quiescent_after_put("5", soon).0, 0);
-        assert_eq!(quiescent_after_put("6", Duration::from_secs(2)), (3, 3));
-    }
-}
-
-#[test]
 fn the_log_of_a_region_that_quiesces_after_each_write_is_truncated() {
     let (mut cluster, leader) = quiescent_cluster();
     let threshold = cluster.config.log_gc_threshold;
