@@ -434,7 +434,7 @@ impl Operator {
     /// is done while a lost replica would leave the region to depend on a witness.
     pub(crate) fn is_stalled(&self, report: &RegionReport, now: Time) -> bool {
         let awaits_no_copy = match self.steps.get(self.current) {
-            // The time may have gone into a copy. A repair loses nothing by being planned anew after it.
+            // The time may have gone into a copy. The repair that follows can use that copy.
             Some(Step::Exchange(votes)) => {
                 votes.promote.iter().all(|location| report.is_caught_up(location.peer))
             }
