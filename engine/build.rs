@@ -3,9 +3,10 @@
 use std::env;
 use std::path::PathBuf;
 
-const SOURCES: [&str; 5] = [
+const SOURCES: [&str; 6] = [
     "src/compression.cc",
     "src/file_system.cc",
+    "src/flush_filter.cc",
     "src/memtable.cc",
     "src/pacer.cc",
     "src/partitioner.cc",

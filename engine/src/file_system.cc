@@ -47,10 +47,6 @@ constexpr uint64_t kMinLead = 4;
 // A pause lasts as long as the write before it, up to this.
 constexpr std::chrono::milliseconds kMaxPause{5};
 
-// All engines of a process share the threads that flush, and RocksDB makes only as many as one engine may use.
-// Writes would stall while the log's flush, which is large, has the only one. These serve three stores.
-constexpr int kFlushThreads = 6;
-
 // What was written to all WALs of the process, which usually share a disk.
 std::atomic<uint64_t> wal_bytes{0};
 
@@ -281,9 +277,7 @@ class Files final : public FileSystemWrapper {
 };
 
 Env* NewEnv(bool direct_wal, CloseDeleted close_deleted) {
-  Env* const env = NewCompositeEnv(std::make_shared<Files>(direct_wal, close_deleted)).release();
-  env->IncBackgroundThreadsIfNeeded(kFlushThreads, Env::HIGH);
-  return env;
+  return NewCompositeEnv(std::make_shared<Files>(direct_wal, close_deleted)).release();
 }
 
 }  // namespace

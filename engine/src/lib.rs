@@ -48,6 +48,7 @@ mod families;
 mod family;
 mod file_system;
 mod files;
+mod flush_filter;
 mod ident;
 mod kv;
 mod location;

@@ -42,6 +42,7 @@ use crate::corruption::CorruptionLatch;
 use crate::disk_full::DiskFullPolicy;
 use crate::error::{EngineError, EngineName};
 use crate::family::Cf;
+use crate::flush_filter;
 use crate::location::Location;
 use crate::memtable::Memtables;
 use crate::operations::Operations;
@@ -136,6 +137,7 @@ struct LogShared {
 
 impl Drop for LogShared {
     fn drop(&mut self) {
+        self.pacer.stop();
         if let Some(watermark) =
             self.watermark.get_mut().as_ref().filter(|_| !self.crashes_on_close)
         {
@@ -206,7 +208,8 @@ impl LogShared {
         self.pacer.count_fill(batch.0.range_deletions() * self.range_deletion_bytes);
     }
 
-    /// Only for deletions: [`crate::wal`] takes a put for a synced write.
+    /// Only for deletions: [`crate::wal`] takes a put for a synced write. Not for those of entries: see
+    /// [`flush_filter`].
     fn write_unsynced(&self, batch: &LogBatch) -> Result<(), EngineError> {
         assert!(batch.0.only_deletes(), "an unsynced write to the log may only delete");
         if batch.is_empty() {
@@ -226,13 +229,13 @@ impl LogEngine {
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<LogEngine, EngineError> {
         let at = Location::new(EngineName::Log, dir, options.log_write_buffer_bytes);
         let (memtables, pacer) = (options.log_memtables(), options.log_pacer());
-        let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family(&memtables));
-        let db = DB::open_cf_descriptors(
-            &options.log_database(&pacer),
-            options.environment.database_path(dir),
-            [family],
-        )
-        .map_err(|error| at.open_error(error))?;
+        let (mut database, mut family) =
+            (options.log_database(&pacer), options.log_family(&memtables));
+        flush_filter::install(&mut database, &mut family, ENTRY);
+        let family = ColumnFamilyDescriptor::new(FAMILY.name(), family);
+        let db =
+            DB::open_cf_descriptors(&database, options.environment.database_path(dir), [family])
+                .map_err(|error| at.open_error(error))?;
         Ok(LogEngine::of(db, at, memtables, pacer, options))
     }
 
@@ -470,12 +473,11 @@ impl LogEngine {
         Ok(blank)
     }
 
-    /// Drops the entries `[from, to)`. The deletion is not synced: after a crash the entries may be
-    /// back, which only costs their space.
+    /// Drops the entries `[from, to)`. Durable when this returns.
     pub fn compact(&self, group: u64, from: u64, to: u64) -> Result<(), EngineError> {
         let mut batch = LogBatch::new();
         batch.delete_entries(group, from, to);
-        self.shared.write_unsynced(&batch)
+        self.write(&batch)
     }
 
     pub fn statistics(&self) -> Result<EngineStatistics, EngineError> {

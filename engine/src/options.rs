@@ -17,7 +17,7 @@ use crate::environment::{Environment, MemoryEnv};
 use crate::family::{Cf, VERSION_BYTES};
 use crate::file_system;
 use crate::memtable::Memtables;
-use crate::pacer::Pacer;
+use crate::pacer::{FlushStart, Pacer};
 use crate::partitioner::LEVELS;
 
 const KIB: usize = 1 << 10;
@@ -34,13 +34,11 @@ const BASE_LEVEL_MEMTABLES: u64 = 4;
 /// Memtables per family, the active one included, before writes wait for a flush.
 const MAX_KV_MEMTABLES: i32 = 4;
 const MAX_LOG_MEMTABLES: i32 = 3;
-/// So many are flushed together, and the truncations in the later one drop entries of the earlier.
-const LOG_MEMTABLES_PER_FLUSH: i32 = 2;
 /// The files in a family's level 0 at which RocksDB slows writes, and at which it stops them. A flush adds a file
 /// to every family, however little it has, and all wait for the same few compaction threads. RocksDB's 20 files
-/// gather during one long compaction of another family.
-const KV_SLOWDOWN_FILES: i32 = 48;
-const KV_STOP_FILES: i32 = 64;
+/// gather during one long compaction.
+const SLOWDOWN_FILES: i32 = 48;
+const STOP_FILES: i32 = 64;
 /// One flush and two compactions, so that a long compaction of one family does not hold up the others.
 const MIN_BACKGROUND_JOBS: usize = 3;
 /// A compaction of the `kv` instance takes in about this much, unless level 0 has more, so that the other
@@ -108,7 +106,7 @@ pub struct EngineOptions {
     /// Whether the files of the `log` instance bypass the page cache, where the file system allows
     /// it. A simulation's writes would then wait for the real disk.
     pub direct_io: bool,
-    /// Flushes and compactions at one time, per instance. The instances of a process share the threads.
+    /// Flushes and compactions at one time in the `kv` instance. The `log` instance has one of each.
     pub max_background_jobs: i32,
     /// SST files that an instance holds open; it has about a dozen other files besides.
     pub max_open_files: i32,
@@ -205,6 +203,8 @@ impl EngineOptions {
             unsafe { esker_skip_futile_compression(options.as_raw_ptr()) };
         }
         options.set_level_compaction_dynamic_level_bytes(true);
+        options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_FILES);
+        options.set_level_zero_stop_writes_trigger(STOP_FILES);
         if let Environment::Memory(memory) = &self.environment {
             // Families need this, too: SST files are built without a database around them.
             options.set_env(memory.env());
@@ -219,7 +219,7 @@ impl EngineOptions {
     }
 
     pub(crate) fn kv_pacer(&self) -> Arc<Pacer> {
-        Pacer::new(self.write_buffer_bytes, 1)
+        Pacer::new(self.write_buffer_bytes, FlushStart::Immediate)
     }
 
     pub(crate) fn kv_database(&self, memtables: &Memtables, pacer: &Arc<Pacer>) -> Options {
@@ -279,8 +279,6 @@ impl EngineOptions {
         options.set_max_write_buffer_number(MAX_KV_MEMTABLES);
         options.set_target_file_size_base(KV_SST_BYTES);
         options.set_max_compaction_bytes(KV_COMPACTION_BYTES);
-        options.set_level_zero_slowdown_writes_trigger(KV_SLOWDOWN_FILES);
-        options.set_level_zero_stop_writes_trigger(KV_STOP_FILES);
         options.set_max_bytes_for_level_base(self.write_buffer_bytes as u64 * BASE_LEVEL_MEMTABLES);
         options
     }
@@ -290,11 +288,16 @@ impl EngineOptions {
     }
 
     pub(crate) fn log_pacer(&self) -> Arc<Pacer> {
-        Pacer::new(self.log_write_buffer_bytes, LOG_MEMTABLES_PER_FLUSH)
+        Pacer::new(self.log_write_buffer_bytes, FlushStart::Delayed)
     }
 
     pub(crate) fn log_database(&self, pacer: &Arc<Pacer>) -> Options {
         let mut options = self.database(pacer);
+        // A second flush would begin as soon as its memtable is full. This also leaves one compaction.
+        // Safety: the pointer is used while `options` lives.
+        unsafe {
+            librocksdb_sys::rocksdb_options_set_max_background_flushes(options.as_raw_ptr(), 1);
+        }
         // The log's files are read only for a follower that lags, and when they are compacted.
         options.set_use_direct_io_for_flush_and_compaction(self.direct_io);
         options.set_use_direct_reads(self.direct_io);
@@ -314,13 +317,10 @@ impl EngineOptions {
         table.set_block_size(KV_BLOCK_BYTES);
         self.family(&mut options, &mut table);
         memtables.install(&mut options, false);
-        options.set_min_write_buffer_number_to_merge(LOG_MEMTABLES_PER_FLUSH);
         options.set_max_write_buffer_number(MAX_LOG_MEMTABLES);
         // Most of what is flushed is deleted soon, so the files gather before work is spent on
         // them.
         options.set_level_zero_file_num_compaction_trigger(8);
-        options.set_level_zero_slowdown_writes_trigger(32);
-        options.set_level_zero_stop_writes_trigger(64);
         options.set_target_file_size_base(self.log_write_buffer_bytes as u64);
         options.set_max_bytes_for_level_base(
             self.log_write_buffer_bytes as u64 * BASE_LEVEL_MEMTABLES,

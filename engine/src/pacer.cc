@@ -2,6 +2,8 @@
 
 #include "pacer.h"
 
+#include <algorithm>
+#include <atomic>
 #include <chrono>
 #include <memory>
 #include <thread>
@@ -18,12 +20,20 @@ struct esker_pacer_calls {
   const void* pacer;
   void (*set_debt)(const void* pacer, uint64_t debt, bool is_stalled);
   uint64_t (*compaction_pause)(const void* pacer, uint64_t bytes);
+  bool (*delays_flush)(const void* pacer);
   void (*begin_flush)(const void* pacer);
   uint64_t (*flush_pause)(const void* pacer, uint64_t bytes);
   void (*forget)(const void* pacer);
 };
 
 namespace {
+
+// A delayed flush checks this often whether it is to begin, and begins after the longer time in any case.
+constexpr std::chrono::milliseconds kDelayStep{25};
+constexpr std::chrono::seconds kMaxDelay{60};
+// A flush keeps the files that were there when it was scheduled. So it is not delayed beyond a compaction that has
+// replaced as much as so many memtables hold.
+constexpr uint64_t kMaxPinnedMemtables = 2;
 
 class Listener;
 
@@ -36,9 +46,33 @@ bool Sleep(uint64_t micros) {
   return micros > 0;
 }
 
+bool HasTwoFullMemtables(DB& db) {
+  uint64_t full = 0;
+  return !db.GetIntProperty(DB::Properties::kNumImmutableMemTable, &full) || full >= 2;
+}
+
+// An engine's part of one of RocksDB's thread pools. All engines of a process share the pools, and RocksDB makes
+// only as many threads as one may use. A paced job sleeps on its thread, which must hold up no other engine.
+template <Env::Priority kPool>
+class Threads {
+ public:
+  Threads(Env& env, int count) : count_(count) { env.IncBackgroundThreadsIfNeeded(all_ += count, kPool); }
+  Threads(const Threads&) = delete;
+  Threads& operator=(const Threads&) = delete;
+  ~Threads() { all_ -= count_; }
+
+ private:
+  static inline std::atomic<int> all_{0};
+  const int count_;
+};
+
 class Listener final : public EventListener, public std::enable_shared_from_this<Listener> {
  public:
-  explicit Listener(const esker_pacer_calls& calls) : calls_(calls) {}
+  // At most a quarter of the jobs are flushes. A manual compaction comes on top of the others.
+  Listener(const esker_pacer_calls& calls, const DBOptions& options)
+      : calls_(calls),
+        flush_threads_(*options.env, std::max(1, options.max_background_jobs / 4)),
+        compaction_threads_(*options.env, std::max(2, options.max_background_jobs)) {}
   Listener(const Listener&) = delete;
   Listener& operator=(const Listener&) = delete;
   ~Listener() override { calls_.forget(calls_.pacer); }
@@ -46,16 +80,34 @@ class Listener final : public EventListener, public std::enable_shared_from_this
   const char* Name() const override { return "esker.Pacer"; }
 
   void OnCompactionBegin(DB* db, const CompactionJobInfo&) override { ReportDebt(db); }
-  void OnCompactionCompleted(DB* db, const CompactionJobInfo&) override { ReportDebt(db); }
   void OnExternalFileIngested(DB* db, const ExternalFileIngestionInfo&) override { ReportDebt(db); }
 
-  // Something waits for a flush that has any other reason.
-  void OnFlushBegin(DB*, const FlushJobInfo& job) override {
+  void OnCompactionCompleted(DB* db, const CompactionJobInfo& job) override {
+    ReportDebt(db);
+    if (calls_.delays_flush(calls_.pacer) &&
+        job.stats.total_input_bytes >= kMaxPinnedMemtables * db->GetOptions().write_buffer_size) {
+      ++interruptions_;
+    }
+  }
+
+  void OnFlushBegin(DB* db, const FlushJobInfo& job) override {
     flushing.reset();
-    if (job.flush_reason != FlushReason::kWriteBufferFull) return;
+    // Something waits for a flush that has any other reason.
+    if (job.flush_reason != FlushReason::kWriteBufferFull &&
+        job.flush_reason != FlushReason::kMemtableMaxRangeDeletions) {
+      return;
+    }
+    if (calls_.delays_flush(calls_.pacer)) {
+      // The flushes have fallen behind the writes.
+      if (HasTwoFullMemtables(*db)) return;
+      DelayFlush(*db);
+    }
     flushing = weak_from_this();
     calls_.begin_flush(calls_.pacer);
   }
+
+  // RocksDB waits for the flush before it recovers, from a full disk for example.
+  void OnBackgroundError(BackgroundErrorReason, Status*) override { ++interruptions_; }
 
   void OnFlushCompleted(DB* db, const FlushJobInfo&) override {
     flushing.reset();
@@ -80,6 +132,15 @@ class Listener final : public EventListener, public std::enable_shared_from_this
   bool PaceFlush(uint64_t bytes) const { return Sleep(calls_.flush_pause(calls_.pacer, bytes)); }
 
  private:
+  void DelayFlush(DB& db) const {
+    const uint64_t interruptions = interruptions_;
+    const auto deadline = std::chrono::steady_clock::now() + kMaxDelay;
+    while (calls_.delays_flush(calls_.pacer) && !HasTwoFullMemtables(db) && interruptions == interruptions_ &&
+           std::chrono::steady_clock::now() < deadline) {
+      std::this_thread::sleep_for(kDelayStep);
+    }
+  }
+
   void ReportDebt(DB* db) const {
     uint64_t debt = 0, delayed = 0, stopped = 0;
     const bool keeps_up =
@@ -90,6 +151,10 @@ class Listener final : public EventListener, public std::enable_shared_from_this
   }
 
   const esker_pacer_calls calls_;
+  const Threads<Env::HIGH> flush_threads_;
+  const Threads<Env::LOW> compaction_threads_;
+  // How often something has happened that ends a delay.
+  std::atomic<uint64_t> interruptions_{0};
 };
 
 }  // namespace
@@ -104,5 +169,5 @@ bool esker::PaceFlush(uint64_t bytes) {
 }
 
 extern "C" void esker_install_pacer(rocksdb_options_t* database, const esker_pacer_calls* calls) {
-  database->rep.listeners.push_back(std::make_shared<Listener>(*calls));
+  database->rep.listeners.push_back(std::make_shared<Listener>(*calls, database->rep));
 }

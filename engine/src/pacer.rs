@@ -6,7 +6,8 @@
 //! written to the engine, and keeps up with any write rate. RocksDB's rate limiter needs to be told the
 //! disk's speed.
 //!
-//! `pacer.cc` connects this to RocksDB's events and to the reads and writes of SST files.
+//! `pacer.cc` connects this to RocksDB's events and to the reads and writes of SST files. It also gives each
+//! engine background threads of its own, so that none waits for another's paced job.
 
 mod compactions;
 mod flushes;
@@ -14,7 +15,7 @@ mod flushes;
 use std::ffi::c_void;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use librocksdb_sys::rocksdb_options_t;
@@ -24,35 +25,29 @@ use rocksdb::{AsRawPtr, Options};
 use self::compactions::CompactionPace;
 use self::flushes::FlushPace;
 
-/// They apply to all engines of the process, because those share their background threads.
-static SUSPENSIONS: Suspensions = Suspensions::none();
-
-/// How many [`Suspension`]s there are.
-struct Suspensions {
-    of_flushes: AtomicUsize,
-    of_all: AtomicUsize,
-}
-
-impl Suspensions {
-    const fn none() -> Suspensions {
-        Suspensions { of_flushes: AtomicUsize::new(0), of_all: AtomicUsize::new(0) }
-    }
-}
-
 /// Suspends pacing while something waits for a flush or a compaction.
-pub(crate) struct Suspension(&'static AtomicUsize);
+pub(crate) struct Suspension<'a>(&'a AtomicUsize);
 
-impl Suspension {
-    fn begin(count: &'static AtomicUsize) -> Suspension {
+impl Suspension<'_> {
+    fn begin(count: &AtomicUsize) -> Suspension<'_> {
         count.fetch_add(1, Relaxed);
         Suspension(count)
     }
 }
 
-impl Drop for Suspension {
+impl Drop for Suspension<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
+}
+
+/// When the flush of a full memtable begins.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FlushStart {
+    Immediate,
+    /// When the next one is full too, for the [filter](crate::flush_filter). Only for an engine with one column
+    /// family.
+    Delayed,
 }
 
 /// The pacer of one engine.
@@ -61,29 +56,42 @@ pub(crate) struct Pacer {
     written: AtomicU64,
     /// The same, and what else fills memtables.
     filled: AtomicU64,
+    flush_start: FlushStart,
     flushes: Mutex<FlushPace>,
     compactions: Mutex<CompactionPace>,
-    suspensions: &'static Suspensions,
-    /// While the engine delays or stops writes.
-    stall: Mutex<Option<Suspension>>,
+    /// How many [`Suspension`]s there are of flushes alone, and of both.
+    flush_suspensions: AtomicUsize,
+    suspensions: AtomicUsize,
+    /// Whether the engine delays or stops writes.
+    is_stalled: AtomicBool,
 }
 
 impl Pacer {
-    pub fn new(memtable_bytes: usize, memtables_per_flush: i32) -> Arc<Pacer> {
+    pub fn new(memtable_bytes: usize, flush_start: FlushStart) -> Arc<Pacer> {
         Arc::new(Pacer {
             written: AtomicU64::new(0),
             filled: AtomicU64::new(0),
-            flushes: Mutex::new(FlushPace::new(memtables_per_flush.into())),
+            flush_start,
+            flushes: Mutex::default(),
             compactions: Mutex::new(CompactionPace::new(memtable_bytes)),
-            suspensions: &SUSPENSIONS,
-            stall: Mutex::default(),
+            flush_suspensions: AtomicUsize::new(0),
+            suspensions: AtomicUsize::new(0),
+            is_stalled: AtomicBool::new(false),
         })
     }
 
     /// Paces a database that uses the [file system](crate::file_system).
     pub fn install(self: &Arc<Self>, database: &mut Options) {
         let pacer = Arc::into_raw(Arc::clone(self)).cast();
-        let calls = Calls { pacer, set_debt, compaction_pause, begin_flush, flush_pause, forget };
+        let calls = Calls {
+            pacer,
+            set_debt,
+            compaction_pause,
+            delays_flush,
+            begin_flush,
+            flush_pause,
+            forget,
+        };
         // Safety: the listener copies the calls. It has a count of the pacer, which it gives back by
         // `forget`.
         unsafe { esker_install_pacer(database.as_raw_ptr(), &calls) };
@@ -107,22 +115,39 @@ impl Pacer {
         self.filled.load(Relaxed)
     }
 
-    pub fn suspend_flushes(&self) -> Suspension {
-        Suspension::begin(&self.suspensions.of_flushes)
+    pub fn suspend_flushes(&self) -> Suspension<'_> {
+        Suspension::begin(&self.flush_suspensions)
     }
 
-    pub fn suspend_all(&self) -> Suspension {
-        Suspension::begin(&self.suspensions.of_all)
+    pub fn suspend_all(&self) -> Suspension<'_> {
+        Suspension::begin(&self.suspensions)
+    }
+
+    /// Ends pacing for good, because closing the engine waits for its flush.
+    pub fn stop(&self) {
+        self.suspensions.fetch_add(1, Relaxed);
+    }
+
+    fn paces_compactions(&self) -> bool {
+        self.suspensions.load(Relaxed) == 0 && !self.is_stalled.load(Relaxed)
+    }
+
+    fn paces_flushes(&self) -> bool {
+        self.paces_compactions() && self.flush_suspensions.load(Relaxed) == 0
+    }
+
+    fn delays_flush(&self) -> bool {
+        self.flush_start == FlushStart::Delayed && self.paces_flushes()
     }
 
     fn set_debt(&self, debt: u64, is_stalled: bool) {
         self.compactions.lock().set_debt(debt);
-        *self.stall.lock() = is_stalled.then(|| self.suspend_all());
+        self.is_stalled.store(is_stalled, Relaxed);
     }
 
     /// Charges a read to a compaction, and returns how long it waits before it asks again.
     fn compaction_pause(&self, bytes: u64) -> Duration {
-        if self.suspensions.of_all.load(Relaxed) > 0 {
+        if !self.paces_compactions() {
             return Duration::ZERO;
         }
         self.compactions.lock().pause(Instant::now(), bytes, self.written_bytes())
@@ -134,8 +159,7 @@ impl Pacer {
 
     /// Charges a write to a flush, and returns how long it pauses.
     fn flush_pause(&self, bytes: u64) -> Duration {
-        let Suspensions { of_flushes, of_all } = self.suspensions;
-        if of_flushes.load(Relaxed) > 0 || of_all.load(Relaxed) > 0 {
+        if !self.paces_flushes() {
             return Duration::ZERO;
         }
         self.flushes.lock().pause(Instant::now(), bytes, self.filled_bytes())
@@ -148,6 +172,7 @@ struct Calls {
     pacer: *const c_void,
     set_debt: unsafe extern "C" fn(*const c_void, u64, bool),
     compaction_pause: unsafe extern "C" fn(*const c_void, u64) -> u64,
+    delays_flush: unsafe extern "C" fn(*const c_void) -> bool,
     begin_flush: unsafe extern "C" fn(*const c_void),
     flush_pause: unsafe extern "C" fn(*const c_void, u64) -> u64,
     forget: unsafe extern "C" fn(*const c_void),
@@ -165,6 +190,11 @@ unsafe extern "C" fn set_debt(pacer: *const c_void, debt: u64, is_stalled: bool)
 unsafe extern "C" fn compaction_pause(pacer: *const c_void, bytes: u64) -> u64 {
     // Safety: the listener that calls this has a count of the pacer.
     unsafe { &*pacer.cast::<Pacer>() }.compaction_pause(bytes).as_micros() as u64
+}
+
+unsafe extern "C" fn delays_flush(pacer: *const c_void) -> bool {
+    // Safety: the listener that calls this has a count of the pacer.
+    unsafe { &*pacer.cast::<Pacer>() }.delays_flush()
 }
 
 unsafe extern "C" fn begin_flush(pacer: *const c_void) {

@@ -15,7 +15,7 @@ const MAX_PACED_DEBT: u64 = 16 << 30;
 /// Compactions are paced for [`BUSY_PERIOD`] each time so much was written.
 const BUSY_BYTES: u64 = 1 << 20;
 const BUSY_PERIOD: Duration = Duration::from_secs(1);
-/// Slower writes count as this fast, which bounds how long a compaction holds a shared thread.
+/// Slower writes count as this fast, which bounds how long a compaction holds its thread.
 const MIN_BYTES_PER_SECOND: f64 = (4 << 20) as f64;
 /// How far compactions may be ahead of their pace.
 const MAX_ADVANCE_BYTES: f64 = (256 << 10) as f64;

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-/// The bytes that the flush of one memtable may write for each byte that is written to the engine.
+/// The bytes that a flush may write for each byte that is written to the engine.
 const RATIO: f64 = 1.5;
 /// How far a flush counts as ahead of its pace.
 const MAX_ADVANCE_BYTES: f64 = (512 << 10) as f64;
@@ -16,8 +16,8 @@ const MAX_PAUSE: Duration = Duration::from_millis(25);
 const IDLE_AFTER: Duration = Duration::from_millis(50);
 
 /// The bucket that the flushes of one engine share.
+#[derive(Default)]
 pub(super) struct FlushPace {
-    ratio: f64,
     /// The bytes that the flush may write before it is ahead of its pace.
     pub credit: f64,
     /// What had been written to the engine when the credit last changed.
@@ -26,10 +26,6 @@ pub(super) struct FlushPace {
 }
 
 impl FlushPace {
-    pub fn new(memtables_per_flush: f64) -> FlushPace {
-        FlushPace { ratio: RATIO * memtables_per_flush, credit: 0.0, written: 0, busy_until: None }
-    }
-
     /// A flush begins without credit. `written` is all that was written to the engine.
     pub fn begin(&mut self, written: u64) {
         (self.credit, self.written) = (0.0, written);
@@ -41,7 +37,7 @@ impl FlushPace {
         if growth > 0 {
             self.busy_until = Some(now + IDLE_AFTER);
         }
-        self.credit += self.ratio * growth as f64 - bytes as f64;
+        self.credit += RATIO * growth as f64 - bytes as f64;
         self.credit = self.credit.max(-MAX_ADVANCE_BYTES);
         if self.credit >= 0.0 || self.busy_until.is_none_or(|until| until <= now) {
             return Duration::ZERO;
@@ -59,8 +55,8 @@ mod tests {
     const CHUNK_TIME: Duration = Duration::from_micros(10);
 
     /// How long a flush of `mib` takes, with `written` as a function of that time.
-    fn flush(mut pace: FlushPace, mib: u64, written: impl Fn(Duration) -> u64) -> Duration {
-        let (start, mut elapsed) = (Instant::now(), Duration::ZERO);
+    fn flush(mib: u64, written: impl Fn(Duration) -> u64) -> Duration {
+        let (mut pace, start, mut elapsed) = (FlushPace::default(), Instant::now(), Duration::ZERO);
         pace.begin(64 * MIB);
         for _ in 0..mib * MIB / CHUNK_BYTES {
             elapsed += CHUNK_TIME;
@@ -77,33 +73,30 @@ mod tests {
 
     #[test]
     fn a_flush_takes_much_of_the_next_memtable_and_never_all() {
-        for memtables in [1, 2] {
-            for rate in [10, 30, 100, 300, 1_000] {
-                for batch_bytes in [1, MIB, 4 * MIB] {
-                    let written = at_rate(rate, batch_bytes);
-                    let took = flush(FlushPace::new(memtables as f64), 64 * memtables, &written);
-                    let mib = written(took) / MIB;
-                    // Two thirds of a memtable, and what comes in the last pause.
-                    let most = 43 + rate / 96 + batch_bytes / MIB;
-                    let least = if batch_bytes == 1 { 36 } else { 0 };
-                    assert!(
-                        (least..=most).contains(&mib),
-                        "{mib} MiB at {rate} MiB/s by {batch_bytes}"
-                    );
-                }
+        for rate in [10, 30, 100, 300, 1_000] {
+            for batch_bytes in [1, MIB, 4 * MIB] {
+                let written = at_rate(rate, batch_bytes);
+                let mib = written(flush(64, &written)) / MIB;
+                // Two thirds of a memtable, and what comes in the last pause.
+                let most = 43 + rate / 96 + batch_bytes / MIB;
+                let least = if batch_bytes == 1 { 36 } else { 0 };
+                assert!(
+                    (least..=most).contains(&mib),
+                    "{mib} MiB at {rate} MiB/s by {batch_bytes}"
+                );
             }
         }
     }
 
     #[test]
     fn a_flush_keeps_its_minimum_rate_under_few_writes() {
-        assert_eq!(flush(FlushPace::new(1.0), 60, at_rate(1, 1)).as_secs(), 5);
+        assert_eq!(flush(60, at_rate(1, 1)).as_secs(), 5);
     }
 
     #[test]
     fn a_flush_runs_at_full_speed_once_writes_wait() {
         let stop = Duration::from_millis(500);
-        let took = flush(FlushPace::new(1.0), 64, |time| at_rate(10, 1)(time.min(stop)));
+        let took = flush(64, |time| at_rate(10, 1)(time.min(stop)));
         assert!(took > stop && took < stop + 3 * IDLE_AFTER, "{took:?}");
     }
 }

@@ -8,14 +8,8 @@ use crate::file_system;
 
 const MIB: usize = 1 << 20;
 
-/// Other tests do not suspend it.
-fn unshared_pacer() -> Arc<Pacer> {
-    let suspensions = Box::leak(Box::new(Suspensions::none()));
-    Arc::new(Pacer { suspensions, ..Arc::into_inner(Pacer::new(64 * MIB, 1)).unwrap() })
-}
-
 fn open(configure: impl FnOnce(&mut Options)) -> (DB, Arc<Pacer>, TempDir) {
-    let (dir, pacer) = (tempfile::tempdir().unwrap(), unshared_pacer());
+    let (dir, pacer) = (tempfile::tempdir().unwrap(), Pacer::new(64 * MIB, FlushStart::Immediate));
     let mut options = Options::default();
     options.create_if_missing(true);
     configure(&mut options);
@@ -26,19 +20,23 @@ fn open(configure: impl FnOnce(&mut Options)) -> (DB, Arc<Pacer>, TempDir) {
 
 #[test]
 fn what_somebody_waits_for_is_not_paced() {
-    let pacer = unshared_pacer();
+    let [pacer, other] = [FlushStart::Delayed; 2].map(|start| Pacer::new(64 * MIB, start));
+    let _elsewhere = other.suspend_all();
     let are_paced = || {
         pacer.count_write(MIB);
-        [pacer.flush_pause(1 << 30), pacer.compaction_pause(1 << 30)].map(|it| !it.is_zero())
+        let (flush, compaction) = (pacer.flush_pause(1 << 30), pacer.compaction_pause(1 << 30));
+        [pacer.delays_flush(), !flush.is_zero(), !compaction.is_zero()]
     };
-    assert_eq!(are_paced(), [true, true]);
+    assert_eq!(are_paced(), [true; 3]);
     let waits = pacer.suspend_flushes();
-    assert_eq!(are_paced(), [false, true]);
+    assert_eq!(are_paced(), [false, false, true]);
     drop(waits);
     pacer.set_debt(0, true);
-    assert_eq!(are_paced(), [false, false]);
+    assert_eq!(are_paced(), [false; 3]);
     pacer.set_debt(0, false);
-    assert_eq!(are_paced(), [true, true]);
+    assert_eq!(are_paced(), [true; 3]);
+    pacer.stop();
+    assert_eq!(are_paced(), [false; 3]);
 }
 
 #[test]
@@ -80,4 +78,19 @@ fn only_the_flush_of_a_full_memtable_asks_the_pacer() {
     write_mib(12);
     db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
     assert!(was_asked());
+}
+
+#[test]
+fn every_open_engine_adds_to_the_thread_pools() {
+    let engines: Vec<_> =
+        (0..9).map(|_| open(|options| options.set_max_background_jobs(3))).collect();
+    // Safety: this is a handle on the default environment, which is given back.
+    let (flush_threads, compaction_threads) = unsafe {
+        let env = librocksdb_sys::rocksdb_create_default_env();
+        let flush_threads = librocksdb_sys::rocksdb_env_get_high_priority_background_threads(env);
+        let compaction_threads = librocksdb_sys::rocksdb_env_get_background_threads(env);
+        librocksdb_sys::rocksdb_env_destroy(env);
+        (flush_threads as usize, compaction_threads as usize)
+    };
+    assert!(flush_threads >= engines.len() && compaction_threads >= 3 * engines.len());
 }

@@ -7,6 +7,7 @@ mod durability;
 mod families;
 mod kv;
 mod log;
+mod log_flushes;
 mod memtables;
 mod ranges;
 mod sequential;

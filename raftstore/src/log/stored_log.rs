@@ -22,7 +22,7 @@ use crate::state::{Applied, RaftState, encode_entry};
 const MAX_PENDING_POSITIONS: usize = 32;
 /// A log of this size is busy while it grows or waits for a flush.
 const MIN_BUSY_BYTES: u64 = 4 << 20;
-/// A busy log is checked more often: what is truncated in its memtable never reaches a file.
+/// A busy log is checked more often: what is truncated before its memtable is flushed never reaches a file.
 const BUSY_CHECKS_PER_INTERVAL: u32 = 12;
 /// Against `log_gc_threshold`, a large entry counts once for every so many bytes.
 const COUNTED_ENTRY_BYTES: u64 = 1 << 10;

@@ -1,0 +1,35 @@
+//! The flush filter, which keeps truncated entries out of the log's SST files.
+//!
+//! RocksDB drops what is deleted within the memtables that it flushes. But an entry is truncated only after
+//! the key-value engine has flushed its data, and by then the log often has a newer memtable. The filter also
+//! drops what is deleted there. The [pacer](crate::pacer) delays a flush until that memtable is full, so most
+//! entries are written to the WAL alone.
+//!
+//! A deletion that the filter sees must survive a crash, or the log would have a gap. So **every deletion of
+//! entries is synced**; RocksDB shows a synced write to readers only after the sync.
+//!
+//! It is implemented in `flush_filter.cc`, because RocksDB's C interface filters only compactions.
+
+use librocksdb_sys::rocksdb_options_t;
+use rocksdb::{AsRawPtr, Options};
+
+use crate::options::LOG_PREFIX_BYTES;
+
+unsafe extern "C" {
+    fn esker_install_flush_filter(
+        database: *mut rocksdb_options_t,
+        family: *mut rocksdb_options_t,
+        entry_kind: u8,
+        prefix_bytes: usize,
+    );
+}
+
+/// Filters the keys that begin with `entry_kind`. `family` is the default one, and the two options are for
+/// opening one database once.
+pub(crate) fn install(database: &mut Options, family: &mut Options, entry_kind: u8) {
+    // Safety: the pointers are used while the options live.
+    unsafe {
+        let (database, family) = (database.as_raw_ptr(), family.as_raw_ptr());
+        esker_install_flush_filter(database, family, entry_kind, LOG_PREFIX_BYTES);
+    }
+}
