@@ -188,7 +188,7 @@ impl Cluster {
         fresh: FreshPeer<'_>,
     ) -> Option<SchedulingCommand> {
         let report = self.regions.get(id)?.clone();
-        if let Some(why) = self.lost_store_of(id, now) {
+        if let Some(why) = self.lost_store_of(&report, now) {
             // The operator would wait for that store until its time is over, and nothing else is
             // planned for the region meanwhile.
             self.operators.cancel(id, &why, now);
@@ -234,9 +234,10 @@ impl Cluster {
     }
 
     /// Why a store that the region's operator counts on is no longer fit for that. A user who waits for
-    /// the operator hears it as soon as the store has been silent for a while.
-    fn lost_store_of(&self, id: RegionId, now: Time) -> Option<String> {
-        let (operator, view) = (self.operators.get(id)?, self.view(now));
+    /// the operator hears it as soon as the store has been silent for a while. A repair then begins anew, if
+    /// another store can take the copy.
+    fn lost_store_of(&self, report: &RegionReport, now: Time) -> Option<String> {
+        let (operator, view) = (self.operators.get(report.region.id)?, self.view(now));
         // It was to have its share of leaders, and has got slow or full since, or has stalled.
         let is_for_share = matches!(operator.kind, OperatorKind::Leader | OperatorKind::Hot);
         let transferee = operator.moves_leader_to().filter(|_| is_for_share);
@@ -247,7 +248,9 @@ impl Cluster {
         operator.counts_on().into_iter().find_map(|store| {
             if view.health(store).must_be_left() {
                 Some(format!("store {store} is down or gone"))
-            } else if operator.asked.is_some() && view.is_silent(store) {
+            } else if view.is_silent(store)
+                && (operator.asked.is_some() || replicas::abandons_learner(&view, report, store))
+            {
                 Some(format!("store {store} does not respond"))
             } else {
                 None

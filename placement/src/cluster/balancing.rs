@@ -381,6 +381,31 @@ mod tests {
     }
 
     #[test]
+    fn a_repair_whose_new_store_goes_silent_begins_anew_if_there_is_another() {
+        for (count, has_another) in [(4, true), (3, false)] {
+            let mut cluster = cluster(count);
+            let region = || report(1, "", "").voters(&[1, 2]);
+            let copying = || region().with(3, Role::Learner).pending(3);
+            cluster.heartbeat(copying().build(), NOW, &mut ids()).unwrap();
+            let steps =
+                |cluster: &Cluster| cluster.operators.get(RegionId(1)).unwrap().steps().0.to_vec();
+            let learner = PeerLocation::from(copying().build().region.peers[2]);
+            assert_eq!(steps(&cluster), [Step::Promote(learner)]);
+
+            let silence = cluster.config.stores.disconnected_after_ms + 1;
+            let later = NOW.plus_millis(silence);
+            for store in (1..=count).filter(|store| *store != 3) {
+                cluster.stores.heartbeat(StoreId(store), Default::default(), later, 1);
+            }
+            cluster
+                .heartbeat(copying().down(3, silence / 1_000).build(), later, &mut ids())
+                .unwrap();
+            let next = if has_another { Step::Remove(learner) } else { Step::Promote(learner) };
+            assert_eq!(steps(&cluster), [next]);
+        }
+    }
+
+    #[test]
     fn regions_that_a_client_names_are_spread_and_the_others_are_told_why_not() {
         let mut cluster = cluster(5);
         let mut fresh = ids();

@@ -71,6 +71,16 @@ pub fn check(
     target.approach(OperatorKind::Replica, |fresh_peer| replicas.remedy(fresh_peer), fresh_peer)
 }
 
+/// Whether a region that needs a voter is to remove its learner on `store`, and not wait for it to catch up.
+pub(crate) fn abandons_learner(view: &View<'_>, report: &RegionReport, store: StoreId) -> bool {
+    let replicas = Replicas::of(view, report);
+    let is_removed =
+        |next: Operator| matches!(next.steps().0, [Step::Remove(at)] if at.store == store);
+    (replicas.lacks_data() || replicas.bad_voter().is_some())
+        && replicas.learners.iter().any(|learner| learner.peer.store == store)
+        && check(view, report, &mut placeholder_peer).is_some_and(is_removed)
+}
+
 /// Whether a region violates its rule, although the stores allow a placement that meets it.
 pub fn awaits_rule(view: &View<'_>, report: &RegionReport) -> bool {
     Target::of(&Replicas::of(view, report)).is_some()
