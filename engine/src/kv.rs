@@ -274,14 +274,13 @@ impl KvEngine {
     }
 
     /// Rewrites the range's data down to the last level, which frees the space of deleted data.
-    /// Returns when that is done.
+    /// Returns when that is done. Under a write load it is paced like any compaction, and may take minutes.
     pub fn compact(&self, cf: Cf, start: &[u8], end: Option<&[u8]>) -> Result<(), EngineError> {
         let shared = &self.shared;
         let Some(family) = shared.family(cf) else { return Ok(()) };
         self.persist()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let _unpaced = shared.pacer.suspend_all();
         shared.db.compact_range_cf_opt(family, Some(start), end, &options);
         Ok(())
     }

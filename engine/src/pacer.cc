@@ -114,11 +114,12 @@ class Listener final : public EventListener, public std::enable_shared_from_this
     ReportDebt(db);
   }
 
-  // Compactions for any other reason are not in the debt.
+  // The debt sets the pace, and has only compactions of a full level. A manual one does some of their work.
   void OnSubcompactionBegin(const SubcompactionJobInfo& job) override {
     compacting.reset();
     if (job.compaction_reason == CompactionReason::kLevelL0FilesNum ||
-        job.compaction_reason == CompactionReason::kLevelMaxLevelSize) {
+        job.compaction_reason == CompactionReason::kLevelMaxLevelSize ||
+        job.compaction_reason == CompactionReason::kManualCompaction) {
       compacting = weak_from_this();
     }
   }

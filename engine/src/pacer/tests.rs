@@ -40,7 +40,7 @@ fn what_somebody_waits_for_is_not_paced() {
 }
 
 #[test]
-fn only_automatic_compactions_ask_the_pacer() {
+fn automatic_and_manual_compactions_ask_the_pacer() {
     let (db, pacer, _dir) = open(|options| options.set_level_zero_file_num_compaction_trigger(3));
     let flush_files = |count| {
         for _ in 0..count {
@@ -49,12 +49,13 @@ fn only_automatic_compactions_ask_the_pacer() {
         }
         db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
     };
-    let was_asked = || pacer.compactions.lock().refilled_at.is_some();
+    let was_asked = || pacer.compactions.lock().refilled_at.take().is_some();
 
     flush_files(2);
-    db.compact_range(None::<&[u8]>, None::<&[u8]>);
     assert_eq!(db.get("key").unwrap().unwrap(), b"value");
     assert!(!was_asked());
+    db.compact_range(None::<&[u8]>, None::<&[u8]>);
+    assert!(was_asked());
     flush_files(3);
     assert!(was_asked());
 

@@ -26,6 +26,8 @@ use crate::state::bounds;
 pub(crate) const USAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A scan owes a pause that is so many times as long.
 const SCAN_TIME_SHARE: u32 = 100;
+/// A compaction counts as at most so many times the scan before it. Under load it mostly waits for the pacer.
+const MAX_SCANS_PER_COMPACTION: u32 = 10;
 /// Scans go on until they owe so much.
 const MAX_OWED_PAUSE: Duration = Duration::from_secs(200);
 /// A store whose engine takes more changes than this in a second is under load.
@@ -104,16 +106,11 @@ impl UsageChecker {
             self.begin_round(now);
         }
         let Some(region) = self.round.pop() else { return Ok(false) };
-        if let Some(replica) = self.store.delegates.get(region)
-            && !self.scan(now, &replica)?
-        {
-            self.paid_at = self.paid_at.max(now) + self.pause_for_scan(now);
+        if let Some(replica) = self.store.delegates.get(region) {
+            let pause = self.scan(now, &replica)?;
+            self.paid_at = self.paid_at.max(now) + pause;
         }
         Ok(true)
-    }
-
-    fn pause_for_scan(&self, began: Time) -> Duration {
-        (self.store.clock.now() - began) * SCAN_TIME_SHARE
     }
 
     fn begin_round(&mut self, now: Time) {
@@ -137,8 +134,8 @@ impl UsageChecker {
         self.idle = Idle { sequence, rounds: if is_idle { self.idle.rounds + 1 } else { 0 } };
     }
 
-    /// Counts the replica's keys, and compacts it if that is worth it. Returns whether space was freed.
-    fn scan(&mut self, now: Time, replica: &ReadDelegate) -> Result<bool, StoreError> {
+    /// Counts the replica's keys, and compacts it if that is worth it. Returns the pause that this owes.
+    fn scan(&mut self, now: Time, replica: &ReadDelegate) -> Result<Duration, StoreError> {
         let (state, descriptor) = (state_of(replica), replica.descriptor());
         let (start, end) = bounds(&descriptor.range);
         let written_bytes = replica.size().written();
@@ -152,13 +149,22 @@ impl UsageChecker {
 
         let (kv, goes_on) = (&self.store.kv, || !self.store.is_stopped());
         let (mut keys, mut has_freed, mut is_clean) = (0, false, true);
+        let (clock, mut paced) = (&self.store.clock, Duration::ZERO);
         for cf in Cf::DATA {
-            let Some(mut usage) = kv.usage(cf, start, end, &goes_on)? else { return Ok(false) };
+            let began = clock.now();
+            let Some(mut usage) = kv.usage(cf, start, end, &goes_on)? else {
+                return Ok(Duration::ZERO);
+            };
             keys += usage.keys;
             let dead_bytes = usage.dead_bytes();
             if is_wasteful(dead_bytes, &usage) && dead_bytes > busy_bytes {
+                let scanned = clock.now();
                 kv.compact(cf, start, end)?;
-                let Some(after) = kv.usage(cf, start, end, &goes_on)? else { return Ok(false) };
+                paced += (clock.now() - scanned)
+                    .saturating_sub((scanned - began) * MAX_SCANS_PER_COMPACTION);
+                let Some(after) = kv.usage(cf, start, end, &goes_on)? else {
+                    return Ok(Duration::ZERO);
+                };
                 tracing::debug!(
                     region = %descriptor.id, %cf, before = usage.file_bytes, after = after.file_bytes,
                     "compacted dead data"
@@ -172,14 +178,16 @@ impl UsageChecker {
             let all_bytes = usage.file_bytes + usage.memtable_bytes;
             is_clean &= !is_wasteful(all_bytes.saturating_sub(usage.live_bytes), &usage);
         }
-        let paid_at = if has_freed { now } else { now + self.pause_for_scan(now) };
+        let worked = (clock.now() - now).saturating_sub(paced);
+        let pause = if has_freed { Duration::ZERO } else { worked * SCAN_TIME_SHARE };
+        let paid_at = now + pause;
         let scan = Scan { at: now, state, written_bytes, paid_at, has_dead_data: !is_clean };
         self.scans.insert(descriptor.id, scan);
         // After a split or a merge meanwhile, the count is of another range.
         if replica.descriptor().epoch.is_same_range(descriptor.epoch) {
             self.publish(replica, keys);
         }
-        Ok(has_freed)
+        Ok(pause)
     }
 
     fn publish(&self, replica: &ReadDelegate, keys: u64) {
