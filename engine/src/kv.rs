@@ -13,7 +13,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use metrics::{Counter, Histogram};
 use parking_lot::RwLock;
@@ -274,13 +274,26 @@ impl KvEngine {
     }
 
     /// Rewrites the range's data down to the last level, which frees the space of deleted data.
-    /// Returns when that is done. Under a write load it is paced like any compaction, and may take minutes.
+    /// Returns when that is done. All of the engine's compactions run at full speed meanwhile.
     pub fn compact(&self, cf: Cf, start: &[u8], end: Option<&[u8]>) -> Result<(), EngineError> {
+        self.compact_paced(cf, start, end, Duration::ZERO)
+    }
+
+    /// The same, but compactions keep their pace for up to `patience`. That also bounds how long this one waits
+    /// for those that have its files.
+    pub fn compact_paced(
+        &self,
+        cf: Cf,
+        start: &[u8],
+        end: Option<&[u8]>,
+        patience: Duration,
+    ) -> Result<(), EngineError> {
         let shared = &self.shared;
         let Some(family) = shared.family(cf) else { return Ok(()) };
         self.persist()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        let _unpaced = shared.pacer.suspend_all_after(patience);
         shared.db.compact_range_cf_opt(family, Some(start), end, &options);
         Ok(())
     }

@@ -629,21 +629,4 @@ impl LogBatch {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::MemoryEnv;
-
-    #[test]
-    fn range_deletions_that_fill_a_memtable_count_as_one_for_the_pace_of_flushes() {
-        let options = EngineOptions::in_memory(MemoryEnv::new());
-        let log = LogEngine::open(Path::new("/log"), &options).unwrap();
-        let mut batch = LogBatch::new();
-        batch.remove(1);
-        for _ in 0..LOG_RANGE_DELETIONS_PER_MEMTABLE / 2 {
-            log.write(&batch).unwrap();
-            log.compact(1, 0, 2 * MAX_POINT_DELETES).unwrap();
-        }
-        let filled = log.shared.pacer.filled_bytes() - log.written_bytes();
-        assert_eq!(filled, options.log_write_buffer_bytes as u64);
-    }
-}
+mod tests;

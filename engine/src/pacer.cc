@@ -1,4 +1,5 @@
 // Tells pacer.rs an engine's compaction debt, what its compactions read, and what its flushes write.
+// Delays the log's flushes, and gives each engine its background threads.
 
 #include "pacer.h"
 
@@ -68,7 +69,7 @@ class Threads {
 
 class Listener final : public EventListener, public std::enable_shared_from_this<Listener> {
  public:
-  // At most a quarter of the jobs are flushes. A manual compaction comes on top of the others.
+  // At most a quarter of the jobs are flushes. A manual compaction may start on top of the others.
   Listener(const esker_pacer_calls& calls, const DBOptions& options)
       : calls_(calls),
         flush_threads_(*options.env, std::max(1, options.max_background_jobs / 4)),

@@ -15,7 +15,7 @@ mod flushes;
 use std::ffi::c_void;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use librocksdb_sys::rocksdb_options_t;
@@ -25,19 +25,37 @@ use rocksdb::{AsRawPtr, Options};
 use self::compactions::CompactionPace;
 use self::flushes::FlushPace;
 
-/// Suspends pacing while something waits for a flush or a compaction.
-pub(crate) struct Suspension<'a>(&'a AtomicUsize);
+/// A suspension takes effect after so long at the latest.
+const MAX_PATIENCE: Duration = Duration::from_secs(24 * 3_600);
 
-impl Suspension<'_> {
-    fn begin(count: &AtomicUsize) -> Suspension<'_> {
-        count.fetch_add(1, Relaxed);
-        Suspension(count)
+/// When each [`Suspension`] of one kind takes effect.
+#[derive(Default)]
+struct Suspensions(Mutex<Vec<Instant>>);
+
+impl Suspensions {
+    fn begin(&self, after: Duration) -> Suspension<'_> {
+        let from = Instant::now() + after.min(MAX_PATIENCE);
+        self.0.lock().push(from);
+        Suspension { all: self, from }
     }
+
+    fn is_in_effect(&self) -> bool {
+        self.0.lock().iter().any(|from| *from <= Instant::now())
+    }
+}
+
+/// Suspends pacing until it is dropped.
+pub(crate) struct Suspension<'a> {
+    all: &'a Suspensions,
+    from: Instant,
 }
 
 impl Drop for Suspension<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Relaxed);
+        let mut all = self.all.0.lock();
+        if let Some(at) = all.iter().position(|from| *from == self.from) {
+            all.swap_remove(at);
+        }
     }
 }
 
@@ -59,9 +77,9 @@ pub(crate) struct Pacer {
     flush_start: FlushStart,
     flushes: Mutex<FlushPace>,
     compactions: Mutex<CompactionPace>,
-    /// How many [`Suspension`]s there are of flushes alone, and of both.
-    flush_suspensions: AtomicUsize,
-    suspensions: AtomicUsize,
+    /// Of flushes alone, and of both.
+    flush_suspensions: Suspensions,
+    suspensions: Suspensions,
     /// Whether the engine delays or stops writes.
     is_stalled: AtomicBool,
 }
@@ -74,8 +92,8 @@ impl Pacer {
             flush_start,
             flushes: Mutex::default(),
             compactions: Mutex::new(CompactionPace::new(memtable_bytes)),
-            flush_suspensions: AtomicUsize::new(0),
-            suspensions: AtomicUsize::new(0),
+            flush_suspensions: Suspensions::default(),
+            suspensions: Suspensions::default(),
             is_stalled: AtomicBool::new(false),
         })
     }
@@ -116,24 +134,28 @@ impl Pacer {
     }
 
     pub fn suspend_flushes(&self) -> Suspension<'_> {
-        Suspension::begin(&self.flush_suspensions)
+        self.flush_suspensions.begin(Duration::ZERO)
     }
 
     pub fn suspend_all(&self) -> Suspension<'_> {
-        Suspension::begin(&self.suspensions)
+        self.suspend_all_after(Duration::ZERO)
+    }
+
+    pub fn suspend_all_after(&self, patience: Duration) -> Suspension<'_> {
+        self.suspensions.begin(patience)
     }
 
     /// Ends pacing for good, because closing the engine waits for its flush.
     pub fn stop(&self) {
-        self.suspensions.fetch_add(1, Relaxed);
+        std::mem::forget(self.suspend_all());
     }
 
     fn paces_compactions(&self) -> bool {
-        self.suspensions.load(Relaxed) == 0 && !self.is_stalled.load(Relaxed)
+        !self.suspensions.is_in_effect() && !self.is_stalled.load(Relaxed)
     }
 
     fn paces_flushes(&self) -> bool {
-        self.paces_compactions() && self.flush_suspensions.load(Relaxed) == 0
+        self.paces_compactions() && !self.flush_suspensions.is_in_effect()
     }
 
     fn delays_flush(&self) -> bool {

@@ -35,6 +35,10 @@ fn what_somebody_waits_for_is_not_paced() {
     assert_eq!(are_paced(), [false; 3]);
     pacer.set_debt(0, false);
     assert_eq!(are_paced(), [true; 3]);
+    let (_patient, impatient) = (pacer.suspend_all_after(Duration::MAX), pacer.suspend_all());
+    assert_eq!(are_paced(), [false; 3]);
+    drop(impatient);
+    assert_eq!(are_paced(), [true; 3]);
     pacer.stop();
     assert_eq!(are_paced(), [false; 3]);
 }

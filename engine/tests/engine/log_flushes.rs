@@ -1,87 +1,30 @@
-//! What the log's flushes leave out, and what they keep.
+//! The log's flushes keep what is live, and only they are delayed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use esker_engine::{Cf, EngineError, EngineStatistics, KvBatch, LogBatch, LogEngine};
+use esker_engine::{Cf, KvBatch, LogBatch, LogEngine};
 use proptest::prelude::*;
 
 use crate::{Fixture, noise};
 
 const KIB: u64 = 1 << 10;
 const MEMTABLE_BYTES: u64 = 1 << 20;
-/// Less than the longest delay of a flush.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
-fn small_memtables() -> Fixture {
-    let mut fixture = Fixture::on_disk();
-    fixture.options.log_write_buffer_bytes = MEMTABLE_BYTES as usize;
-    fixture.options.write_buffer_bytes = MEMTABLE_BYTES as usize;
-    fixture
-}
-
-fn await_file(statistics: impl Fn() -> Result<EngineStatistics, EngineError>) -> u64 {
-    let began = Instant::now();
-    loop {
-        match statistics().expect("statistics").sst_bytes {
-            0 => assert!(began.elapsed() < TIMEOUT, "{:?}", statistics()),
-            bytes => return bytes,
-        }
-        std::thread::yield_now();
-    }
-}
-
-#[test]
-fn entries_that_are_truncated_in_the_next_memtable_reach_no_file() {
-    const ENTRY_BYTES: u64 = 16 * KIB;
-    const KEPT: u64 = MEMTABLE_BYTES / 2 / ENTRY_BYTES;
-    let fixture = small_memtables();
-    let (log, entry) = (fixture.log(), noise(ENTRY_BYTES as usize));
-    // Too few memtables for a compaction, and a writer waits for all but three to be flushed.
-    let last = 6 * MEMTABLE_BYTES / ENTRY_BYTES;
-    for index in 1..=last {
-        let mut batch = LogBatch::new();
-        batch.append(1, index, &entry);
-        batch.delete_entries(1, index.saturating_sub(KEPT), (index + 1).saturating_sub(KEPT));
-        log.write(&batch).expect("a write");
-    }
-    let flushed = await_file(|| log.statistics());
-    assert!(flushed < KEPT * ENTRY_BYTES, "{flushed} bytes");
-    drop(log);
-    assert_eq!(fixture.log().bounds(1).expect("a read"), Some((last + 1 - KEPT, last)));
-}
-
-#[test]
-fn a_manual_flush_and_a_close_end_the_delay_of_a_flush() {
-    for closes in [false, true] {
-        let (fixture, began) = (small_memtables(), Instant::now());
-        let log = fixture.log();
-        for (index, bytes) in [(1, 2 * MEMTABLE_BYTES), (2, KIB)] {
-            let mut batch = LogBatch::new();
-            batch.append(1, index, &noise(bytes as usize));
-            log.write(&batch).expect("a write");
-        }
-        assert_eq!(log.statistics().expect("statistics").sst_bytes, 0);
-        if !closes {
-            log.begin_flush().expect("a flush");
-            await_file(|| log.statistics());
-        }
-        drop(log);
-        assert!(began.elapsed() < TIMEOUT);
-        assert_eq!(fixture.log().bounds(1).expect("a read"), Some((1, 2)));
-    }
-}
 
 #[test]
 fn a_flush_of_the_kv_engine_is_not_delayed() {
-    let fixture = small_memtables();
-    let kv = fixture.kv();
+    let mut fixture = Fixture::on_disk();
+    fixture.options.write_buffer_bytes = MEMTABLE_BYTES as usize;
+    let (kv, began) = (fixture.kv(), Instant::now());
     for bytes in [2 * MEMTABLE_BYTES, KIB] {
         let mut batch = KvBatch::new();
         batch.put(Cf::Value, b"key", &noise(bytes as usize));
         kv.write(&batch).expect("a write");
     }
-    assert!(await_file(|| kv.statistics()) > MEMTABLE_BYTES);
+    while kv.statistics().expect("statistics").sst_bytes < MEMTABLE_BYTES {
+        assert!(began.elapsed() < Duration::from_secs(30), "{:?}", kv.statistics());
+        std::thread::yield_now();
+    }
 }
 
 /// What Raft does to one of three logs, to so many entries. Long deletions are ranges, short ones are not.

@@ -4,7 +4,8 @@
 //! Both take a scan of the replica. A replica is scanned after the store has started, and again when it
 //! has changed. All scans together get one part in [`SCAN_TIME_SHARE`] of a thread's time, so a small store
 //! is up to date within seconds and a large one takes hours or days. A scan that frees space is not
-//! counted: after a mass deletion, one replica is compacted after the other.
+//! counted: after a mass deletion, one replica is compacted after the other. Under load a smaller gain is
+//! paced, and the scans wait for it.
 //!
 //! Only a quiet store scans ahead of that share. One that takes many writes keeps to it from scan to scan,
 //! and leaves a burst of writes alone.
@@ -26,7 +27,9 @@ use crate::state::bounds;
 pub(crate) const USAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A scan owes a pause that is so many times as long.
 const SCAN_TIME_SHARE: u32 = 100;
-/// A compaction counts as at most so many times the scan before it. Under load it mostly waits for the pacer.
+/// Under load, a compaction that frees less than half of a replica's files is paced for so long.
+const COMPACTION_PATIENCE: Duration = Duration::from_secs(600);
+/// It mostly waits, so it counts as at most so many times the scan before it.
 const MAX_SCANS_PER_COMPACTION: u32 = 10;
 /// Scans go on until they owe so much.
 const MAX_OWED_PAUSE: Duration = Duration::from_secs(200);
@@ -134,7 +137,8 @@ impl UsageChecker {
         self.idle = Idle { sequence, rounds: if is_idle { self.idle.rounds + 1 } else { 0 } };
     }
 
-    /// Counts the replica's keys, and compacts it if that is worth it. Returns the pause that this owes.
+    /// Counts the replica's keys, and compacts it if that is worth it. Returns how long after `now` the next
+    /// scan is due.
     fn scan(&mut self, now: Time, replica: &ReadDelegate) -> Result<Duration, StoreError> {
         let (state, descriptor) = (state_of(replica), replica.descriptor());
         let (start, end) = bounds(&descriptor.range);
@@ -149,7 +153,7 @@ impl UsageChecker {
 
         let (kv, goes_on) = (&self.store.kv, || !self.store.is_stopped());
         let (mut keys, mut has_freed, mut is_clean) = (0, false, true);
-        let (clock, mut paced) = (&self.store.clock, Duration::ZERO);
+        let (clock, mut waited) = (&self.store.clock, Duration::ZERO);
         for cf in Cf::DATA {
             let began = clock.now();
             let Some(mut usage) = kv.usage(cf, start, end, &goes_on)? else {
@@ -158,10 +162,14 @@ impl UsageChecker {
             keys += usage.keys;
             let dead_bytes = usage.dead_bytes();
             if is_wasteful(dead_bytes, &usage) && dead_bytes > busy_bytes {
-                let scanned = clock.now();
-                kv.compact(cf, start, end)?;
-                paced += (clock.now() - scanned)
-                    .saturating_sub((scanned - began) * MAX_SCANS_PER_COMPACTION);
+                if self.load.since.is_some() && dead_bytes < usage.live_bytes {
+                    let scanned = clock.now();
+                    kv.compact_paced(cf, start, end, COMPACTION_PATIENCE)?;
+                    waited += (clock.now() - scanned)
+                        .saturating_sub((scanned - began) * MAX_SCANS_PER_COMPACTION);
+                } else {
+                    kv.compact(cf, start, end)?;
+                }
                 let Some(after) = kv.usage(cf, start, end, &goes_on)? else {
                     return Ok(Duration::ZERO);
                 };
@@ -178,8 +186,8 @@ impl UsageChecker {
             let all_bytes = usage.file_bytes + usage.memtable_bytes;
             is_clean &= !is_wasteful(all_bytes.saturating_sub(usage.live_bytes), &usage);
         }
-        let worked = (clock.now() - now).saturating_sub(paced);
-        let pause = if has_freed { Duration::ZERO } else { worked * SCAN_TIME_SHARE };
+        let worked = (clock.now() - now).saturating_sub(waited);
+        let pause = if has_freed { Duration::ZERO } else { waited + worked * SCAN_TIME_SHARE };
         let paid_at = now + pause;
         let scan = Scan { at: now, state, written_bytes, paid_at, has_dead_data: !is_clean };
         self.scans.insert(descriptor.id, scan);
