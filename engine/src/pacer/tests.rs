@@ -48,7 +48,9 @@ fn automatic_and_manual_compactions_ask_the_pacer() {
     let (db, pacer, _dir) = open(|options| options.set_level_zero_file_num_compaction_trigger(3));
     let flush_files = |count| {
         for _ in 0..count {
+            // Files of one key would be moved, and not read.
             db.put("key", "value").unwrap();
+            db.put("last", "value").unwrap();
             db.flush().unwrap();
         }
         db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
