@@ -279,21 +279,21 @@ impl KvEngine {
         self.compact_paced(cf, start, end, Duration::ZERO)
     }
 
-    /// The same, but compactions keep their pace for up to `patience`. That also bounds how long this one waits
+    /// The same, but compactions keep their pace for up to `timeout`. That also bounds how long this one waits
     /// for those that have its files.
     pub fn compact_paced(
         &self,
         cf: Cf,
         start: &[u8],
         end: Option<&[u8]>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), EngineError> {
         let shared = &self.shared;
         let Some(family) = shared.family(cf) else { return Ok(()) };
         self.persist()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let _unpaced = shared.pacer.suspend_all_after(patience);
+        let _unpaced = shared.pacer.suspend_all_after(timeout);
         shared.db.compact_range_cf_opt(family, Some(start), end, &options);
         Ok(())
     }

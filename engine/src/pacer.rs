@@ -26,7 +26,7 @@ use self::compactions::CompactionPace;
 use self::flushes::FlushPace;
 
 /// A suspension takes effect after so long at the latest.
-const MAX_PATIENCE: Duration = Duration::from_secs(24 * 3_600);
+const MAX_PACING_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// When each [`Suspension`] of one kind takes effect.
 #[derive(Default)]
@@ -34,7 +34,7 @@ struct Suspensions(Mutex<Vec<Instant>>);
 
 impl Suspensions {
     fn begin(&self, after: Duration) -> Suspension<'_> {
-        let from = Instant::now() + after.min(MAX_PATIENCE);
+        let from = Instant::now() + after.min(MAX_PACING_TIMEOUT);
         self.0.lock().push(from);
         Suspension { all: self, from }
     }
@@ -141,8 +141,8 @@ impl Pacer {
         self.suspend_all_after(Duration::ZERO)
     }
 
-    pub fn suspend_all_after(&self, patience: Duration) -> Suspension<'_> {
-        self.suspensions.begin(patience)
+    pub fn suspend_all_after(&self, timeout: Duration) -> Suspension<'_> {
+        self.suspensions.begin(timeout)
     }
 
     /// Ends pacing for good, because closing the engine waits for its flush.

@@ -35,9 +35,9 @@ fn what_somebody_waits_for_is_not_paced() {
     assert_eq!(are_paced(), [false; 3]);
     pacer.set_debt(0, false);
     assert_eq!(are_paced(), [true; 3]);
-    let (_patient, impatient) = (pacer.suspend_all_after(Duration::MAX), pacer.suspend_all());
+    let (_later, at_once) = (pacer.suspend_all_after(Duration::MAX), pacer.suspend_all());
     assert_eq!(are_paced(), [false; 3]);
-    drop(impatient);
+    drop(at_once);
     assert_eq!(are_paced(), [true; 3]);
     pacer.stop();
     assert_eq!(are_paced(), [false; 3]);

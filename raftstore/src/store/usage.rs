@@ -28,7 +28,7 @@ pub(crate) const USAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A scan owes a pause that is so many times as long.
 const SCAN_TIME_SHARE: u32 = 100;
 /// Under load, a compaction that frees less than half of a replica's files is paced for so long.
-const COMPACTION_PATIENCE: Duration = Duration::from_secs(600);
+const PACING_TIMEOUT: Duration = Duration::from_secs(600);
 /// It mostly waits, so it counts as at most so many times the scan before it.
 const MAX_SCANS_PER_COMPACTION: u32 = 10;
 /// Scans go on until they owe so much.
@@ -164,7 +164,7 @@ impl UsageChecker {
             if is_wasteful(dead_bytes, &usage) && dead_bytes > busy_bytes {
                 if self.load.since.is_some() && dead_bytes < usage.live_bytes {
                     let scanned = clock.now();
-                    kv.compact_paced(cf, start, end, COMPACTION_PATIENCE)?;
+                    kv.compact_paced(cf, start, end, PACING_TIMEOUT)?;
                     waited += (clock.now() - scanned)
                         .saturating_sub((scanned - began) * MAX_SCANS_PER_COMPACTION);
                 } else {
