@@ -279,8 +279,8 @@ impl KvEngine {
         self.compact_paced(cf, start, end, Duration::ZERO)
     }
 
-    /// The same, but compactions keep their pace for up to `timeout`. That also bounds how long this one waits
-    /// for those that have its files.
+    /// The same, but compactions keep their pace for up to `timeout`. Then all run at full speed, so that this
+    /// one does not starve behind those that have its files.
     pub fn compact_paced(
         &self,
         cf: Cf,
