@@ -26,6 +26,7 @@ mod refusal;
 mod repoll;
 mod socket;
 mod tikv;
+mod unread;
 pub(crate) mod unserved;
 mod wake_relay;
 

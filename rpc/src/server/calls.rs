@@ -22,6 +22,7 @@ use super::BATCH_COMMANDS_PATH;
 use super::connections::{Connection, OpenCall};
 use super::inline::InlineService;
 use super::origin::OriginPolicy;
+use super::unread::SharedBody;
 use super::wake_relay::{RelayedWaker, WakeRelay};
 use crate::admission::elements::bounded;
 use crate::admission::requests::timeout_of;
@@ -57,25 +58,30 @@ impl Calls {
         // Only the router drops the body by itself.
         let has_body = request.method() != Method::HEAD;
         let relay = self.relay.as_ref().filter(|_| request.uri().path() == BATCH_COMMANDS_PATH);
-        let respond = |response: Response| {
-            let waker = relay.map(WakeRelay::waker);
-            let counted = |body| Body::new(Counted { body, scope, waker, _call: call });
-            response.map(|body| counted(if has_body { body } else { Body::empty() }))
+        let waker = relay.map(WakeRelay::waker);
+        let kept = SharedBody::keep(&mut request);
+        let response = if let Some(refusal) = self.origin.refusal(&request) {
+            drop(request);
+            refusal
+        } else {
+            let next = |request| match &self.inline {
+                Some(inline) if is_inline => Arc::clone(inline).call(request),
+                _ => self.router.clone().call(request).map(|Ok(response)| response).boxed(),
+            };
+            let max_time = timeout_of(request.headers());
+            let guarded = self.guard.serve(identity, address, bounded(request), next);
+            let served = pin!(scope.wrap(guarded));
+            let expired = |_| Status::cancelled(TimeoutExpired(()).to_string()).into_http();
+            match max_time {
+                Some(max_time) => timeout(max_time, served).await.unwrap_or_else(expired),
+                None => served.await,
+            }
         };
-        if let Some(refusal) = self.origin.refusal(&request) {
-            return respond(refusal);
+        if let Some(kept) = kept {
+            kept.discard().await;
         }
-        let next = |request| match &self.inline {
-            Some(inline) if is_inline => Arc::clone(inline).call(request),
-            _ => self.router.clone().call(request).map(|Ok(response)| response).boxed(),
-        };
-        let max_time = timeout_of(request.headers());
-        let served = pin!(scope.wrap(self.guard.serve(identity, address, bounded(request), next)));
-        let expired = |_| Status::cancelled(TimeoutExpired(()).to_string()).into_http();
-        respond(match max_time {
-            Some(max_time) => timeout(max_time, served).await.unwrap_or_else(expired),
-            None => served.await,
-        })
+        let counted = |body| Body::new(Counted { body, scope, waker, _call: call });
+        response.map(|body| counted(if has_body { body } else { Body::empty() }))
     }
 }
 
