@@ -215,6 +215,12 @@ class PacedInput final : public FSRandomAccessFileOwnerWrapper {
     esker::PaceCompaction(bytes);
     return target()->Read(offset, bytes, options, result, scratch, debug);
   }
+
+  // RocksDB then reads ahead into a buffer of its own. Otherwise each block takes a system call.
+  IOStatus Prefetch(uint64_t offset, size_t bytes, const IOOptions& options, IODebugContext* debug) override {
+    if (options.io_activity == Env::IOActivity::kCompaction) return IOStatus::NotSupported();
+    return target()->Prefetch(offset, bytes, options, debug);
+  }
 };
 
 // Takes over the descriptor of a deleted file. See deleter.rs.

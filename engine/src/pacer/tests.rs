@@ -1,5 +1,6 @@
 //! Tests of the pacer with RocksDB, and of its suspension.
 
+use rocksdb::statistics::Histogram;
 use rocksdb::{DB, WaitForCompactOptions};
 use tempfile::TempDir;
 
@@ -67,6 +68,24 @@ fn automatic_and_manual_compactions_ask_the_pacer() {
 
     drop(db);
     assert_eq!(Arc::strong_count(&pacer), 1);
+}
+
+#[test]
+fn a_compaction_reads_many_blocks_at_once() {
+    const BLOCKS: u32 = 1_000;
+    let mut options = Options::default();
+    options.enable_statistics();
+    options.set_compaction_readahead_size(MIB / 8);
+    options.set_compression_type(rocksdb::DBCompressionType::None);
+    options.create_if_missing(true);
+    let (db, _pacer, _dir) = open(|used| *used = options.clone());
+    for _ in 0..2 {
+        (0..BLOCKS / 2).for_each(|key| db.put(key.to_be_bytes(), [0; 4 << 10]).unwrap());
+        db.flush().unwrap();
+    }
+    db.compact_range(None::<&[u8]>, None::<&[u8]>);
+    let reads = options.get_histogram_data(Histogram::SstReadMicros).count();
+    assert!((1..u64::from(BLOCKS) / 10).contains(&reads), "{reads} reads");
 }
 
 #[test]
