@@ -11,7 +11,13 @@ const SOURCES: [&str; 6] = [
     "src/pacer.cc",
     "src/partitioner.cc",
 ];
-const HEADERS: [&str; 3] = ["src/btree.h", "src/options.h", "src/pacer.h"];
+const HEADERS: [&str; 5] = [
+    "src/btree.h",
+    "src/options.h",
+    "src/pacer.h",
+    "src/pacer/flush_delay.h",
+    "src/pacer/threads.h",
+];
 
 fn main() {
     let sources = env::var_os("DEP_ROCKSDB_CARGO_MANIFEST_DIR");

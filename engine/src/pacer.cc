@@ -1,16 +1,16 @@
 // Tells pacer.rs an engine's compaction debt, what its compactions read, and what its flushes write.
-// Delays the log's flushes, and gives each engine its background threads.
 
 #include "pacer.h"
 
 #include <algorithm>
-#include <atomic>
 #include <chrono>
 #include <memory>
 #include <thread>
 #include <utility>
 
 #include "options.h"
+#include "pacer/flush_delay.h"
+#include "pacer/threads.h"
 #include "rocksdb/db.h"
 #include "rocksdb/listener.h"
 
@@ -29,13 +29,6 @@ struct esker_pacer_calls {
 
 namespace {
 
-// A delayed flush checks this often whether it is to begin, and begins after the longer time in any case.
-constexpr std::chrono::milliseconds kDelayStep{25};
-constexpr std::chrono::seconds kMaxDelay{60};
-// A flush keeps the files that were there when it was scheduled. So it is not delayed beyond a compaction that has
-// replaced as much as so many memtables hold.
-constexpr uint64_t kMaxPinnedMemtables = 2;
-
 class Listener;
 
 // Set while this thread runs a paced compaction or flush. RocksDB does not report the end of one that fails
@@ -46,26 +39,6 @@ bool Sleep(uint64_t micros) {
   std::this_thread::sleep_for(std::chrono::microseconds(micros));
   return micros > 0;
 }
-
-bool HasTwoFullMemtables(DB& db) {
-  uint64_t full = 0;
-  return !db.GetIntProperty(DB::Properties::kNumImmutableMemTable, &full) || full >= 2;
-}
-
-// An engine's part of one of RocksDB's thread pools. All engines of a process share the pools, and RocksDB makes
-// only as many threads as one may use. A paced job sleeps on its thread, which must hold up no other engine.
-template <Env::Priority kPool>
-class Threads {
- public:
-  Threads(Env& env, int count) : count_(count) { env.IncBackgroundThreadsIfNeeded(all_ += count, kPool); }
-  Threads(const Threads&) = delete;
-  Threads& operator=(const Threads&) = delete;
-  ~Threads() { all_ -= count_; }
-
- private:
-  static inline std::atomic<int> all_{0};
-  const int count_;
-};
 
 class Listener final : public EventListener, public std::enable_shared_from_this<Listener> {
  public:
@@ -85,10 +58,7 @@ class Listener final : public EventListener, public std::enable_shared_from_this
 
   void OnCompactionCompleted(DB* db, const CompactionJobInfo& job) override {
     ReportDebt(db);
-    if (calls_.delays_flush(calls_.pacer) &&
-        job.stats.total_input_bytes >= kMaxPinnedMemtables * db->GetOptions().write_buffer_size) {
-      ++interruptions_;
-    }
+    if (DelaysFlush()) delay_.OnCompacted(*db, job.stats.total_input_bytes);
   }
 
   void OnFlushBegin(DB* db, const FlushJobInfo& job) override {
@@ -98,17 +68,17 @@ class Listener final : public EventListener, public std::enable_shared_from_this
         job.flush_reason != FlushReason::kMemtableMaxRangeDeletions) {
       return;
     }
-    if (calls_.delays_flush(calls_.pacer)) {
+    if (DelaysFlush()) {
       // The flushes have fallen behind the writes.
-      if (HasTwoFullMemtables(*db)) return;
-      DelayFlush(*db);
+      if (esker::FlushDelay::HasTwoFullMemtables(*db)) return;
+      delay_.Wait(*db, [this] { return DelaysFlush(); });
     }
     flushing = weak_from_this();
     calls_.begin_flush(calls_.pacer);
   }
 
   // RocksDB waits for the flush before it recovers, from a full disk for example.
-  void OnBackgroundError(BackgroundErrorReason, Status*) override { ++interruptions_; }
+  void OnBackgroundError(BackgroundErrorReason, Status*) override { delay_.Interrupt(); }
 
   void OnFlushCompleted(DB* db, const FlushJobInfo&) override {
     flushing.reset();
@@ -134,14 +104,7 @@ class Listener final : public EventListener, public std::enable_shared_from_this
   bool PaceFlush(uint64_t bytes) const { return Sleep(calls_.flush_pause(calls_.pacer, bytes)); }
 
  private:
-  void DelayFlush(DB& db) const {
-    const uint64_t interruptions = interruptions_;
-    const auto deadline = std::chrono::steady_clock::now() + kMaxDelay;
-    while (calls_.delays_flush(calls_.pacer) && !HasTwoFullMemtables(db) && interruptions == interruptions_ &&
-           std::chrono::steady_clock::now() < deadline) {
-      std::this_thread::sleep_for(kDelayStep);
-    }
-  }
+  bool DelaysFlush() const { return calls_.delays_flush(calls_.pacer); }
 
   void ReportDebt(DB* db) const {
     uint64_t debt = 0, delayed = 0, stopped = 0;
@@ -153,10 +116,9 @@ class Listener final : public EventListener, public std::enable_shared_from_this
   }
 
   const esker_pacer_calls calls_;
-  const Threads<Env::HIGH> flush_threads_;
-  const Threads<Env::LOW> compaction_threads_;
-  // How often something has happened that ends a delay.
-  std::atomic<uint64_t> interruptions_{0};
+  const esker::Threads<Env::HIGH> flush_threads_;
+  const esker::Threads<Env::LOW> compaction_threads_;
+  esker::FlushDelay delay_;
 };
 
 }  // namespace
