@@ -44,6 +44,7 @@ use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::auth::Access;
 use esker_rpc::feed::FeedFuture;
 use esker_rpc::proto::feedpb::FeedRequest;
+use esker_rpc::proto::kvrpcpb;
 use esker_rpc::service::{
     Caller, Procedure, Reply, Request, ResponseFuture, StoreResponse, StoreService,
 };
@@ -53,6 +54,7 @@ pub use error::StorageError;
 pub use reads::ReadLimits;
 pub use txn::old_locks::OldLock;
 
+use raw::put::Put;
 use raw::ttl::ExpiryTracker;
 use reads::Reads;
 use txn::{Transactions, commands};
@@ -169,13 +171,26 @@ impl Storage {
                 })
             }};
         }
+        macro_rules! put_reply {
+            ($variant:ident, $response:ident, $put:expr) => {{
+                let put = $put;
+                reply!($variant, async {
+                    let applied_index = put?.write(&self).await?;
+                    Ok(kvrpcpb::$response { applied_index, ..Default::default() })
+                })
+            }};
+        }
         Some(match request {
             Request::RawGet(request) => large_reply!(RawGet, raw::get(&self, request, caller)),
             Request::RawBatchGet(request) => {
                 large_reply!(RawBatchGet, raw::batch_get::batch_get(&self, request, caller))
             }
-            Request::RawPut(request) => reply!(RawPut, raw::put(&self, request)),
-            Request::RawBatchPut(request) => reply!(RawBatchPut, raw::batch_put(&self, request)),
+            Request::RawPut(request) => {
+                put_reply!(RawPut, RawPutResponse, Put::of_one(&self, request))
+            }
+            Request::RawBatchPut(request) => {
+                put_reply!(RawBatchPut, RawBatchPutResponse, Put::of_batch(&self, request))
+            }
             Request::RawDelete(request) => reply!(RawDelete, raw::delete(&self, request)),
             Request::RawBatchDelete(request) => {
                 reply!(RawBatchDelete, raw::batch_delete(&self, request))

@@ -7,9 +7,11 @@ pub mod checksum;
 mod cursor;
 pub(crate) mod export;
 pub(crate) mod ingest;
+pub(crate) mod put;
 pub mod scan;
 pub(crate) mod ttl;
 
+use std::slice;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -50,6 +52,11 @@ fn family(name: &str) -> Result<Cf, StorageError> {
 /// Like [`family`], for a write. Refuses a family that some node of the cluster may not know.
 async fn writable_family(storage: &Storage, name: &str) -> Result<Cf, StorageError> {
     let cf = family(name)?;
+    await_family(storage, cf).await.map(|()| cf)
+}
+
+/// Waits a little for all nodes of the cluster to know the family.
+async fn await_family(storage: &Storage, cf: Cf) -> Result<(), StorageError> {
     if cf.is_optional() {
         let deadline = Instant::now() + FEATURE_TIMEOUT;
         while let Err(unavailable) = storage.store().features().require(Feature::RawColumnFamilies)
@@ -60,7 +67,7 @@ async fn writable_family(storage: &Storage, name: &str) -> Result<Cf, StorageErr
             Box::pin(sleep(FEATURE_POLL_INTERVAL)).await;
         }
     }
-    Ok(cf)
+    Ok(())
 }
 
 fn malformed(error: MalformedRawValue, key: &[u8]) -> StorageError {
@@ -91,7 +98,7 @@ async fn found(
 
 async fn write(
     storage: &Storage,
-    target: Target,
+    target: &Target,
     mutations: Vec<Mutation>,
     registration: Option<RawWrite>,
 ) -> Result<WriteResult, StorageError> {
@@ -104,7 +111,7 @@ async fn write(
 /// tag; otherwise 0.
 async fn write_tagged(
     storage: &Storage,
-    target: Target,
+    target: &Target,
     mutations: Vec<Mutation>,
     registration: Option<RawWrite>,
 ) -> Result<u64, StorageError> {
@@ -166,68 +173,11 @@ pub(crate) async fn key_ttl(
     })
 }
 
-async fn put_pairs(
-    storage: &Storage,
-    context: Option<&Context>,
-    cf: &str,
-    pairs: Vec<(Bytes, Bytes, u64)>,
-) -> Result<u64, StorageError> {
-    let target = storage.target(context)?;
-    let (cf, now_s) = (writable_family(storage, cf).await?, storage.now_s());
-    let mutations = pairs
-        .iter()
-        .map(|(key, value, ttl)| {
-            let key = target.layout.stored(key)?;
-            let value = RawValue::new(value.clone(), expires_at(now_s, *ttl)).encode();
-            Ok(Mutation::Put { cf, key, value })
-        })
-        .collect::<Result<_, RequestError>>()?;
-    let keys: Vec<&Bytes> = pairs.iter().map(|(key, ..)| key).collect();
-    let registration = storage.begin_raw_write(cf, target, &keys).await?;
-    drop(keys);
-    let first_expiry = pairs.iter().filter_map(|(.., ttl)| expires_at(now_s, *ttl)).min();
-    // The write has copies, and the message that they came in need not wait with it.
-    drop(pairs);
-    let index = write_tagged(storage, target, mutations, registration).await?;
-    record_expiry(storage, target, first_expiry);
-    Ok(index)
-}
-
 /// Has a value that was written removed when it expires.
 fn record_expiry(storage: &Storage, target: Target, at_s: Option<u64>) {
     if let Some(at_s) = at_s {
         storage.shared.expiries.record(target.region, at_s);
     }
-}
-
-pub(crate) async fn put(
-    storage: &Storage,
-    request: RawPutRequest,
-) -> Result<RawPutResponse, StorageError> {
-    let RawPutRequest { context, key, value, cf, ttl, .. } = request;
-    let applied_index = put_pairs(storage, context.as_ref(), &cf, vec![(key, value, ttl)]).await?;
-    Ok(RawPutResponse { applied_index, ..Default::default() })
-}
-
-pub(crate) async fn batch_put(
-    storage: &Storage,
-    request: RawBatchPutRequest,
-) -> Result<RawBatchPutResponse, StorageError> {
-    let RawBatchPutRequest { context, pairs, cf, ttl, ttls, .. } = request;
-    // One time to live for all pairs, or one for each pair.
-    if ttls.len() > 1 && ttls.len() != pairs.len() {
-        let (pairs, ttls) = (pairs.len(), ttls.len());
-        return Err(StorageError::Refused(format!("{pairs} pairs but {ttls} ttls")));
-    }
-    let ttl_of = |at: usize| match &ttls[..] {
-        [] => ttl,
-        [all] => *all,
-        each => each[at],
-    };
-    let pairs = pairs.into_iter().enumerate();
-    let pairs = pairs.map(|(at, pair)| (pair.key, pair.value, ttl_of(at))).collect();
-    let applied_index = put_pairs(storage, context.as_ref(), &cf, pairs).await?;
-    Ok(RawBatchPutResponse { applied_index, ..Default::default() })
 }
 
 async fn delete_keys(
@@ -243,7 +193,7 @@ async fn delete_keys(
         .map(|key| Ok(Mutation::Delete { cf, key: target.layout.stored(key)? }))
         .collect::<Result<_, RequestError>>()?;
     storage.check_raw_deletes(cf, target.layout, keys)?;
-    write_tagged(storage, target, mutations, None).await
+    write_tagged(storage, &target, mutations, None).await
 }
 
 pub(crate) async fn delete(
@@ -282,7 +232,7 @@ pub(crate) async fn delete_range(
         None => range,
     };
     let applied_index =
-        write_tagged(storage, target, vec![Mutation::DeleteRange { cf, range }], None).await?;
+        write_tagged(storage, &target, vec![Mutation::DeleteRange { cf, range }], None).await?;
     Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
 }
 
@@ -303,7 +253,7 @@ pub(crate) async fn compare_and_swap(
     if !reservation.try_reserve(size) {
         reservation.wait_for(size, size).await?;
     }
-    let registration = storage.begin_raw_write(cf, target, &[&request.key]).await?;
+    let registration = storage.begin_raw_write(cf, &target, slice::from_ref(&request.key)).await?;
     let now_s = storage.now_s();
     let expires_at = expires_at(now_s, request.ttl);
     let swap = CompareAndSwap {
@@ -317,7 +267,8 @@ pub(crate) async fn compare_and_swap(
         },
         now_s,
     };
-    let result = write(storage, target, vec![Mutation::CompareAndSwap(swap)], registration).await?;
+    let result =
+        write(storage, &target, vec![Mutation::CompareAndSwap(swap)], registration).await?;
     let swap = result.swap.expect("a compare-and-swap returns its result");
     record_expiry(storage, target, expires_at.filter(|_| swap.swapped));
     let previous = swap.previous.map(|previous| previous.value);

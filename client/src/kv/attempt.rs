@@ -14,7 +14,7 @@ use esker_mutants::bug;
 use esker_rpc::convert::optional_peer;
 use esker_rpc::display_key;
 use esker_rpc::proto::errorpb;
-use esker_rpc::proto::kvrpcpb::{ApiVersion, Context};
+use esker_rpc::proto::kvrpcpb::{ApiVersion, Context, WriteTag};
 use esker_rpc::service::{Caller, Reply, Request, StoreService};
 use futures_util::FutureExt;
 use futures_util::future::Either;
@@ -106,7 +106,8 @@ impl KvClient {
             }
         };
         let timeout = attempts.timeout();
-        let response = self.attempt(&route, key, make(&route), timeout, write_state).await?;
+        let response =
+            self.attempt(&route, key, Box::new(make(&route)), timeout, write_state).await?;
         Ok((route, response))
     }
 
@@ -175,17 +176,18 @@ impl KvClient {
     }
 
     /// Sends one request to the region's leader, after another replica if its context allows that.
+    /// The request is boxed, because each future on its way would hold two copies.
     pub(super) async fn attempt<R: RegionRequest>(
         &self,
         route: &Arc<Route>,
         key: &[u8],
-        mut request: R,
+        mut request: Box<R>,
         mut timeout: Duration,
         write_state: &mut WriteState,
     ) -> Result<R::Response, Failure> {
         if request.context().as_ref().is_some_and(|asked| asked.stale_read || asked.replica_read) {
             let started = Instant::now();
-            let asked = Box::pin(self.try_replica_read(route, key, &mut request, timeout));
+            let asked = Box::pin(self.try_replica_read(route, key, &mut *request, timeout));
             if let Some(response) = asked.await {
                 return Ok(response);
             }
@@ -200,7 +202,7 @@ impl KvClient {
         &self,
         route: &Arc<Route>,
         key: &[u8],
-        mut request: R,
+        request: Box<R>,
         timeout: Duration,
         write_state: &mut WriteState,
     ) -> Result<R::Response, Failure> {
@@ -243,18 +245,6 @@ impl KvClient {
                 return Err(outcome_unknown::<R>(key, reason.to_owned()));
             }
         }
-        let asked = request.context().take().unwrap_or_default();
-        let context = Context {
-            region_id: region.0,
-            region_epoch: Some(route.region.epoch.into()),
-            peer: Some(route.leader.into()),
-            api_version: self.keyspace.map_or(ApiVersion::V1, |_| ApiVersion::V2).into(),
-            keyspace_id: self.keyspace,
-            cluster_id: self.shared.placement.cluster_id(),
-            write_tag: tag,
-            is_retry_request: asked.is_retry_request || write_state.unknown().is_some(),
-            ..asked
-        };
         let may_repeat = match R::EFFECT {
             Effect::Read | Effect::Idempotent | Effect::Step => true,
             Effect::Write => tag.is_some(),
@@ -262,8 +252,8 @@ impl KvClient {
         };
         bug!(RetryCompareAndSwap, may_repeat = true);
         let seen = AtomicBool::new(false);
-        request.set_context(context);
-        let sent = transport.send(request.into(), &seen);
+        let is_retry = write_state.unknown().is_some();
+        let sent = transport.send(self.address(request, route, tag, is_retry), &seen);
         let sent = tokio::time::timeout_at(until, sent).await;
         let sent = sent.unwrap_or_else(|_| {
             let reason = format!("store {store}: no response within {timeout:?}");
@@ -328,6 +318,29 @@ impl KvClient {
             Some(message) => Err(refused(message)),
             None => Ok(response),
         }
+    }
+
+    /// Adds the route and the tag to what the caller has put into the request's context.
+    fn address<R: RegionRequest>(
+        &self,
+        mut request: Box<R>,
+        route: &Route,
+        write_tag: Option<WriteTag>,
+        is_retry: bool,
+    ) -> Request {
+        let asked = request.context().take().unwrap_or_default();
+        request.set_context(Context {
+            region_id: route.region.id.0,
+            region_epoch: Some(route.region.epoch.into()),
+            peer: Some(route.leader.into()),
+            api_version: self.keyspace.map_or(ApiVersion::V1, |_| ApiVersion::V2).into(),
+            keyspace_id: self.keyspace,
+            cluster_id: self.shared.placement.cluster_id(),
+            write_tag,
+            is_retry_request: asked.is_retry_request || is_retry,
+            ..asked
+        });
+        (*request).into()
     }
 
     /// The failure of a request to a store that could not be asked. The leader has probably moved,

@@ -89,7 +89,7 @@ impl KvClient {
                         return (part, None);
                     }
                     let first = key(&part.items[0]);
-                    let request = make(part.items.clone());
+                    let request = Box::new(make(part.items.clone()));
                     // As of now, because a part may have waited for others.
                     let timeout = timing.timeout_for(part.items.iter().map(size).sum());
                     let write_state = &mut part.write_state;

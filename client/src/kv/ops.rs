@@ -46,8 +46,8 @@ impl KvClient {
     /// value may be empty.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         let key = key.into();
-        let request = RawGetRequest { key: key.clone(), ..Default::default() };
-        let response = self.call_region(&key, request).await?;
+        let make = |_: &Route| RawGetRequest { key: key.clone(), ..Default::default() };
+        let (_, response) = self.call_region_at(At::Key, &key, make).await?;
         Ok((!response.not_found).then_some(response.value))
     }
 
@@ -69,8 +69,13 @@ impl KvClient {
         ttl: u64,
     ) -> Result<(), ClientError> {
         let (key, value) = (key.into(), value.into());
-        let request = RawPutRequest { key: key.clone(), value, ttl, ..Default::default() };
-        self.call_region(&key, request).await.map(|_| ())
+        let make = |_: &Route| RawPutRequest {
+            key: key.clone(),
+            value: value.clone(),
+            ttl,
+            ..Default::default()
+        };
+        self.call_region_at(At::Key, &key, make).await.map(|_| ())
     }
 
     /// Removes a key, whether it exists or not.
@@ -356,8 +361,9 @@ impl KvClient {
                 let request =
                     SplitRegionRequest { split_keys, is_raw_kv: true, ..Default::default() };
                 let timeout = attempts.timeout();
-                let response =
-                    self.attempt(&route, &key, request, timeout, &mut write_state).await?;
+                let response = self
+                    .attempt(&route, &key, Box::new(request), timeout, &mut write_state)
+                    .await?;
                 self.shared.cache.remove(&route);
                 // A part that cannot be read is treated as one that the response leaves out.
                 let made = response.regions.into_iter().filter_map(|made| made.try_into().ok());

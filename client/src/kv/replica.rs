@@ -24,7 +24,7 @@ impl KvClient {
         request: &mut R,
         timeout: Duration,
     ) -> Option<R::Response> {
-        let mut theirs = request.clone();
+        let mut theirs = Box::new(request.clone());
         let context = request.context().as_mut()?;
         let skips_leader = std::mem::take(&mut context.replica_read);
         if std::mem::take(&mut context.stale_read) {

@@ -50,7 +50,7 @@ pub(crate) async fn ingest(
         return Ok(RawIngestResponse::default());
     }
     let registration = check_key_modes(storage, target, put_keys).await?;
-    let applied_index = write_tagged(storage, target, mutations, registration).await?;
+    let applied_index = write_tagged(storage, &target, mutations, registration).await?;
     record_expiry(storage, target, first_expiry);
     Ok(RawIngestResponse { applied_index, ..Default::default() })
 }
@@ -72,8 +72,7 @@ async fn check_key_modes(
     let above = memcomparable::encode(&[&last[..], &[0]].concat());
     let span = KeyRange::new(memcomparable::encode(first), Some(above))
         .expect("encoding keeps the order of keys");
-    let registration =
-        storage.begin_raw_write(Cf::Default, target, &keys.iter().collect::<Vec<_>>()).await?;
+    let registration = storage.begin_raw_write(Cf::Default, &target, &keys).await?;
     if holds_records(&storage.store().engine().snapshot(), &span) {
         let checker = storage.clone();
         let check = move || {

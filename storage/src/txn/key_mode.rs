@@ -106,39 +106,39 @@ impl Storage {
     pub(crate) async fn begin_raw_write(
         &self,
         cf: Cf,
-        target: Target,
-        keys: &[&Bytes],
+        target: &Target,
+        keys: &[Bytes],
     ) -> Result<Option<RawWrite>, StorageError> {
         let txn = self.txn();
         if cf != Cf::Default || target.layout == KeyLayout::Memcomparable {
-            return self.check_raw_keys(cf, target.layout, keys.iter().copied()).map(|()| None);
+            return self.check_raw_keys(cf, target.layout, keys.iter()).map(|()| None);
         }
         let keys = &keys[..keys.len().min(MAX_KEYS_LOOKED_UP)];
         if !txn.is_used() {
-            let write = txn.raw_writes.register_early(keys.iter().copied());
+            let write = txn.raw_writes.register_early(keys.iter());
             // After the registration: a store's first command marks it as used before it looks for raw writes.
             if !txn.is_used() {
                 return Ok(Some(write));
             }
         }
-        let write = txn.raw_writes.register(keys.iter().copied());
+        let write = txn.raw_writes.register(keys.iter());
         let is_latched = keys
             .iter()
             .any(|key| txn.scheduler.latches.is_held(latches::hash(&memcomparable::encode(key))));
         let (write, _latches) = if is_latched {
             // The holder of a latch may be waiting for this registration to end.
             drop(write);
-            let latches = Box::pin(self.latch_for_raw_write(target, keys)).await?;
-            (txn.raw_writes.register(keys.iter().copied()), latches)
+            let latches = Box::pin(self.latch_for_raw_write(*target, keys)).await?;
+            (txn.raw_writes.register(keys.iter()), latches)
         } else {
             (write, None)
         };
         if !self.store().holds_lease(target.region) {
             // After a linearizable read, the engine has the writes of earlier leaders.
             let context = RequestContext { replica_read: false, tag: None, ..target.context };
-            Box::pin(self.view(Target { context, ..target })).await?;
+            Box::pin(self.view(Target { context, ..*target })).await?;
         }
-        self.check_raw_keys(cf, target.layout, keys.iter().copied())?;
+        self.check_raw_keys(cf, target.layout, keys.iter())?;
         Ok(Some(write))
     }
 
@@ -146,10 +146,10 @@ impl Storage {
     async fn latch_for_raw_write(
         &self,
         target: Target,
-        plain: &[&Bytes],
+        plain: &[Bytes],
     ) -> Result<Option<oneshot::Sender<()>>, RequestError> {
         let (mut keys, mut stored) = (Vec::new(), Vec::new());
-        for &plain in plain {
+        for plain in plain {
             let key = Key { plain: plain.clone(), stored: memcomparable::encode(plain) };
             stored.push(key.stored.clone());
             keys.push(key);

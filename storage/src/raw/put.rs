@@ -1,0 +1,80 @@
+//! Raw puts. A request is checked and encoded before its future is made, because a future would hold
+//! three copies of it for as long as the write is in flight.
+
+use bytes::Bytes;
+use esker_engine::Cf;
+use esker_raftstore::Mutation;
+use esker_raftstore::raw_value::RawValue;
+use esker_rpc::proto::kvrpcpb::{Context, RawBatchPutRequest, RawPutRequest};
+
+use super::{await_family, expires_at, family, record_expiry, write_tagged};
+use crate::target::Target;
+use crate::{Storage, StorageError};
+
+/// Puts of one region that are ready to be written.
+pub(crate) struct Put {
+    target: Target,
+    cf: Cf,
+    /// As the client knows them.
+    keys: Vec<Bytes>,
+    mutations: Vec<Mutation>,
+    first_expiry: Option<u64>,
+}
+
+impl Put {
+    pub fn of_one(storage: &Storage, request: RawPutRequest) -> Result<Box<Put>, StorageError> {
+        let RawPutRequest { context, key, value, cf, ttl, .. } = request;
+        Put::new(storage, context.as_ref(), &cf, [(key, value, ttl)].into_iter())
+    }
+
+    pub fn of_batch(
+        storage: &Storage,
+        request: RawBatchPutRequest,
+    ) -> Result<Box<Put>, StorageError> {
+        let RawBatchPutRequest { context, pairs, cf, ttl, ttls, .. } = request;
+        // One time to live for all pairs, or one for each pair.
+        if ttls.len() > 1 && ttls.len() != pairs.len() {
+            let (pairs, ttls) = (pairs.len(), ttls.len());
+            return Err(StorageError::Refused(format!("{pairs} pairs but {ttls} ttls")));
+        }
+        let ttl_of = |at: usize| match &ttls[..] {
+            [] => ttl,
+            [all] => *all,
+            each => each[at],
+        };
+        let pairs = pairs.into_iter().enumerate();
+        let pairs = pairs.map(|(at, pair)| (pair.key, pair.value, ttl_of(at)));
+        Put::new(storage, context.as_ref(), &cf, pairs)
+    }
+
+    /// `pairs` are keys, values and times to live.
+    fn new(
+        storage: &Storage,
+        context: Option<&Context>,
+        cf: &str,
+        pairs: impl ExactSizeIterator<Item = (Bytes, Bytes, u64)>,
+    ) -> Result<Box<Put>, StorageError> {
+        let (target, cf, now_s) = (storage.target(context)?, family(cf)?, storage.now_s());
+        let (keys, mutations) = (Vec::with_capacity(pairs.len()), Vec::with_capacity(pairs.len()));
+        let mut put = Box::new(Put { target, cf, keys, mutations, first_expiry: None });
+        for (key, value, ttl) in pairs {
+            let value = RawValue::new(value, expires_at(now_s, ttl));
+            put.first_expiry = put.first_expiry.into_iter().chain(value.expires_at).min();
+            let stored = target.layout.stored(&key)?;
+            put.mutations.push(Mutation::Put { cf, key: stored, value: value.encode() });
+            put.keys.push(key);
+        }
+        Ok(put)
+    }
+
+    /// Returns what [`write_tagged`] does.
+    pub async fn write(mut self: Box<Self>, storage: &Storage) -> Result<u64, StorageError> {
+        await_family(storage, self.cf).await?;
+        let registration = storage.begin_raw_write(self.cf, &self.target, &self.keys).await?;
+        // The write has copies, and the message that they came in need not wait with it.
+        self.keys = Vec::new();
+        let index = write_tagged(storage, &self.target, self.mutations, registration).await?;
+        record_expiry(storage, self.target, self.first_expiry);
+        Ok(index)
+    }
+}
