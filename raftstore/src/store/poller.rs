@@ -33,8 +33,11 @@ const MAX_EVENTS: usize = 256;
 /// How long a busy worker goes without checking its sockets, which costs a system call.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// The same for the second turn after a sleep. It is usually short, and the last before the next sleep.
+/// The same for the first [`WOKEN_TURNS`] after a sleep.
 const WOKEN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// As a rule, a woken worker takes what woke it, then what it has applied, then finds nothing and sleeps.
+const WOKEN_TURNS: usize = 3;
 
 const WAKER: Token = Token(usize::MAX);
 
@@ -87,8 +90,8 @@ pub(super) struct Poller {
     poll: Poll,
     events: Events,
     polled_at: Instant,
-    /// How long the sockets may go unchecked before the next turn.
-    poll_interval: Duration,
+    /// Turns since the last sleep.
+    turns: usize,
     accepted: Receiver<InboundStream>,
     /// By token.
     slots: Vec<Option<Slot>>,
@@ -112,7 +115,7 @@ impl Poller {
                 poll,
                 events: Events::with_capacity(MAX_EVENTS),
                 polled_at: Instant::now(),
-                poll_interval: BUSY_POLL_INTERVAL,
+                turns: WOKEN_TURNS,
                 accepted,
                 slots: Vec::new(),
                 ready: VecDeque::new(),
@@ -124,10 +127,12 @@ impl Poller {
     /// Sleeps until a sender wakes the worker, a stream has bytes, or the timeout has passed, which
     /// is rounded up to milliseconds. Then reads the streams. A turn must follow.
     pub fn wait(&mut self, timeout: Option<Duration>) -> io::Result<()> {
-        let interval = std::mem::replace(&mut self.poll_interval, BUSY_POLL_INTERVAL);
+        self.turns = self.turns.saturating_add(1);
+        let interval =
+            if self.turns < WOKEN_TURNS { WOKEN_POLL_INTERVAL } else { BUSY_POLL_INTERVAL };
         if timeout != Some(Duration::ZERO) && self.ready.is_empty() && self.wakeup.try_sleep() {
             self.poll(timeout)?;
-            self.poll_interval = WOKEN_POLL_INTERVAL;
+            self.turns = 0;
         } else if !self.slots.is_empty() && self.polled_at.elapsed() >= interval {
             self.poll(Some(Duration::ZERO))?;
         }

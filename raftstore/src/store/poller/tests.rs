@@ -159,8 +159,8 @@ fn a_worker_that_is_busy_after_a_sleep_checks_its_sockets_again() {
     sender.write_all(&heartbeat(1)).expect("it is open");
     assert_eq!(bench.wait(), [1]);
     sender.write_all(&heartbeat(1)).expect("it is open");
-    // The check is skipped once at most: after that, the shorter interval counts.
-    for _ in 0..2 {
+    // After these, the shorter interval counts.
+    for _ in 0..WOKEN_TURNS {
         bench.poller.polled_at -= BUSY_POLL_INTERVAL;
         bench.poller.wait(Some(Duration::ZERO)).expect("it can wait");
     }
