@@ -16,6 +16,7 @@ mod deadlines;
 mod inbox;
 pub(crate) mod interest;
 mod lifecycle;
+mod linger;
 mod peers;
 pub(crate) mod range_index;
 mod removal_notices;

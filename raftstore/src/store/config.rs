@@ -249,9 +249,12 @@ pub struct StoreConfig {
     pub round_writes: usize,
     /// Writes of so many bytes fill a round, and wait no longer.
     pub round_bytes: usize,
-    /// A write waits for a round for at most so long, besides two syncs of the log; zero where none
-    /// ever waits.
+    /// A write waits for a round for at most so long, besides two syncs of the log and a linger; zero
+    /// where none ever waits.
     pub round_timeout: Duration,
+    /// How long the next round waits for the writes that follow the responses of the last. A sleeping
+    /// worker may end that up to a millisecond late.
+    pub round_linger: Duration,
     /// How often a leader reports its region to placement when nothing changes.
     pub region_report_interval: Duration,
     /// How long a round takes in which the replicas of each region that is led here are compared once.
@@ -388,6 +391,7 @@ impl Default for StoreConfig {
             round_writes: 4,
             round_bytes: 128 << 10,
             round_timeout: Duration::from_millis(4),
+            round_linger: Duration::from_millis(1),
             region_report_interval: Duration::from_secs(10),
             check_round: Duration::ZERO,
             region_sizes: RegionSizes::default(),

@@ -2,7 +2,7 @@
 //!
 //! A round is what one turn proposes. It costs a frame to each store and a sync of each log, however
 //! many writes and regions it has. So while enough writes are in flight, new ones gather for the next
-//! round. Below that load no write waits.
+//! round, and after such a round the worker [lingers](super::linger) for more. No other write waits.
 //!
 //! Gathering only delays a proposal, and no region can hold up another for long:
 //!
@@ -17,6 +17,7 @@ use std::time::Duration;
 use esker_model::RegionId;
 use esker_raft::Time;
 
+use super::linger::Linger;
 use super::touched::Touched;
 use crate::config::{MAX_ROUND_TIMEOUTS, MIN_WRITE_WEIGHT_BYTES, StoreConfig};
 
@@ -53,6 +54,7 @@ pub struct Rounds {
     gathered: Touched,
     /// The [`weight`] of the writes that came since the last round began.
     gathered_bytes: usize,
+    linger: Linger,
 }
 
 impl Rounds {
@@ -65,26 +67,36 @@ impl Rounds {
             writes: 0,
             gathered: Touched::default(),
             gathered_bytes: 0,
+            linger: Linger::new(config.round_linger),
         }
     }
 
     /// The bytes of further writes that may gather; zero when writes do not wait.
     pub fn capacity(&self) -> usize {
-        if self.writes < self.min_writes {
-            return 0;
+        let capacity = self.max_bytes.saturating_sub(self.gathered_bytes);
+        if self.is_loaded() {
+            return capacity;
         }
-        self.max_bytes.saturating_sub(self.gathered_bytes)
+        capacity.min(self.linger.missing() * MIN_WRITE_WEIGHT_BYTES)
+    }
+
+    fn is_loaded(&self) -> bool {
+        self.writes >= self.min_writes
     }
 
     /// When writes may have to stop waiting, although nothing was committed.
     pub fn deadline(&self) -> Option<Time> {
-        let oldest = self.in_flight.front().filter(|_| self.capacity() > 0);
-        oldest.map(|round| round.deadline)
+        let oldest = self.in_flight.front().filter(|_| self.is_loaded());
+        oldest
+            .map(|round| round.deadline)
+            .or(self.linger.deadline())
+            .filter(|_| self.capacity() > 0)
     }
 
     /// A region has accepted a write of so many bytes.
     pub fn count_write(&mut self, bytes: usize) {
         self.gathered_bytes += weight(bytes);
+        self.linger.count_write();
     }
 
     /// The region has writes for the next round.
@@ -96,8 +108,14 @@ impl Rounds {
     /// proposed, and those that take too long.
     pub fn end(&mut self, now: Time, committed: Option<Time>) {
         let is_over = |round: &mut Round| Some(round.began) <= committed || round.deadline <= now;
+        let mut responses = 0;
         while let Some(round) = self.in_flight.pop_front_if(is_over) {
             self.writes -= round.writes;
+            responses += if now < round.deadline { round.writes } else { 0 };
+        }
+        self.linger.expire(now);
+        if responses >= self.min_writes && !self.is_loaded() {
+            self.linger.begin(now, responses);
         }
     }
 
@@ -108,6 +126,7 @@ impl Rounds {
         }
         touched.append(&mut self.gathered);
         self.gathered_bytes = 0;
+        self.linger.end();
         true
     }
 
@@ -134,6 +153,7 @@ mod tests {
             round_writes: 4,
             round_bytes: 8 * MIN_WRITE_WEIGHT_BYTES,
             round_timeout: TIMEOUT,
+            round_linger: TIMEOUT / 4,
             ..StoreConfig::default()
         };
         Rounds::new(&config)
@@ -152,6 +172,28 @@ mod tests {
         rounds.begin(Time(2), 1, Duration::default);
         assert!(!releases(&mut rounds));
         rounds.end(Time(3), Some(Time(1)));
+        assert!(releases(&mut rounds));
+    }
+
+    #[test]
+    fn a_committed_round_is_followed_by_a_linger_that_writes_or_its_deadline_end() {
+        let lingering = || {
+            let mut rounds = rounds();
+            rounds.begin(Time(1), 6, Duration::default);
+            rounds.count_write(1);
+            rounds.end(Time(2), Some(Time(1)));
+            (0..2).for_each(|_| rounds.count_write(1));
+            assert!(!releases(&mut rounds));
+            assert_eq!(rounds.deadline(), Some(Time(2) + TIMEOUT / 4));
+            rounds
+        };
+        let mut rounds = lingering();
+        rounds.count_write(1);
+        assert!(releases(&mut rounds));
+        assert_eq!(rounds.deadline(), None);
+
+        let mut rounds = lingering();
+        rounds.end(Time(2) + TIMEOUT / 4, None);
         assert!(releases(&mut rounds));
     }
 

@@ -137,6 +137,7 @@ impl Chaos {
             // In most, writes wait for rounds.
             round_writes: 1 + seed as usize % 2,
             round_timeout: [Duration::ZERO, 2 * TICK, 2 * TICK][seed as usize % 3],
+            round_linger: [Duration::ZERO, Duration::ZERO, TICK][seed as usize % 3],
             // In half of the histories regions go from worker to worker all the time.
             worker_excess: [1, usize::MAX][seed as usize / 2 % 2],
             ..config()

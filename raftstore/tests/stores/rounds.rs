@@ -15,10 +15,15 @@ type Writing = Vec<ResponseReceiver<WriteResult>>;
 
 /// Two regions that one worker of store 1 leads. The first has the keys before `m`.
 fn two_regions() -> (Cluster, Region, Region) {
+    two_regions_that_linger(Duration::ZERO)
+}
+
+fn two_regions_that_linger(round_linger: Duration) -> (Cluster, Region, Region) {
     let mut cluster = Cluster::replicated_with(StoreConfig {
         workers: 1,
         round_writes: ROUND_WRITES,
         round_timeout: ROUND_TIMEOUT,
+        round_linger,
         ..cluster::config()
     });
     for region in cluster.split(1, &["m"]) {
@@ -86,6 +91,32 @@ fn the_writes_that_come_during_a_round_share_the_next_one() {
     assert_eq!(entries(to_left), [entries(first)[0] + 1; 10]);
     let to_right = entries(to_right);
     assert_eq!(to_right, [to_right[0]; 10]);
+}
+
+#[test]
+fn the_writes_that_follow_responses_join_those_that_gathered() {
+    let (mut cluster, left, _) = two_regions_that_linger(TICK);
+    let first = start(&cluster, &left, "a", ROUND_WRITES);
+    assert_eq!(run_leader(&mut cluster), 2);
+    let mut second = start(&cluster, &left, "a", 1);
+    cluster.settle();
+    let first = entries(first)[0];
+    second.extend(start(&cluster, &left, "a", ROUND_WRITES / 2));
+    // No time passes.
+    cluster.settle();
+    assert_eq!(entries(second), [first + 1; 1 + ROUND_WRITES / 2]);
+}
+
+#[test]
+fn a_write_that_no_other_joins_leaves_after_the_linger() {
+    let (mut cluster, left, right) = two_regions_that_linger(TICK);
+    let first = start(&cluster, &left, "a", ROUND_WRITES);
+    cluster.settle();
+    assert_eq!(entries(first).len(), ROUND_WRITES);
+    let writing = start(&cluster, &right, "z", 1);
+    assert_eq!(run_leader(&mut cluster), 0);
+    cluster.run(TICK);
+    assert_eq!(entries(writing).len(), 1);
 }
 
 #[test]

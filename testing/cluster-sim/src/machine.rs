@@ -404,6 +404,7 @@ impl Machine {
             // Several ticks long, so that faults meet writes that wait for a round.
             round_writes: 1 + id.0 as usize % 3,
             round_timeout: Duration::from_millis(20),
+            round_linger: Duration::from_millis(id.0 % 2 * 10),
             log_gc_interval: Duration::from_secs(1),
             log_gc_threshold: 20,
             log_gc_max_lag: 60,

@@ -1,0 +1,102 @@
+//! The linger between two [rounds](super::rounds): a short wait for the writes that follow responses.
+//!
+//! A client usually writes again as soon as it has its response. A round that begins at once just misses
+//! those writes, so the clients split into two groups that take turns, and each pays for its own frames and
+//! syncs. So the next round waits for half as many new writes as the last one had.
+
+use std::time::Duration;
+
+use esker_raft::Time;
+
+/// After so many lingers in a row that few writes came in, a worker lingers only every [`PROBE_ROUNDS`].
+const MAX_MISSES: u64 = 8;
+const PROBE_ROUNDS: u64 = 32;
+
+struct Wait {
+    deadline: Time,
+    expected: usize,
+    arrived: usize,
+}
+
+/// The linger of one worker.
+pub struct Linger {
+    timeout: Duration,
+    wait: Option<Wait>,
+    /// Rounds since the last linger that paid.
+    misses: u64,
+}
+
+impl Linger {
+    pub fn new(timeout: Duration) -> Self {
+        Linger { timeout, wait: None, misses: 0 }
+    }
+
+    /// A round of so many writes is committed.
+    pub fn begin(&mut self, now: Time, writes: usize) {
+        if self.misses >= MAX_MISSES && !self.misses.is_multiple_of(PROBE_ROUNDS) {
+            self.misses += 1;
+        } else if !self.timeout.is_zero() {
+            let (deadline, expected) = (now + self.timeout, writes.div_ceil(2));
+            self.wait = Some(Wait { deadline, expected, arrived: 0 });
+        }
+    }
+
+    pub fn count_write(&mut self) {
+        if let Some(wait) = &mut self.wait {
+            wait.arrived += 1;
+        }
+    }
+
+    /// The writes that are still waited for.
+    pub fn missing(&self) -> usize {
+        self.wait.as_ref().map_or(0, |wait| wait.expected.saturating_sub(wait.arrived))
+    }
+
+    pub fn deadline(&self) -> Option<Time> {
+        self.wait.as_ref().map(|wait| wait.deadline)
+    }
+
+    /// Ends the wait if its time is up.
+    pub fn expire(&mut self, now: Time) {
+        if let Some(wait) = self.wait.take_if(|wait| wait.deadline <= now) {
+            self.misses = if 2 * wait.arrived > wait.expected { 0 } else { self.misses + 1 };
+        }
+    }
+
+    /// Enough writes have come.
+    pub fn end(&mut self) {
+        if self.wait.take().is_some() {
+            self.misses = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_millis(1);
+
+    /// Whether the worker lingers after a round of four writes, which so many others follow.
+    fn lingers(linger: &mut Linger, arrivals: usize) -> bool {
+        linger.begin(Time(0), 4);
+        let lingers = linger.missing() > 0;
+        (0..arrivals).for_each(|_| linger.count_write());
+        linger.expire(Time(0) + TIMEOUT);
+        lingers
+    }
+
+    #[test]
+    fn a_lone_client_soon_waits_rarely_and_a_new_load_is_noticed() {
+        let mut linger = Linger::new(TIMEOUT);
+        assert!((0..MAX_MISSES).all(|_| lingers(&mut linger, 1)));
+        assert_eq!((0..10 * PROBE_ROUNDS).filter(|_| lingers(&mut linger, 1)).count(), 10);
+        assert!((0..PROBE_ROUNDS).any(|_| lingers(&mut linger, 2)));
+        assert!((0..PROBE_ROUNDS).all(|_| lingers(&mut linger, 2)));
+    }
+
+    #[test]
+    fn a_timeout_of_zero_turns_it_off() {
+        assert!(!lingers(&mut Linger::new(Duration::ZERO), 2));
+    }
+}
