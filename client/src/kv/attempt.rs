@@ -321,6 +321,7 @@ impl KvClient {
     }
 
     /// Adds the route and the tag to what the caller has put into the request's context.
+    #[allow(clippy::boxed_local, reason = "the caller would keep the box while it waits")]
     fn address<R: RegionRequest>(
         &self,
         mut request: Box<R>,
