@@ -49,6 +49,8 @@ region=$("$esker" region list --json --placement "$members" | python3 -c '
 import json, sys
 print(json.load(sys.stdin)[0]["id"])')
 run region split "$region" --parts 30
+# Transactions of two keys, most of which span two regions and so commit in two phases.
+run ycsb load --workload a --records 20000 --batch 2 --mode txn
 for mode in raw txn; do
     for workload in u a c e; do
         run ycsb run --workload "$workload" --records 20000 --seconds "$seconds" --mode "$mode"
