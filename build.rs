@@ -12,8 +12,6 @@ const ARCHIVED: &str = "$Format:%H$";
 const COMMIT_DIGITS: usize = 7;
 /// The longest value of `ESKER_COMMIT`. Placement refuses a store with a very long one.
 const MAX_COMMIT_BYTES: usize = 64;
-/// The symbol of `rocksdb::crc32c::Extend`.
-const ROCKSDB_CRC32C: &str = "_ZN7rocksdb6crc32c6ExtendEjPKcm";
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
@@ -29,10 +27,6 @@ fn main() {
     println!("cargo::rustc-env=ESKER_BUILD_COMMIT={commit}");
     let profile = env::var("PROFILE").expect("cargo sets it");
     println!("cargo::rustc-env=ESKER_BUILD_PROFILE={profile}");
-    // See `src/main.rs`. Apple's linker has no such option.
-    if env::var("CARGO_CFG_TARGET_OS").is_ok_and(|os| os == "linux") {
-        println!("cargo::rustc-link-arg-bins=-Wl,--wrap={ROCKSDB_CRC32C}");
-    }
 }
 
 fn found_commit() -> Option<String> {

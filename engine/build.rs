@@ -11,6 +11,7 @@ const SOURCES: [&str; 6] = [
     "src/pacer.cc",
     "src/partitioner.cc",
 ];
+const CHECKSUM: &str = "src/checksum.cc";
 const HEADERS: [&str; 5] = [
     "src/btree.h",
     "src/options.h",
@@ -26,12 +27,15 @@ fn main() {
     let headers =
         env::var_os("ROCKSDB_INCLUDE_DIR").map_or_else(|| sources.join("include"), PathBuf::from);
     let mut build = cc::Build::new();
-    build.cpp(true).std("c++20").files(SOURCES).define("NDEBUG", None);
+    build.cpp(true).std("c++20").define("NDEBUG", None);
     // A memtable needs headers that RocksDB does not install.
     build.include(headers).include(sources);
     // A RocksDB that was built as its makefile does for a release has no type information to link with.
-    build.flag_if_supported("-fno-rtti").compile("esker_rocksdb");
-    for file in SOURCES.into_iter().chain(HEADERS) {
+    build.flag_if_supported("-fno-rtti");
+    build.clone().files(SOURCES).compile("esker_rocksdb");
+    // Only RocksDB calls it, and a linker may have passed this archive when it comes to those calls.
+    build.file(CHECKSUM).link_lib_modifier("+whole-archive").compile("esker_checksum");
+    for file in SOURCES.into_iter().chain(HEADERS).chain([CHECKSUM]) {
         println!("cargo:rerun-if-changed={file}");
     }
     println!("cargo:rerun-if-env-changed=ROCKSDB_INCLUDE_DIR");

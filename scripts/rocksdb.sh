@@ -14,6 +14,8 @@ exec </dev/null
 # One unit takes about 3 GiB of memory to compile.
 readonly UNITS=8
 readonly UNIT_MEMORY_KIB=$((3 * 1024 * 1024))
+# In an object of its own, which engine/src/checksum.cc stands in for.
+readonly CHECKSUM=util/crc32c.cc
 readonly CARGO_SETTINGS=.cargo/rocksdb.toml
 
 [[ $(uname -s) == Linux && -z ${ROCKSDB_LIB_DIR:-} ]] || exit 0
@@ -41,7 +43,7 @@ inputs=$({
     locked_version zstd-sys
     "${compiler[@]}" --version
     "${compiler[@]}" -dumpmachine
-    echo "${options[*]}"
+    echo "${options[*]} $CHECKSUM"
 } | cksum)
 cache="${XDG_CACHE_HOME:-$HOME/.cache}/esker/rocksdb-$(locked_version librocksdb-sys)-${inputs%% *}"
 
@@ -58,8 +60,8 @@ compile() {
     rm -rf "$work"
     mkdir -p "$work"
     # The crate brings a build_version.cc of its own.
-    { grep -v '^util/build_version.cc' "$sys/rocksdb_lib_sources.txt" | grep . && echo build_version.cc; } |
-        sed 's/.*/#include "&"/' >"$work/sources"
+    { cat "$sys/rocksdb_lib_sources.txt" && echo && echo build_version.cc; } |
+        grep -vxF -e '' -e util/build_version.cc -e "$CHECKSUM" | sed 's/.*/#include "&"/' >"$work/sources"
     split -n "l/$UNITS" -d -a 1 --additional-suffix .cc "$work/sources" "$work/unit"
 
     jobs=$(nproc)
@@ -71,7 +73,8 @@ compile() {
         # shellcheck disable=SC2016 # The inner shell expands these.
         printf '%s\n' unit*.cc | xargs -P "$jobs" -I {} \
             sh -c '"$@" -c "$0" && echo "esker: compiled $0 of RocksDB" >&2' {} "${compiler[@]}" "${options[@]}"
-        "${AR:-ar}" crs librocksdb.a unit*.o
+        "${compiler[@]}" "${options[@]}" -c "$sys/rocksdb/$CHECKSUM" -o checksum.o
+        "${AR:-ar}" crs librocksdb.a unit*.o checksum.o
     )
     # The archive appears whole or not at all, so an interrupted run begins again.
     mv "$work/librocksdb.a" "$cache/librocksdb.a"

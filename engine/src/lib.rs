@@ -37,6 +37,7 @@
 //! with crashes.
 
 mod atomic_file;
+mod checksum;
 mod corruption;
 mod deleter;
 mod directory;
