@@ -22,6 +22,7 @@ mod measure;
 mod phase;
 mod record;
 mod report;
+mod stop;
 mod workload;
 
 #[cfg(feature = "tikv-target")]

@@ -1,12 +1,12 @@
-//! Latencies and failures. Clients record them in several shards, which are added up at the end, so
-//! that a client hardly ever waits for another to record a number.
+//! Latencies and failures. Each thread records them in its own shard, which stays in the processor's
+//! cache however many clients there are. The shards are added up at the end.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 /// The longest latency that is distinguished from longer ones.
@@ -15,7 +15,7 @@ const MAX_LATENCY: Duration = Duration::from_secs(600);
 /// Significant decimal digits of a recorded latency.
 const PRECISION: u8 = 3;
 
-/// More clients share their histograms, each of which takes about 100 KiB.
+/// More threads share their histograms, each of which takes about 100 KiB.
 const SHARDS: usize = 64;
 
 /// A kind of request, as the report names it.
@@ -139,20 +139,27 @@ impl Measurements {
 }
 
 /// Where the clients of one phase record.
-pub(crate) struct Shards([Arc<Mutex<Measurements>>; SHARDS]);
+pub(crate) struct Shards([Shard; SHARDS]);
+
+/// No two share a cache line.
+#[derive(Default)]
+#[repr(align(128))]
+struct Shard(Mutex<Measurements>);
 
 impl Shards {
     pub fn new() -> Shards {
-        Shards(std::array::from_fn(|_| Arc::default()))
+        Shards(std::array::from_fn(|_| Shard::default()))
     }
 
-    pub fn of_client(&self, number: usize) -> Arc<Mutex<Measurements>> {
-        Arc::clone(&self.0[number % SHARDS])
+    pub fn of_thread(&self) -> MutexGuard<'_, Measurements> {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static NUMBER: usize = THREADS.fetch_add(1, Ordering::Relaxed));
+        self.0[NUMBER.with(|number| number % SHARDS)].0.lock()
     }
 
-    pub fn into_sum(self) -> Measurements {
+    pub fn take_sum(&self) -> Measurements {
         let mut all = Measurements::default();
-        self.0.iter().for_each(|shard| all.add(std::mem::take(&mut shard.lock())));
+        self.0.iter().for_each(|shard| all.add(std::mem::take(&mut shard.0.lock())));
         all
     }
 }
@@ -186,14 +193,16 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_share_a_shard_are_all_counted() {
-        let (shards, clients) = (Shards::new(), 3 * SHARDS + 1);
-        for client in 0..clients {
-            let _ =
-                shards.of_client(client).lock().record::<_, String>(Kind::Read, last(10), Ok(()));
-        }
-        let reads = shards.into_sum().tally(Kind::Read).map(|tally| tally.latencies.len());
-        assert_eq!(reads, Some(clients as u64));
+    fn threads_that_share_a_shard_are_all_counted() {
+        let (shards, threads) = (Shards::new(), 3 * SHARDS + 1);
+        std::thread::scope(|scope| {
+            for _ in 0..threads {
+                scope
+                    .spawn(|| shards.of_thread().record::<_, String>(Kind::Read, last(10), Ok(())));
+            }
+        });
+        let reads = shards.take_sum().tally(Kind::Read).map(|tally| tally.latencies.len());
+        assert_eq!(reads, Some(threads as u64));
     }
 
     #[test]

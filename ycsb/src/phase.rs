@@ -8,14 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::database::{Database, DatabaseError};
 use super::measure::{Kind, Measurements, Shards};
 use super::record::{self, RecordShape};
 use super::report::{CutShort, Phase, PhaseReport};
+use super::stop::Stop;
 use super::workload::{InsertSequence, Transaction, Transactions, Workload, stream};
 
 /// The number of the first client of the warm-up. It keeps the randomness of the warm-up apart from
@@ -85,30 +84,31 @@ pub async fn load<D: Database>(
     progress: &Arc<Progress>,
 ) -> PhaseReport {
     let start = Instant::now();
-    let (mut clients, shards) = (JoinSet::new(), Shards::new());
-    let (stop, stopped) = watch::channel(None);
+    let (mut clients, shards) = (JoinSet::new(), Arc::new(Shards::new()));
+    let stop = Arc::new(Stop::default());
     for client in 0..options.threads {
-        let mut loader = Client::new(database, options, progress, shards.of_client(client));
-        let mut stop = Stop(stopped.clone());
+        let mut loader = Client::new(database, options, progress, &shards);
+        let stop = Arc::clone(&stop);
         let numbers = share(options.records, options.threads, client);
         let batch = options.batch as u64;
         let mut random = stream(options.seed, client as u64);
         clients.spawn(async move {
+            stop.register().await;
             let mut next = numbers.start;
             while next < numbers.end && !stop.is_requested() {
                 let end = numbers.end.min(next + batch);
                 let records = (next..end)
                     .map(|number| (record::key(number), loader.shape.fill(&mut random)))
                     .collect();
-                let outcome = stop.or(loader.insert(records)).await;
+                let outcome = stop.or(pin!(loader.insert(records))).await;
                 loader.end(end - next, outcome.is_ok());
-                stop.back_off_after(&outcome).await;
+                back_off_after(&outcome, &stop).await;
                 next = end;
             }
         });
     }
-    let cut_short = join(clients, progress, options, stop).await;
-    report(Phase::Load, options, start, &shards.into_sum(), cut_short)
+    let cut_short = join(clients, progress, options, &stop).await;
+    report(Phase::Load, options, start, &shards.take_sum(), cut_short)
 }
 
 /// Makes the workload's requests on the records that [`load`] inserted.
@@ -151,11 +151,11 @@ async fn clients<D: Database>(
     first: u64,
 ) -> (Measurements, Option<CutShort>) {
     let start = Instant::now();
-    let (mut clients, shards) = (JoinSet::new(), Shards::new());
-    let (stop, stopped) = watch::channel(None);
+    let (mut clients, shards) = (JoinSet::new(), Arc::new(Shards::new()));
+    let stop = Arc::new(Stop::default());
     for number in 0..options.threads {
-        let mut client = Client::new(database, options, progress, shards.of_client(number));
-        let mut stop = Stop(stopped.clone());
+        let mut client = Client::new(database, options, progress, &shards);
+        let stop = Arc::clone(&stop);
         let mut transactions = transactions.for_client(options.seed, first + number as u64);
         let (operations, deadline) = match length {
             Length::Operations(all) => {
@@ -165,6 +165,7 @@ async fn clients<D: Database>(
             Length::Time(time) => (u64::MAX, Some(start + time)),
         };
         clients.spawn(async move {
+            stop.register().await;
             for _ in 0..operations {
                 if deadline.is_some_and(|deadline| Instant::now() >= deadline)
                     || stop.is_requested()
@@ -174,12 +175,12 @@ async fn clients<D: Database>(
                 // In its place: it is large, and would be moved for every operation.
                 let outcome = stop.or(pin!(client.transact(&mut transactions))).await;
                 client.end(1, outcome.is_ok());
-                stop.back_off_after(&outcome).await;
+                back_off_after(&outcome, &stop).await;
             }
         });
     }
-    let cut_short = join(clients, progress, options, stop).await;
-    (shards.into_sum(), cut_short)
+    let cut_short = join(clients, progress, options, &stop).await;
+    (shards.take_sum(), cut_short)
 }
 
 /// Waits for all clients, and stops them when none has succeeded for too long.
@@ -187,7 +188,7 @@ async fn join(
     mut clients: JoinSet<()>,
     progress: &Progress,
     options: &Options,
-    stop: watch::Sender<Option<CutShort>>,
+    stop: &Stop,
 ) -> Option<CutShort> {
     let mut watchdog = tokio::time::interval(POLL_INTERVAL);
     let mut last = (progress.succeeded.load(Ordering::Relaxed), Instant::now());
@@ -203,13 +204,12 @@ async fn join(
                 if succeeded != last.0 {
                     last = (succeeded, Instant::now());
                 } else if last.1.elapsed() >= options.give_up_after {
-                    let silent = CutShort::Silent { seconds: options.give_up_after.as_secs() };
-                    stop.send_if_modified(|stopped| stopped.replace(silent).is_none());
+                    stop.request(CutShort::Silent { seconds: options.give_up_after.as_secs() });
                 }
             }
         }
     }
-    *stop.borrow()
+    stop.reason()
 }
 
 fn report(
@@ -233,32 +233,10 @@ fn share(all: u64, clients: usize, number: usize) -> Range<u64> {
     start..start + each + u64::from(number < remainder)
 }
 
-/// Whether the phase ends early, as each client sees it.
-struct Stop(watch::Receiver<Option<CutShort>>);
-
-impl Stop {
-    fn is_requested(&self) -> bool {
-        self.0.borrow().is_some()
-    }
-
-    /// Waits a little after a request that failed.
-    async fn back_off_after(&self, outcome: &Result<(), DatabaseError>) {
-        if outcome.is_err() && !self.is_requested() {
-            tokio::time::sleep(FAILURE_BACKOFF).await;
-        }
-    }
-
-    /// Waits for `request`, but no longer than until the phase is stopped.
-    async fn or(
-        &mut self,
-        request: impl Future<Output = Result<(), DatabaseError>>,
-    ) -> Result<(), DatabaseError> {
-        tokio::select! {
-            biased;
-            outcome = request => outcome,
-            // The phase holds the sender until all its clients have ended.
-            _ = self.0.wait_for(Option::is_some) => Err(DatabaseError::Silent),
-        }
+/// Waits a little after a request that failed.
+async fn back_off_after(outcome: &Result<(), DatabaseError>, stop: &Stop) {
+    if outcome.is_err() && !stop.is_requested() {
+        tokio::time::sleep(FAILURE_BACKOFF).await;
     }
 }
 
@@ -266,7 +244,7 @@ impl Stop {
 struct Client<D> {
     database: Arc<D>,
     shape: RecordShape,
-    measured: Arc<Mutex<Measurements>>,
+    shards: Arc<Shards>,
     progress: Arc<Progress>,
 }
 
@@ -275,12 +253,12 @@ impl<D: Database> Client<D> {
         database: &Arc<D>,
         options: &Options,
         progress: &Arc<Progress>,
-        measured: Arc<Mutex<Measurements>>,
+        shards: &Arc<Shards>,
     ) -> Self {
         Client {
             database: Arc::clone(database),
             shape: options.shape,
-            measured,
+            shards: Arc::clone(shards),
             progress: Arc::clone(progress),
         }
     }
@@ -294,12 +272,12 @@ impl<D: Database> Client<D> {
     ) -> Result<T, DatabaseError> {
         // A wait for the lock is no part of the latency.
         let during = start..Instant::now();
-        self.measured.lock().record(kind, during, outcome)
+        self.shards.of_thread().record(kind, during, outcome)
     }
 
     /// Counts operations that ended.
     fn end(&mut self, operations: u64, successful: bool) {
-        let mut measured = self.measured.lock();
+        let mut measured = self.shards.of_thread();
         measured.operations += operations;
         if !successful {
             measured.failed_operations += operations;
