@@ -12,8 +12,9 @@ const SOURCES: [&str; 6] = [
     "src/partitioner.cc",
 ];
 const CHECKSUM: &str = "src/checksum.cc";
-const HEADERS: [&str; 5] = [
+const HEADERS: [&str; 6] = [
     "src/btree.h",
+    "src/lookahead.h",
     "src/options.h",
     "src/pacer.h",
     "src/pacer/flush_delay.h",

@@ -5,11 +5,12 @@
 //
 // A writer locks the nodes that it changes. A reader takes no lock, but waits while a node is locked. It retries
 // if the node's version has changed during its read. That is safe because nothing is ever removed or freed, and
-// because a slot is written before the count that covers it.
+// because a slot is written before the count that covers it. A prefetch neither waits nor retries.
 
 #pragma once
 
 #include <algorithm>
+#include <array>
 #include <atomic>
 #include <bit>
 #include <cstdint>
@@ -17,6 +18,7 @@
 #include <new>
 #include <string_view>
 #include <thread>
+#include <utility>
 
 #include "memory/allocator.h"
 #include "rocksdb/memtablerep.h"
@@ -33,6 +35,9 @@ struct Key {
     sequence = (std::endian::native == std::endian::little ? sequence : __builtin_bswap64(sequence)) >> 8;
   }
 
+  // Before every version of the user key.
+  static Key Latest(std::string_view user) { return Key(user, UINT64_MAX); }
+
   // An entry is `length, internal key, length, value`, with lengths as varints.
   static Key Of(const char* entry) {
     const auto length = static_cast<unsigned char>(*entry);
@@ -48,6 +53,10 @@ struct Key {
   // Of two keys with the same `prefix` bytes, the smaller never has the greater head.
   uint64_t Head(size_t prefix) const {
     uint64_t head = 0;
+    if (prefix + sizeof head <= user.size()) {
+      std::memcpy(&head, user.data() + prefix, sizeof head);
+      return std::endian::native == std::endian::little ? __builtin_bswap64(head) : head;
+    }
     for (size_t at = prefix; at < prefix + sizeof head; ++at) {
       head = head << 8 | (at < user.size() ? static_cast<unsigned char>(user[at]) : 0);
     }
@@ -56,6 +65,9 @@ struct Key {
 
   std::string_view user;
   uint64_t sequence;
+
+ private:
+  Key(std::string_view user, uint64_t sequence) : user(user), sequence(sequence) {}
 };
 
 class BTree {
@@ -89,15 +101,30 @@ class BTree {
       }
     }
 
+    // The slots that have the head of `key`: the first, and the one behind the last.
+    std::pair<size_t, size_t> EqualHeads(const Key& key) const {
+      const uint64_t head = key.Head(prefix);
+      const size_t end = count;
+      // Appended keys go along the right edge, whose nodes have no prefix and so often only one head.
+      if (end > 0 && heads[0] == head && heads[end - 1] == head) return {0, end};
+      const size_t low = Partition(0, end, [&](uint64_t other) { return other < head; });
+      if (low == end || heads[low] != head) return {low, low};
+      return {low, Partition(low + 1, end, [&](uint64_t other) { return other == head; })};
+    }
+
+    // The first of the slots from `low` up to `end` whose head is not before, by a binary search without branches.
+    template <typename IsBefore>
+    size_t Partition(size_t low, size_t end, IsBefore is_before) const {
+      if (low == end) return low;
+      for (size_t left = end - low; left > 1; left -= left / 2) {
+        low += -size_t{is_before(heads[low + left / 2 - 1])} & left / 2;
+      }
+      return low + is_before(heads[low]);
+    }
+
     // The number of slots before `key`, and with `or_equal` also at it.
     size_t Rank(const Key& key, bool or_equal) const {
-      const uint64_t head = key.Head(prefix);
-      size_t low = 0, high = 0;
-      for (size_t at = 0, end = count; at < end; ++at) {
-        const uint64_t other = heads[at];
-        low += other < head;
-        high += other <= head;
-      }
+      auto [low, high] = EqualHeads(key);
       const auto is_before = [&](size_t at) { return Key::Of(entries[at]).Compare(key) < or_equal; };
       if (low == high) return low;
       // Among equal heads, a new version comes first and an appended key last.
@@ -191,7 +218,7 @@ class BTree {
   };
 
  public:
-  // Null at first, and then the leaf of an earlier insert, which is tried first.
+  // Null at first, and then the leaf of an earlier insert or prefetch, which is tried first.
   using Hint = Shared<Node*>;
 
   explicit BTree(ROCKSDB_NAMESPACE::Allocator& allocator) : allocator_(allocator) { root_ = NewNode(true); }
@@ -214,6 +241,41 @@ class BTree {
     at.Unlock();
     if (hint) *hint = &leaf;
     return is_new;
+  }
+
+  // A user key that is about to be inserted, and its hint.
+  struct Probe {
+    std::string_view key;
+    Hint* hint;
+  };
+
+  // Gives each null hint the key's leaf, and prefetches what the inserts will read. All keys descend a level at
+  // a time, so their cache misses overlap. It checks no version, because `Insert` checks every hint.
+  template <size_t kMaxProbes>
+  void Prefetch(const std::array<Probe, kMaxProbes>& probes, size_t count) const {
+    std::array<Node*, kMaxProbes> nodes;
+    for (size_t at = 0; at < count; ++at) {
+      Node* const hinted = *probes[at].hint;
+      if (hinted) hinted->Prefetch();
+      nodes[at] = hinted ? hinted : static_cast<Node*>(root_);
+    }
+    for (bool descends = true; std::exchange(descends, false);) {
+      for (size_t at = 0; at < count; ++at) {
+        Node*& node = nodes[at];
+        if (node->is_leaf) continue;
+        node = node->children()[node->Rank(Key::Latest(probes[at].key), true)];
+        node->Prefetch();
+        descends = true;
+      }
+    }
+    for (size_t at = 0; at < count; ++at) {
+      Node& leaf = *nodes[at];
+      *probes[at].hint = &leaf;
+      __builtin_prefetch(leaf.lower);
+      __builtin_prefetch(leaf.upper);
+      const auto [low, high] = leaf.EqualHeads(Key::Latest(probes[at].key));
+      if (low < high) __builtin_prefetch(leaf.entries[low]);
+    }
   }
 
   // About the number of entries from `from` up to `to`.

@@ -29,6 +29,7 @@ use crate::error::{EngineError, EngineName, is_no_space};
 use crate::families::{Families, Family, options_of};
 use crate::family::Cf;
 use crate::location::Location;
+use crate::lookahead::with_lookahead;
 use crate::memtable::Memtables;
 use crate::operations::{BatchChange, KEYS_END, Operations};
 use crate::options::EngineOptions;
@@ -150,7 +151,8 @@ impl KvEngine {
         options.disable_wal(true);
         let shared = &self.shared;
         let operations = batch.0.to_write_batch(|cf| shared.family(cf));
-        shared.db.write_opt(operations, &options)?;
+        let changes = batch.0.changes().filter(|(cf, _)| shared.family(*cf).is_some());
+        with_lookahead(changes, batch.0.len(), || shared.db.write_opt(operations, &options))?;
         shared.pacer.count_write(batch.bytes());
         shared.sequential.observe(&batch.0);
         WRITE_SECONDS.record(started.elapsed());

@@ -54,6 +54,7 @@ mod ident;
 mod kv;
 mod location;
 mod log;
+mod lookahead;
 mod memtable;
 mod migration;
 mod open;

@@ -44,6 +44,7 @@ use crate::error::{EngineError, EngineName};
 use crate::family::Cf;
 use crate::flush_filter;
 use crate::location::Location;
+use crate::lookahead::with_lookahead;
 use crate::memtable::Memtables;
 use crate::operations::Operations;
 use crate::options::{EngineOptions, LOG_PREFIX_BYTES, LOG_RANGE_DELETIONS_PER_MEMTABLE};
@@ -181,8 +182,13 @@ impl LogShared {
         self.db.raw_iterator_cf_opt(self.family(), options)
     }
 
-    /// Writes and syncs what `batch` returns, which is asked again after a full disk.
-    fn write_synced(&self, batch: impl Fn() -> WriteBatch) -> Result<(), EngineError> {
+    /// Writes and syncs the batches, which have so many bytes, as one.
+    fn write_synced<'a>(
+        &self,
+        batches: impl IntoIterator<Item = &'a LogBatch> + Clone,
+        bytes: usize,
+    ) -> Result<(), EngineError> {
+        let operations = || batches.clone().into_iter().map(|batch| &batch.0);
         let mut options = WriteOptions::default();
         options.set_sync(true);
         if bug!(SkipLogSync) {
@@ -190,9 +196,12 @@ impl LogShared {
         }
         let synced_before = self.synced.load(Ordering::Acquire);
         let synced = self.at.retry_on_disk_full(|| {
-            let batch = batch();
+            let mut batch = WriteBatch::with_capacity_bytes(bytes);
+            operations().for_each(|part| part.add_to(&mut batch, |_| Some(self.family())));
             let _no_unsynced_write = self.sync_order.read();
-            self.db.write_opt(batch, &options).map_err(self.at.error("a write"))?;
+            let (changes, count) = (operations().flat_map(Operations::changes), batch.len());
+            let written = with_lookahead(changes, count, || self.db.write_opt(batch, &options));
+            written.map_err(self.at.error("a write"))?;
             Ok(self.db.latest_sequence_number())
         })?;
         assert!(synced >= synced_before, "the log went back from {synced_before} to {synced}");
@@ -293,15 +302,8 @@ impl LogEngine {
         if bytes == 0 {
             return Ok(());
         }
-        let operations = || {
-            let mut operations = WriteBatch::with_capacity_bytes(bytes);
-            for batch in batches.clone() {
-                batch.0.add_to(&mut operations, |_| Some(self.shared.family()));
-            }
-            operations
-        };
         let started = Instant::now();
-        self.shared.write_synced(operations)?;
+        self.shared.write_synced(batches.clone(), bytes)?;
         self.shared.pacer.count_write(bytes);
         batches.into_iter().for_each(|batch| self.shared.count_range_deletions(batch));
         WRITE_SECONDS.record(started.elapsed());

@@ -16,6 +16,7 @@
 
 #include "btree.h"
 #include "db/lookup_key.h"
+#include "lookahead.h"
 #include "memory/arena.h"
 #include "options.h"
 #include "rocksdb/memtablerep.h"
@@ -25,6 +26,7 @@
 using namespace ROCKSDB_NAMESPACE;
 using esker::BTree;
 using esker::Key;
+using esker::Lookahead;
 
 namespace {
 
@@ -36,8 +38,8 @@ constexpr size_t kMaxPooledBytes = kBlockBytes / 16;
 constexpr size_t kHashIndexShare = 32;
 // The most spare blocks that are mapped before they are needed.
 constexpr size_t kMaxPrefaultedBlocks = 4;
-// The insert hints of a memtable: a region needs one or two.
-constexpr size_t kHintSlots = 32 << 10;
+// The insert hints of a memtable: a region needs one or two. They take up to 1 MiB, which no budget counts.
+constexpr size_t kHintSlots = 128 << 10;
 constexpr size_t kPageBytes = 4 << 10;
 constexpr size_t kAlignment = alignof(void*);
 constexpr size_t kCacheLineBytes = 64;
@@ -323,8 +325,16 @@ class Memtable final : public MemTableRep {
   bool InsertKey(KeyHandle handle) override {
     const char* const entry = static_cast<const char*>(handle);
     const std::string_view key = Key::Of(entry).user;
-    hash_.Prefetch(key);
-    if (!tree_.Insert(entry, hints_.Of(key))) return false;
+    BTree::Hint* const prefetched = Lookahead::Next(tree_, key, [&](std::string_view upcoming) {
+      hash_.Prefetch(upcoming);
+      const BTree::Hint* const hint = hints_.Of(upcoming);
+      __builtin_prefetch(hint);
+      return hint;
+    });
+    if (!prefetched) hash_.Prefetch(key);
+    // The hint of a prefix has followed the inserts since the prefetch.
+    BTree::Hint* const of_prefix = hints_.Of(key);
+    if (!tree_.Insert(entry, of_prefix ? of_prefix : prefetched)) return false;
     hash_.Add(entry);
     return true;
   }
@@ -428,6 +438,8 @@ void esker_memtables_install(const esker_memtables* memtables, rocksdb_options_t
   auto hint_prefixes = std::exchange(family->rep.memtable_insert_with_hint_prefix_extractor, nullptr);
   family->rep.memtable_factory = std::make_shared<Factory>(memtables->pool, hash_bytes, std::move(hint_prefixes));
 }
+
+void esker_memtables_look_ahead(esker::Upcoming* keys, size_t count) { Lookahead::Set({keys, count}); }
 
 size_t esker_memtables_prefault(const esker_memtables* memtables) { return memtables->pool->Prefault(); }
 

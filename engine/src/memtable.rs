@@ -4,6 +4,7 @@
 //! A search is bound by misses of the processor's caches, so these have few:
 //!
 //! - A B+ tree (`btree.h`) orders the entries, in place of a skip list. It knows only the bytewise order.
+//! - The searches for the keys of one write [overlap](crate::lookahead).
 //! - A hash index can lead a point read straight to a key's newest entry, or prove the key absent.
 //! - Memory comes in huge pages, and passes from a flushed memtable to the next without a page fault.
 //!   Fresh pages can be faulted in ahead, on another thread than the writer's.

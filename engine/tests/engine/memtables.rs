@@ -112,6 +112,60 @@ fn similar_keys_are_found_in_their_order() {
     }
 }
 
+/// Writes keys that begin with `writer` in batches, whose searches overlap.
+fn write_batches(kv: &KvEngine, writer: u8) {
+    // With a hash index, with insert hints, and with neither.
+    const FAMILIES: [Cf; 3] = [Cf::Default, Cf::Meta, Cf::Write];
+    let keys = similar_keys(40_000).into_iter().map(|key| [&[writer], &key[..]].concat());
+    let (mut batch, mut expected) = (KvBatch::new(), FAMILIES.map(|_| Pairs::new()));
+    for (step, key) in keys.enumerate() {
+        let value = step.to_be_bytes();
+        // Every fifth key goes to all families in a row.
+        for at in (0..FAMILIES.len()).filter(|at| step % 5 == 0 || step % 3 == *at) {
+            if step % 7 == 0 {
+                batch.delete(FAMILIES[at], &key);
+                expected[at].remove(&key);
+            } else if step % 10_001 == 0 {
+                batch.delete_range(FAMILIES[at], &[writer], Some(&key));
+                expected[at] = expected[at].split_off(&key);
+            } else {
+                batch.put(FAMILIES[at], &key, &value);
+                expected[at].insert(key.clone(), value.to_vec());
+            }
+        }
+        if step % 97 == 0 {
+            // An absent family: RocksDB never sees this one.
+            batch.delete(Cf::RawLock, &key);
+        }
+        // The last batch has more keys than are prefetched.
+        if step < 20_000 && (step % 200 == 0 || step % 211 == 0) {
+            kv.write(&std::mem::take(&mut batch)).expect("a write");
+        }
+    }
+    kv.write(&batch).expect("a write");
+    let view = kv.snapshot();
+    for (cf, pairs) in FAMILIES.into_iter().zip(expected) {
+        let mut iter = view.iter(cf, &[writer], Some(&[writer + 1]));
+        iter.seek_to_first();
+        for (key, value) in &pairs {
+            assert!(iter.valid().expect("a step") && iter.key() == key && iter.value() == value);
+            assert_eq!(view.get(cf, key).expect("a read").as_ref(), Some(value));
+            iter.next();
+        }
+        assert!(!iter.valid().expect("a step"));
+    }
+}
+
+#[test]
+fn concurrent_batches_of_several_families_keep_the_order_of_their_changes() {
+    let kv = &Fixture::in_memory().kv();
+    thread::scope(|scope| {
+        for writer in 1..=3 {
+            scope.spawn(move || write_batches(kv, writer));
+        }
+    });
+}
+
 #[test]
 fn a_scan_misses_no_key_while_writers_split_the_nodes_around_it() {
     const WRITERS: usize = 3;
@@ -229,7 +283,7 @@ fn memory_is_prefaulted_within_a_bound_while_writes_take_it_and_returned_afterwa
 
 #[test]
 fn appends_of_more_prefixes_than_insert_hints_stay_in_order() {
-    const PREFIXES: u64 = 40_000;
+    const PREFIXES: u64 = 140_000;
     let key = |prefix: u64, at: u8| [&b"d"[..], &prefix.to_be_bytes(), &[at]].concat();
     let kv = Fixture::in_memory().kv();
     for at in 0..3 {
