@@ -57,7 +57,6 @@ impl<R: LogReader> Group<R> {
         to: Option<PeerId>,
     ) -> Result<PeerId, TransferError> {
         self.advance(now);
-        self.wake();
         let own = self.me.peer;
         let Some(leader) = self.leader() else {
             return Err(TransferError::NoLeader { peer: own });
@@ -76,6 +75,8 @@ impl<R: LogReader> Group<R> {
             None => self.best_transferee(true).ok_or(TransferError::NoTarget)?,
         };
         self.begin_transfer(target)?;
+        // Not before: after an error the driver expects no change, and would set no timer.
+        self.wake();
         Ok(target)
     }
 
