@@ -250,8 +250,12 @@ impl Worker {
                 held.for_log = false;
             }
             self.backpressure.record(region, held);
-            let deadline = peer.next_deadline();
-            self.deadlines.schedule(region, deadline);
+            if peer.is_quiescent() {
+                // Or its last election timeout or heartbeat would wake the worker for nothing.
+                self.deadlines.schedule_exactly(region, peer.next_deadline());
+            } else {
+                self.deadlines.schedule(region, peer.next_deadline());
+            }
         }
         self.touched.clear();
         Ok(())

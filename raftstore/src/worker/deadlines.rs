@@ -36,15 +36,45 @@ impl Deadlines {
     /// come.
     pub fn schedule(&mut self, region: RegionId, deadline: Option<Time>) {
         let scheduled = self.scheduled.get(&region).copied();
-        if scheduled == deadline || scheduled.zip(deadline).is_some_and(|(is, to)| is <= to) {
+        if scheduled.zip(deadline).is_none_or(|(is, to)| to < is) {
+            self.schedule_exactly(region, deadline);
+        }
+    }
+
+    /// Checks the region at its deadline, and not before. That is for a deadline that will stay.
+    pub fn schedule_exactly(&mut self, region: RegionId, deadline: Option<Time>) {
+        let old = match deadline {
+            Some(deadline) => self.scheduled.insert(region, deadline),
+            None => self.scheduled.remove(&region),
+        };
+        if old == deadline {
             return;
         }
-        if let Some(old) = self.scheduled.remove(&region) {
+        if let Some(old) = old {
             self.deadlines.remove(&(old, region));
         }
         if let Some(deadline) = deadline {
-            self.scheduled.insert(region, deadline);
             self.deadlines.insert((deadline, region));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deadline_moves_away_only_when_it_is_scheduled_exactly() {
+        let (mut deadlines, region) = (Deadlines::default(), RegionId(7));
+        for (deadline, first) in [(5, 5), (9, 5), (3, 3)] {
+            deadlines.schedule(region, Some(Time(deadline)));
+            assert_eq!(deadlines.first(), Some(Time(first)));
+        }
+        deadlines.schedule_exactly(region, Some(Time(9)));
+        assert_eq!(deadlines.pop_due(Time(8)), None);
+        assert_eq!(deadlines.pop_due(Time(9)), Some(region));
+        deadlines.schedule(region, Some(Time(9)));
+        deadlines.schedule(region, None);
+        assert_eq!(deadlines.first(), None);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_model::{PeerChange, Region, RegionId, StoreId};
+use esker_model::{Clock, PeerChange, Region, RegionId, StoreId};
 use esker_raftstore::envelope::Content;
 use esker_raftstore::{Admin, StoreConfig};
 
@@ -62,6 +62,27 @@ fn an_idle_region_sends_nothing_and_its_leader_reads_at_once() {
     cluster.run(Duration::from_secs(3));
     assert_ne!(cluster.await_leader(1), leader);
     assert_eq!(cluster.get("a").as_deref(), Some("2"));
+}
+
+#[test]
+fn a_follower_that_quiesces_again_keeps_no_election_timer() {
+    let (mut cluster, keys) = (Cluster::replicated_with(quiescing()), ["b", "c", "d"]);
+    for region in cluster.split(1, &keys) {
+        cluster.await_leader(region.id.0);
+        cluster.transfer(region.id.0, 1);
+    }
+    cluster.run(LONG);
+    // The first worker has the timer of the store's heartbeats.
+    let is_due_soon = |cluster: &Cluster| {
+        let soon = cluster.clock.now() + 2 * cluster.config.election_timeout;
+        cluster.store(2).workers[1].next_deadline().is_some_and(|due| due < soon)
+    };
+    for key in keys {
+        cluster.put(key, "1");
+    }
+    assert!(is_due_soon(&cluster), "the writes wake some of its followers");
+    cluster.run(2 * cluster.config.heartbeat_interval);
+    assert!(!is_due_soon(&cluster));
 }
 
 #[test]
