@@ -19,7 +19,7 @@ pub const WITNESS_DELAY_TIMEOUTS: u32 = 1;
 pub struct Config {
     /// A follower campaigns after one to one and a half of these without a leader.
     pub election_timeout: Duration,
-    /// How often a leader sends heartbeats.
+    /// How often a leader sends heartbeats, unless every follower has replied to a newer message.
     pub heartbeat_interval: Duration,
     /// How far the clocks of two peers may differ in speed. While one clock measures a second, no
     /// other measures less than one minus this many seconds. A lease is shorter by this share.

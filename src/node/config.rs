@@ -189,7 +189,7 @@ settings! {
     heartbeat_interval_ms, "heartbeat-interval-ms": Millis = 200 in 10..=30_000,
         "interval of heartbeats; at most half of the election timeout";
     idle_regions_rest, "idle-regions-rest" renamed "quiesce-idle-regions": Bool = 1 in 0..=1,
-        "`true` or 1: idle regions quiesce. `false` or 0: every region always sends heartbeats";
+        "`true` or 1: idle regions quiesce. `false` or 0: idle regions keep sending heartbeats";
     log_gc_threshold, "log-gc-threshold": Count = 4_096 in 1..=1_000_000_000,
         "log entries kept behind the slowest follower; a large entry counts once for each KiB";
     log_gc_max_lag, "log-gc-max-lag": Count = 100_000 in 1..=1_000_000_000,

@@ -155,6 +155,7 @@ impl<R: LogReader> Group<R> {
             round: 0,
             reads: ReadRounds::default(),
             heartbeat_due: now + self.config.heartbeat_interval,
+            is_heartbeat_awaited: false,
             quorum_due: now + self.config.election_timeout,
             transfer: None,
             lease_void: false,

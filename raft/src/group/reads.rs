@@ -48,6 +48,7 @@ impl<R: LogReader> Group<R> {
             && !leader.reads.is_full()
         {
             leader.reads.add(Reader::Forwarded { peer, batch });
+            leader.is_heartbeat_awaited = true;
         }
     }
 

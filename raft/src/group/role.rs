@@ -55,6 +55,8 @@ pub(super) struct Leader {
     pub round: u64,
     pub reads: ReadRounds,
     pub heartbeat_due: Time,
+    /// A follower's read may wait to hear how far the leader is, so the next heartbeat is not postponed.
+    pub is_heartbeat_awaited: bool,
     /// When the quorum's latest replies will be too old, if no more come.
     pub quorum_due: Time,
     pub transfer: Option<Box<Transfer>>,

@@ -100,9 +100,20 @@ impl<R: LogReader> Group<R> {
             // steps down, so that a peer with the data gets a chance.
             return self.become_follower(self.term, None);
         }
-        if self.now >= leader.heartbeat_due {
-            leader.heartbeat_due = self.now + self.config.heartbeat_interval;
-            self.send_heartbeats();
+        if self.now < leader.heartbeat_due {
+            return;
+        }
+        // Any message that a follower has replied to has done the work of a heartbeat.
+        let followers = leader.trackers.iter().filter(|(peer, _)| *peer != self.me.peer);
+        let acked = followers.map(|(_, tracker)| tracker.acked_sent()).min();
+        let (interval, is_awaited) =
+            (self.config.heartbeat_interval, std::mem::take(&mut leader.is_heartbeat_awaited));
+        match acked.filter(|sent| !is_awaited && *sent > Time(0) && self.now < *sent + interval) {
+            Some(sent) => leader.heartbeat_due = sent + interval,
+            None => {
+                leader.heartbeat_due = self.now + interval;
+                self.send_heartbeats();
+            }
         }
     }
 
