@@ -125,10 +125,7 @@ impl Case {
             add(Load { value_bytes, ..Load::updates(64) }, &[Esker, Baseline]);
         }
         for regions in &options.regions {
-            add(Load::updates_of_regions(*regions), &[Esker, Baseline]);
-        }
-        if options.regions.contains(&30) {
-            add(Load::updates_of_regions(30), &[Ceiling]);
+            add(Load::updates_of_regions(*regions), &[Esker, Baseline, Ceiling]);
         }
         add(Load::TRANSFERS, &[Esker, Baseline]);
         cases.sort();
