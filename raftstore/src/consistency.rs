@@ -92,6 +92,8 @@ pub(crate) struct Check {
     passed_over: Vec<PeerId>,
     /// Whoever waits for the result. Only the leader that began the check has one.
     reply: Option<Reply<RegionCheck>>,
+    /// When that leader stops waiting, once it no longer leads.
+    abandon_at: Option<Time>,
     /// When it is over, whatever is missing. Until then this replica can repeat what it has said.
     pub until: Time,
     /// When this replica checks it again.
@@ -113,6 +115,7 @@ impl Check {
             found: Vec::new(),
             passed_over: Vec::new(),
             reply,
+            abandon_at: None,
             until,
             check_at,
         }

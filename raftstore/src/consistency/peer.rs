@@ -53,11 +53,12 @@ impl Peer {
         Err(RequestError::ServerIsBusy { reason: format!("region {}: {why}", self.id) })
     }
 
-    /// This peer no longer leads. Whoever waits is to ask the next leader.
-    pub(crate) fn abandon_check(&mut self) {
-        let error = self.not_leader();
+    /// This peer no longer leads. It still waits for the checksums in flight: the next leader acts on
+    /// them, and a second check would not name a replica that is removed by then. It does not wait
+    /// long, because its entry may be lost and it cannot tell which replicas respond.
+    pub(crate) fn abandon_check_soon(&mut self, now: Time) {
         if let Some(check) = &mut self.check {
-            check.fail(&error);
+            check.abandon_at.get_or_insert(now + CHECK_POLL_INTERVAL);
         }
     }
 
@@ -140,8 +141,10 @@ impl Peer {
         let mut corrupt = check.corrupt();
         corrupt.retain(is_member);
         let is_corrupt = corrupt.iter().any(|peer| peer.id == self.me.id);
-        if !waits || is_corrupt {
+        if !waits || is_corrupt || check.abandon_at.is_some() && !corrupt.is_empty() {
             self.conclude(&mut check);
+        } else if check.abandon_at.is_some_and(|at| now >= at) {
+            check.fail(&self.not_leader());
         }
         bug!(ServeCorruptReplica, is_corrupt = false);
         if is_corrupt {

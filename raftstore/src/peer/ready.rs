@@ -112,7 +112,7 @@ impl Peer {
             });
         }
         if let Some(role) = &ready.role {
-            self.take_role(role, shared, out);
+            self.take_role(now, role, shared, out);
         }
         out.messages.extend(ready.messages.drain(..).filter_map(|message| self.address(message)));
         self.log.write(
@@ -178,7 +178,7 @@ impl Peer {
         }
     }
 
-    fn take_role(&mut self, role: &RoleChange, shared: &Shared, out: &mut Outputs) {
+    fn take_role(&mut self, now: Time, role: &RoleChange, shared: &Shared, out: &mut Outputs) {
         let leads = self.leads();
         if leads {
             self.witness.on_elected(self.group.last_index());
@@ -202,7 +202,7 @@ impl Peer {
                 self.delegate.take_read_load();
                 self.delegate.load().forget();
             } else {
-                self.abandon_check();
+                self.abandon_check_soon(now);
                 self.snapshot_targets.forget();
             }
             tracing::info!(

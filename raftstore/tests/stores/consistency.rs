@@ -7,7 +7,9 @@ use esker_engine::{Cf, KvBatch};
 use esker_model::{Clock, LogIndex, PeerChange, PeerId, PeerLocation, RegionId, StoreId};
 use esker_raftstore::Finding::{Corrupt, Differs, Missing, Same};
 use esker_raftstore::envelope::Content;
-use esker_raftstore::{Admin, Finding, RequestContext, StoreConfig};
+use esker_raftstore::{
+    Admin, Finding, RegionCheck, RequestContext, RequestError, ResponseReceiver, StoreConfig,
+};
 
 use crate::cluster::{Cluster, TICK, config};
 
@@ -118,6 +120,36 @@ fn a_corrupt_leader_that_missed_a_checksum_still_learns_of_it() {
     cluster.heal();
     cluster.run_until("another replica leads", |cluster| matches!(cluster.leader(1), Some(2 | 3)));
     assert_eq!(cluster.get("key-07").as_deref(), Some("kept"));
+}
+
+/// Has store 1 begin a check, and lose its leadership before store 3 has a checksum.
+fn check_across_a_transfer(cluster: &mut Cluster) -> ResponseReceiver<RegionCheck> {
+    cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = true;
+    let response = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
+    cluster.run(TICK);
+    cluster.transfer(1, 2);
+    response
+}
+
+#[test]
+fn a_leader_transfer_does_not_hide_the_corrupt_replica_that_a_check_removes() {
+    let mut cluster = quiet();
+    alter(&cluster, 3, "key-07");
+    let mut response = check_across_a_transfer(&mut cluster);
+    cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = false;
+    cluster.run_until("it has left", |cluster| cluster.region_on(3, 1).is_none());
+    let found = response.try_recv().expect("the check is over").unwrap();
+    let found: Vec<_> = found.replicas.iter().map(|replica| replica.finding).collect();
+    assert_eq!(found, [Same, Same, Corrupt]);
+}
+
+#[test]
+fn a_former_leader_that_lacks_a_checksum_refers_to_the_next_leader() {
+    let mut cluster = quiet();
+    let mut response = check_across_a_transfer(&mut cluster);
+    cluster.run(Duration::from_secs(3));
+    let refused = response.try_recv().expect("the check is over");
+    assert!(matches!(refused, Err(RequestError::NotLeader { .. })), "{refused:?}");
 }
 
 #[test]
