@@ -25,15 +25,28 @@ members=$(python3 -c '
 import socket
 sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
 print(",".join("%s:%d" % it.getsockname() for it in sockets))')
+# A split by load could leave a region with too few keys for `split_all`.
 for address in ${members//,/ }; do
     ESKER_LOG=error "$esker" start --listen "$address" --join "$members" \
-        --data-dir "$data/${address#*:}" --set memory-mib=1024 >/dev/null &
+        --data-dir "$data/${address#*:}" --set memory-mib=1024 \
+        --set hot-region-requests=1000000000 >/dev/null &
     nodes+=($!)
 done
 
 run() {
     echo "esker: training with $*" >&2
     "$esker" "$@" --placement "$members" >/dev/null
+}
+
+# Splits every region into $1 parts, except the last, which lies above all keys.
+split_all() {
+    local region regions
+    regions=$("$esker" region list --json --placement "$members" | python3 -c '
+import json, sys
+print(*(region["id"] for region in json.load(sys.stdin)[:-1]))')
+    for region in $regions; do
+        run region split "$region" --parts "$1"
+    done
 }
 
 # Waits until the cluster serves.
@@ -45,14 +58,14 @@ run ycsb load --workload a --records 20000 --batch 16
 run ycsb run --workload u --records 20000 --seconds "$seconds"
 run ycsb run --workload u --records 20000 --seconds "$seconds" --threads 1
 run ycsb load --workload a --records 20000 --batch 16 --mode txn
-region=$("$esker" region list --json --placement "$members" | python3 -c '
-import json, sys
-print(json.load(sys.stdin)[0]["id"])')
-run region split "$region" --parts 30
+split_all 30
 # Transactions of two keys, most of which span two regions and so commit in two phases.
 run ycsb load --workload a --records 20000 --batch 2 --mode txn
 for mode in raw txn; do
-    for workload in u a c e; do
+    for workload in u a c e f; do
         run ycsb run --workload "$workload" --records 20000 --seconds "$seconds" --mode "$mode"
     done
 done
+# So many regions that most writes find theirs quiescent.
+split_all 100
+run ycsb run --workload u --records 20000 --seconds $((2 * seconds))
