@@ -25,7 +25,7 @@ members=$(python3 -c '
 import socket
 sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
 print(",".join("%s:%d" % it.getsockname() for it in sockets))')
-# A split by load could leave a region with too few keys for `split_all`.
+# Splits by load are off, here and in placement: they would race with `split_all`.
 for address in ${members//,/ }; do
     ESKER_LOG=error "$esker" start --listen "$address" --join "$members" \
         --data-dir "$data/${address#*:}" --set memory-mib=1024 \
@@ -54,6 +54,7 @@ for _ in {1..20}; do
     "$esker" kv put ready yes --placement "$members" >/dev/null 2>&1 && break
     sleep 0.5
 done
+run scheduler pause balance-hot-region
 run ycsb load --workload a --records 20000 --batch 16
 run ycsb run --workload u --records 20000 --seconds "$seconds"
 run ycsb run --workload u --records 20000 --seconds "$seconds" --threads 1
@@ -62,7 +63,7 @@ split_all 30
 # Transactions of two keys, most of which span two regions and so commit in two phases.
 run ycsb load --workload a --records 20000 --batch 2 --mode txn
 for mode in raw txn; do
-    for workload in u a c e f; do
+    for workload in u a c e; do
         run ycsb run --workload "$workload" --records 20000 --seconds "$seconds" --mode "$mode"
     done
 done
