@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::limits::KEYS_TOP;
-use esker_model::{Region, RegionId, StoreId};
+use esker_model::{Peer, Region, RegionId, StoreId};
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::{errorpb, esker as wire};
 use tokio::time::{Instant, sleep, timeout};
@@ -94,7 +94,7 @@ impl AdminClient {
     /// its data at a limited rate, so this takes some seconds, and 5 minutes at most. A replica
     /// that is found corrupt is removed from the region, and placement makes another one. The
     /// leader that placement names is asked up to [`CHANGE_ATTEMPTS`] times, until it leads and is
-    /// not busy.
+    /// not busy. A replica that leaves the region between two attempts is reported as missing.
     ///
     /// # Errors
     /// [`ClientError::NoSuchRegion`], [`ClientError::NoLeader`] after the last attempt,
@@ -103,9 +103,10 @@ impl AdminClient {
         &self,
         region: RegionId,
     ) -> Result<wire::CheckRegionResponse, ClientError> {
-        let mut busy = None;
+        let (mut busy, mut earlier) = (None, Vec::new());
         for _ in 0..CHANGE_ATTEMPTS {
-            let Some(leader) = self.region(region).await?.leader else {
+            let info = self.region(region).await?;
+            let Some(leader) = info.leader else {
                 busy = None;
                 sleep(POLL_INTERVAL).await;
                 continue;
@@ -114,8 +115,12 @@ impl AdminClient {
             let request = wire::CheckRegionRequest { region_id: region.0 };
             let response = store.check_region(request).await?;
             match response.region_error {
-                None => return Ok(response),
+                None => return Ok(with_departed(response, &earlier)),
                 Some(error) => busy = wait_to_retry("the check", region, *error).await?,
+            }
+            // A busy leader has begun no check.
+            if busy.is_none() {
+                earlier.extend(info.region.peers);
             }
         }
         Err(attempts_exhausted(region, busy))
@@ -276,6 +281,25 @@ async fn wait_to_retry(
     Ok(busy)
 }
 
+/// Adds those of the `earlier` replicas that the response lacks, as missing. The check of a deposed
+/// leader may have had one removed as corrupt, and the others then compare equal.
+fn with_departed(
+    mut response: wire::CheckRegionResponse,
+    earlier: &[Peer],
+) -> wire::CheckRegionResponse {
+    for peer in earlier.iter().filter(|peer| !peer.witness) {
+        let mut listed = response.replicas.iter().filter_map(|replica| replica.peer.as_ref());
+        if listed.all(|listed| listed.id != peer.id.0) {
+            response.replicas.push(wire::CheckedReplica {
+                peer: Some((*peer).into()),
+                finding: wire::Finding::Missing.into(),
+                checksum: None,
+            });
+        }
+    }
+    response
+}
+
 /// The first text that is not empty.
 fn first_non_empty(texts: [&String; 2]) -> String {
     texts.into_iter().find(|text| !text.is_empty()).cloned().unwrap_or_default()
@@ -291,7 +315,7 @@ fn is_outdated_view(error: &errorpb::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use esker_model::{KeyRange, RegionId};
+    use esker_model::{KeyRange, PeerId, RegionId};
 
     use super::*;
 
@@ -303,6 +327,23 @@ mod tests {
         let splits = |key: &'static [u8]| is_split_by(&region, &Bytes::from_static(key));
         assert!(splits(b"a") && splits(b"m"));
         assert!(!splits(b"") && !splits(b"m\x00") && !splits(b"z"));
+    }
+
+    #[test]
+    fn a_replica_that_left_between_two_attempts_of_a_check_is_missing() {
+        use wire::Finding::{Missing, Same};
+        let mut peers = [1, 2, 3, 4].map(|id| Peer::voter(PeerId(id), StoreId(id)));
+        peers[3].witness = true;
+        let found = |peer: Peer, finding: wire::Finding| wire::CheckedReplica {
+            peer: Some(peer.into()),
+            finding: finding.into(),
+            checksum: None,
+        };
+        let mut replicas = vec![found(peers[0], Same), found(peers[1], Same)];
+        let response =
+            wire::CheckRegionResponse { replicas: replicas.clone(), ..Default::default() };
+        replicas.push(found(peers[2], Missing));
+        assert_eq!(with_departed(response, &[peers, peers].concat()).replicas, replicas);
     }
 
     #[test]

@@ -94,6 +94,11 @@ impl Peer {
     fn compare(&mut self, now: Time, of: PeerId, sum: RegionChecksum) {
         let mut check = match self.check.take() {
             Some(check) if check.index == sum.applied => check,
+            // The next leader's check needs this replica.
+            Some(mut check) if check.abandon_at.is_some() && sum.applied > check.index => {
+                check.fail(&self.not_leader());
+                Box::new(Check::new(now, sum.applied, &self.descriptor, None))
+            }
             // Somebody waits for another one, or this one is older.
             Some(check) if check.is_awaited() || sum.applied < check.index => {
                 self.check = Some(check);

@@ -153,6 +153,16 @@ fn a_former_leader_that_lacks_a_checksum_refers_to_the_next_leader() {
 }
 
 #[test]
+fn a_former_leader_gives_up_its_check_for_that_of_the_next_leader() {
+    let mut cluster = quiet();
+    let mut response = check_across_a_transfer(&mut cluster);
+    let _next = cluster.store(2).handle.check_region(RegionId(1)).start().unwrap();
+    cluster.run(Duration::from_millis(500));
+    let refused = response.try_recv().expect("the check is over");
+    assert!(matches!(refused, Err(RequestError::NotLeader { .. })), "{refused:?}");
+}
+
+#[test]
 fn a_check_applied_in_a_batch_with_writes_finds_no_corruption() {
     let mut cluster = quiet();
     cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = true;
