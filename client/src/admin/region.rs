@@ -1,5 +1,5 @@
-//! Admin commands for a region's leader: split, consistency check and leader transfer. A command is
-//! retried only if it is known not to have been executed.
+//! Admin commands for a region's leader: split, consistency check and leader transfer. A split or
+//! transfer is retried only if it is known not to have been executed. A check may run twice.
 
 use std::time::Duration;
 
