@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
-use esker_engine::{Cf, EngineError, EngineOptions, KvBatch, KvEngine, LogEngine};
+use esker_engine::{Cf, DataDir, EngineError, EngineOptions, Kind, KvBatch, KvEngine};
 use esker_model::StoreId;
 use esker_rpc::proto::kvrpcpb::RawGetResponse;
 use esker_rpc::proto::pdpb::pd_server::PdServer;
@@ -50,7 +50,9 @@ pub fn main(directory: &Path, number: usize, regions: usize, addresses: &[String
     }
     std::fs::create_dir_all(directory)?;
     let kv = KvEngine::open(&directory.join("kv"), &options)?;
-    let log = Log::new(LogEngine::open(&log_directory, &options)?, kv.clone());
+    // Only the log of a data directory recycles its WALs.
+    let data = DataDir::open(&log_directory, Kind::Store)?;
+    let log = Log::new(data.open_engines(&options)?.log, kv.clone());
     log.reset_applied()?;
     let store = Arc::new(Store {
         id: StoreId(number as u64 + 1),

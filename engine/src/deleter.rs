@@ -4,8 +4,10 @@
 //! second for one WAL. So a file loses its name at once, and a background thread then shortens it in
 //! steps. The system frees what is left when the process ends.
 
-use std::fs::File;
+use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, LazyLock};
@@ -32,6 +34,12 @@ static DELETER: LazyLock<Deleter> = LazyLock::new(|| {
     let _ = thread::Builder::new().name("deleter".into()).spawn(work);
     deleter
 });
+
+/// Deletes a file, and frees its space in steps.
+pub(crate) fn delete(path: &Path) -> io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    fs::remove_file(path).map(|()| close(file))
+}
 
 /// Closes a file that was opened for writing, and then deleted.
 pub(crate) fn close(file: File) {

@@ -15,7 +15,8 @@ use std::io;
 use esker_mutants::bug;
 
 use crate::directory::{DataDir, DirError};
-use crate::log::flushed_state;
+use crate::ident::is_rollback_forbidden;
+use crate::log::{LogEngine, flushed_state};
 use crate::options::EngineOptions;
 use crate::wal::{self, Position, Scan, Tail};
 use crate::watermark::Slot;
@@ -52,10 +53,13 @@ impl fmt::Display for LogLoss {
 
 enum Verdict {
     /// The log has all that is known to have been synced, and perhaps a torn tail.
-    Intact(Scan),
+    Intact {
+        scan: Scan,
+        synced: u64,
+    },
     Lost(LogLoss),
-    /// There is no log, or not the one of the last start. The [stamps](crate::stamp) say what it
-    /// is.
+    NoLog,
+    /// Not the log of the last start. The [stamps](crate::stamp) say what it is.
     OtherLog,
 }
 
@@ -67,30 +71,41 @@ impl DataDir {
     pub fn log_loss(&self, options: &EngineOptions) -> Result<Option<LogLoss>, DirError> {
         Ok(match self.judge_log(options)? {
             Verdict::Lost(loss) => Some(loss),
-            Verdict::Intact(_) | Verdict::OtherLog => None,
+            Verdict::Intact { .. } | Verdict::NoLog | Verdict::OtherLog => None,
         })
     }
 
-    /// Refuses a log that has lost synced writes, and drops the torn tail of any other.
-    pub(crate) fn prepare_log(&self, options: &EngineOptions) -> Result<(), DirError> {
-        match (self.judge_log(options)?, self.ident()) {
-            (Verdict::Intact(scan), _) => {
-                scan.truncate().map_err(self.io_error("dropping the torn tail of the WAL"))
+    /// Refuses a log that has lost synced writes, and opens any other without its torn tail.
+    pub(crate) fn open_log(&self, options: &EngineOptions) -> Result<LogEngine, DirError> {
+        let loss = match self.judge_log(options)? {
+            Verdict::Intact { scan, synced } => {
+                scan.truncate().map_err(self.io_error("dropping the torn tail of the WAL"))?;
+                // Release `256785e` takes a corrupt record of a recycled WAL for the end of the file.
+                let recycles = is_rollback_forbidden(self.path())?;
+                let open = if recycles { LogEngine::open_recycling } else { LogEngine::open };
+                let log = open(&self.log(), options)?;
+                // With recycling, RocksDB stops without an error at a record that it cannot read.
+                if log.sequence() >= synced {
+                    return Ok(log);
+                }
+                LogLoss(Evidence::BehindWatermark { end: log.sequence(), synced })
             }
-            (Verdict::Lost(loss), Some(owner)) => Err(DirError::NotWhole {
-                kind: self.kind(),
-                owner,
-                part: self.log(),
-                what: loss.to_string(),
-            }),
-            (Verdict::Lost(_), None) => Err(self.no_ident(self.log())),
-            (Verdict::OtherLog, _) => Ok(()),
-        }
+            Verdict::Lost(loss) => loss,
+            Verdict::NoLog => return Ok(LogEngine::open_recycling(&self.log(), options)?),
+            Verdict::OtherLog => return Ok(LogEngine::open(&self.log(), options)?),
+        };
+        let Some(owner) = self.ident() else { return Err(self.no_ident(self.log())) };
+        Err(DirError::NotWhole {
+            kind: self.kind(),
+            owner,
+            part: self.log(),
+            what: loss.to_string(),
+        })
     }
 
     fn judge_log(&self, options: &EngineOptions) -> Result<Verdict, DirError> {
         if !self.holds_log() {
-            return Ok(Verdict::OtherLog);
+            return Ok(Verdict::NoLog);
         }
         let (flushed, flushed_stamp) = flushed_state(&self.log(), &self.snap(), options)?;
         let scan = wal::scan(&self.log(), flushed).map_err(self.io_error("reading the WAL"))?;
@@ -107,19 +122,20 @@ impl DataDir {
             }
             Tail::Ambiguous(_) | Tail::Torn => scan,
         };
-        let Some(ident) = ident else { return Ok(Verdict::Intact(scan)) };
+        let Some(ident) = ident else { return Ok(Verdict::Intact { scan, synced: 0 }) };
         // A start flushes the log before it writes its stamp, which may be lost with the WAL.
         let is_of_last_start = scan.stamp.or(flushed_stamp).is_some_and(|stamp| {
             (stamp.owner, stamp.lineage) == (ident.owner, ident.lineage)
                 && (stamp.generation >= ident.generation || flushed >= ident.log_sequence)
         });
         bug!(AcceptShortenedWal, watermark = None);
-        Ok(match watermark {
-            _ if !is_of_last_start && scan.has_files => Verdict::OtherLog,
-            Some(Slot { sequence: synced, .. }) if scan.end < synced => {
-                Verdict::Lost(LogLoss(Evidence::BehindWatermark { end: scan.end, synced }))
-            }
-            _ => Verdict::Intact(scan),
+        let synced = watermark.map_or(0, |slot| slot.sequence);
+        Ok(if !is_of_last_start && scan.has_files {
+            Verdict::OtherLog
+        } else if scan.end < synced {
+            Verdict::Lost(LogLoss(Evidence::BehindWatermark { end: scan.end, synced }))
+        } else {
+            Verdict::Intact { scan, synced }
         })
     }
 

@@ -2,6 +2,7 @@
 // files. See file_system.rs.
 
 #include <fcntl.h>
+#include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <unistd.h>
 
@@ -11,6 +12,8 @@
 #include <cstdlib>
 #include <cstring>
 #include <memory>
+#include <mutex>
+#include <set>
 #include <string>
 #include <thread>
 #include <utility>
@@ -33,6 +36,8 @@ constexpr size_t kPageBytes = 4 << 10;
 constexpr size_t kWalBufferBytes = 1 << 20;
 // The zeros behind a write that extends a WAL.
 constexpr size_t kPaddingBytes = 64 << 10;
+// The fewest zeros behind a write to a recycled file: they cover the next header, also in the next block.
+constexpr size_t kTerminatorBytes = 2 * 11;
 // A larger write is not padded: too few like it would fit.
 constexpr size_t kMaxPaddedWriteBytes = 8 << 10;
 // A WAL is busy if it fills what was preallocated within this time. It then takes large steps, if the disk has
@@ -57,14 +62,45 @@ uint64_t FreeBytes(const std::string& path) {
   return statvfs(path.c_str(), &disk) == 0 ? uint64_t{disk.f_bavail} * disk.f_frsize : 0;
 }
 
-// A WAL whose writes replace zeros. Only zeros lie behind its records.
+// The paths of the process's WALs that are not closed. RocksDB may ask to recycle one while another of its
+// threads closes it, which sets the file's length.
+class OpenWals {
+ public:
+  void Add(const std::string& path) {
+    const std::lock_guard lock(mutex_);
+    paths_.insert(path);
+  }
+
+  void Remove(const std::string& path) {
+    const std::lock_guard lock(mutex_);
+    if (const auto found = paths_.find(path); found != paths_.end()) paths_.erase(found);
+  }
+
+  bool Contains(const std::string& path) {
+    const std::lock_guard lock(mutex_);
+    return paths_.contains(path);
+  }
+
+ private:
+  std::mutex mutex_;
+  std::multiset<std::string> paths_;
+};
+
+// It is never destroyed, because RocksDB's threads may outlive `main`.
+OpenWals& open_wals = *new OpenWals;
+
+// A WAL whose writes replace zeros, or the `recycled_bytes` of an earlier WAL. Zeros follow its records.
 class Wal final : public FSWritableFileOwnerWrapper {
  public:
-  Wal(std::unique_ptr<FSWritableFile> file, std::string path)
+  Wal(std::unique_ptr<FSWritableFile> file, std::string path, uint64_t recycled_bytes)
       : FSWritableFileOwnerWrapper(std::move(file)),
         path_(std::move(path)),
         page_(std::max(kPageBytes, target()->GetRequiredBufferAlignment())),
-        buffer_(static_cast<char*>(std::aligned_alloc(page_, kWalBufferBytes)), std::free) {}
+        buffer_(static_cast<char*>(std::aligned_alloc(page_, kWalBufferBytes + page_)), std::free),
+        recycled_bytes_(recycled_bytes),
+        file_bytes_(recycled_bytes) {
+    open_wals.Add(path_);
+  }
 
   // RocksDB is to leave alignment to this class.
   bool use_direct_io() const override { return false; }
@@ -75,7 +111,7 @@ class Wal final : public FSWritableFileOwnerWrapper {
   void PrepareWrite(size_t offset, size_t bytes, const IOOptions& options, IODebugContext* debug) override {
     size_t block, blocks, end = offset + bytes;
     target()->GetPreallocationStatus(&block, &blocks);
-    if (block == 0 || end <= block * blocks) return;
+    if (block == 0 || end <= std::max<uint64_t>(block * blocks, recycled_bytes_)) return;
     const auto now = std::chrono::steady_clock::now();
     const bool is_busy = now - std::exchange(preallocated_at_, now) < kBusyTime && blocks > 0;
     const size_t step = esker_busy_wal_blocks * block;
@@ -105,7 +141,7 @@ class Wal final : public FSWritableFileOwnerWrapper {
   // RocksDB calls this behind each record, and before each sync.
   IOStatus Flush(const IOOptions& options, IODebugContext* debug) override {
     if (used_ == written_) return IOStatus::OK();
-    size_t bytes = RoundUp(used_, page_);
+    size_t bytes = RoundUp(used_ + (start_ + used_ < recycled_bytes_ ? kTerminatorBytes : 0), page_);
     if (start_ + bytes > file_bytes_ && used_ - written_ <= kMaxPaddedWriteBytes) {
       bytes = std::min(RoundUp(used_ + kPaddingBytes, page_), kWalBufferBytes);
     }
@@ -127,10 +163,12 @@ class Wal final : public FSWritableFileOwnerWrapper {
     return IOStatus::OK();
   }
 
-  // Drops the padding, and what a failed write has left.
+  // Drops the padding, and what a failed write has left. A recycled file keeps its length for the next WAL.
   IOStatus Close(const IOOptions& options, IODebugContext* debug) override {
-    const IOStatus truncated = target()->Truncate(start_ + written_, options, debug);
+    const uint64_t kept = used_ == written_ ? recycled_bytes_ : 0;
+    const IOStatus truncated = target()->Truncate(std::max(start_ + written_, kept), options, debug);
     const IOStatus closed = target()->Close(options, debug);
+    open_wals.Remove(path_);
     return truncated.ok() ? closed : truncated;
   }
 
@@ -142,8 +180,9 @@ class Wal final : public FSWritableFileOwnerWrapper {
   uint64_t start_ = 0;
   size_t used_ = 0;
   size_t written_ = 0;
+  const uint64_t recycled_bytes_;
   // With the padding.
-  uint64_t file_bytes_ = 0;
+  uint64_t file_bytes_;
   std::chrono::steady_clock::time_point preallocated_at_;
 };
 
@@ -249,11 +288,33 @@ class Files final : public FileSystemWrapper {
       status = target()->NewWritableFile(path, options, file, debug);
     }
     if (status.ok() && is_wal) {
-      *file = std::make_unique<Wal>(std::move(*file), path);
+      *file = std::make_unique<Wal>(std::move(*file), path, 0);
     } else if (status.ok() && path.ends_with(".sst")) {
       *file = std::make_unique<PacedFile>(std::move(*file), path);
     }
     return status;
+  }
+
+  // Only WALs are recycled. Whatever keeps one from that, it is deleted and a new file takes its place.
+  IOStatus ReuseWritableFile(const std::string& path, const std::string& old_path, const FileOptions& given,
+                             std::unique_ptr<FSWritableFile>* file, IODebugContext* debug) override {
+    struct stat old;
+    // With another name, it is still somebody's data.
+    if (!open_wals.Contains(old_path) && lstat(old_path.c_str(), &old) == 0 && S_ISREG(old.st_mode) &&
+        old.st_nlink == 1) {
+      FileOptions options = given;
+      options.use_direct_writes = direct_wal_;
+      IOStatus status = target()->ReuseWritableFile(path, old_path, options, file, debug);
+      if (!status.ok() && std::exchange(options.use_direct_writes, false)) {
+        status = target()->ReuseWritableFile(path, old_path, options, file, debug);
+      }
+      if (status.ok()) {
+        *file = std::make_unique<Wal>(std::move(*file), path, old.st_size);
+        return status;
+      }
+    }
+    DeleteFile(old_path, IOOptions(), debug).PermitUncheckedError();
+    return NewWritableFile(path, given, file, debug);
   }
 
   IOStatus NewRandomAccessFile(const std::string& path, const FileOptions& given,

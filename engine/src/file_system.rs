@@ -1,11 +1,12 @@
 //! The file system of engines on a disk, which makes a sync of the log cheap. It is implemented in
 //! `file_system.cc`, because RocksDB's C interface cannot replace a file.
 //!
-//! A sync of a growing file must also write the file's size and its new extents. So a small write that
-//! extends a WAL is padded with zeros, and the next writes only replace those. The records keep
-//! RocksDB's plain format, whose readers take zeros for the end. A closed WAL has no padding.
+//! A sync of a growing file must also write the file's size and its new extents. So a WAL recycles the file
+//! of one that was flushed. In a new file, a small write is padded with zeros, and the next writes only
+//! replace those. A closed WAL has no padding, but a recycled file keeps its stale end.
 //!
-//! A busy WAL takes a memtable's worth of the disk at once, so that its extents fit into its inode.
+//! A busy WAL in a new file takes a memtable's worth of the disk at once, so that its extents fit into its
+//! inode.
 //!
 //! A WAL is read only after a restart, so it is written past the page cache. Wherever a file system
 //! refuses direct I/O, the file is opened without it.

@@ -35,10 +35,11 @@ use metrics::{Counter, Histogram};
 use parking_lot::RwLock;
 use rocksdb::{
     AsRawPtr, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBRawIterator,
-    FlushOptions, ReadOptions, WriteBatch, WriteOptions,
+    FlushOptions, Options, ReadOptions, WriteBatch, WriteOptions, properties,
 };
 
 use crate::corruption::CorruptionLatch;
+use crate::deleter;
 use crate::disk_full::DiskFullPolicy;
 use crate::error::{EngineError, EngineName};
 use crate::family::Cf;
@@ -47,11 +48,14 @@ use crate::location::Location;
 use crate::lookahead::with_lookahead;
 use crate::memtable::Memtables;
 use crate::operations::Operations;
-use crate::options::{EngineOptions, LOG_PREFIX_BYTES, LOG_RANGE_DELETIONS_PER_MEMTABLE};
+use crate::options::{
+    EngineOptions, LOG_PREFIX_BYTES, LOG_RANGE_DELETIONS_PER_MEMTABLE, recycle_wals,
+};
 use crate::pacer::Pacer;
 use crate::ranges::approximate_size;
 use crate::stamp::Stamp;
 use crate::statistics::EngineStatistics;
+use crate::wal;
 use crate::watermark::Watermark;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
@@ -132,6 +136,8 @@ struct LogShared {
     pacer: Arc<Pacer>,
     /// The part of a memtable that a range deletion uses up.
     range_deletion_bytes: usize,
+    /// No WAL with a lower number waits to be recycled.
+    spare_below: AtomicU64,
     /// See [`EngineOptions::compacts`].
     compacts: bool,
 }
@@ -236,10 +242,27 @@ impl LogShared {
 impl LogEngine {
     /// Opens the log in `dir`, or makes an empty one there.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<LogEngine, EngineError> {
+        LogEngine::open_with(dir, options, |_| {})
+    }
+
+    /// The same with WALs that are recycled. The log must be new, or [scanned](crate::wal).
+    pub(crate) fn open_recycling(
+        dir: &Path,
+        options: &EngineOptions,
+    ) -> Result<LogEngine, EngineError> {
+        LogEngine::open_with(dir, options, recycle_wals)
+    }
+
+    fn open_with(
+        dir: &Path,
+        options: &EngineOptions,
+        adjust: fn(&mut Options),
+    ) -> Result<LogEngine, EngineError> {
         let at = Location::new(EngineName::Log, dir, options.log_write_buffer_bytes);
         let (memtables, pacer) = (options.log_memtables(), options.log_pacer());
         let (mut database, mut family) =
             (options.log_database(&pacer), options.log_family(&memtables));
+        adjust(&mut database);
         flush_filter::install(&mut database, &mut family, ENTRY);
         let family = ColumnFamilyDescriptor::new(FAMILY.name(), family);
         let db =
@@ -282,6 +305,7 @@ impl LogEngine {
             pacer,
             range_deletion_bytes: options.log_write_buffer_bytes
                 / LOG_RANGE_DELETIONS_PER_MEMTABLE as usize,
+            spare_below: AtomicU64::new(0),
             compacts: options.compacts,
         };
         LogEngine { shared: Arc::new(shared) }
@@ -488,7 +512,7 @@ impl LogEngine {
     }
 
     /// About the bytes that the log takes on its disk: its WALs, and its files with the deleted entries
-    /// that are still in them.
+    /// that are still in them. A spare WAL and the stale ends of recycled ones do not count.
     pub fn disk_bytes(&self) -> Result<u64, EngineError> {
         let EngineStatistics { memtable_bytes, sst_bytes, .. } = self.statistics()?;
         // A WAL stays as long as the memtable that has the same.
@@ -506,6 +530,22 @@ impl LogEngine {
         let (family, all) = (self.shared.family(), None::<&[u8]>);
         let _unpaced = self.shared.pacer.suspend_all();
         self.shared.db.compact_range_cf_opt(family, all, all, &options);
+    }
+
+    /// Deletes the flushed WAL that waits to be recycled, if there is one. The next WAL is a new file then.
+    pub fn delete_spare_wal(&self) {
+        let LogShared { db, at, spare_below, .. } = &*self.shared;
+        let Ok(Some(needed)) = db.property_int_value(properties::MIN_LOG_NUMBER_TO_KEEP) else {
+            return;
+        };
+        if spare_below.swap(needed, Ordering::Relaxed) == needed {
+            return;
+        }
+        // A file that RocksDB has renamed meanwhile is not found. One that stays does no harm.
+        let files = wal::files(&at.dir).unwrap_or_default();
+        for (_, path) in files.iter().filter(|(number, _)| *number < needed) {
+            let _ = deleter::delete(path);
+        }
     }
 
     /// Begins to flush the memtables, which frees their memory and their WALs. Does not wait for it.

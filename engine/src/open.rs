@@ -26,8 +26,7 @@ impl DataDir {
     /// store's, or when the log has [lost synced writes](Self::log_loss).
     pub fn open_engines(&self, options: &EngineOptions) -> Result<Engines, DirError> {
         let kv = KvEngine::open(&self.kv(), options)?;
-        self.prepare_log(options)?;
-        let log = LogEngine::open(&self.log(), options)?;
+        let log = self.open_log(options)?;
         match self.stamp() {
             Some(ident) => {
                 let (kv_stamp, log_stamp) = (kv.stamp()?, log.stamp()?);

@@ -61,6 +61,8 @@ const MAX_COMPRESSED_BYTES_PER_KIB: usize = 768;
 /// RocksDB takes disk space for the log this much at a time, before it is written. By default
 /// RocksDB takes 1.1 memtables at once, of which an idle store never uses anything.
 const LOG_PREALLOCATION_BYTES: u64 = 4 * MIB as u64;
+/// Flushed WALs that wait to be recycled. A busy log flushes one for each that it begins.
+const SPARE_WALS: usize = 1;
 /// RocksDB takes this much at a time for the list of an instance's files.
 const MANIFEST_PREALLOCATION_BYTES: usize = 64 * KIB;
 const INFO_LOG_BYTES: usize = 8 * MIB;
@@ -301,8 +303,7 @@ impl EngineOptions {
         // The log's files are read only for a follower that lags, and when they are compacted.
         options.set_use_direct_io_for_flush_and_compaction(self.direct_io);
         options.set_use_direct_reads(self.direct_io);
-        // `wal.rs` has judged the WAL of a data directory and dropped a torn tail. It reads only
-        // the plain format, so WALs are neither recycled nor compressed.
+        // `wal.rs` reads no compressed WALs.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         // With a single column family this bounds the preallocation and nothing else: a memtable is
         // still flushed when it is full. A busy WAL is to take no more than a memtable at once.
@@ -334,6 +335,13 @@ impl EngineOptions {
         }
         options
     }
+}
+
+/// Has a log recycle its WALs. RocksDB then takes any bad record for the end of the log, so `wal.rs` must have
+/// judged them.
+pub(crate) fn recycle_wals(database: &mut Options) {
+    database.set_recycle_log_file_num(SPARE_WALS);
+    database.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
 }
 
 /// The default options, with memtables that remember for each beginning of a key where the last such

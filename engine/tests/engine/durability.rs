@@ -1,10 +1,13 @@
 //! A log that has lost synced writes is refused, and one with a torn tail opens.
 
+mod recycling;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use esker_engine::{
-    DataDir, DirError, EngineOptions, Engines, Ident, Kind, LogBatch, WATERMARK, wal_bytes,
+    DataDir, DirError, EngineOptions, Engines, Ident, Kind, LogBatch, WATERMARK, forbid_rollback,
+    wal_bytes,
 };
 use tempfile::TempDir;
 
@@ -16,6 +19,8 @@ struct Stopped {
     folder: TempDir,
     /// The last entry that was acknowledged.
     last: u64,
+    /// Of the fragments in its next WAL.
+    header_bytes: usize,
 }
 
 fn start(path: &Path) -> Result<(DataDir, Engines), DirError> {
@@ -30,7 +35,21 @@ fn start(path: &Path) -> Result<(DataDir, Engines), DirError> {
 
 impl Stopped {
     fn new() -> Stopped {
-        Stopped { folder: tempfile::tempdir().expect("a temporary folder"), last: 0 }
+        Stopped {
+            folder: tempfile::tempdir().expect("a temporary folder"),
+            last: 0,
+            header_bytes: 11,
+        }
+    }
+
+    /// A directory that writes plain WALs, because it may be rolled back, and one that recycles them.
+    fn of_both_formats() -> [Stopped; 2] {
+        let (mut plain, mut recycling) =
+            (Stopped { header_bytes: 7, ..Stopped::new() }, Stopped::new());
+        plain.run(&[]);
+        recycling.run(&[]);
+        forbid_rollback(recycling.folder.path(), 3).expect("a write");
+        [plain, recycling]
     }
 
     /// One run with a synced write of each size. Returns the WAL's length before the first and after each.
@@ -47,10 +66,36 @@ impl Stopped {
         ends
     }
 
-    fn wal(&self) -> PathBuf {
+    /// The oldest first.
+    fn wals(&self) -> Vec<PathBuf> {
         let files = fs::read_dir(self.folder.path().join("log")).expect("the log's folder");
         let files = files.map(|entry| entry.expect("an entry").path());
-        files.filter(|file| file.extension().is_some_and(|it| it == "log")).max().expect("a WAL")
+        let mut wals: Vec<_> =
+            files.filter(|file| file.extension().is_some_and(|it| it == "log")).collect();
+        wals.sort();
+        wals
+    }
+
+    fn wal(&self) -> PathBuf {
+        self.wals().pop().expect("a WAL")
+    }
+
+    /// Adds a later WAL with these records, each of one fragment.
+    fn add_wal(&self, records: &[u8]) {
+        let (mut data, mut at) = (records.to_vec(), 0);
+        while self.header_bytes == 11 && at < data.len() {
+            data[at + 7..at + 11].copy_from_slice(&999_u32.to_le_bytes());
+            at += self.seal(&mut data[at..]);
+        }
+        fs::write(self.wal().with_file_name("000999.log"), data).expect("a file");
+    }
+
+    /// Gives the first fragment the checksum of its content. Returns its length.
+    fn seal(&self, data: &mut [u8]) -> usize {
+        let end = self.header_bytes + usize::from(u16::from_le_bytes([data[4], data[5]]));
+        let checksum = crc32c::crc32c(&data[6..end]).rotate_right(15).wrapping_add(0xa282_ead8);
+        data[..4].copy_from_slice(&checksum.to_le_bytes());
+        end
     }
 
     /// Without its padding.
@@ -92,20 +137,21 @@ impl Stopped {
 
 #[test]
 fn a_wal_that_lost_any_suffix_is_refused_until_it_is_put_back() {
-    let mut store = Stopped::new();
-    store.run(&[10]);
-    let ends = store.run(&[10, 40_000, 10]);
-    let (file, whole) = (store.wal(), store.read_wal());
-    for length in [0, 3, BLOCK_BYTES].into_iter().chain(ends[..3].iter().copied()) {
-        store.write_wal(&whole[..length]);
-        assert!(store.has_loss(), "{length} of {} bytes", whole.len());
+    for mut store in Stopped::of_both_formats() {
+        store.run(&[10]);
+        let ends = store.run(&[10, 40_000, 10]);
+        let (file, whole) = (store.wal(), store.read_wal());
+        for length in [0, 3, BLOCK_BYTES].into_iter().chain(ends[..3].iter().copied()) {
+            store.write_wal(&whole[..length]);
+            assert!(store.has_loss(), "{length} of {} bytes", whole.len());
+        }
+        store.write_wal(&whole[..whole.len() - 1]);
+        store.assert_refused();
+        fs::remove_file(&file).expect("the WAL");
+        store.assert_refused();
+        fs::write(&file, whole).expect("the WAL");
+        store.assert_starts_whole();
     }
-    store.write_wal(&whole[..whole.len() - 1]);
-    store.assert_refused();
-    fs::remove_file(&file).expect("the WAL");
-    store.assert_refused();
-    fs::write(&file, whole).expect("the WAL");
-    store.assert_starts_whole();
 }
 
 #[test]
@@ -118,23 +164,52 @@ fn a_missing_wal_of_the_first_run_is_refused() {
 
 #[test]
 fn a_flipped_bit_in_an_acknowledged_record_is_detected() {
-    let mut store = Stopped::new();
-    let ends = store.run(&[10, 10, 10]);
-    let whole = store.read_wal();
-    let flip_each = |record: usize| {
-        // Every bit of its length and type, and one of its checksum, sequence number and value.
-        for bit in (32..56).chain([0, 56, 8 * (ends[record + 1] - ends[record]) - 1]) {
-            let mut data = whole.clone();
-            data[ends[record] + bit / 8] ^= 1 << (bit % 8);
-            store.write_wal(&data);
-            assert!(store.has_loss(), "bit {bit} of record {record}");
-        }
-    };
-    flip_each(2);
-    // The record behind it is evidence enough.
-    fs::remove_file(store.watermark()).expect("the watermark");
-    flip_each(1);
-    store.assert_refused();
+    for mut store in Stopped::of_both_formats() {
+        let ends = store.run(&[10, 10, 10]);
+        let whole = store.read_wal();
+        let flip_each = |record: usize| {
+            // Every bit of its length and type, and one of its checksum, WAL number, sequence number and value.
+            for bit in (32..56).chain([0, 56, 88, 8 * (ends[record + 1] - ends[record]) - 1]) {
+                let mut data = whole.clone();
+                data[ends[record] + bit / 8] ^= 1 << (bit % 8);
+                store.write_wal(&data);
+                assert!(store.has_loss(), "bit {bit} of record {record}");
+            }
+        };
+        flip_each(2);
+        // The record behind it is evidence enough.
+        fs::remove_file(store.watermark()).expect("the watermark");
+        flip_each(1);
+        store.assert_refused();
+    }
+}
+
+#[test]
+fn an_acknowledged_record_that_only_rocksdb_cannot_read_is_refused() {
+    for mut store in Stopped::of_both_formats() {
+        let ends = store.run(&[10, 10, 10]);
+        let mut data = store.read_wal();
+        // The tag of its first change.
+        data[ends[1] + store.header_bytes + 12] = 0x7e;
+        store.seal(&mut data[ends[1]..]);
+        store.write_wal(&data);
+        assert!(start(store.folder.path()).is_err() && store.read_wal() == data);
+    }
+}
+
+#[test]
+fn a_flipped_bit_in_a_blocks_trailer_is_detected_before_rocksdb_stops_at_it() {
+    let [_, mut store] = Stopped::of_both_formats();
+    let ends = store.run(&[20_000]);
+    let ends = store.run(&[20_000 + BLOCK_BYTES - 9 - ends[1], 10]);
+    assert_eq!(ends[1], BLOCK_BYTES - 9);
+    let mut data = store.read_wal();
+    data[ends[1] + 4] ^= 1;
+    store.write_wal(&data);
+    assert!(store.has_loss());
+    data[ends[1] + 4] ^= 1;
+    store.write_wal(&data);
+    store.assert_starts_whole();
 }
 
 #[test]
@@ -147,76 +222,80 @@ fn a_torn_unacknowledged_write_is_dropped() {
         // Its later blocks have reached the disk, and the first has not.
         |data, start| data[start..BLOCK_BYTES].fill(0),
     ];
-    let mut store = Stopped::new();
-    for tear in tears {
-        // The watermark is put back to where it was before the write in flight.
-        let (_directory, engines) = start(store.folder.path()).expect("a start");
-        store.last += 1;
-        let mut batch = LogBatch::new();
-        batch.append(GROUP, store.last, b"acknowledged");
-        engines.log.write(&batch).expect("a write");
-        let (watermark, end) =
-            (fs::read(store.watermark()).expect("a file"), store.read_wal().len());
-        batch.clear();
-        batch.append(GROUP, store.last + 1, &vec![0xe5; 3 * BLOCK_BYTES]);
-        engines.log.write(&batch).expect("a write");
-        drop((engines, _directory));
-        fs::write(store.watermark(), watermark).expect("a file");
+    for mut store in Stopped::of_both_formats() {
+        for tear in tears {
+            // The watermark is put back to where it was before the write in flight.
+            let (_directory, engines) = start(store.folder.path()).expect("a start");
+            store.last += 1;
+            let mut batch = LogBatch::new();
+            batch.append(GROUP, store.last, b"acknowledged");
+            engines.log.write(&batch).expect("a write");
+            let (watermark, end) =
+                (fs::read(store.watermark()).expect("a file"), store.read_wal().len());
+            batch.clear();
+            batch.append(GROUP, store.last + 1, &vec![0xe5; 3 * BLOCK_BYTES]);
+            engines.log.write(&batch).expect("a write");
+            drop((engines, _directory));
+            fs::write(store.watermark(), watermark).expect("a file");
+            let mut data = store.read_wal();
+            tear(&mut data, end);
+            store.write_wal(&data);
+            store.assert_starts_whole();
+        }
+    }
+}
+
+#[test]
+fn a_disk_block_of_unsynced_deletions_may_be_lost_before_later_ones() {
+    for mut store in Stopped::of_both_formats() {
+        store.run(&[10]);
+        let (directory, engines) = start(store.folder.path()).expect("a start");
+        for record in 0..500 {
+            engines.log.delete_journal_records(record, record + 1).expect("a write");
+        }
+        drop((engines, directory));
         let mut data = store.read_wal();
-        tear(&mut data, end);
+        data[4_096..8_192].fill(0);
         store.write_wal(&data);
         store.assert_starts_whole();
     }
 }
 
 #[test]
-fn a_disk_block_of_unsynced_deletions_may_be_lost_before_later_ones() {
-    let mut store = Stopped::new();
-    store.run(&[10]);
-    let (directory, engines) = start(store.folder.path()).expect("a start");
-    for record in 0..500 {
-        engines.log.delete_journal_records(record, record + 1).expect("a write");
-    }
-    drop((engines, directory));
-    let mut data = store.read_wal();
-    data[4_096..8_192].fill(0);
-    store.write_wal(&data);
-    store.assert_starts_whole();
-}
-
-#[test]
 fn corruption_before_a_completed_sync_is_detected_with_a_stale_watermark() {
-    let store = Stopped::new();
-    let (directory, engines) = start(store.folder.path()).expect("a start");
-    let (stale, first) = (fs::read(store.watermark()).expect("a file"), store.read_wal().len());
-    for index in 1..=3 {
-        let mut batch = LogBatch::new();
-        batch.append(GROUP, index, b"entry");
-        engines.log.write(&batch).expect("a write");
+    for store in Stopped::of_both_formats() {
+        let (directory, engines) = start(store.folder.path()).expect("a start");
+        let (stale, first) = (fs::read(store.watermark()).expect("a file"), store.read_wal().len());
+        for index in 1..=3 {
+            let mut batch = LogBatch::new();
+            batch.append(GROUP, index, b"entry");
+            engines.log.write(&batch).expect("a write");
+        }
+        drop((engines, directory));
+        fs::write(store.watermark(), stale).expect("a file");
+        let mut data = store.read_wal();
+        data[first + 20] ^= 1;
+        store.write_wal(&data);
+        store.assert_refused();
     }
-    drop((engines, directory));
-    fs::write(store.watermark(), stale).expect("a file");
-    let mut data = store.read_wal();
-    data[first + 20] ^= 1;
-    store.write_wal(&data);
-    store.assert_refused();
 }
 
 #[test]
 fn a_gap_between_two_wal_files_is_detected() {
-    let mut store = Stopped::new();
-    store.run(&[10]);
-    let ends = store.run(&[10, 10, 10, 10]);
-    // As while a memtable is flushed: the writes go on in the next file.
-    let (older, whole) = (store.wal(), store.read_wal());
-    fs::write(older.with_file_name("000999.log"), &whole[ends[2]..]).expect("a file");
-    fs::remove_file(store.watermark()).expect("the watermark");
-    fs::write(&older, &whole[..ends[1]]).expect("a file");
-    store.assert_refused();
-    fs::remove_file(&older).expect("a file");
-    store.assert_refused();
-    fs::write(&older, &whole[..ends[2]]).expect("a file");
-    store.assert_starts_whole();
+    for mut store in Stopped::of_both_formats() {
+        store.run(&[10]);
+        let ends = store.run(&[10, 10, 10, 10]);
+        // As while a memtable is flushed: the writes go on in the next file.
+        let (older, whole) = (store.wal(), store.read_wal());
+        store.add_wal(&whole[ends[2]..]);
+        fs::remove_file(store.watermark()).expect("the watermark");
+        fs::write(&older, &whole[..ends[1]]).expect("a file");
+        store.assert_refused();
+        fs::remove_file(&older).expect("a file");
+        store.assert_refused();
+        fs::write(&older, &whole[..ends[2]]).expect("a file");
+        store.assert_starts_whole();
+    }
 }
 
 #[test]
@@ -249,56 +328,58 @@ fn one_intact_slot_of_the_watermark_detects_a_loss() {
 
 #[test]
 fn without_a_watermark_only_a_last_record_that_looks_torn_is_dropped() {
-    let mut store = Stopped::new();
-    let ends = store.run(&[10, 600]);
-    fs::remove_file(store.watermark()).expect("a file");
-    let mut data = store.read_wal();
-    data[ends[1] + 100] ^= 1;
-    store.write_wal(&data);
-    store.assert_refused();
-    data[ends[1] + 100..].fill(0);
-    store.write_wal(&data);
-    store.last -= 1;
-    store.assert_starts_whole();
+    for mut store in Stopped::of_both_formats() {
+        let ends = store.run(&[10, 600]);
+        fs::remove_file(store.watermark()).expect("a file");
+        let mut data = store.read_wal();
+        data[ends[1] + 100] ^= 1;
+        store.write_wal(&data);
+        store.assert_refused();
+        data[ends[1] + 100..].fill(0);
+        store.write_wal(&data);
+        store.last -= 1;
+        store.assert_starts_whole();
+    }
 }
 
 #[test]
 fn small_writes_do_not_grow_the_wal_and_its_padding_is_no_flaw() {
-    let mut store = Stopped::new();
-    let (directory, engines) = start(store.folder.path()).expect("a start");
-    let padded_bytes = fs::read(store.wal()).expect("the WAL").len();
-    for index in 1..=40 {
-        let mut batch = LogBatch::new();
-        batch.append(GROUP, index, &[0xe5; 1_000]);
-        engines.log.write(&batch).expect("a write");
-    }
-    store.last = 40;
-    // As a crash leaves it.
-    let mut padded = fs::read(store.wal()).expect("the WAL");
-    assert_eq!(padded.len(), padded_bytes);
-    drop((engines, directory));
-    let closed = fs::read(store.wal()).expect("the WAL");
-    assert!(closed.len() < padded_bytes && padded.starts_with(&closed));
+    for mut store in Stopped::of_both_formats() {
+        let (directory, engines) = start(store.folder.path()).expect("a start");
+        let padded_bytes = fs::read(store.wal()).expect("the WAL").len();
+        for index in 1..=40 {
+            let mut batch = LogBatch::new();
+            batch.append(GROUP, index, &[0xe5; 1_000]);
+            engines.log.write(&batch).expect("a write");
+        }
+        store.last = 40;
+        // As a crash leaves it.
+        let mut padded = fs::read(store.wal()).expect("the WAL");
+        assert_eq!(padded.len(), padded_bytes);
+        drop((engines, directory));
+        let closed = fs::read(store.wal()).expect("the WAL");
+        assert!(closed.len() < padded_bytes && padded.starts_with(&closed));
 
-    // Even without a watermark, the padding does not make a corrupt last record look torn.
-    fs::remove_file(store.watermark()).expect("a file");
-    padded[closed.len() - 100] ^= 1;
-    store.write_wal(&padded);
-    store.assert_refused();
-    padded[closed.len() - 100] ^= 1;
-    store.write_wal(&padded);
-    store.assert_starts_whole();
+        // Even without a watermark, the padding does not make a corrupt last record look torn.
+        fs::remove_file(store.watermark()).expect("a file");
+        padded[closed.len() - 100] ^= 1;
+        store.write_wal(&padded);
+        store.assert_refused();
+        padded[closed.len() - 100] ^= 1;
+        store.write_wal(&padded);
+        store.assert_starts_whole();
+    }
 }
 
 #[test]
 fn a_padded_wal_is_continued_by_the_next_file() {
-    let mut store = Stopped::new();
-    let ends = store.run(&[10, 10, 10]);
-    let whole = store.read_wal();
-    let next = store.wal().with_file_name("000999.log");
-    store.write_wal(&[&whole[..ends[1]], &[0; 2 * BLOCK_BYTES]].concat());
-    fs::write(next, &whole[ends[1]..]).expect("a file");
-    store.assert_starts_whole();
+    for mut store in Stopped::of_both_formats() {
+        let ends = store.run(&[10, 10, 10]);
+        let whole = store.read_wal();
+        store.write_wal(&[&whole[..ends[1]], &[0; 2 * BLOCK_BYTES]].concat());
+        store.add_wal(&whole[ends[1]..]);
+        store.assert_starts_whole();
+    }
 }
 
 #[test]

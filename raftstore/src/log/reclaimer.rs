@@ -4,7 +4,7 @@
 //! are enough new files, so after a burst of writes it may not do it for days. What counts for the disk is
 //! the files. So when they hold much more than the logs do, they are rewritten here, while others write.
 //!
-//! A log that has become idle is flushed, which frees its memtables and their WALs.
+//! A log that has become idle is flushed, which frees its memtables and their WALs. It keeps no spare WAL.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +80,13 @@ impl Reclaimer {
         let written = self.log.written_bytes();
         if std::mem::replace(&mut self.written, written) != written {
             self.flush_at = Some(now + IDLE_FLUSH_AFTER);
-        } else if self.flush_at.take_if(|at| *at <= now).is_some()
+        }
+        if self.flush_at.is_some_and(|at| now < at) {
+            return Ok(());
+        }
+        // Before the flush, whose new WAL would recycle it, and again after it.
+        self.log.delete_spare_wal();
+        if self.flush_at.take().is_some()
             && self.log.statistics()?.memtable_bytes >= IDLE_FLUSH_BYTES
         {
             match self.log.begin_flush() {
@@ -98,5 +104,35 @@ impl Reclaimer {
         let gauge = metrics::gauge!("esker_log_disk_bytes", "store" => self.store.to_string());
         gauge.set(taken as f64);
         Ok(taken)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use esker_engine::{DataDir, EngineOptions, Kind, LogBatch};
+
+    use super::*;
+
+    #[test]
+    fn only_a_log_that_is_written_keeps_its_spare_wal() {
+        let folder = tempfile::tempdir().unwrap();
+        let directory = DataDir::open(folder.path(), Kind::Store).unwrap();
+        let log = directory.open_engines(&EngineOptions::default()).unwrap().log;
+        let wals = || {
+            let files = folder.path().join("log").read_dir().unwrap();
+            files
+                .filter(|file| file.as_ref().unwrap().path().extension() == Some("log".as_ref()))
+                .count()
+        };
+        let mut batch = LogBatch::new();
+        batch.append(1, 1, b"entry");
+        log.write(&batch).unwrap();
+        log.reclaim();
+        let mut reclaimer = Reclaimer::new(StoreId(1), log, LogQuota::new(1 << 30));
+        for (after, left) in [(Duration::ZERO, 2), (IDLE_FLUSH_AFTER / 2, 2), (IDLE_FLUSH_AFTER, 1)]
+        {
+            reclaimer.turn(Time(0) + after).unwrap();
+            assert_eq!(wals(), left, "after {after:?}");
+        }
     }
 }

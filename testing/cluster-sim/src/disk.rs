@@ -17,6 +17,7 @@
 
 use std::cell::Cell;
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::fd::{AsRawFd as _, BorrowedFd, RawFd};
@@ -47,8 +48,9 @@ pub fn count_syncs() {
     IS_COUNTED.set(true);
 }
 
-/// What tells a file from all others, also from one that had its number before.
-type FileId = (u64, i64, u32);
+/// What tells a file from all others, also from one that had its number before. A WAL is another
+/// one when it is recycled, so it also has its name.
+type FileId = (u64, i64, u32, Option<OsString>);
 
 #[derive(Default)]
 struct Inner {
@@ -94,7 +96,7 @@ impl Inner {
             }
             let file = File::open(&from)?;
             let size = written_bytes(&from, 0)?;
-            let synced = self.synced.lock().get(&file_id(&file)?).copied();
+            let synced = self.synced.lock().get(&file_id(&file, &from)?).copied();
             let certain = synced.unwrap_or(0).min(size);
             let is_wal = name.ends_with(".log");
             let left = match (crash, rng.as_deref_mut()) {
@@ -127,9 +129,9 @@ impl Inner {
             copy.set_len(if keeps_length { file.metadata()?.len() } else { left })?;
             let left = if is_padded { size } else { left };
             if let Some((id, content)) = &mut *self.watermark.lock()
-                && *id == file_id(&file)?
+                && *id == file_id(&file, &from)?
             {
-                *id = file_id(&copy)?;
+                *id = file_id(&copy, &to)?;
                 if crash == Crash::Power {
                     copy.write_all_at(content, 0)?;
                 }
@@ -138,8 +140,8 @@ impl Inner {
             // the power comes back is what there is.
             match crash {
                 Crash::Process if synced.is_none() => {}
-                Crash::Process => drop(self.synced.lock().insert(file_id(&copy)?, certain)),
-                Crash::Power => drop(self.synced.lock().insert(file_id(&copy)?, left)),
+                Crash::Process => drop(self.synced.lock().insert(file_id(&copy, &to)?, certain)),
+                Crash::Power => drop(self.synced.lock().insert(file_id(&copy, &to)?, left)),
             }
         }
         Ok(())
@@ -225,7 +227,7 @@ impl Disk {
         *self.inner.watermark.lock() = None;
         for entry in fs::read_dir(self.path().join("log"))? {
             let path = entry?.path();
-            let id = file_id(&File::open(&path)?)?;
+            let id = file_id(&File::open(&path)?, &path)?;
             self.inner.synced.lock().insert(id, written_bytes(&path, 0)?);
         }
         Ok(())
@@ -269,10 +271,12 @@ pub(crate) fn written_bytes(path: &Path, known: u64) -> io::Result<u64> {
     }
 }
 
-fn file_id(file: &File) -> io::Result<FileId> {
+fn file_id(file: &File, path: &Path) -> io::Result<FileId> {
     let wanted = StatxFlags::INO | StatxFlags::BTIME;
     let stat = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, wanted)?;
-    Ok((stat.stx_ino, stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec))
+    let is_wal = path.extension().is_some_and(|extension| extension == "log");
+    let name = path.file_name().filter(|_| is_wal).map(OsString::from);
+    Ok((stat.stx_ino, stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec, name))
 }
 
 /// What became of a request to sync a file.
@@ -314,12 +318,12 @@ fn sync(descriptor: RawFd) -> Sync {
     // SAFETY: the caller of `fsync` holds the descriptor open.
     let borrowed = unsafe { BorrowedFd::borrow_raw(descriptor) };
     let Ok(file) = borrowed.try_clone_to_owned().map(File::from) else { return Sync::Failed };
-    match (file.metadata(), file_id(&file)) {
+    match (file.metadata(), file_id(&file, &path)) {
         (Ok(metadata), Ok(id)) => {
             if metadata.is_file() {
                 let known = disk.synced.lock().get(&id).copied().unwrap_or(0);
                 let records = is_log.then(|| written_bytes(&path, known).ok()).flatten();
-                disk.synced.lock().insert(id, records.unwrap_or(metadata.len()));
+                disk.synced.lock().insert(id.clone(), records.unwrap_or(metadata.len()));
             }
             if path.file_stem().is_some_and(|stem| stem == WATERMARK) {
                 *disk.watermark.lock() = fs::read(&path).ok().map(|content| (id, content));

@@ -111,7 +111,7 @@ async fn a_lone_node_refuses_a_corrupt_wal_and_drops_a_torn_tail() {
         // The length of the third record now reaches beyond the end of the file.
         rewrite(&file, |data| {
             let next =
-                |at: usize| at + 7 + usize::from(u16::from_le_bytes([data[at + 4], data[at + 5]]));
+                |at: usize| at + 11 + usize::from(u16::from_le_bytes([data[at + 4], data[at + 5]]));
             let third = next(next(0));
             data[third + 5] ^= 0x40;
         });
@@ -121,8 +121,38 @@ async fn a_lone_node_refuses_a_corrupt_wal_and_drops_a_torn_tail() {
     }
     for part in ["store", "placement"] {
         // The header of a record of 600 bytes, of which 88 were written.
-        let torn = [&[0x12, 0x34, 0x56, 0x78, 0x58, 0x02, 1][..], &[1; 88], &[0; 512]].concat();
-        rewrite(&wal(&nodes, 0, part), |data| data.extend(torn));
+        let torn = |number: &[u8]| {
+            [&[0x12, 0x34, 0x56, 0x78, 0x58, 0x02, 5], number, &[1; 88], &[0; 512]].concat()
+        };
+        rewrite(&wal(&nodes, 0, part), |data| data.extend(torn(&data[7..11])));
+    }
+    nodes[0].start();
+    all_there(&nodes.connect().await, &keys).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lone_node_that_is_killed_on_a_recycled_wal_has_every_write() {
+    let mut nodes = Nodes::new(1, 1);
+    // The log's memtable has 4 MiB then.
+    let config = nodes.root().join("esker.toml");
+    fs::write(&config, "log-mib = 64\n").expect("a file");
+    let mut keys = Vec::new();
+    // The first start has a new log, and the second one that can no longer be rolled back.
+    for life in ["first", "second"] {
+        nodes[0].start_with(&["--config", config.to_str().expect("a plain name")]);
+        let operator = nodes.connect().await;
+        operator.whole(1, MAX_WAIT).await;
+        eventually("a WAL has a stale end", MAX_WAIT, async || {
+            operator.kv().put("filler", vec![7; 512 << 10]).await.expect("a write");
+            let data = fs::read(wal(&nodes, 0, "store")).map_err(|error| error.to_string())?;
+            let is_recyclable = |block: &&[u8]| block.get(6).is_some_and(|kind| *kind >= 5);
+            let blocks = data.chunks(32 << 10).filter(is_recyclable);
+            let blocks = blocks.filter(|block| block.get(7..11) != data.get(7..11)).count();
+            (blocks > 32).then_some(()).ok_or(format!("{blocks} blocks are stale"))
+        })
+        .await;
+        keys.extend(put(&operator, life, 20).await);
+        nodes[0].kill().await;
     }
     nodes[0].start();
     all_there(&nodes.connect().await, &keys).await;
