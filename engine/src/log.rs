@@ -41,6 +41,7 @@ use rocksdb::{
 use crate::corruption::CorruptionLatch;
 use crate::deleter;
 use crate::disk_full::DiskFullPolicy;
+use crate::environment::Environment;
 use crate::error::{EngineError, EngineName};
 use crate::family::Cf;
 use crate::flush_filter;
@@ -136,8 +137,8 @@ struct LogShared {
     pacer: Arc<Pacer>,
     /// The part of a memtable that a range deletion uses up.
     range_deletion_bytes: usize,
-    /// No WAL with a lower number waits to be recycled.
-    spare_below: AtomicU64,
+    /// No WAL with a lower number waits to be recycled. `None` in memory, where the path is only a name.
+    spare_below: Option<AtomicU64>,
     /// See [`EngineOptions::compacts`].
     compacts: bool,
 }
@@ -305,7 +306,7 @@ impl LogEngine {
             pacer,
             range_deletion_bytes: options.log_write_buffer_bytes
                 / LOG_RANGE_DELETIONS_PER_MEMTABLE as usize,
-            spare_below: AtomicU64::new(0),
+            spare_below: matches!(options.environment, Environment::Disk).then(AtomicU64::default),
             compacts: options.compacts,
         };
         LogEngine { shared: Arc::new(shared) }
@@ -534,7 +535,9 @@ impl LogEngine {
 
     /// Deletes the flushed WAL that waits to be recycled, if there is one. The next WAL is a new file then.
     pub fn delete_spare_wal(&self) {
-        let LogShared { db, at, spare_below, .. } = &*self.shared;
+        let LogShared { db, at, spare_below: Some(spare_below), .. } = &*self.shared else {
+            return;
+        };
         let Ok(Some(needed)) = db.property_int_value(properties::MIN_LOG_NUMBER_TO_KEEP) else {
             return;
         };

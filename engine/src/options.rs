@@ -303,7 +303,7 @@ impl EngineOptions {
         // The log's files are read only for a follower that lags, and when they are compacted.
         options.set_use_direct_io_for_flush_and_compaction(self.direct_io);
         options.set_use_direct_reads(self.direct_io);
-        // `wal.rs` reads no compressed WALs.
+        // Unless they are recycled, RocksDB refuses corrupt WALs. They stay uncompressed for `wal.rs`.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         // With a single column family this bounds the preallocation and nothing else: a memtable is
         // still flushed when it is full. A busy WAL is to take no more than a memtable at once.

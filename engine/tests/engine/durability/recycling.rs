@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use esker_engine::LogEngine;
+use esker_engine::{LogEngine, MemoryEnv};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -241,4 +241,18 @@ fn a_directory_that_may_be_rolled_back_writes_plain_wals_and_keeps_no_spare() {
         drop((engines, directory));
         assert!(recycles || store.wals().len() == 1);
     }
+}
+
+#[test]
+fn a_log_in_memory_deletes_no_file_of_the_real_disk() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("000001.log");
+    fs::write(&file, "somebody's").unwrap();
+    let log = LogEngine::open(folder.path(), &EngineOptions::in_memory(MemoryEnv::new())).unwrap();
+    let mut batch = LogBatch::new();
+    batch.append(GROUP, 1, b"entry");
+    log.write(&batch).unwrap();
+    log.reclaim();
+    log.delete_spare_wal();
+    assert!(file.exists());
 }
