@@ -6,6 +6,7 @@ Run by `suite.py`. `python.py` has the edge cases of keys and scans, on a playgr
 import functools
 import os
 import random
+import sys
 import time
 import urllib.request
 from collections.abc import Callable
@@ -148,3 +149,7 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    # A thread of tikv-client may still be inside the last call's callback. If the interpreter shuts
+    # down meanwhile, that thread frees Python objects without the GIL, and the process crashes.
+    sys.stdout.flush()
+    os._exit(0)
