@@ -81,10 +81,13 @@ impl DataDir {
             Verdict::Intact { scan, synced } => {
                 scan.truncate().map_err(self.io_error("dropping the torn tail of the WAL"))?;
                 // Release `256785e` takes a corrupt record of a recycled WAL for the end of the file.
-                let recycles = is_rollback_forbidden(self.path())?;
-                let open = if recycles { LogEngine::open_recycling } else { LogEngine::open };
-                let log = open(&self.log(), options)?;
-                // With recycling, RocksDB stops without an error at a record that it cannot read.
+                let log = if is_rollback_forbidden(self.path())? {
+                    LogEngine::recover(&self.log(), options)?;
+                    LogEngine::open_recycling(&self.log(), options)?
+                } else {
+                    LogEngine::open(&self.log(), options)?
+                };
+                // In case RocksDB has recovered less than the scan found.
                 if log.sequence() >= synced {
                     return Ok(log);
                 }
@@ -107,8 +110,9 @@ impl DataDir {
         if !self.holds_log() {
             return Ok(Verdict::NoLog);
         }
-        let (flushed, flushed_stamp) = flushed_state(&self.log(), &self.snap(), options)?;
-        let scan = wal::scan(&self.log(), flushed).map_err(self.io_error("reading the WAL"))?;
+        let flushed = flushed_state(&self.log(), &self.snap(), options)?;
+        let scan = wal::scan(&self.log(), flushed.first_wal, flushed.sequence)
+            .map_err(self.io_error("reading the WAL"))?;
         let watermark = Slot::read(self.path()).map_err(self.io_error("reading WATERMARK"))?;
         let ident = self.stamp();
         let watermark = watermark.filter(|slot| ident.is_none_or(|it| it.lineage == slot.lineage));
@@ -124,9 +128,9 @@ impl DataDir {
         };
         let Some(ident) = ident else { return Ok(Verdict::Intact { scan, synced: 0 }) };
         // A start flushes the log before it writes its stamp, which may be lost with the WAL.
-        let is_of_last_start = scan.stamp.or(flushed_stamp).is_some_and(|stamp| {
+        let is_of_last_start = scan.stamp.or(flushed.stamp).is_some_and(|stamp| {
             (stamp.owner, stamp.lineage) == (ident.owner, ident.lineage)
-                && (stamp.generation >= ident.generation || flushed >= ident.log_sequence)
+                && (stamp.generation >= ident.generation || flushed.sequence >= ident.log_sequence)
         });
         bug!(AcceptShortenedWal, watermark = None);
         let synced = watermark.map_or(0, |slot| slot.sequence);

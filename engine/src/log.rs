@@ -51,6 +51,7 @@ use crate::memtable::Memtables;
 use crate::operations::Operations;
 use crate::options::{
     EngineOptions, LOG_PREFIX_BYTES, LOG_RANGE_DELETIONS_PER_MEMTABLE, recycle_wals,
+    require_intact_wals,
 };
 use crate::pacer::Pacer;
 use crate::ranges::approximate_size;
@@ -154,13 +155,21 @@ impl Drop for LogShared {
     }
 }
 
-/// The last sequence number in the SST files of the log in `dir`, and the stamp there. Changes
-/// nothing. `without_wal` is any directory that has no WAL files.
+/// What a log has without its WALs.
+pub(crate) struct Flushed {
+    /// The last sequence number in its SST files.
+    pub sequence: u64,
+    pub stamp: Option<Stamp>,
+    /// Recovery skips a WAL with a lower number, such as the spare.
+    pub first_wal: u64,
+}
+
+/// Reads the log in `dir` and changes nothing. `without_wal` is any directory that has no WAL files.
 pub(crate) fn flushed_state(
     dir: &Path,
     without_wal: &Path,
     options: &EngineOptions,
-) -> Result<(u64, Option<Stamp>), EngineError> {
+) -> Result<Flushed, EngineError> {
     let at = Location::new(EngineName::Log, dir, 0);
     let mut database = options.log_database(&options.log_pacer());
     database.set_wal_dir(without_wal);
@@ -169,7 +178,12 @@ pub(crate) fn flushed_state(
     let db = DB::open_cf_descriptors_read_only(&database, dir, [family], false)
         .map_err(|error| at.open_error(error))?;
     let stamp = db.get([STAMP]).map_err(at.error("a read"))?;
-    Ok((db.latest_sequence_number(), stamp.and_then(|stored| Stamp::decode(&stored))))
+    let first_wal = db.property_int_value(properties::MIN_LOG_NUMBER_TO_KEEP);
+    Ok(Flushed {
+        sequence: db.latest_sequence_number(),
+        stamp: stamp.and_then(|stored| Stamp::decode(&stored)),
+        first_wal: first_wal.map_err(at.error("a read"))?.unwrap_or(0),
+    })
 }
 
 impl LogShared {
@@ -246,7 +260,13 @@ impl LogEngine {
         LogEngine::open_with(dir, options, |_| {})
     }
 
-    /// The same with WALs that are recycled. The log must be new, or [scanned](crate::wal).
+    /// Replays and flushes the WALs of the log in `dir`, which must hold nothing but intact records.
+    pub(crate) fn recover(dir: &Path, options: &EngineOptions) -> Result<(), EngineError> {
+        LogEngine::open_with(dir, options, require_intact_wals).map(drop)
+    }
+
+    /// Opens a log whose WALs are recycled. It must be new, or [recovered](Self::recover): RocksDB would drop
+    /// a record that it cannot replay, and all behind it.
     pub(crate) fn open_recycling(
         dir: &Path,
         options: &EngineOptions,

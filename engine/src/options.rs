@@ -337,8 +337,12 @@ impl EngineOptions {
     }
 }
 
-/// Has a log recycle its WALs. RocksDB then takes any bad record for the end of the log, so `wal.rs` must have
-/// judged them.
+/// Has a log refuse to open unless it can replay every byte of its WALs.
+pub(crate) fn require_intact_wals(database: &mut Options) {
+    database.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
+}
+
+/// Has a log recycle its WALs. RocksDB then takes any bad record for the end of the log.
 pub(crate) fn recycle_wals(database: &mut Options) {
     database.set_recycle_log_file_num(SPARE_WALS);
     database.set_wal_recovery_mode(DBRecoveryMode::PointInTime);

@@ -68,9 +68,10 @@ impl Scan {
     }
 }
 
-/// Scans the WAL files in `directory`, whose SST files hold the changes up to `flushed`. Holds one
-/// file in memory at a time, which is about the size of a memtable.
-pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
+/// Scans the WAL files in `directory` from number `first_wal` on, as RocksDB recovers them. Its SST files
+/// hold the changes up to `flushed`. Holds one file in memory at a time, which is about the size of a
+/// memtable.
+pub(crate) fn scan(directory: &Path, first_wal: u64, flushed: u64) -> io::Result<Scan> {
     let files = files(directory)?;
     let has_files = !files.is_empty();
     let mut scan =
@@ -79,29 +80,29 @@ pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
     // take some unsynced writes and leave later ones. But a sync covers all earlier writes, and ends
     // before the next one begins. So a batch behind a synced one proves that the gap was synced.
     let mut orphan_was_synced: Option<bool> = None;
-    for (number, file) in files {
+    for (number, file) in files.into_iter().filter(|(number, _)| *number >= first_wal) {
         let data = fs::read(&file)?;
-        let wal = Wal::new(&data, number);
+        let wal = Wal::new(&data, number, scan.end);
         let position = |offset| Position { file: file.clone(), offset };
-        let (mut at, mut intact) = (0, 0);
+        let (mut at, mut intact, mut has_later_batch) = (0, 0, false);
         while at < data.len() {
             let batch = match wal.batch(at) {
                 Ok(batch) => batch,
                 Err(_) if orphan_was_synced.is_some() => break,
                 Err(flaw) => {
-                    if let Some(later) = wal.find_later_batch(at, scan.end) {
-                        scan.tail = Tail::Ambiguous(position(at));
-                        (at, orphan_was_synced) = (later, Some(false));
-                        continue;
-                    }
-                    if !wal.looks_torn(at, flaw) {
+                    let later = wal.find_later_batch(at, scan.end);
+                    has_later_batch = later.is_some();
+                    if has_later_batch || !wal.looks_torn(at, flaw) {
                         scan.tail = Tail::Ambiguous(position(at));
                     }
-                    break;
+                    // Behind a terminator it proves no gap: it may be part of a stale value.
+                    let Some(later) = later.filter(|_| !wal.has_terminator_at(at)) else { break };
+                    (at, orphan_was_synced) = (later, Some(false));
+                    continue;
                 }
             };
             match orphan_was_synced {
-                // A file that was flushed and is not yet deleted or recycled has lower numbers.
+                // A batch that was flushed has lower numbers.
                 None if batch.first <= scan.end + 1 => {
                     if batch.last() > scan.end {
                         (scan.end, scan.tail) = (batch.last(), Tail::Torn);
@@ -119,7 +120,7 @@ pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
             at = batch.end;
         }
         if intact < data.len() {
-            let is_padding = wal.is_unwritten(intact);
+            let is_padding = !has_later_batch && wal.is_unwritten(intact);
             scan.excess.push(Excess { file, intact_bytes: intact as u64, is_padding });
         }
     }

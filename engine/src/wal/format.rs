@@ -24,6 +24,8 @@ use crate::stamp::Stamp;
 const BLOCK_BYTES: usize = 32 << 10;
 /// `kPageBytes` in `file_system.cc`.
 const PAGE_BYTES: usize = 4 << 10;
+/// `kTerminatorBytes` there.
+const TERMINATOR_BYTES: usize = 2 * RECYCLABLE_HEADER_BYTES;
 const TYPE_OFFSET: usize = 6;
 const HEADER_BYTES: usize = 7;
 const RECYCLABLE_HEADER_BYTES: usize = 11;
@@ -82,15 +84,29 @@ pub(super) struct Batch {
 }
 
 impl<'a> Wal<'a> {
-    /// The whole file that is named after `number`.
-    pub fn new(data: &'a [u8], number: u64) -> Self {
-        let recyclable = Wal { data, number: Some(number as u32) };
-        // The first header may be damaged.
-        let is_intact = |at| recyclable.fragment(at).is_ok_and(|fragment| fragment.is_intact());
-        if first_number(data).is_some() || (0..data.len()).step_by(BLOCK_BYTES).any(is_intact) {
+    /// The whole file that is named after `number`, and should continue behind sequence number `end`.
+    pub fn new(data: &'a [u8], number: u64, end: u64) -> Self {
+        let (plain, recyclable) =
+            (Wal { data, number: None }, Wal { data, number: Some(number as u32) });
+        if first_number(data) == recyclable.number {
             return recyclable;
         }
-        Wal { data, number: None }
+        let kinds =
+            if first_number(data).is_some() { [recyclable, plain] } else { [plain, recyclable] };
+        // The first header may be damaged, so it decides only if no checksum does.
+        (0..data.len())
+            .step_by(BLOCK_BYTES)
+            .find_map(|at| kinds.into_iter().find(|wal| wal.has_own_kind_at(at)))
+            .or_else(|| kinds.into_iter().find(|wal| wal.find_later_batch(0, end).is_some()))
+            .unwrap_or(kinds[0])
+    }
+
+    /// Whether an intact fragment of its kind, of any WAL, is at `at`. The checksum alone would also fit
+    /// one of the other kind whose length is wrong by four.
+    fn has_own_kind_at(&self, at: usize) -> bool {
+        self.fragment(at).is_ok_and(|fragment| {
+            (fragment.checked[0] > LAST) == self.number.is_some() && fragment.is_intact()
+        })
     }
 
     /// The fragment at `at`, or in the next block if this one is too short for a header.
@@ -176,6 +192,12 @@ impl<'a> Wal<'a> {
             at = fragment.end;
         }
         at
+    }
+
+    /// Whether the WAL seems to end at `at` as its writer left it.
+    pub fn has_terminator_at(&self, at: usize) -> bool {
+        let terminator = &self.data[at..self.data.len().min(at + TERMINATOR_BYTES)];
+        (at == 0 || is_zeros(terminator)) && self.is_unwritten(at)
     }
 
     /// Whether nothing of this WAL was written from `at` on.

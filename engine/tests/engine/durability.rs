@@ -189,11 +189,14 @@ fn an_acknowledged_record_that_only_rocksdb_cannot_read_is_refused() {
     for mut store in Stopped::of_both_formats() {
         let ends = store.run(&[10, 10, 10]);
         let mut data = store.read_wal();
-        // The tag of its first change.
-        data[ends[1] + store.header_bytes + 12] = 0x7e;
-        store.seal(&mut data[ends[1]..]);
-        store.write_wal(&data);
-        assert!(start(store.folder.path()).is_err() && store.read_wal() == data);
+        fs::remove_file(store.watermark()).expect("the watermark");
+        // The tag of its first change: one that does not parse, and a merge, which the log cannot apply.
+        for tag in [0x7e, 0x02] {
+            data[ends[1] + store.header_bytes + 12] = tag;
+            store.seal(&mut data[ends[1]..]);
+            store.write_wal(&data);
+            assert!(start(store.folder.path()).is_err() && store.read_wal() == data, "tag {tag}");
+        }
     }
 }
 
@@ -275,6 +278,42 @@ fn corruption_before_a_completed_sync_is_detected_with_a_stale_watermark() {
         fs::write(store.watermark(), stale).expect("a file");
         let mut data = store.read_wal();
         data[first + 20] ^= 1;
+        store.write_wal(&data);
+        store.assert_refused();
+    }
+}
+
+#[test]
+fn a_corrupt_first_header_does_not_hide_the_records_behind_it() {
+    for store in Stopped::of_both_formats() {
+        let (directory, engines) = start(store.folder.path()).expect("a start");
+        // Begins a new WAL.
+        engines.log.reclaim();
+        let stale = fs::read(store.watermark()).expect("a file");
+        for index in 1..=3 {
+            let mut batch = LogBatch::new();
+            batch.append(GROUP, index, b"entry");
+            engines.log.write(&batch).expect("a write");
+        }
+        drop((engines, directory));
+        fs::write(store.watermark(), stale).expect("a file");
+        let whole = store.read_wal();
+        for bit in 32..8 * store.header_bytes {
+            let mut data = whole.clone();
+            data[bit / 8] ^= 1 << (bit % 8);
+            store.write_wal(&data);
+            assert!(store.has_loss(), "bit {bit} of {} bytes", store.header_bytes);
+        }
+    }
+}
+
+#[test]
+fn without_a_watermark_a_page_of_zeros_before_records_is_refused() {
+    for mut store in Stopped::of_both_formats() {
+        store.run(&[3_000, 3_000, 10, 10]);
+        fs::remove_file(store.watermark()).expect("the watermark");
+        let mut data = store.read_wal();
+        data[..4_096].fill(0);
         store.write_wal(&data);
         store.assert_refused();
     }

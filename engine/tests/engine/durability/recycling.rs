@@ -23,6 +23,10 @@ fn content(index: u64, bytes: usize) -> Vec<u8> {
     vec![index as u8 | 0x80; bytes]
 }
 
+fn number_of(wal: &Path) -> u32 {
+    wal.file_stem().unwrap().to_str().unwrap().parse().unwrap()
+}
+
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a folder");
     for entry in fs::read_dir(from).expect("a folder").map(|entry| entry.expect("an entry")) {
@@ -197,12 +201,20 @@ fn only_the_spare_wal_is_deleted_and_the_next_one_is_a_new_file() {
 
 #[test]
 fn records_inside_a_stale_value_are_no_evidence_of_a_gap() {
+    // In the block where the WAL ends, and in the next one.
+    for offset in [BLOCK_BYTES / 4, BLOCK_BYTES] {
+        let running = with_stale_records_in_a_value(offset);
+        running.store.copy().assert_starts_whole();
+    }
+}
+
+fn with_stale_records_in_a_value(offset: usize) -> Running {
     let mut running = Running::recycling();
     let active = running.store.wal();
-    let number: u32 = active.file_stem().unwrap().to_str().unwrap().parse().unwrap();
+    let number = number_of(&active);
     running.write(10);
     // For each of the next WALs, two synced batches that are a little ahead of the log.
-    let (record, mut value) = (running.store.read_wal(), vec![0; BLOCK_BYTES]);
+    let (record, mut value) = (running.store.read_wal(), vec![0; offset]);
     for (number, sequence) in (number..number + 20).flat_map(|n| [(n, 100_u64), (n, 101)]) {
         let mut record = record.clone();
         record[7..11].copy_from_slice(&number.to_le_bytes());
@@ -218,7 +230,22 @@ fn records_inside_a_stale_value_are_no_evidence_of_a_gap() {
     running.next_wal();
     running.write(10);
     assert_eq!(running.store.wal().metadata().unwrap().ino(), inode);
-    running.store.copy().assert_starts_whole();
+    running
+}
+
+/// A write that failed on a full disk may be left at the end of the spare, with the sequence number of its retry.
+#[test]
+fn a_record_in_the_spare_does_not_stand_in_for_a_lost_one() {
+    let mut running = Running::recycling();
+    running.write(10);
+    let crashed = running.store.copy();
+    let (mut record, spare) = (crashed.read_wal(), &crashed.wals()[0]);
+    record[7..11].copy_from_slice(&number_of(spare).to_le_bytes());
+    crashed.seal(&mut record);
+    fs::write(spare, record).unwrap();
+    crashed.write_wal(&[]);
+    assert!(crashed.has_loss());
+    crashed.assert_refused();
 }
 
 /// As an earlier release does, after a rollback.
