@@ -57,7 +57,7 @@ use crate::pacer::Pacer;
 use crate::ranges::approximate_size;
 use crate::stamp::Stamp;
 use crate::statistics::EngineStatistics;
-use crate::wal;
+use crate::wal::{self, Salt};
 use crate::watermark::Watermark;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
@@ -140,6 +140,8 @@ struct LogShared {
     range_deletion_bytes: usize,
     /// No WAL with a lower number waits to be recycled. `None` in memory, where the path is only a name.
     spare_below: Option<AtomicU64>,
+    /// `None` unless WALs are recycled.
+    salt: Option<Salt>,
     /// See [`EngineOptions::compacts`].
     compacts: bool,
 }
@@ -203,6 +205,20 @@ impl LogShared {
         self.db.raw_iterator_cf_opt(self.family(), options)
     }
 
+    /// RocksDB's batch of these parts, which have so many bytes.
+    fn write_batch<'a>(
+        &self,
+        parts: impl IntoIterator<Item = &'a Operations>,
+        bytes: usize,
+    ) -> WriteBatch {
+        let mut batch = WriteBatch::with_capacity_bytes(bytes + 2 * size_of::<Salt>());
+        if let Some(salt) = self.salt {
+            batch.put_log_data(salt);
+        }
+        parts.into_iter().for_each(|part| part.add_to(&mut batch, |_| Some(self.family())));
+        batch
+    }
+
     /// Writes and syncs the batches, which have so many bytes, as one.
     fn write_synced<'a>(
         &self,
@@ -217,8 +233,7 @@ impl LogShared {
         }
         let synced_before = self.synced.load(Ordering::Acquire);
         let synced = self.at.retry_on_disk_full(|| {
-            let mut batch = WriteBatch::with_capacity_bytes(bytes);
-            operations().for_each(|part| part.add_to(&mut batch, |_| Some(self.family())));
+            let batch = self.write_batch(operations(), bytes);
             let _no_unsynced_write = self.sync_order.read();
             let (changes, count) = (operations().flat_map(Operations::changes), batch.len());
             let written = with_lookahead(changes, count, || self.db.write_opt(batch, &options));
@@ -247,7 +262,7 @@ impl LogShared {
         }
         self.count_range_deletions(batch);
         self.at.retry_on_disk_full(|| {
-            let batch = batch.0.to_write_batch(|_| Some(self.family()));
+            let batch = self.write_batch([&batch.0], batch.bytes());
             let _no_synced_write = self.sync_order.write();
             self.db.write(batch).map_err(self.at.error("a write"))
         })
@@ -257,12 +272,12 @@ impl LogShared {
 impl LogEngine {
     /// Opens the log in `dir`, or makes an empty one there.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<LogEngine, EngineError> {
-        LogEngine::open_with(dir, options, |_| {})
+        LogEngine::open_with(dir, options, |_| {}, None)
     }
 
     /// Replays and flushes the WALs of the log in `dir`, which must hold nothing but intact records.
     pub(crate) fn recover(dir: &Path, options: &EngineOptions) -> Result<(), EngineError> {
-        LogEngine::open_with(dir, options, require_intact_wals).map(drop)
+        LogEngine::open_with(dir, options, require_intact_wals, None).map(drop)
     }
 
     /// Opens a log whose WALs are recycled. It must be new, or [recovered](Self::recover): RocksDB would drop
@@ -271,13 +286,14 @@ impl LogEngine {
         dir: &Path,
         options: &EngineOptions,
     ) -> Result<LogEngine, EngineError> {
-        LogEngine::open_with(dir, options, recycle_wals)
+        LogEngine::open_with(dir, options, recycle_wals, Some(rand::random()))
     }
 
     fn open_with(
         dir: &Path,
         options: &EngineOptions,
         adjust: fn(&mut Options),
+        salt: Option<Salt>,
     ) -> Result<LogEngine, EngineError> {
         let at = Location::new(EngineName::Log, dir, options.log_write_buffer_bytes);
         let (memtables, pacer) = (options.log_memtables(), options.log_pacer());
@@ -289,7 +305,7 @@ impl LogEngine {
         let db =
             DB::open_cf_descriptors(&database, options.environment.database_path(dir), [family])
                 .map_err(|error| at.open_error(error))?;
-        Ok(LogEngine::of(db, at, memtables, pacer, options))
+        Ok(LogEngine::of(db, at, memtables, pacer, salt, options))
     }
 
     /// Opens the log in `dir` without changing a file. Writes to it fail.
@@ -303,7 +319,7 @@ impl LogEngine {
         let db =
             DB::open_cf_descriptors_read_only(&options.log_database(&pacer), dir, [family], false)
                 .map_err(|error| at.open_error(error))?;
-        Ok(LogEngine::of(db, at, memtables, pacer, options))
+        Ok(LogEngine::of(db, at, memtables, pacer, None, options))
     }
 
     fn of(
@@ -311,6 +327,7 @@ impl LogEngine {
         at: Location,
         memtables: Memtables,
         pacer: Arc<Pacer>,
+        salt: Option<Salt>,
         options: &EngineOptions,
     ) -> LogEngine {
         // Everything in a log that was just opened comes from the disk.
@@ -327,6 +344,7 @@ impl LogEngine {
             range_deletion_bytes: options.log_write_buffer_bytes
                 / LOG_RANGE_DELETIONS_PER_MEMTABLE as usize,
             spare_below: matches!(options.environment, Environment::Disk).then(AtomicU64::default),
+            salt,
             compacts: options.compacts,
         };
         LogEngine { shared: Arc::new(shared) }

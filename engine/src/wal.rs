@@ -11,6 +11,7 @@ use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub(crate) use self::format::Salt;
 use self::format::Wal;
 pub use self::format::wal_bytes;
 use crate::stamp::Stamp;
@@ -95,8 +96,7 @@ pub(crate) fn scan(directory: &Path, first_wal: u64, flushed: u64) -> io::Result
                     if has_later_batch || !wal.looks_torn(at, flaw) {
                         scan.tail = Tail::Ambiguous(position(at));
                     }
-                    // Behind a terminator it proves no gap: it may be part of a stale value.
-                    let Some(later) = later.filter(|_| !wal.has_terminator_at(at)) else { break };
+                    let Some(later) = later else { break };
                     (at, orphan_was_synced) = (later, Some(false));
                     continue;
                 }

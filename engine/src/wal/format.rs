@@ -6,7 +6,7 @@
 //! ```text
 //! fragment             masked CRC-32C of all from the type on (4), length (2), type (1), payload
 //! recyclable fragment  the same, with the low bits of the WAL's number (4) behind the type
-//! batch                first sequence number (8), count of changes (4), changes
+//! batch                first sequence number (8), count of changes (4), optional salt (10), changes
 //! ```
 //!
 //! A file has one kind of fragments. Behind its last batch it may have [padding](crate::file_system) of
@@ -24,14 +24,12 @@ use crate::stamp::Stamp;
 const BLOCK_BYTES: usize = 32 << 10;
 /// `kPageBytes` in `file_system.cc`.
 const PAGE_BYTES: usize = 4 << 10;
-/// `kTerminatorBytes` there.
-const TERMINATOR_BYTES: usize = 2 * RECYCLABLE_HEADER_BYTES;
 const TYPE_OFFSET: usize = 6;
 const HEADER_BYTES: usize = 7;
 const RECYCLABLE_HEADER_BYTES: usize = 11;
 const BATCH_HEADER_BYTES: usize = 12;
 /// How much of a batch is read: enough for one that holds the directory's stamp.
-const BATCH_PREFIX_BYTES: usize = 64;
+const BATCH_PREFIX_BYTES: usize = 128;
 /// A bad fragment that ends in so many zeros is of a write whose data did not all reach the disk.
 const MIN_UNWRITTEN_BYTES: usize = 32;
 
@@ -44,6 +42,12 @@ const LAST: u8 = 4;
 const RECYCLABLE: u8 = 4;
 /// The tag of a put in a batch.
 const PUT: u8 = 1;
+/// The tag of bytes in a batch that RocksDB logs and does not apply.
+const LOG_DATA: u8 = 3;
+
+/// Random bytes with which all batches of a recycling log begin until it is closed. A user can guess
+/// everything else of a record, and store it in a value that becomes part of a stale end.
+pub(crate) type Salt = [u8; 8];
 
 /// The content of a WAL file, from the beginning of a block on.
 #[derive(Clone, Copy)]
@@ -51,6 +55,8 @@ pub(super) struct Wal<'a> {
     data: &'a [u8],
     /// What its fragments carry, if they are recyclable.
     number: Option<u32>,
+    /// What its batches must begin with, if the file's first fragment says so. No value can lie there.
+    salt: Option<Salt>,
 }
 
 /// Why there is no batch at an offset.
@@ -86,14 +92,18 @@ pub(super) struct Batch {
 impl<'a> Wal<'a> {
     /// The whole file that is named after `number`, and should continue behind sequence number `end`.
     pub fn new(data: &'a [u8], number: u64, end: u64) -> Self {
-        let (plain, recyclable) =
-            (Wal { data, number: None }, Wal { data, number: Some(number as u32) });
+        let plain = Wal { data, number: None, salt: None };
+        let recyclable = Wal { number: Some(number as u32), ..plain };
+        // A stale first fragment has the right salt too: RocksDB recycles no file from before it was opened.
+        let first = recyclable.fragment(0).ok().filter(Fragment::is_intact);
+        let salt = first.and_then(|it| split_salt(it.payload.get(BATCH_HEADER_BYTES..)?).0);
+        let recyclable = Wal { salt, ..recyclable };
         if first_number(data) == recyclable.number {
             return recyclable;
         }
         let kinds =
             if first_number(data).is_some() { [recyclable, plain] } else { [plain, recyclable] };
-        // The first header may be damaged, so it decides only if no checksum does.
+        // A first header of another kind or WAL may be damaged, so it decides only if no checksum does.
         (0..data.len())
             .step_by(BLOCK_BYTES)
             .find_map(|at| kinds.into_iter().find(|wal| wal.has_own_kind_at(at)))
@@ -152,11 +162,14 @@ impl<'a> Wal<'a> {
                 break;
             }
         }
-        let mut header =
-            prefix.get(..BATCH_HEADER_BYTES).ok_or(Flaw::Invalid { unwritten_from: start })?;
+        let invalid = Flaw::Invalid { unwritten_from: start };
+        let (mut header, body) = prefix.split_at_checked(BATCH_HEADER_BYTES).ok_or(invalid)?;
         let (first, count) = (header.get_u64_le(), header.get_u32_le());
-        prefix.drain(..BATCH_HEADER_BYTES);
-        Ok(Batch { first, count, changes: prefix, end: at })
+        let (salt, changes) = split_salt(body);
+        if self.salt.is_some() && salt != self.salt {
+            return Err(invalid);
+        }
+        Ok(Batch { first, count, changes: changes.to_vec(), end: at })
     }
 
     /// The offset of the first intact batch behind the flaw at `flaw` that comes after sequence number
@@ -192,12 +205,6 @@ impl<'a> Wal<'a> {
             at = fragment.end;
         }
         at
-    }
-
-    /// Whether the WAL seems to end at `at` as its writer left it.
-    pub fn has_terminator_at(&self, at: usize) -> bool {
-        let terminator = &self.data[at..self.data.len().min(at + TERMINATOR_BYTES)];
-        (at == 0 || is_zeros(terminator)) && self.is_unwritten(at)
     }
 
     /// Whether nothing of this WAL was written from `at` on.
@@ -252,6 +259,13 @@ impl Batch {
     }
 }
 
+/// The salt and the changes in what follows a batch's header.
+fn split_salt(body: &[u8]) -> (Option<Salt>, &[u8]) {
+    let data = body.strip_prefix(&[LOG_DATA, size_of::<Salt>() as u8]);
+    data.and_then(<[u8]>::split_first_chunk)
+        .map_or((None, body), |(salt, rest)| (Some(*salt), rest))
+}
+
 /// The WAL's number in a file's first fragment, if that is recyclable.
 fn first_number(data: &[u8]) -> Option<u32> {
     let mut header = data.get(TYPE_OFFSET..RECYCLABLE_HEADER_BYTES)?;
@@ -277,7 +291,7 @@ pub fn wal_bytes(file: &File, known: u64) -> io::Result<u64> {
     let number = first_number(&read(0, length.min(RECYCLABLE_HEADER_BYTES as u64))?);
     let known = known.min(length);
     let start = known - known % BLOCK_BYTES as u64;
-    let wal = Wal { data: &read(start, length)?, number };
+    let wal = Wal { data: &read(start, length)?, number, salt: None };
     let mut at = (known - start) as usize;
     while let Ok(Fragment { kind: Some(_), end, .. }) = wal.fragment(at) {
         at = end;

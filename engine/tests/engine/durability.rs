@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 const GROUP: u64 = 1;
 const BLOCK_BYTES: usize = 32 << 10;
+const PAGE_BYTES: usize = 4 << 10;
 
 /// A data directory whose store has stopped.
 struct Stopped {
@@ -64,6 +65,20 @@ impl Stopped {
             ends.push(self.read_wal().len());
         }
         ends
+    }
+
+    /// One run with so many synced writes to a new WAL, none of which the watermark has.
+    fn run_ahead_of_watermark(&self, writes: u64, size: usize) {
+        let (directory, engines) = start(self.folder.path()).expect("a start");
+        engines.log.reclaim();
+        let stale = fs::read(self.watermark()).expect("a file");
+        for index in 1..=writes {
+            let mut batch = LogBatch::new();
+            batch.append(GROUP, index, &vec![0xe5; size]);
+            engines.log.write(&batch).expect("a write");
+        }
+        drop((engines, directory));
+        fs::write(self.watermark(), stale).expect("a file");
     }
 
     /// The oldest first.
@@ -190,9 +205,12 @@ fn an_acknowledged_record_that_only_rocksdb_cannot_read_is_refused() {
         let ends = store.run(&[10, 10, 10]);
         let mut data = store.read_wal();
         fs::remove_file(store.watermark()).expect("the watermark");
-        // The tag of its first change: one that does not parse, and a merge, which the log cannot apply.
+        // Before the key and the value, each with its length.
+        let tag_at = ends[2] - (1 + 10) - (1 + 17) - 1;
+        assert_eq!(data[tag_at], 0x01, "a put");
+        // A tag that does not parse, and a merge, which the log cannot apply.
         for tag in [0x7e, 0x02] {
-            data[ends[1] + store.header_bytes + 12] = tag;
+            data[tag_at] = tag;
             store.seal(&mut data[ends[1]..]);
             store.write_wal(&data);
             assert!(start(store.folder.path()).is_err() && store.read_wal() == data, "tag {tag}");
@@ -258,7 +276,7 @@ fn a_disk_block_of_unsynced_deletions_may_be_lost_before_later_ones() {
         }
         drop((engines, directory));
         let mut data = store.read_wal();
-        data[4_096..8_192].fill(0);
+        data[PAGE_BYTES..2 * PAGE_BYTES].fill(0);
         store.write_wal(&data);
         store.assert_starts_whole();
     }
@@ -266,37 +284,28 @@ fn a_disk_block_of_unsynced_deletions_may_be_lost_before_later_ones() {
 
 #[test]
 fn corruption_before_a_completed_sync_is_detected_with_a_stale_watermark() {
+    let corruptions: [fn(&mut [u8], usize); 3] = [
+        |data, second| data[second + 20] ^= 1,
+        // The first page as it was before the second write, and before the first.
+        |data, second| data[second..PAGE_BYTES].fill(0),
+        |data, _| data[..PAGE_BYTES].fill(0),
+    ];
     for store in Stopped::of_both_formats() {
-        let (directory, engines) = start(store.folder.path()).expect("a start");
-        let (stale, first) = (fs::read(store.watermark()).expect("a file"), store.read_wal().len());
-        for index in 1..=3 {
-            let mut batch = LogBatch::new();
-            batch.append(GROUP, index, b"entry");
-            engines.log.write(&batch).expect("a write");
+        store.run_ahead_of_watermark(4, 3_000);
+        let whole = store.read_wal();
+        for corrupt in corruptions {
+            let mut data = whole.clone();
+            corrupt(&mut data, whole.len() / 4);
+            store.write_wal(&data);
+            store.assert_refused();
         }
-        drop((engines, directory));
-        fs::write(store.watermark(), stale).expect("a file");
-        let mut data = store.read_wal();
-        data[first + 20] ^= 1;
-        store.write_wal(&data);
-        store.assert_refused();
     }
 }
 
 #[test]
 fn a_corrupt_first_header_does_not_hide_the_records_behind_it() {
     for store in Stopped::of_both_formats() {
-        let (directory, engines) = start(store.folder.path()).expect("a start");
-        // Begins a new WAL.
-        engines.log.reclaim();
-        let stale = fs::read(store.watermark()).expect("a file");
-        for index in 1..=3 {
-            let mut batch = LogBatch::new();
-            batch.append(GROUP, index, b"entry");
-            engines.log.write(&batch).expect("a write");
-        }
-        drop((engines, directory));
-        fs::write(store.watermark(), stale).expect("a file");
+        store.run_ahead_of_watermark(3, 5);
         let whole = store.read_wal();
         for bit in 32..8 * store.header_bytes {
             let mut data = whole.clone();
@@ -313,7 +322,7 @@ fn without_a_watermark_a_page_of_zeros_before_records_is_refused() {
         store.run(&[3_000, 3_000, 10, 10]);
         fs::remove_file(store.watermark()).expect("the watermark");
         let mut data = store.read_wal();
-        data[..4_096].fill(0);
+        data[..PAGE_BYTES].fill(0);
         store.write_wal(&data);
         store.assert_refused();
     }

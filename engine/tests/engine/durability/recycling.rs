@@ -77,6 +77,12 @@ impl Running {
         (0..4).for_each(|_| self.write(ENTRY_BYTES));
         self.engines.log.reclaim();
     }
+
+    fn assert_a_crash_needs_no_watermark(&self) {
+        let crashed = self.store.copy();
+        fs::remove_file(crashed.watermark()).expect("the watermark");
+        crashed.assert_starts_whole();
+    }
 }
 
 #[test]
@@ -84,8 +90,8 @@ fn a_crash_or_a_stop_behind_any_write_loses_nothing_even_without_a_watermark() {
     let mut running = Running::recycling();
     let inode = running.store.wal().metadata().expect("the WAL").ino();
     // Records that end at a page's end, close to it, and where a block has no room for a header.
-    let page = SECTOR_BYTES * 8;
-    for end in [0, page, 2 * page - 3, BLOCK_BYTES - 9, 2 * BLOCK_BYTES - 2, 3 * BLOCK_BYTES] {
+    let (page, block) = (PAGE_BYTES, BLOCK_BYTES);
+    for end in [0, page, 2 * page - 3, block - 9, 2 * block - 2, 3 * block] {
         if end > 0 {
             running.write(200);
             let first = running.store.read_wal().len();
@@ -96,9 +102,7 @@ fn a_crash_or_a_stop_behind_any_write_loses_nothing_even_without_a_watermark() {
             running.write(bytes - usize::from(bytes >= 16 << 10));
             assert_eq!(running.store.read_wal().len(), end);
         }
-        let crashed = running.store.copy();
-        fs::remove_file(crashed.watermark()).expect("the watermark");
-        crashed.assert_starts_whole();
+        running.assert_a_crash_needs_no_watermark();
     }
     let Running { engines, _directory, store } = running;
     drop((engines, _directory));
@@ -203,18 +207,63 @@ fn only_the_spare_wal_is_deleted_and_the_next_one_is_a_new_file() {
 fn records_inside_a_stale_value_are_no_evidence_of_a_gap() {
     // In the block where the WAL ends, and in the next one.
     for offset in [BLOCK_BYTES / 4, BLOCK_BYTES] {
-        let running = with_stale_records_in_a_value(offset);
-        running.store.copy().assert_starts_whole();
+        let mut running = with_stale_records_in_a_value(offset);
+        running.assert_a_crash_needs_no_watermark();
+        // A short WAL overwrites the header of the value's fragment. Then its file is recycled again.
+        running.write(10);
+        running.assert_a_crash_needs_no_watermark();
+        running.engines.log.reclaim();
+        running.next_wal();
+        running.assert_a_crash_needs_no_watermark();
+    }
+}
+
+#[test]
+fn a_stale_first_page_before_a_completed_sync_is_a_loss() {
+    let mut running = Running::recycling();
+    running.write(10);
+    running.next_wal();
+    running.next_wal();
+    let crashed = running.store.copy();
+    (0..4).for_each(|_| running.write(3_000));
+    let (stale, new) = (fs::read(crashed.wal()).unwrap(), fs::read(running.store.wal()).unwrap());
+    crashed.write_wal(&[&stale[..PAGE_BYTES], &new[PAGE_BYTES..]].concat());
+    crashed.assert_refused();
+}
+
+#[test]
+fn a_write_behind_an_unsynced_deletion_is_replayed() {
+    let mut running = Running::recycling();
+    running.write(10);
+    running.engines.log.delete_journal_records(0, 1).unwrap();
+    running.write(10);
+    running.assert_a_crash_needs_no_watermark();
+}
+
+/// A user may have stored the records of an identical run, in a value that a torn write uncovers.
+#[test]
+fn records_of_another_run_are_not_replayed_and_get_no_log_refused() {
+    let (mut running, mut other) = (Running::recycling(), Running::recycling());
+    running.write(10);
+    (0..4).for_each(|_| other.write(10));
+    let (own, stale) = (running.store.read_wal(), other.store.read_wal());
+    assert_eq!(own[4..23], stale[4..23], "the same WAL number and sequence number");
+    for torn_bytes in [0, 30] {
+        let mut data = [&own[..], &stale[own.len()..]].concat();
+        data[own.len()..][..torn_bytes].fill(0x5a);
+        let crashed = running.store.copy();
+        crashed.write_wal(&data);
+        crashed.assert_starts_whole();
     }
 }
 
 fn with_stale_records_in_a_value(offset: usize) -> Running {
-    let mut running = Running::recycling();
+    let (mut running, mut other) = (Running::recycling(), Running::recycling());
     let active = running.store.wal();
     let number = number_of(&active);
-    running.write(10);
+    other.write(10);
     // For each of the next WALs, two synced batches that are a little ahead of the log.
-    let (record, mut value) = (running.store.read_wal(), vec![0; offset]);
+    let (record, mut value) = (other.store.read_wal(), vec![0; offset]);
     for (number, sequence) in (number..number + 20).flat_map(|n| [(n, 100_u64), (n, 101)]) {
         let mut record = record.clone();
         record[7..11].copy_from_slice(&number.to_le_bytes());
@@ -228,7 +277,6 @@ fn with_stale_records_in_a_value(offset: usize) -> Running {
     let inode = active.metadata().unwrap().ino();
     running.next_wal();
     running.next_wal();
-    running.write(10);
     assert_eq!(running.store.wal().metadata().unwrap().ino(), inode);
     running
 }
