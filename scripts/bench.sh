@@ -22,8 +22,10 @@ command=("$CARGO" bench --bench cluster --)
 if needs baseline && program=$(scripts/build-baseline.sh "$BASELINE"); then
     command+=(--baseline "$program")
 fi
+etcd=()
 if needs etcd && program=$(scripts/build-etcd.sh); then
-    command+=(--etcd "$program")
+    etcd=(--etcd "$program")
+    command+=("${etcd[@]}")
 fi
 (($# == 0)) || exec "${command[@]}" "$@"
 
@@ -43,7 +45,7 @@ measure benches/tls.py "$esker" --seconds 10 --rounds 8
 measure python3 benches/import_export.py "$esker" --mib 128
 measure tests/backup/run.sh "$esker" speed
 measure tests/etcd/run.sh "$esker" -speed 3s
-measure tests/clients/suite "$esker" --compare-ycsb 10000
+measure tests/clients/suite "$esker" --compare-ycsb 10000 "${etcd[@]}"
 for scaled in processes:10 idle:17 memory:20 gc_space:60; do
     measure env "ESKER_TEST_SCALE=${scaled#*:}" \
         "$CARGO" test --test system -- "${scaled%:*}::" --include-ignored --nocapture --test-threads 1

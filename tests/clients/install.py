@@ -44,15 +44,15 @@ def go_tests(cache: pathlib.Path, modfile: str, tags: str) -> pathlib.Path:
 def go_ycsb(cache: pathlib.Path) -> tuple[pathlib.Path, pathlib.Path]:
     """The program go-ycsb, and the directory of its workload files.
 
-    Its `main` package imports twenty database bindings. The imports of all but TiKV's are
-    dropped, which saves most of the compilation. Nothing else is changed.
+    Its `main` package imports twenty database bindings. The imports of all but TiKV's and etcd's
+    are dropped, which saves most of the compilation. Nothing else is changed.
     """
     build = cache / "go-ycsb"
     shutil.copytree(HERE / "go-ycsb", build, dirs_exist_ok=True)
     fetch(["go", "mod", "download"], build)
     listing = ["go", "list", "-m", "-f", "{{.Dir}}", "github.com/pingcap/go-ycsb"]
     module = pathlib.Path(fetch(listing, build).strip())
-    other_bindings = re.compile(r'\t_ "github.com/pingcap/go-ycsb/db/(?!tikv").*\n')
+    other_bindings = re.compile(r'\t_ "github.com/pingcap/go-ycsb/db/(?!tikv"|etcd").*\n')
     for file in (module / "cmd/go-ycsb").glob("*.go"):
         (build / file.name).write_text(other_bindings.sub("", file.read_text()))
     subprocess.run(["go", "build", "-o", "go-ycsb"], cwd=build, check=True)

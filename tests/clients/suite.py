@@ -20,6 +20,7 @@ import traceback
 from collections.abc import Callable, Iterator
 
 import control
+import etcd_cluster
 import install
 import secure
 import ycsb
@@ -168,7 +169,10 @@ def main() -> int:
         metavar="RECORDS",
         help="runs no tests, but go-ycsb and `esker ycsb` in turns, and prints their throughput",
     )
+    parser.add_argument("--etcd", metavar="PROGRAM", help="--compare-ycsb measures this etcd too")
     arguments = parser.parse_args()
+    if arguments.etcd and not (arguments.compare_ycsb and shutil.which(arguments.etcd)):
+        parser.error("--etcd needs --compare-ycsb, and a program that exists")
     options = Options(arguments.cache.resolve(), arguments.short)
     options.cache.mkdir(parents=True, exist_ok=True)
 
@@ -177,8 +181,9 @@ def main() -> int:
         esker = shutil.copy(arguments.esker, f"{directory}/esker")
         if arguments.compare_ycsb:
             benchmark = ycsb.Benchmark(*install.go_ycsb(options.cache), arguments.compare_ycsb)
-            with new_cluster(esker) as cluster:
-                benchmark.compare_headline(cluster)
+            start_etcd = etcd_cluster.start if arguments.etcd else contextlib.nullcontext
+            with new_cluster(esker) as cluster, start_etcd(arguments.etcd) as etcd:
+                benchmark.compare_headline(cluster, etcd)
             benchmark.compare(lambda: new_cluster(esker))
             return 0
         results = [

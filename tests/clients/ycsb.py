@@ -1,4 +1,4 @@
-"""go-ycsb on Esker: workloads A to F without an error, and its throughput beside `esker ycsb`."""
+"""go-ycsb: workloads A to F without an error, and its throughput beside `esker ycsb` and etcd."""
 
 import contextlib
 import dataclasses
@@ -8,9 +8,10 @@ import pathlib
 import re
 import statistics
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from cluster import Cluster
+from etcd_cluster import EtcdCluster
 
 MODES = ["raw", "txn"]
 # YCSB's recommended order: the workloads that insert come last.
@@ -22,6 +23,8 @@ COMPARISON_ROUNDS = 3
 HEADLINE_THREADS = 64
 HEADLINE_RECORDS = 100_000
 HEADLINE_ROUNDS = 5
+# The binding of etcd stores a record as JSON, in which a field of so many bytes takes 1,000.
+ETCD_FIELD_BYTES = 740
 
 SUMMARY_ROW = re.compile(r"^(\w+) +- Takes\(s\): [\d.]+, Count: (\d+)", re.MULTILINE)
 DURATION = re.compile(r"Run finished, takes (?:(\d+)m(?!s))?([\d.]+)(m?s)")
@@ -38,9 +41,9 @@ class Phase:
         return sum(count for kind, count in self.counts.items() if kind.endswith("_ERROR"))
 
 
-def processor_seconds(cluster: Cluster) -> tuple[float, float]:
+def processor_seconds(servers: Iterable[subprocess.Popen[bytes]]) -> tuple[float, float]:
     """What the clients that have ended, and the running servers, have used."""
-    stats = [pathlib.Path(f"/proc/{it.pid}/stat").read_text() for it in cluster.processes.values()]
+    stats = [pathlib.Path(f"/proc/{it.pid}/stat").read_text() for it in servers]
     ticks = sum(int(field) for stat in stats for field in stat.rpartition(")")[2].split()[11:13])
     times = os.times()
     return times.children_user + times.children_system, ticks / os.sysconf("SC_CLK_TCK")
@@ -56,13 +59,18 @@ class Benchmark:
     fields: int = 10
 
     def go_ycsb(self, cluster: Cluster, mode: str, workload: str, threads: int) -> Phase:
-        """Runs a workload, or loads the records if it is `load`."""
         properties = {
             "tikv.pd": cluster.placement,
             "tikv.type": mode,
             # The default is 128 connections to each store.
             "tikv.conncount": 1,
             "table": f"ycsb-{mode}",
+        }
+        return self.run("tikv", properties, workload, threads)
+
+    def run(self, binding: str, given: dict[str, object], workload: str, threads: int) -> Phase:
+        """Runs a workload of go-ycsb, or loads the records if it is `load`."""
+        properties = {
             "recordcount": self.records,
             "operationcount": self.records,
             "threadcount": threads,
@@ -73,9 +81,10 @@ class Benchmark:
             "maxscanlength": 100,
             "debug.pprof": "127.0.0.1:0",
             "silence": "false",
+            **given,
         }
         phase, name = ("load", "a") if workload == "load" else ("run", workload)
-        command = [str(self.binary), phase, "tikv", "-P", f"{self.workloads}/workload{name}"]
+        command = [str(self.binary), phase, binding, "-P", f"{self.workloads}/workload{name}"]
         command += [f"-p{key}={value}" for key, value in properties.items()]
         done = subprocess.run(
             command,
@@ -151,34 +160,50 @@ class Benchmark:
                     share = conflicts / (rounds * self.records)
                     print(f"| {mode} | {workload} | {cells} | {share:.1%} |")
 
-    def compare_headline(self, cluster: Cluster) -> None:
+    def compare_headline(self, cluster: Cluster, etcd: EtcdCluster | None) -> None:
         """Prints medians of the README's puts and reads. The programs take turns.
 
         go-ycsb reads before each update, so the puts of both programs are repeated loads.
         """
         benchmark = dataclasses.replace(self, records=HEADLINE_RECORDS, fields=1)
 
-        def theirs(workload: str) -> float:
-            phase = benchmark.go_ycsb(cluster, "raw", workload, HEADLINE_THREADS)
+        def rate(phase: Phase) -> float:
             assert phase.errors == 0, phase.output[-4000:]
             return benchmark.records / phase.seconds
+
+        def theirs(workload: str) -> float:
+            return rate(benchmark.go_ycsb(cluster, "raw", workload, HEADLINE_THREADS))
 
         def ours(workload: str) -> float:
             return benchmark.esker_ycsb(cluster, "raw", workload, HEADLINE_THREADS)
 
-        def measure(run: Callable[[str], float], workload: str) -> list[float]:
-            before = processor_seconds(cluster)
-            rate = run(workload)
-            used = zip(before, processor_seconds(cluster), strict=True)
-            return [rate, *((end - start) * 1e6 / benchmark.records for start, end in used)]
+        def on_etcd(workload: str) -> float:
+            assert etcd
+            properties = {"etcd.endpoints": etcd.leader(), "fieldlength": ETCD_FIELD_BYTES}
+            if workload == "load":
+                # go-ycsb also reads the record behind the last, and this binding fails without it.
+                properties["recordcount"] = benchmark.records + 1
+            return rate(benchmark.run("etcd", properties, workload, HEADLINE_THREADS))
 
-        print("| load, 64 threads | client | ops/s | client µs | servers µs |")
-        print("|---|---|--:|--:|--:|")
-        programs = {"go-ycsb": theirs, "`esker ycsb`": ours}
+        programs = {
+            "Esker | `esker ycsb`": (ours, cluster.processes.values()),
+            "Esker | go-ycsb": (theirs, cluster.processes.values()),
+        }
+        if etcd:
+            programs["etcd | go-ycsb"] = (on_etcd, etcd.members.values())
+
+        def measure(name: str, workload: str) -> list[float]:
+            run, servers = programs[name]
+            before = processor_seconds(servers)
+            per_second = run(workload)
+            used = zip(before, processor_seconds(servers), strict=True)
+            return [per_second, *((end - start) * 1e6 / benchmark.records for start, end in used)]
+
+        print("| load, 64 threads | system | client | ops/s | client µs | servers µs |")
+        print("|---|---|---|--:|--:|--:|")
         for load, workload in [("puts", "load"), ("reads", "c")]:
             rounds = [
-                {name: measure(run, workload) for name, run in programs.items()}
-                for _ in range(HEADLINE_ROUNDS)
+                {name: measure(name, workload) for name in programs} for _ in range(HEADLINE_ROUNDS)
             ]
             for name in programs:
                 figures = zip(*(samples[name] for samples in rounds), strict=True)
