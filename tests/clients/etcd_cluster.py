@@ -15,7 +15,7 @@ QUOTA_BYTES = 8 << 30
 
 @dataclasses.dataclass
 class EtcdCluster:
-    # The client address of each member.
+    # By client address.
     members: dict[str, subprocess.Popen[bytes]]
 
     def leader(self) -> str:

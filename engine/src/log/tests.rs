@@ -5,6 +5,7 @@ use std::time::Duration;
 use rocksdb::properties;
 use tempfile::TempDir;
 
+use super::batch::MAX_POINT_DELETES;
 use super::*;
 use crate::MemoryEnv;
 

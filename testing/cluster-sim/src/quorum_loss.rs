@@ -214,7 +214,7 @@ fn missing(
         }
         let best = left.get(&id).and_then(|logs| logs.iter().max_by_key(|log| log.last));
         let Some(best) = best else { return Err(format!("nothing is left of region {id}")) };
-        // Only the store that is left may have applied the split that made the region.
+        // The lost stores have nothing of a region whose split they had not applied.
         let Some(logs) = gone.get(&id) else { continue };
         if !logs.iter().any(|log| log.truncated <= best.last.1) {
             return Err(format!("nobody knows what the lost stores had of region {id}"));
