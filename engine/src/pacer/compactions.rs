@@ -30,6 +30,8 @@ pub(super) struct CompactionPace {
     repayment_bytes: f64,
     /// The bytes that compactions may read before they are ahead of their pace.
     credit: f64,
+    /// What the minimum rate has counted beyond the writes. The next write batch does not count it again.
+    counted_ahead: f64,
     pub refilled_at: Option<Instant>,
     /// What had been written at the last refill.
     written: u64,
@@ -63,8 +65,10 @@ impl CompactionPace {
             return Duration::ZERO;
         }
         let ratio = MIN_RATIO + self.debt as f64 / self.repayment_bytes;
-        let earned = ratio * (growth as f64).max(MIN_BYTES_PER_SECOND * elapsed.as_secs_f64());
-        self.credit = (self.credit + earned - bytes as f64).min(ratio * MAX_SAVED_BYTES);
+        let uncounted = growth as f64 - self.counted_ahead;
+        let counted = uncounted.max(MIN_BYTES_PER_SECOND * elapsed.as_secs_f64());
+        self.counted_ahead = (counted - uncounted).min(MAX_SAVED_BYTES);
+        self.credit = (self.credit + ratio * counted - bytes as f64).min(ratio * MAX_SAVED_BYTES);
         if self.credit < -MAX_ADVANCE_BYTES { PAUSE } else { Duration::ZERO }
     }
 }
@@ -113,6 +117,17 @@ mod tests {
     #[test]
     fn slow_writes_count_as_the_minimum_rate() {
         assert_eq!(compacted(2 * MIB, 1, 0) / 10, 6);
+    }
+
+    #[test]
+    fn the_pace_does_not_depend_on_the_size_of_write_batches() {
+        for bytes_per_second in [2 * MIB, 4 * MIB, 6 * MIB, 20 * MIB] {
+            let steady = compacted(bytes_per_second, 1, 0);
+            for batch_bytes in [MIB / 64, MIB / 4] {
+                let batched = compacted(bytes_per_second, batch_bytes, 0);
+                assert!(batched.abs_diff(steady) <= 2, "{batched} and {steady} MiB");
+            }
+        }
     }
 
     #[test]
