@@ -30,7 +30,7 @@ pub(super) struct CompactionPace {
     repayment_bytes: f64,
     /// The bytes that compactions may read before they are ahead of their pace.
     credit: f64,
-    /// What the minimum rate has counted beyond the writes. The next write batch does not count it again.
+    /// What the minimum rate has counted beyond the writes. Later writes do not count it again.
     counted_ahead: f64,
     pub refilled_at: Option<Instant>,
     /// What had been written at the last refill.
