@@ -45,10 +45,14 @@ impl Peer {
         loop {
             let has_capacity = backlog.has_capacity_for(0) || std::mem::take(&mut has_arrived);
             self.group.hold_committed(!has_capacity || self.load.is_moving());
-            if !self.group.ready_into(&mut ready) {
-                break;
+            if self.group.ready_into(&mut ready) {
+                self.take_ready(now, shared, backlog, &mut ready, out)?;
+                continue;
             }
-            self.take_ready(now, shared, backlog, &mut ready, out)?;
+            self.serve_confirmed(&shared.kv);
+            let Some(number) = self.reads.next_round_for_views() else { break };
+            // If it is refused, the leader's next heartbeat says the same.
+            let _ = self.group.read_index(now, number);
         }
         out.ready = ready;
         self.begin_snapshots(now, shared.snapshots.limiter(), out);
@@ -59,7 +63,6 @@ impl Peer {
         self.log.trim_cache(&mut self.group);
         self.watch_disk(now, out);
         self.forget_failed_transfer();
-        self.serve_confirmed(&shared.kv);
         self.delegate.set_committed(self.group.commit_index());
         // Before the messages of this turn leave: among them may be the one that
         // makes another peer the leader.

@@ -46,6 +46,8 @@ struct PendingReads {
     /// that view can be: they wait until the leader is known to be as far. A leader has none after a
     /// `collect`.
     ahead: VecDeque<(LogIndex, KvSnapshot, Vec<ReadRequest>)>,
+    /// The furthest view for which the leader was asked again.
+    asked_for: LogIndex,
 }
 
 impl PendingReads {
@@ -87,6 +89,17 @@ impl Reads {
         let number = self.next_number;
         self.next_number += 1;
         Some((number, std::mem::take(&mut pending.waiting)))
+    }
+
+    /// The number for a round without reads, if a view is ahead of the leader's applied index as it is
+    /// known here. The reply has a newer one, as does that of any round in flight. An index is asked
+    /// for only once, because the leader may be stalled.
+    pub fn next_round_for_views(&mut self) -> Option<u64> {
+        let pending = self.pending.as_mut().filter(|pending| pending.confirming.is_empty())?;
+        let (index, ..) = pending.ahead.back().filter(|(index, ..)| *index > pending.asked_for)?;
+        pending.asked_for = *index;
+        self.next_number += 1;
+        Some(self.next_number - 1)
     }
 
     /// The group was asked to confirm these.
@@ -182,7 +195,7 @@ impl Reads {
     /// Ends all reads that wait.
     pub fn fail_all(&mut self, error: &RequestError) {
         let Some(pending) = self.pending.take() else { return };
-        let PendingReads { waiting, confirming, confirmed, ahead } = *pending;
+        let PendingReads { waiting, confirming, confirmed, ahead, .. } = *pending;
         let waiting = waiting
             .into_iter()
             .chain(confirming.into_values().flatten())

@@ -5,7 +5,7 @@ use std::time::Duration;
 use esker_model::{Clock, LogIndex, NewRegion, PeerChange, PeerId, RegionId, StoreId, Time};
 use esker_raft::{GroupId, Message, MessageBody};
 use esker_raftstore::config::MAX_INBOX_MESSAGES;
-use esker_raftstore::envelope::{Address, Consensus, Content};
+use esker_raftstore::envelope::{Address, Consensus, Content, Envelope};
 use esker_raftstore::{
     Admin, RegionSnapshot, ReplicaRole, RequestContext, RequestError, StoreConfig, StoreHandle,
 };
@@ -338,6 +338,38 @@ fn a_follower_shows_nothing_that_its_leader_would_not_show_under_its_lease() {
     cluster.run(Duration::from_millis(300));
     assert!(written.try_recv().unwrap().is_ok());
     assert_eq!(value(&at_follower.try_recv().unwrap().unwrap(), "a").as_deref(), Some("2"));
+}
+
+#[test]
+fn a_follower_that_is_ahead_asks_its_leader_once_more_and_waits_for_no_heartbeat() {
+    for is_leader_stalled in [false, true] {
+        let mut cluster = Cluster::replicated();
+        cluster.transfer(1, 1);
+        cluster.put("a", "1");
+        cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = true;
+        let region = cluster.region_of(b"a");
+        let _written = cluster.start_put(1, &region, "a", "2").unwrap();
+        cluster.run_until("the follower is ahead", |it| it.local(2, "a").as_deref() == Some("2"));
+        cluster.carried = Some(Vec::new());
+        let replies = |cluster: &Cluster| {
+            let is_reply = |envelope: &&Envelope| {
+                matches!(&envelope.content, Content::Consensus(consensus)
+                    if matches!(consensus.message.body, MessageBody::ReadIndexReply { .. }))
+            };
+            cluster.carried.iter().flatten().filter(is_reply).count()
+        };
+        let context = RequestContext { replica_read: true, ..Cluster::context(&region) };
+        let mut response = cluster.start_read(2, &region, context);
+        while replies(&cluster) == 0 {
+            assert!(cluster.step(), "the leader does not reply");
+        }
+        cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = is_leader_stalled;
+        // No time passes.
+        cluster.settle();
+        let read = response.try_recv().ok().and_then(|view| value(&view.unwrap(), "a"));
+        assert_eq!(read.as_deref(), (!is_leader_stalled).then_some("2"));
+        assert_eq!(replies(&cluster), 2);
+    }
 }
 
 #[test]
