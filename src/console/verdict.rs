@@ -176,7 +176,12 @@ fn disks(found: &mut Findings, stores: &[Store]) {
         !store.is_full && (is_low || store.is_low_on_space)
     };
     if let Some(group) = live(is_low) {
-        let what = group.says("is running out of disk space", "are running out of disk space");
+        let percent_free = |store: &&Store| store.available / (store.capacity / 100).max(1);
+        let least = group.0.iter().map(percent_free).min().unwrap_or_default();
+        let what = group.says(
+            &format!("is running out of disk space, with {least} % free"),
+            &format!("are running out of disk space, the fullest with {least} % free"),
+        );
         found.add((Severity::Notice, "disk_low"), what, todo, "gc --show");
     }
     if let Some(group) = live(|store| store.is_slow) {
@@ -359,6 +364,18 @@ mod tests {
         let status = judge(status, &context);
         assert_eq!(status.summary, "The cluster is healthy: 1 store serves 100,000 regions.");
         assert_eq!(status.problems[0].kind, "few_stores");
+    }
+
+    #[test]
+    fn a_notice_of_disk_space_says_how_little_is_free() {
+        let (mut status, context) = cluster(3);
+        for (store, available) in status.stores.iter_mut().zip([9_900, 10_000, 7_500]) {
+            (store.capacity, store.available) = (100_000, available);
+        }
+        assert_eq!(
+            judge(status, &context).problems[0].message,
+            "stores 1 and 3 are running out of disk space, the fullest with 7 % free"
+        );
     }
 
     #[test]
