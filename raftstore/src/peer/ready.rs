@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use esker_engine::KvEngine;
 use esker_mutants::bug;
-use esker_raft::{Ready, RoleChange, RoleKind, SnapshotMeta, Time};
+use esker_raft::{MessageBody, Ready, RoleChange, RoleKind, SnapshotMeta, Time};
 
 use super::{Outputs, Peer};
 use crate::config::StoreConfig;
@@ -50,7 +50,7 @@ impl Peer {
                 continue;
             }
             self.serve_confirmed(&shared.kv);
-            let Some(number) = self.reads.next_round_for_views() else { break };
+            let Some(number) = self.reads.next_round_for_views(self.applied.index) else { break };
             // If it is refused, the leader's next heartbeat says the same.
             let _ = self.group.read_index(now, number);
         }
@@ -117,7 +117,14 @@ impl Peer {
         if let Some(role) = &ready.role {
             self.take_role(now, role, shared, out);
         }
-        out.messages.extend(ready.messages.drain(..).filter_map(|message| self.address(message)));
+        for message in ready.messages.drain(..) {
+            if let MessageBody::ReadIndexReply { index, .. } = message.body
+                && index > self.applied.index
+            {
+                self.reads.replied_ahead(index);
+            }
+            out.messages.extend(self.address(message));
+        }
         self.log.write(
             ready.number,
             &ready.entries,

@@ -48,6 +48,8 @@ struct PendingReads {
     ahead: VecDeque<(LogIndex, KvSnapshot, Vec<ReadRequest>)>,
     /// The furthest view for which the leader was asked again.
     asked_for: LogIndex,
+    /// The last read index that this peer gave a follower before applying it itself.
+    replied_ahead: Option<LogIndex>,
 }
 
 impl PendingReads {
@@ -75,7 +77,7 @@ impl Reads {
 
     /// Frees the memory of an idle region.
     pub fn shrink(&mut self) {
-        self.pending = self.pending.take().filter(|pending| pending.count() > 0);
+        self.pending.take_if(|pending| pending.count() == 0 && pending.replied_ahead.is_none());
     }
 
     /// Takes a read that has been checked.
@@ -91,15 +93,25 @@ impl Reads {
         Some((number, std::mem::take(&mut pending.waiting)))
     }
 
-    /// The number for a round without reads, if a view is ahead of the leader's applied index as it is
-    /// known here. The reply has a newer one, as does that of any round in flight. An index is asked
-    /// for only once, because the leader may be stalled.
-    pub fn next_round_for_views(&mut self) -> Option<u64> {
-        let pending = self.pending.as_mut().filter(|pending| pending.confirming.is_empty())?;
-        let (index, ..) = pending.ahead.back().filter(|(index, ..)| *index > pending.asked_for)?;
-        pending.asked_for = *index;
+    /// The number for a round without reads, if a follower's views may wait for the leader's applied
+    /// index, which all of the leader's messages carry.
+    ///
+    /// A follower asks once for each view that is ahead, unless a round is in flight. The read index in
+    /// the reply covers the view. A leader that replied ahead of its applied index begins a round once
+    /// it has applied the last such read index.
+    pub fn next_round_for_views(&mut self, applied: LogIndex) -> Option<u64> {
+        let pending = self.pending.as_mut()?;
+        if pending.replied_ahead.take_if(|index| *index <= applied).is_none() {
+            let (index, ..) = pending.ahead.back().filter(|_| pending.confirming.is_empty())?;
+            pending.asked_for = Some(*index).filter(|index| *index > pending.asked_for)?;
+        }
         self.next_number += 1;
         Some(self.next_number - 1)
+    }
+
+    /// This leader has given a follower a read index that it has yet to apply.
+    pub fn replied_ahead(&mut self, index: LogIndex) {
+        self.pending.get_or_insert_default().replied_ahead = Some(index);
     }
 
     /// The group was asked to confirm these.
@@ -145,10 +157,11 @@ impl Reads {
         self.given
     }
 
-    /// Whether reads wait for this replica or for its leader to be far enough.
+    /// Whether reads, here or at a follower, wait for this replica or for its leader to be far enough.
     pub fn is_waiting(&self) -> bool {
-        let pending = self.pending.as_deref();
-        pending.is_some_and(|pending| !(pending.confirmed.is_empty() && pending.ahead.is_empty()))
+        self.pending.as_deref().is_some_and(|it| {
+            !it.confirmed.is_empty() || !it.ahead.is_empty() || it.replied_ahead.is_some()
+        })
     }
 
     /// Takes views for the reads for which this replica, which has applied so much, is far enough.

@@ -369,6 +369,12 @@ fn a_follower_that_is_ahead_asks_its_leader_once_more_and_waits_for_no_heartbeat
         let read = response.try_recv().ok().and_then(|view| value(&view.unwrap(), "a"));
         assert_eq!(read.as_deref(), (!is_leader_stalled).then_some("2"));
         assert_eq!(replies(&cluster), 2);
+        if is_leader_stalled {
+            cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = false;
+            cluster.settle();
+            assert_eq!(value(&response.try_recv().unwrap().unwrap(), "a").as_deref(), Some("2"));
+            assert_eq!(replies(&cluster), 2);
+        }
     }
 }
 
