@@ -138,8 +138,12 @@ async fn a_completed_write_is_released_although_its_response_is_unread() {
     let handle = running.handle();
     assert!(put(handle, Bytes::new()).await.is_ok(), "the region has a leader");
     let memory = Arc::new(vec![7; 10_000]);
-    let mut unread = put(handle, Bytes::from_owner(Memory(memory.clone())));
-    let _ = futures_util::poll!(&mut unread);
+    // The store's threads may complete a write within its first poll, which then reads the response.
+    let unread = loop {
+        let mut writing = put(handle, Bytes::from_owner(Memory(memory.clone())));
+        let Poll::Ready(written) = futures_util::poll!(&mut writing) else { break writing };
+        assert!(written.is_ok(), "{written:?}");
+    };
     assert!(put(handle, Bytes::new()).await.is_ok(), "it is served after the one before");
     assert_eq!(Arc::strong_count(&memory), 1, "the value is held");
     assert!(unread.await.is_ok());
