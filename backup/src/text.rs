@@ -26,6 +26,7 @@ mod import;
 mod ingest;
 mod json;
 mod milestones;
+mod pair_size;
 mod read;
 mod records;
 mod scope;

@@ -71,7 +71,14 @@ impl ExportArguments {
             Some(path) => self.export_to_file(&client, path, &options).await?,
             None => self.export_to_stream(&client, io::stdout(), &options).await?,
         };
-        self.report(&exported, file.is_some_and(Path::is_file))
+        let file = file.filter(|path| path.is_file());
+        let is_misnamed =
+            |path: &Path| path.extension().is_some() && Format::of_path(path).is_none();
+        if file.is_some_and(is_misnamed) && !self.cluster.json {
+            let format = if options.format == Format::Csv { "CSV" } else { "JSON Lines" };
+            note(&format!("the file is uncompressed {format}, whatever its extension says"));
+        }
+        self.report(&exported, file.is_some())
     }
 
     fn options(&self, file: Option<&Path>) -> Result<ExportOptions, CliError> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker::backup::text::{self, ExportOptions, ImportOptions, Input};
+use esker::client::ClientError;
 use esker::client::kv::KeyTtl;
 use esker::{Cluster, ClusterOptions, KvClient, TxnClient};
 use serde_json::{Value, json};
@@ -152,6 +153,8 @@ async fn exported_raw_keys_are_imported_exactly_from_files_and_pipes() {
 
     let finished = source.run(&["export", "--format", "csv", "--prefix", "=1"]).await;
     assert_eq!(finished.output, "key_escaped,value_escaped,expires_at\n\\x3D1+1,\\x40SUM(A1),\n");
+    let finished = source.run(&["export", &source.path("pairs.csv.gz")]).await;
+    assert!(finished.errors.contains("the file is uncompressed JSON Lines"), "{finished:?}");
     tokio::join!(source.cluster.stop(), target.cluster.stop());
 }
 
@@ -233,6 +236,40 @@ async fn the_keys_of_a_keyspace_are_those_that_its_clients_see() {
     let finished = target.run(&["export", "--keyspace", "DEFAULT", "--prefix", "a "]).await;
     assert_eq!(finished.output, "{\"key\":\"a long key\",\"value\":\"2\"}\n");
     tokio::join!(source.cluster.stop(), target.cluster.stop());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_largest_value_that_passes_the_check_of_an_import_is_written() {
+    let site = Site::start().await;
+    for (key, ttl, options) in [
+        ("raw", 0, &[][..]),
+        ("expiring", 3_600, &[]),
+        ("txn", 0, &["--txn"]),
+        ("keyspace raw", 0, &["--keyspace", "DEFAULT"]),
+        ("keyspace txn", 0, &["--keyspace", "DEFAULT", "--txn"]),
+    ] {
+        let file = |bytes: usize| {
+            let row = format!(r#"{{"key":"{key}","ttl":{ttl},"value":"{}"}}"#, "v".repeat(bytes));
+            site.file("large.jsonl", &row)
+        };
+        let error = site.error(&[&["import", &file(8 << 20)], options].concat()).await;
+        assert!(error.contains("line 1: the value has 8388608 bytes"), "{error}");
+        let (_, limit) = error.split_once("at most ").expect("it names the limit");
+        let digits: String = limit.chars().take_while(char::is_ascii_digit).collect();
+        let limit: usize = digits.parse().expect("a number");
+        site.json(&[&["import", &file(limit)], options].concat()).await;
+        let error = site.error(&[&["import", &file(limit + 1)], options].concat()).await;
+        assert!(error.contains("line 1: the value has"), "{error}");
+        // Nor could a put have stored it. This client has no keyspaces.
+        let larger = vec![b'v'; limit + 1];
+        let refusal = match options {
+            [] => site.kv.put_with_ttl(key, larger, ttl).await.err(),
+            ["--txn"] => site.txn.put(key, larger).await.err(),
+            _ => continue,
+        };
+        assert!(matches!(refusal, Some(ClientError::TooLarge { .. })), "{key}: {refusal:?}");
+    }
+    site.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,6 +12,7 @@ use esker_model::limits::{MAX_COMMAND_BYTES, MAX_KEY_BYTES};
 
 use super::charset::{Charset, to_utf8};
 use super::field::{Encoding, Role, normal, parse_expiry, parse_ttl};
+use super::pair_size::max_value_bytes;
 use super::scope::{ETCD_PREFIX, KEYSPACE_PREFIX_BYTES};
 use super::{Format, Row, json, table};
 use crate::{Error, Progress, Result};
@@ -21,9 +22,6 @@ pub(super) const MAX_LINE_BYTES: usize = 6 * MAX_COMMAND_BYTES + 1024;
 
 /// The beginning of an input, from which its format and layout are found.
 pub(super) const HEAD_BYTES: usize = 256 << 10;
-
-/// A key and its value: one command, less what a mutation counts for in it.
-const MAX_PAIR_BYTES: usize = MAX_COMMAND_BYTES - 32;
 
 /// The notes about one input.
 const MAX_NOTES: usize = 8;
@@ -283,10 +281,6 @@ fn row(fields: Fields<'_>, options: &ReadOptions, rules: Rules) -> Result<Row, S
     if key.len() > most {
         return Err(format!("the key has {} bytes, and a key has at most {most}", key.len()));
     }
-    let bytes = key.len() + value.len();
-    if bytes > MAX_PAIR_BYTES {
-        return Err(format!("the pair has {bytes} bytes, and a pair has at most {MAX_PAIR_BYTES}"));
-    }
     let ttl = ttl.map_or(Ok(None), |field| parse_ttl(&field.text))?;
     let expiry = expiry.map_or(Ok(None), |field| parse_expiry(&field.text))?;
     if ttl.is_some() && expiry.is_some() {
@@ -299,6 +293,10 @@ fn row(fields: Fields<'_>, options: &ReadOptions, rules: Rules) -> Result<Row, S
                     raw keys"
                 .into(),
         );
+    }
+    let (bytes, most) = (value.len(), max_value_bytes(key.len(), expires_at_s.is_some(), rules));
+    if bytes > most {
+        return Err(format!("the value has {bytes} bytes, and at most {most} fit with this key"));
     }
     Ok(Row { key: key.into(), value: value.into(), expires_at_s })
 }
