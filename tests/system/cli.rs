@@ -380,6 +380,10 @@ async fn http_get(address: &str, path: &str) -> Value {
 async fn every_workload_of_ycsb_runs_to_its_end() {
     let shell = Shell::start().await;
     let sizes = ["--records", "200", "--operations", "300", "--threads", "4"];
+    // Scans find these behind the last record.
+    for key in ["users/1", "zebra"] {
+        shell.text(&["kv", "put", key, "no record"]).await;
+    }
     for (workload, kinds) in [
         ("a", &["read", "update"][..]),
         ("b", &["read", "update"]),

@@ -368,7 +368,8 @@ impl<D: Database> Client<D> {
         self.record(Kind::Scan, start, outcome)
     }
 
-    /// A scan starts at a record that exists, and every record has all its fields.
+    /// A scan starts at a record that exists, and every record has all its fields. A scan has no
+    /// end, so it may also find keys that are no records.
     fn check_scan(
         &self,
         start: &Bytes,
@@ -385,7 +386,8 @@ impl<D: Database> Client<D> {
                 found: found.len(),
             });
         }
-        found.iter().try_for_each(|(key, value)| self.shape.check(key, value))
+        let mut records = found.iter().filter(|(key, _)| record::is_key(key));
+        records.try_for_each(|(key, value)| self.shape.check(key, value))
     }
 }
 

@@ -15,6 +15,12 @@ pub fn key(number: u64) -> Bytes {
     Bytes::from(format!("user{}", fnv_hash(number)))
 }
 
+/// Whether a key has the form of a record's. The cluster may hold other data, too.
+pub fn is_key(key: &[u8]) -> bool {
+    let digits = key.strip_prefix(b"user");
+    digits.is_some_and(|digits| !digits.is_empty() && digits.iter().all(u8::is_ascii_digit))
+}
+
 /// How many fields a record has and how many bytes each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordShape {
