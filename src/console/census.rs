@@ -40,6 +40,9 @@ pub struct Census {
     pub faulty: Vec<RegionId>,
     /// How many there are in all.
     pub faulty_count: usize,
+    /// The stores whose replicas of under-replicated regions are reported as down. Leaders report that
+    /// before placement misses a store, and also of a store that reaches only placement.
+    pub reported_down: BTreeSet<StoreId>,
     pub suspects: Suspects,
     expires: Instant,
 }
@@ -121,6 +124,7 @@ pub async fn get(leader: &Leader, unreachable: Option<&BTreeSet<StoreId>>) -> Ar
 async fn take(state: &LeaderState, unreachable: BTreeSet<StoreId>) -> Census {
     let (began, mut counts) = (Instant::now(), RegionCounts::default());
     let mut faults: [(usize, Vec<RegionId>); 3] = Default::default();
+    let mut reported_down = BTreeSet::new();
     let map_faults = state.cluster.read().map_faults(state.clock.awake());
     let suspects = Suspects { unreachable, has_leaderless: !map_faults.leaderless.is_empty() };
     scan(state, |cluster, batch| {
@@ -128,6 +132,10 @@ async fn take(state: &LeaderState, unreachable: BTreeSet<StoreId>) -> Census {
         for report in batch {
             counts.data_bytes = counts.data_bytes.saturating_add(report.approximate_size);
             let Some(fault) = fault(&view, report, &suspects) else { continue };
+            if fault == Fault::UnderReplicated {
+                let down = report.down.iter().filter_map(|down| report.region.peer(down.peer));
+                reported_down.extend(down.map(|peer| peer.store));
+            }
             let (count, listed) = &mut faults[fault as usize];
             *count += 1;
             if listed.len() < MAX_LISTED_REGIONS {
@@ -154,6 +162,7 @@ async fn take(state: &LeaderState, unreachable: BTreeSet<StoreId>) -> Census {
             .flat_map(|(_, listed)| listed)
             .take(MAX_LISTED_REGIONS)
             .collect(),
+        reported_down,
         suspects,
         expires: Instant::now() + MAX_AGE.min(began.elapsed() * REUSE_FACTOR),
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use esker_model::{StoreId, Timestamp};
 use esker_placement::map::{self, Liveness, StoreMap};
+use esker_placement::operator::OperatorKind;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -164,14 +165,15 @@ pub struct RegionCounts {
 pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
     let stores_and_regions = async {
         let stores = stores(leader).await;
-        let counts = census::get(leader, Some(&unreachable(&stores))).await.counts;
-        (stores, counts)
+        let census = census::get(leader, Some(&unreachable(&stores))).await;
+        (stores, census)
     };
-    let (members, (stores, counts)) =
+    let (members, (stores, census)) =
         tokio::join!(probe(console, node::known_members(console)), stores_and_regions);
     let mut context = Context {
         is_learning: leader.term.began.elapsed() < LEARNING_PERIOD,
         gc_delay: transactions::gc_delay(leader).await,
+        reported_down: census.reported_down.iter().map(|store| store.0).collect(),
         ..Context::default()
     };
     {
@@ -179,6 +181,8 @@ pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
         context.max_replicas = cluster.config.max_replicas;
         context.stores_ever = cluster.stores.iter().count();
         context.down_after_ms = cluster.config.stores.down_after_ms;
+        let repairs = [OperatorKind::Replica, OperatorKind::Admin];
+        context.is_repairing = cluster.operators.iter().any(|it| repairs.contains(&it.kind));
         let paused = cluster.config.tuning.paused.keys();
         let paused = paused.filter(|it| cluster.config.tuning.is_paused(**it, now));
         context.paused = paused.map(|scheduler| scheduler.name()).collect();
@@ -193,7 +197,7 @@ pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
         cluster_version: Some(leader.state.features.version().to_string()),
         members,
         stores,
-        regions: Some(counts),
+        regions: Some(census.counts),
         ..Status::default()
     };
     verdict::judge(status, &context)

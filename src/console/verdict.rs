@@ -21,6 +21,10 @@ pub struct Context {
     /// Stores, with those that have left.
     pub stores_ever: usize,
     pub down_after_ms: u64,
+    /// The stores with a replica that its leader reports as down.
+    pub reported_down: Vec<u64>,
+    /// Whether an operator runs that may add a missing replica.
+    pub is_repairing: bool,
     pub paused: Vec<&'static str>,
     /// By how many milliseconds the safe point is overdue, and what holds it.
     pub gc_delay: Option<(u64, String)>,
@@ -234,7 +238,13 @@ fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], 
         let todo = "Start more stores to survive a failure, or accept fewer replicas:";
         let command = format!("config set max-replicas {stores}");
         found.add((Severity::Notice, "few_stores"), what, todo, &command);
-    } else if regions.operators > 0 {
+    } else if let Some(group) = Group::of(stores, |it| context.reported_down.contains(&it.id)) {
+        let cause = group.says("does not respond to leaders", "do not respond to leaders");
+        let addresses = named(group.0.iter().map(|store| store.address.clone()));
+        let todo = format!("Check the node at {addresses}, and that the other stores reach it:");
+        let command = format!("store show {}", group.0[0].id);
+        found.add(kind, format!("{what}, and {cause}"), &todo, &command);
+    } else if context.is_repairing {
         found.add(kind, what, "Placement is adding replicas. Watch it:", "operator list");
     } else {
         let todo = "No repair runs. Start another store, or find the rule that cannot be met:";
@@ -391,6 +401,25 @@ mod tests {
         let command = "esker region recover --lost-stores 2,3 --placement m1:2379";
         assert_eq!(status.problems[0].command.as_deref(), Some(command));
         assert_eq!(status.problems[1].message, "stores 2 and 3 do not respond");
+    }
+
+    #[test]
+    fn a_missing_replica_is_explained_by_a_repair_a_silent_store_or_the_rules() {
+        let (mut status, mut context) = cluster(3);
+        let regions = status.regions.as_mut().expect("it has a leader");
+        // Transfers of leaders, which repair nothing.
+        (regions.under_replicated, regions.operators) = (215, 5);
+        let problem = |context: &Context| judge(status.clone(), context).problems.remove(0);
+        assert!(problem(&context).remedy.starts_with("No repair runs."));
+        context.is_repairing = true;
+        assert!(problem(&context).remedy.starts_with("Placement is adding replicas."));
+        context.reported_down = vec![3];
+        let silent = problem(&context);
+        assert_eq!(
+            silent.message,
+            "215 regions lack a replica, and store 3 does not respond to leaders"
+        );
+        assert_eq!(silent.command.as_deref(), Some("esker store show 3 --placement m1:2379"));
     }
 
     #[test]
