@@ -38,6 +38,22 @@ pub struct KvArguments {
     command: KvCommand,
 }
 
+#[derive(Debug, Args)]
+struct TtlArgument {
+    /// Removes the key after this time, such as 90s or 12h; a bare number is seconds. Without it the
+    /// key stays, even if it had a TTL
+    #[arg(long, value_name = "DURATION", allow_negative_numbers = true,
+          value_parser = amount(Unit::Seconds, 1, MAX_TTL_S))]
+    ttl: Option<u64>,
+}
+
+impl TtlArgument {
+    /// 0 means no expiry.
+    fn seconds(&self) -> u64 {
+        self.ttl.unwrap_or(0)
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum KvCommand {
     /// Prints the value of a key; exit status 3 if there is none
@@ -60,14 +76,12 @@ enum KvCommand {
         key: Text,
         #[command(flatten)]
         value: ValueArguments,
-        /// Removes the key after this time, such as 90s or 12h; a bare number is seconds
-        #[arg(long, value_name = "DURATION", allow_negative_numbers = true,
-              value_parser = amount(Unit::Seconds, 1, MAX_TTL_S))]
-        ttl: Option<u64>,
+        #[command(flatten)]
+        ttl: TtlArgument,
     },
     /// Stores a value if the key has the expected one; exit status 6 if it has not
     #[command(
-        after_help = "Examples:\n  esker kv cas owner alice --absent\n  esker kv cas owner bob --expect alice",
+        after_help = "Examples:\n  esker kv cas owner alice --absent\n  esker kv cas owner bob --expect alice --ttl 30s",
         group = ArgGroup::new("expected").args(["expect", "expect_file", "absent"]).required(true)
     )]
     Cas {
@@ -85,6 +99,8 @@ enum KvCommand {
         /// The key must not exist
         #[arg(long)]
         absent: bool,
+        #[command(flatten)]
+        ttl: TtlArgument,
     },
     /// Prints the seconds until a key expires, or `never`; exit status 3 if there is no such key
     #[command(after_help = "Example:\n  esker kv ttl session/7")]
@@ -232,10 +248,10 @@ impl KvArguments {
             }
             KvCommand::Put { key, value, ttl } => {
                 let value = value.read()?;
-                cluster.kv().await?.put_with_ttl(key.0, value, ttl.unwrap_or(0)).await?;
+                cluster.kv().await?.put_with_ttl(key.0, value, ttl.seconds()).await?;
                 print_done(json)
             }
-            KvCommand::Cas { key, value, expect, expect_file, absent: _ } => {
+            KvCommand::Cas { key, value, expect, expect_file, absent: _, ttl } => {
                 let expected = match (expect, expect_file) {
                     (Some(typed), _) => Some(value.decode(&typed)?),
                     (None, Some(file)) if file == Path::new("-") => {
@@ -243,7 +259,7 @@ impl KvArguments {
                     }
                     (None, file) => file.as_deref().map(read_file).transpose()?,
                 };
-                compare_and_swap(cluster, key, expected, value.read()?).await
+                compare_and_swap(cluster, key, expected, value.read()?, ttl.seconds()).await
             }
             KvCommand::Ttl { key } => {
                 let ttl_s = match cluster.kv().await?.get_ttl(key.0.clone()).await? {
@@ -295,8 +311,10 @@ async fn compare_and_swap(
     key: Text,
     expected: Option<Bytes>,
     value: Bytes,
+    ttl_s: u64,
 ) -> Result<(), CliError> {
-    let swap = cluster.kv().await?.compare_and_swap(key.0.clone(), expected, value).await?;
+    let kv = cluster.kv().await?;
+    let swap = kv.compare_and_swap_with_ttl(key.0.clone(), expected, value, ttl_s).await?;
     if cluster.json {
         let previous = swap.previous.clone().map(Text);
         print_json(&serde_json::json!({ "swapped": swap.swapped, "previous": previous }))?;

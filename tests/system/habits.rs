@@ -95,11 +95,14 @@ async fn ranges_swaps_and_reads_in_the_past() {
     assert!((5_300..=5_400).contains(&left), "{left}");
     assert_eq!(shell.text("kv ttl b0").await, "never\n");
 
-    shell.text("kv cas owner alice --absent").await;
+    shell.text("kv cas owner alice --absent --ttl 1.5h").await;
     assert_eq!(shell.run("kv cas owner bob --absent").await.status.code(), Some(6));
     assert_eq!(shell.run("kv cas owner bob --expect carol").await.status.code(), Some(6));
+    let left = shell.json("kv ttl owner").await["ttl_s"].as_u64().expect("seconds");
+    assert!((5_300..=5_400).contains(&left), "{left}");
     let swapped = shell.json("kv cas owner bob --expect alice").await;
     assert_eq!(swapped, json!({ "swapped": true, "previous": "alice" }));
+    assert_eq!(shell.text("kv ttl owner").await, "never\n");
 
     let commit = shell.json("txn put t/1 v").await;
     assert_eq!(commit["commit_ts_text"], commit["commit_ts"].to_string());

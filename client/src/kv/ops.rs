@@ -136,12 +136,25 @@ impl KvClient {
         expected: Option<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Swap, ClientError> {
+        self.compare_and_swap_with_ttl(key, expected, value, 0).await
+    }
+
+    /// [`compare_and_swap`](Self::compare_and_swap) for a value that disappears after `ttl` seconds,
+    /// as in [`put_with_ttl`](Self::put_with_ttl). A swap that fails leaves the time to live as it is.
+    pub async fn compare_and_swap_with_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        expected: Option<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: u64,
+    ) -> Result<Swap, ClientError> {
         let key = key.into();
         let request = RawCasRequest {
             key: key.clone(),
             value: value.into(),
             previous_not_exist: expected.is_none(),
             previous_value: expected.unwrap_or_default(),
+            ttl,
             ..Default::default()
         };
         let response = self.call_region(&key, request).await?;
