@@ -12,6 +12,9 @@ const TOTAL_SHARES: u64 = 64;
 /// The least whole that is accepted: the range of `memory-mib` begins there.
 pub(super) const MIN_TOTAL_MIB: u64 = 512;
 
+/// The largest memtable of the key-value engine: the range of `write-buffer-mib` ends there.
+const MAX_KV_MEMTABLE_MIB: u64 = 4_096;
+
 /// Memtables of the key-value engine and of the log that may be there at once.
 const MAX_KV_MEMTABLES: u64 = 4;
 const MAX_LOG_MEMTABLES: u64 = 3;
@@ -90,7 +93,8 @@ impl Memory {
             |set: Option<u64>, number| set.map_or(shares(number), |mib| to_usize(mib << 20));
         Memory {
             block_cache: or_set(config.block_cache_mib, BLOCK_CACHE_SHARES),
-            kv_memtable: or_set(config.write_buffer_mib, KV_MEMTABLE_SHARES),
+            kv_memtable: or_set(config.write_buffer_mib, KV_MEMTABLE_SHARES)
+                .min(to_usize(MAX_KV_MEMTABLE_MIB << 20)),
             log_memtable: shares(LOG_MEMTABLE_SHARES),
             responses: or_set(config.unread_answers_mib, RESPONSES_SHARES),
             large_requests: shares(LARGE_REQUESTS_SHARES),

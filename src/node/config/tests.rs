@@ -157,6 +157,9 @@ fn the_parts_of_memory_follow_the_whole_or_are_refused() {
     assert_eq!(quarter.engine().block_cache_bytes, 64 << 20);
     assert_eq!(quarter.engine().write_buffer_bytes, 8 << 20);
     assert_eq!(quarter.store().write_quota, 64 << 20);
+    let huge = parse("memory-mib = 262144").expect("enough");
+    let largest = parse("write-buffer-mib = 4096").expect("in its range");
+    assert_eq!(huge.engine().write_buffer_bytes, largest.engine().write_buffer_bytes);
     // Without a whole, the parts are what they are set to.
     assert!(parse("block-cache-mib = 100000").is_ok());
     let defaults = "memory-mib = 2048\nblock-cache-mib = 256\nwrite-buffer-mib = 64\n\
