@@ -46,9 +46,7 @@ pub enum RequestError {
     DataIsNotReady { region: RegionId, peer: PeerId, safe_ts: Timestamp },
     #[error("region {0} stopped before the outcome of the command was known")]
     Undetermined(RegionId),
-    #[error(
-        "region {region} has forgotten whether it applied this write before; nothing was changed"
-    )]
+    #[error("region {region} has forgotten whether it applied an earlier attempt of this write")]
     Forgotten { region: RegionId, applied: LogIndex },
     #[error("key of {size} bytes is longer than {limit} bytes")]
     KeyTooLarge { size: usize, limit: usize },
