@@ -174,7 +174,7 @@ pub const SETTINGS: &[Setting] = &[
         write: |_, limits, value| limits.store.bytes_out = value << 20,
     },
     Setting {
-        spec: Spec::new(life_time::NAME, Unit::Millis, life_time::OFF..=life_time::MAX_MS, "how long old versions of transactional keys are kept: a duration such as `10m` or `1h30m`, or `off`. As a number it is in milliseconds, with 0 for `off`"),
+        spec: Spec::new(life_time::NAME, Unit::Millis, life_time::OFF..=life_time::MAX_MS, "how long old versions of transactional keys are kept: a duration with its unit, such as `10m` or `1h30m`, or `off`. It is stored in milliseconds, with 0 for `off`"),
         read: |config, _| config.gc_life_time_ms,
         write: |config, _, value| config.gc_life_time_ms = value,
     },
