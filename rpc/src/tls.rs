@@ -8,7 +8,8 @@
 //!   session is resumed;
 //! - files that are unreadable or do not fit together never replace ones that work;
 //! - a connection ends within seconds of the other side's certificate expiring, being revoked,
-//!   losing its CA or changing its role.
+//!   losing its CA or changing its role;
+//! - a node whose certificate is invalid closes the connections that it made with an earlier one.
 //!
 //! Without the feature `tls` the types exist, and [`Tls::load`] fails.
 
@@ -50,6 +51,10 @@ pub use reload::Tls;
 
 /// The first byte of every TLS connection: the type of a handshake record.
 pub(crate) const FIRST_BYTE: u8 = 0x16;
+
+/// What precedes the cause in the error of a client that refuses a server's certificate.
+#[doc(hidden)]
+pub const UNTRUSTED_SERVER: &str = "the server is not trusted: ";
 
 /// Why credentials cannot be used, in one line that names the file and the remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

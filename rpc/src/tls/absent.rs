@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::time::SystemTime;
 
 use tokio::net::TcpStream;
 
@@ -27,6 +28,14 @@ impl Tls {
     }
 
     pub fn certificate(&self) -> Certificate {
+        match self.0 {}
+    }
+
+    pub fn valid_until(&self) -> SystemTime {
+        match self.0 {}
+    }
+
+    pub fn is_reload_failing(&self) -> bool {
         match self.0 {}
     }
 

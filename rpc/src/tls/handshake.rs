@@ -83,7 +83,7 @@ impl Tls {
         config.resumption = Resumption::disabled();
         let socket = BufReader::with_capacity(READ_BUFFER_BYTES, socket);
         let failed = |error: io::Error| match verifier.refused() {
-            Some(Refused { cause, .. }) => invalid(format!("the server is not trusted: {cause}")),
+            Some(Refused { cause, .. }) => invalid(format!("{}{cause}", super::UNTRUSTED_SERVER)),
             None => client_failure(error, pair.certificate()),
         };
         let stream = TlsConnector::from(Arc::new(config)).connect(name, socket).await;

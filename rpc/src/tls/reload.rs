@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 
 use super::credentials::Contents;
-use super::material::Material;
+use super::material::{Material, Pair};
 use super::trust::{Usage, Valid};
 use super::{Certificate, Credentials, Peer, TlsError};
 use crate::channel::host;
@@ -65,6 +65,8 @@ struct Watched {
     usage: Usage,
     by: Arc<Material>,
     until: SystemTime,
+    /// What this side has presented.
+    pair: Arc<Pair>,
 }
 
 impl fmt::Debug for Tls {
@@ -107,6 +109,7 @@ impl Tls {
                 connections.append(&mut shared.opened.lock());
                 let (material, now) = (shared.material.load_full(), SystemTime::now());
                 connections.retain_mut(|connection| connection.verify(&material, now));
+                shared.close_outdated(&mut connections, &material, now);
             }
         };
         std::thread::Builder::new()
@@ -151,6 +154,18 @@ impl Tls {
         self.material().pair.certificate().clone()
     }
 
+    /// When that certificate expires, or a CA above it.
+    pub fn valid_until(&self) -> SystemTime {
+        let material = self.material();
+        let own = material.pair.certificate().not_after;
+        material.ca_expiry().map_or(own, |ca| ca.min(own))
+    }
+
+    /// Whether something in the files is not in effect. The log has the cause.
+    pub fn is_reload_failing(&self) -> bool {
+        self.0.is_failing.load(Ordering::Relaxed)
+    }
+
     /// Sets the gauges of the node in whose scope it is called.
     pub(crate) fn record_metrics(&self) {
         let seconds = |time: SystemTime| {
@@ -161,8 +176,7 @@ impl Tls {
             .set(seconds(material.pair.certificate().not_after));
         metrics::gauge!("esker_tls_expiry_timestamp_seconds", "certificate" => "ca")
             .set(material.ca_expiry().map_or(0.0, seconds));
-        let is_failing = self.0.is_failing.load(Ordering::Relaxed);
-        metrics::gauge!("esker_tls_reload_failing").set(f64::from(u8::from(is_failing)));
+        metrics::gauge!("esker_tls_reload_failing").set(u8::from(self.is_reload_failing()));
     }
 
     pub(super) fn material(&self) -> Arc<Material> {
@@ -180,12 +194,29 @@ impl Tls {
     ) -> Arc<Peer> {
         let Valid { identity, until } = valid;
         let peer = Arc::new(Peer { identity, invalid: OnceLock::new() });
-        self.0.opened.lock().push(Watched { peer: Arc::downgrade(&peer), chain, usage, by, until });
+        let pair = Arc::clone(&by.pair);
+        let watched = Watched { peer: Arc::downgrade(&peer), chain, usage, by, until, pair };
+        self.0.opened.lock().push(watched);
         peer
     }
 }
 
 impl Shared {
+    /// Closes a node's connections with an earlier certificate, if its present one is invalid. They
+    /// would let it lead regions that no new client can reach.
+    fn close_outdated(&self, connections: &mut Vec<Watched>, material: &Material, now: SystemTime) {
+        let is_outdated = |connection: &Watched| !Arc::ptr_eq(&connection.pair, &material.pair);
+        let hosts = self.source.lock().hosts.clone();
+        if hosts.is_empty() || !connections.iter().any(is_outdated) {
+            return;
+        }
+        let Err(fault) = material.check(&hosts, now) else { return };
+        let outdated = connections.extract_if(.., |connection| is_outdated(connection));
+        for peer in outdated.filter_map(|connection| connection.peer.upgrade()) {
+            let _ = peer.invalid.set(fault.to_string());
+        }
+    }
+
     fn reload(&self) {
         let mut source = self.source.lock();
         let contents = source.credentials.read();

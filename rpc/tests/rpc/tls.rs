@@ -278,6 +278,20 @@ async fn a_client_leaves_a_server_that_is_revoked_and_returns_when_it_has_a_new_
 }
 
 #[tokio::test]
+async fn a_node_whose_certificate_is_invalid_closes_the_connections_of_its_earlier_one() {
+    let ca = Ca::new("ca");
+    let (server, tls, folder) = serve_folder(&ca, &ca.node()).await;
+    let channel = connect(&server, &ca.admin("ops").tls(&ca)).await.expect("it is valid");
+    let brief = expiring(SystemTime::now() + Duration::from_secs(9));
+    let brief = ca.issue("node", "node", &["127.0.0.1"], brief);
+    brief.write(folder.path(), "node");
+    until("a reload", async || has(&tls, &brief)).await;
+    assert_eq!(get(&channel).await, Ok(()));
+    fails_with(&channel, "expired at").await;
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn connections_without_a_certificate_are_evicted_before_an_idle_one_with() {
     let ca = Ca::new("ca");
     let (node, client) = (ca.node().tls(&ca), ca.admin("ops").tls(&ca));
