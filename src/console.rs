@@ -15,6 +15,7 @@ mod api;
 mod assets;
 mod cache;
 mod census;
+mod certificates;
 mod heat;
 mod node;
 pub mod peers;
@@ -34,11 +35,13 @@ use esker_client::PlacementClient;
 use esker_placement::PlacementServer;
 use esker_placement::leader::LeaderState;
 use esker_rpc::channel::Dialer;
+use esker_rpc::tls::Tls;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::cache::Cache;
 use self::census::Census;
+use self::certificates::CertificateFaults;
 use self::heat::HeatHistory;
 use self::node::MemberAddress;
 use self::traffic::{ClusterTraffic, NodeTraffic, SLOT_MS};
@@ -65,6 +68,7 @@ pub struct Parts {
     pub settings: Vec<(&'static str, u64)>,
     /// Those of its security, which are text.
     pub security: BTreeMap<String, String>,
+    pub tls: Option<Tls>,
     pub store: Arc<StoreSlot>,
     pub member: Option<(Arc<MemberSlot>, PlacementServer)>,
     /// Set when the node has found placement.
@@ -85,6 +89,8 @@ pub struct Console {
     traffic: Mutex<NodeTraffic>,
     /// The members in the last status, for a node that is none itself.
     last_members: Mutex<Vec<MemberAddress>>,
+    /// The last that were found, and when.
+    certificate_faults: tokio::sync::Mutex<Option<(Instant, CertificateFaults)>>,
     term: Mutex<Option<Arc<Term>>>,
 }
 
@@ -114,6 +120,7 @@ impl Console {
             lock_scan: Arc::new(Semaphore::new(1)),
             traffic: Mutex::default(),
             last_members: Mutex::default(),
+            certificate_faults: tokio::sync::Mutex::default(),
             term: Mutex::default(),
         })
     }

@@ -10,6 +10,7 @@ mod corruption;
 mod critical_task;
 pub(crate) mod descriptors;
 mod directory;
+mod effective;
 mod etcd;
 pub(crate) mod health;
 pub(crate) mod migration;

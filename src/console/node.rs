@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Console;
+use super::certificates::OwnCertificate;
 use crate::store::http::disk_space;
 
 /// The view `node`.
@@ -21,6 +22,9 @@ pub struct NodeInfo {
     pub settings: BTreeMap<String, u64>,
     #[serde(default)]
     pub security: BTreeMap<String, String>,
+    /// `None` without TLS.
+    #[serde(default)]
+    pub certificate: Option<OwnCertificate>,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -60,6 +64,7 @@ pub(super) fn info(console: &Console) -> NodeInfo {
         store,
         settings: parts.settings.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect(),
         security: parts.security.clone(),
+        certificate: parts.tls.as_ref().map(OwnCertificate::of),
     }
 }
 

@@ -63,11 +63,18 @@ pub async fn get(
     exchange(dialer, address, request, within).await
 }
 
-/// A view of the node at `address`; `None` if it does not come in time.
-async fn view<T: DeserializeOwned>(dialer: &Dialer, address: &str, view: &str) -> Option<T> {
+/// A view of the node at `address`, or why it has not come in time.
+pub(super) async fn view<T: DeserializeOwned>(
+    dialer: &Dialer,
+    address: &str,
+    view: &str,
+) -> Result<T, String> {
     let path = format!("/console/api/{view}");
-    let (status, body) = get(dialer, address, &path, PEER_TIMEOUT).await.ok()?;
-    serde_json::from_slice(&body).ok().filter(|_| status.is_success())
+    let (status, body) = get(dialer, address, &path, PEER_TIMEOUT).await?;
+    if !status.is_success() {
+        return Err(format!("{address}: {status}"));
+    }
+    serde_json::from_slice(&body).map_err(|error| format!("{address}: {error}"))
 }
 
 /// The views that come in time, of those that `requests` names: each is a tag for the response, an
@@ -80,11 +87,17 @@ where
     let mut calls: Vec<BoxFuture<'static, Option<(K, T)>>> = Vec::new();
     for (tag, address, name) in requests {
         let dialer = dialer.clone();
-        calls.push(async move { Some((tag, view(&dialer, &address, &name).await?)) }.boxed());
+        calls.push(async move { Some((tag, view(&dialer, &address, &name).await.ok()?)) }.boxed());
     }
-    let responses = stream::iter(calls).buffer_unordered(MAX_CONCURRENT_PEERS);
-    let responses = responses.take_until(sleep(FAN_OUT_TIMEOUT)).collect::<Vec<_>>().boxed();
-    responses.await.into_iter().flatten().collect()
+    fan_out(calls).await.into_iter().flatten().collect()
+}
+
+/// The results of the calls that end in time, in any order.
+pub(super) fn fan_out<T: Send + 'static>(
+    calls: Vec<BoxFuture<'static, T>>,
+) -> BoxFuture<'static, Vec<T>> {
+    let results = stream::iter(calls).buffer_unordered(MAX_CONCURRENT_PEERS);
+    results.take_until(sleep(FAN_OUT_TIMEOUT)).collect().boxed()
 }
 
 /// What the placement member at `address` says of itself; `None` if no member responds there.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::node::{self, MemberAddress, NodeInfo};
 use super::verdict::{self, Context};
-use super::{Console, Leader, census, peers, printable, transactions};
+use super::{Console, Leader, census, certificates, peers, printable, transactions};
 
 /// Stores whose port is tried for one status: those that have been silent for longest.
 const MAX_PROBED_STORES: usize = 64;
@@ -168,9 +168,16 @@ pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
         let census = census::get(leader, Some(&unreachable(&stores))).await;
         (stores, census)
     };
-    let (members, (stores, census)) =
-        tokio::join!(probe(console, node::known_members(console)), stores_and_regions);
+    let members = node::known_members(console);
+    let nodes = reported_stores(leader).into_iter().map(|store| store.address);
+    let nodes = nodes.chain(members.iter().map(|member| member.address.clone())).collect();
+    let (members, (stores, census), certificates) = tokio::join!(
+        probe(console, members),
+        stores_and_regions,
+        certificates::faults(console, nodes)
+    );
     let mut context = Context {
+        certificates,
         is_learning: leader.term.began.elapsed() < LEARNING_PERIOD,
         gc_delay: transactions::gc_delay(leader).await,
         reported_down: census.reported_down.iter().map(|store| store.0).collect(),
@@ -226,7 +233,12 @@ pub(super) async fn without_leader(console: &Console) -> Status {
     let others = own.members.iter().filter(|member| member.address != own.address);
     let others = others.map(|it| ((), it.address.clone(), "node".to_owned())).collect();
     let others = peers::views::<(), NodeInfo>(&console.parts.dialer, others);
-    let (mut members, others) = tokio::join!(probe(console, own.members.clone()), others);
+    let addresses = own.members.iter().map(|member| member.address.clone()).collect();
+    let (mut members, others, certificates) = tokio::join!(
+        probe(console, own.members.clone()),
+        others,
+        certificates::faults(console, addresses)
+    );
     // A member knows the group better than a node that only joined it.
     if let Some(((), member)) = others.iter().find(|(_, it)| it.is_member && !own.is_member) {
         members = probe(console, member.members.clone()).await;
@@ -244,7 +256,7 @@ pub(super) async fn without_leader(console: &Console) -> Status {
         stores,
         ..Status::default()
     };
-    verdict::judge(status, &Context::default())
+    verdict::judge(status, &Context { certificates, ..Context::default() })
 }
 
 fn own_store(node: NodeInfo) -> Option<Store> {

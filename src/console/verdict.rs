@@ -1,6 +1,7 @@
 //! The verdict: the facts of a status flow in, and what is wrong and how to mend it flows out. It is
 //! the only place that judges a cluster, for the console and for `esker status` alike.
 
+use super::certificates::CertificateFaults;
 use super::status::{Member, Problem, RegionCounts, Severity, Status, Store, StoreState, Verdict};
 
 /// Stores or members that one message names.
@@ -11,6 +12,10 @@ const LOW_SPACE_PERCENT: u64 = 10;
 const MAX_BACKUP_AGE_MS: u64 = 26 * 3_600_000;
 /// The address that commands take without `--placement`.
 const DEFAULT_PLACEMENT: &str = "127.0.0.1:2379";
+
+/// The remedy of a failure that nodes with refused certificates may cause. They run, so no recovery
+/// is offered.
+const CERTIFICATES_FIRST: &str = "Mend the certificates first.";
 
 /// What the verdict needs beside the status.
 #[derive(Debug, Default)]
@@ -28,6 +33,7 @@ pub struct Context {
     pub paused: Vec<&'static str>,
     /// By how many milliseconds the safe point is overdue, and what holds it.
     pub gc_delay: Option<(u64, String)>,
+    pub certificates: CertificateFaults,
 }
 
 /// The problems that were found, with commands for one cluster.
@@ -59,14 +65,16 @@ pub fn judge(mut status: Status, context: &Context) -> Status {
     match status.regions {
         Some(regions) => {
             store_failures(&mut found, &status.stores, context);
-            member_failures(&mut found, &status.members);
+            member_failures(&mut found, &status.members, context);
             disks(&mut found, &status.stores);
             region_faults(&mut found, regions, &status.stores, context);
             notices(&mut found, &status.stores, context);
             backups(&mut found, &status);
         }
-        None => missing_leader(&mut found, &status.members),
+        None => missing_leader(&mut found, &status.members, context),
     }
+    untrusted_nodes(&mut found, &context.certificates);
+    certificate_notices(&mut found, &context.certificates);
     status.problems = found.problems;
     status.problems.sort_by_key(|problem| problem.severity);
     let first = status.problems.first().map(|problem| (problem.severity, &problem.message));
@@ -86,7 +94,42 @@ pub fn judge(mut status: Status, context: &Context) -> Status {
     status
 }
 
-fn missing_leader(found: &mut Findings, members: &[Member]) {
+/// Puts the problem first, and makes it as grave as the others, because it is their cause.
+fn untrusted_nodes(found: &mut Findings, faults: &CertificateFaults) {
+    let Some((first, cause)) = faults.untrusted.first() else { return };
+    let addresses = named(faults.untrusted.iter().map(|(address, _)| address.clone()));
+    let what = match faults.untrusted.len() {
+        1 => format!("the node at {addresses} is not trusted: {cause}"),
+        _ => format!("the nodes at {addresses} are not trusted; at {first}, {cause}"),
+    };
+    let todo = "Check that all nodes have the same ca.crt. Then issue the certificate again with \
+                `esker cert create-node --overwrite`, and copy it to its node.";
+    let severity = found.problems.iter().map(|it| it.severity).fold(Severity::Warning, Ord::min);
+    found.add((severity, "certificate_untrusted"), what, todo, "");
+    found.problems.rotate_right(1);
+}
+
+fn certificate_notices(found: &mut Findings, faults: &CertificateFaults) {
+    if let Some((address, left_ms)) = faults.expiring.iter().min_by_key(|(_, left_ms)| left_ms) {
+        let left = duration((*left_ms).max(60_000));
+        let mut what = format!("the certificate of {address}, or its CA, expires in {left}");
+        if let others @ 1.. = faults.expiring.len() - 1 {
+            what += &format!(", and {}", count(others, "other soon after", "others soon after"));
+        }
+        let todo = "Issue it again with `esker cert create-node --overwrite`. If `esker cert list` \
+                    shows that the CA expires, run `esker cert create-ca --rotate` first.";
+        found.add((Severity::Notice, "certificate_expiring"), what, todo, "");
+    }
+    if !faults.not_reloaded.is_empty() {
+        let addresses = named(faults.not_reloaded.iter().cloned());
+        let what = format!("a changed TLS file is not in effect at {addresses}");
+        let todo =
+            "Correct it before the next restart. The node's log names the file and the cause.";
+        found.add((Severity::Notice, "certificate_not_reloaded"), what, todo, "");
+    }
+}
+
+fn missing_leader(found: &mut Findings, members: &[Member], context: &Context) {
     let responding = members.iter().filter(|member| member.responds).count();
     let silent = named(members.iter().filter(|it| !it.responds).map(|it| it.address.clone()));
     if let Some(leader) = members.iter().find(|member| member.leads) {
@@ -102,7 +145,10 @@ fn missing_leader(found: &mut Findings, members: &[Member]) {
         let verb = if responding == 1 { "responds" } else { "respond" };
         let all = count(members.len(), "member", "members");
         let what = format!("placement has no quorum, because {responding} of {all} {verb}");
-        let (todo, command) = if responding == 0 {
+        let is_untrusted = |member: &Member| context.certificates.is_untrusted(&member.address);
+        let (todo, command) = if members.iter().any(is_untrusted) {
+            (CERTIFICATES_FIRST.to_owned(), "")
+        } else if responding == 0 {
             (format!("Start the members at {silent}, or check the network."), "")
         } else {
             let lost = "Only if their disks are lost for good, plan an unsafe recovery:";
@@ -112,14 +158,15 @@ fn missing_leader(found: &mut Findings, members: &[Member]) {
     }
 }
 
-fn member_failures(found: &mut Findings, members: &[Member]) {
+fn member_failures(found: &mut Findings, members: &[Member], context: &Context) {
     if let Some(Member { name, .. }) = members.iter().find(|member| member.is_waiting) {
         let what = format!("placement member {name} runs, but has not joined its group");
         let todo = "A start takes seconds. If the member has lost its directory, replace it:";
         let command = format!("placement replace {}", quoted(name));
         found.add((Severity::Warning, "member_waiting"), what, todo, &command);
     }
-    let silent: Vec<_> = members.iter().filter(|member| !member.responds).collect();
+    let is_silent = |it: &&Member| !it.responds && !context.certificates.is_untrusted(&it.address);
+    let silent: Vec<_> = members.iter().filter(is_silent).collect();
     let Some(first) = silent.first() else { return };
     let names = named(silent.iter().map(|member| member.name.clone()));
     let what = match silent.len() {
@@ -139,16 +186,24 @@ fn store_failures(found: &mut Findings, stores: &[Store], context: &Context) {
         let todo = "Start a node with the role of a store: `esker start --help` shows how.";
         found.add((Severity::Critical, "no_stores"), "no store has joined".to_owned(), todo, "");
     }
-    let is_silent = |store: &Store| !store.state.is_live() && store.state != StoreState::Corrupt;
+    let is_silent = |store: &Store| {
+        !store.state.is_live()
+            && store.state != StoreState::Corrupt
+            && !context.certificates.is_untrusted(&store.address)
+    };
     if let Some(group) = Group::of(stores, is_silent) {
         let addresses = named(group.0.iter().map(|store| store.address.clone()));
-        let repair = if group.0.iter().all(|store| store.state == StoreState::Down) {
+        let live = stores.iter().filter(|store| store.state.is_live()).count();
+        let repair = if live < context.max_replicas {
+            "Too few other stores are left to take its replicas.".to_owned()
+        } else if group.0.iter().all(|store| store.state == StoreState::Down) {
             "Placement replaces its replicas where another store can take them.".to_owned()
         } else {
             format!("Placement replaces its replicas after {}.", duration(context.down_after_ms))
         };
         let todo = format!(
-            "Start the node at {addresses}. {repair} If its disk is lost, remove the store now:"
+            "Start the node at {addresses}, or read its log if it runs. {repair} If its disk is \
+             lost, start it with --replace, or have another store ready and remove this one now:"
         );
         let (what, id) = (group.says("does not respond", "do not respond"), group.0[0].id);
         found.add((Severity::Warning, "store_silent"), what, &todo, &format!("store remove {id}"));
@@ -199,7 +254,10 @@ fn disks(found: &mut Findings, stores: &[Store]) {
 fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], context: &Context) {
     let lost = stores.iter().filter(|store| !store.state.is_live());
     let lost: Vec<_> = lost.map(|store| store.id.to_string()).collect();
-    let (todo, command) = if lost.is_empty() {
+    let is_untrusted = |store: &Store| context.certificates.is_untrusted(&store.address);
+    let (todo, command) = if stores.iter().any(is_untrusted) {
+        (CERTIFICATES_FIRST, String::new())
+    } else if lost.is_empty() {
         ("An election takes seconds. If this lasts, inspect the regions:", "region list".to_owned())
     } else {
         let todo = "Start the stores that do not respond. Only if their disks are lost for good, \
@@ -420,6 +478,30 @@ mod tests {
             "215 regions lack a replica, and store 3 does not respond to leaders"
         );
         assert_eq!(silent.command.as_deref(), Some("esker store show 3 --placement m1:2379"));
+    }
+
+    #[test]
+    fn a_node_that_is_not_trusted_is_not_taken_for_one_that_has_stopped() {
+        let (mut status, mut context) = cluster(3);
+        (status.stores[1].state, status.members[2].responds) = (StoreState::Disconnected, false);
+        status.members[2].address.clone_from(&status.stores[1].address);
+        context.certificates.untrusted = vec![("s2:2379".into(), "it expired".into())];
+        context.certificates.expiring = vec![("s1:2379".into(), 1 << 30), ("s3:2379".into(), 9)];
+        let problems = judge(status.clone(), &context).problems;
+        assert_eq!(
+            problems.iter().map(|problem| &problem.message).collect::<Vec<_>>(),
+            [
+                "the node at s2:2379 is not trusted: it expired",
+                "the certificate of s3:2379, or its CA, expires in 1 minute, and 1 other soon after"
+            ]
+        );
+        status.regions.as_mut().expect("it has a leader").unavailable = 7;
+        let without_leader =
+            Status { regions: None, members: vec![status.members[2].clone()], ..status.clone() };
+        for status in [status, without_leader].map(|status| judge(status, &context)) {
+            assert!(status.summary.starts_with("The cluster is unavailable: the node at s2"));
+            assert!(status.problems.iter().all(|problem| problem.command.is_none()), "no recovery");
+        }
     }
 
     #[test]

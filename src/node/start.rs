@@ -36,6 +36,7 @@ use super::address::{self, Address};
 use super::config::Machine;
 use super::descriptors::{self, Share};
 use super::directory::ClusterDirectory;
+use super::effective::{effective_settings, log_start};
 use super::etcd::Etcd;
 use super::migration::{self, Folder};
 use super::probes::ProbePort;
@@ -305,42 +306,6 @@ fn secure(builder: &NodeBuilder, address: &str, bound: SocketAddr) -> Result<Dia
     Ok(if mode == TlsMode::Accept { Dialer::default() } else { Dialer::with_tls(tls.clone()) })
 }
 
-/// Logs what a node starts with.
-fn log_start(builder: &NodeBuilder, directory: &Path, address: &str, roles: Roles) {
-    let roles = match roles {
-        Roles { placement: true, store: true } => "placement,store",
-        Roles { placement: true, store: false } => "placement",
-        Roles { placement: false, .. } => "store",
-    };
-    let labels: Vec<_> =
-        builder.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
-        data_dir = %std::path::absolute(directory).as_deref().unwrap_or(directory).display(),
-        listen = builder.listen,
-        advertise = address,
-        join = builder.join.join(","),
-        roles,
-        labels = (!labels.is_empty()).then(|| labels.join(",")),
-        "starting a node"
-    );
-    let settings = effective_settings(builder);
-    let settings = settings.iter().map(|(name, value)| format!("{name}={value}"));
-    let security = builder.effective_security(directory).into_iter();
-    let settings: Vec<_> =
-        settings.chain(security.map(|(name, value)| format!("{name}={value}"))).collect();
-    tracing::info!("effective settings: {}", settings.join(" "));
-}
-
-/// Every setting of the node, with the value in effect.
-fn effective_settings(builder: &NodeBuilder) -> Vec<(&'static str, u64)> {
-    let mut settings = builder.config.effective();
-    settings
-        .push(("max-descriptors", builder.max_descriptors.unwrap_or_else(descriptors::current)));
-    settings.push(("pessimistic-locks-in-memory", builder.has_volatile_locks.into()));
-    settings
-}
-
 /// The placement member that is starting.
 struct StartingMember {
     members: Members,
@@ -524,6 +489,7 @@ fn serve(
         join: builder.join.clone(),
         settings: effective_settings(builder),
         security: builder.effective_security(directory),
+        tls: builder.tls.clone(),
         dialer: starting.dialer.clone(),
         store: starting.store_service.clone(),
         member: member.zip(monitored.clone()),

@@ -62,6 +62,11 @@ impl Node {
         self.args.extend(args.iter().map(|arg| (*arg).to_owned()));
     }
 
+    /// Changes an argument of every later start.
+    pub fn replace_arg(&mut self, old: &str, new: &str) {
+        new.clone_into(self.args.iter_mut().find(|arg| *arg == old).expect("it has the argument"));
+    }
+
     pub fn process(&self) -> &Process {
         self.process.as_ref().expect("the node was started")
     }

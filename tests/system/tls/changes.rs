@@ -5,10 +5,11 @@ use esker_rpc::channel::Dialer;
 use esker_rpc::proto::pdpb::GetMembersRequest;
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::tls::Certificate;
+use serde_json::Value;
 
 use super::{fetch, logs, reports};
 use crate::common::certs::{ADMIN, Certs};
-use crate::common::cluster::{Cluster, Node, Nodes, REPLICAS};
+use crate::common::cluster::{Cluster, Node, Nodes, REPLICAS, words};
 use crate::common::eventually;
 use crate::common::load::Load;
 use crate::common::operator::Operator;
@@ -120,6 +121,43 @@ async fn the_ca_and_all_certificates_are_replaced_under_load_without_a_restart()
     }
     ends_well(load, operator.kv()).await;
     operator.replicas_are_equal(REPLICAS, MAX_WAIT).await;
+}
+
+#[tokio::test]
+async fn a_node_whose_renewed_certificate_expires_stops_leading_and_the_status_says_why() {
+    let (certs, own) = (Certs::new().await, tempfile::tempdir().expect("a temporary directory"));
+    let folder = own.path().to_str().expect("the path is UTF-8");
+    let issue = ["create-node", "127.0.0.1", "--out", folder, "--overwrite", "--lifetime"];
+    certs.run(&[&issue[..], &["2d"]].concat()).await;
+    let mut nodes = Nodes::new(3, 1).with_certs(&certs);
+    nodes[2].replace_arg(certs.arg(), folder);
+    let cluster = Cluster::of(nodes).await;
+    let (nodes, address) = (&cluster.nodes, &cluster.nodes[2].address);
+    let reports = async |kind: &str, message: &str| {
+        eventually(kind, MAX_WAIT, async || {
+            let status = nodes.run(&words("status --json".into())).await.output;
+            let parsed: Value = serde_json::from_str(&status).map_err(|it| it.to_string())?;
+            let is_it = |problem: &Value| {
+                let text = problem["message"].as_str().unwrap_or_default();
+                problem["kind"] == kind && text.contains(address) && text.contains(message)
+            };
+            let mut problems = parsed["problems"].as_array().into_iter().flatten();
+            if problems.any(is_it) { Ok(()) } else { Err(status) }
+        })
+        .await;
+    };
+    reports("certificate_expiring", "expires in 47 hours").await;
+    let (region, _) = cluster.region_of("key").await;
+    let stores = cluster.operator.placement().get_stores(true).await.expect("placement responds");
+    let store = stores.iter().find(|store| store.address == *address).expect("it has joined").id;
+    nodes.change(&words(format!("region transfer-leader {} --to {store}", region.id))).await;
+
+    certs.run(&[&issue[..], &["10s"]].concat()).await;
+    logs(&nodes[2], &["connection was closed", "node.crt expired at"]).await;
+    reports("certificate_untrusted", "expired at").await;
+    // A new client, which has no connection of the earlier certificate.
+    let put = nodes.run(&words("kv put key value".into())).await;
+    assert!(put.status.success(), "{put:?}");
 }
 
 #[tokio::test]
