@@ -163,7 +163,10 @@ impl CertArguments {
             }
             CertCommand::DropOldCa { force } => {
                 Authority::open(&folder, &ca_key)?.drop_old(force)?;
-                note("Copy ca.crt to every node and client.");
+                note(
+                    "Certificates that were issued with --out were not checked. When the new CA has \
+                     signed those too, copy ca.crt to every node and client.",
+                );
                 return list::print(&list::of(&folder, folder::CA)?, self.json);
             }
             CertCommand::Revoke { certificate, serial } => {
@@ -206,6 +209,13 @@ impl IssueArguments {
         }
         folder::write(&key, issued.key.as_bytes(), folder::PRIVATE)?;
         folder::write(&certificate, issued.certificate.as_bytes(), folder::PUBLIC)?;
+        for (old, new) in replaced.iter().zip(list::of(&target, &subject.stem)?) {
+            let is_client = new.role != Some(Role::Node.name());
+            let (old, new) = (old.rights(), new.rights());
+            if is_client && old != new {
+                note(&format!("warning: the certificate was for {old}, and is now for {new}"));
+            }
+        }
         for old in replaced.iter().filter(|old| old.is_usable()) {
             note(&format!(
                 "The replaced certificate is valid until {}, unless you run `esker cert revoke \

@@ -111,6 +111,18 @@ async fn a_folder_for_one_machine_is_complete_and_has_no_other_key() {
 }
 
 #[tokio::test]
+async fn a_renewal_that_changes_the_rights_says_so() {
+    let certs = Certs::new().await;
+    let renewal = ["create-client", "bill", "--role", "client", "--overwrite"];
+    let confined = [&renewal[..], &["--prefix", "bill/"]].concat();
+    certs.run(&confined).await;
+    assert!(!certs.try_run(&confined).await.errors.contains("warning"));
+    let warning = "warning: the certificate was for client (prefix bill/), and is now for client\n";
+    let widened = certs.try_run(&renewal).await;
+    assert!(widened.status.success() && widened.errors.contains(warning), "{widened:?}");
+}
+
+#[tokio::test]
 async fn revocations_add_up_across_a_rotation_of_the_ca() {
     let certs = Certs::new().await;
     certs.client("a", &["--role", "client"]).await;

@@ -44,12 +44,22 @@ impl CertificateView {
         [VALID, EXPIRING].contains(&self.state)
     }
 
-    fn row(&self) -> Vec<String> {
+    /// The role, and what it is confined to or extended by.
+    pub fn rights(&self) -> String {
+        let (role, scope) = (self.role.unwrap_or("none"), self.scope());
+        if scope.is_empty() { role.to_owned() } else { format!("{role} ({scope})") }
+    }
+
+    fn scope(&self) -> String {
         let mut scope = self.hosts.clone();
         scope.extend(self.keyspace.iter().map(|name| format!("keyspace {name}")));
         scope.extend(self.prefix.iter().map(|prefix| format!("prefix {}", prefix.cell())));
         scope.extend(self.safe_point.then(|| "safe point".to_owned()));
-        let (role, scope) = (self.role.unwrap_or_default(), scope.join(", "));
+        scope.join(", ")
+    }
+
+    fn row(&self) -> Vec<String> {
+        let (role, scope) = (self.role.unwrap_or_default(), self.scope());
         let cells =
             [&*self.file, &self.name, role, &scope, &self.expires, self.state, &self.serial];
         cells.map(|cell| if cell.is_empty() { "-" } else { cell }.to_owned()).to_vec()
