@@ -10,6 +10,7 @@
 //! what was written in the last minute before the copy was made can go unnoticed here. Raft's
 //! leader notices it when it meets the member.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use esker_engine::{DataDir, replace_file};
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::{GroupMember, MemberMemory, MemberStage};
 use esker_rpc::repeat::Repeated;
+use esker_rpc::text::Printable;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -29,6 +31,9 @@ use crate::Error;
 
 const FILE: &str = "PEERS";
 const FORMAT: u32 = 1;
+/// Has the name of the member that said that this one was declared lost. Without it, the lost members
+/// could continue as the old cluster whenever the survivor is down.
+const LOST_FILE: &str = "LOST";
 
 /// How often a member reports to the others how far its durable state has come.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -170,7 +175,7 @@ async fn report_to(
 ///
 /// # Errors
 /// When a member has seen a later one, because the directory is then an older copy, or when the
-/// group has gone on without this member.
+/// group has gone on without this member. The directory remembers the second.
 pub async fn check(
     dialer: &Dialer,
     name: &str,
@@ -180,17 +185,27 @@ pub async fn check(
     needed: usize,
     is_last: impl Fn() -> bool,
 ) -> Result<(), Error> {
+    let given_up = |told_by: &str| Error::MemberGivenUp {
+        path: directory.to_owned(),
+        name: name.to_owned(),
+        told_by: told_by.to_owned(),
+    };
+    let marker = directory.join(LOST_FILE);
+    match std::fs::read(&marker) {
+        Ok(told_by) => return Err(given_up(&Printable(&told_by).to_string())),
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(source) => return Err(Error::File { what: "cannot read", path: marker, source }),
+    }
     let mut waiting = Repeated::new();
     let mut backoff = PROBE_BACKOFF;
     loop {
         let responses = report_to(dialer, others, durable_state).await;
         for (told_by, response) in &responses {
             if response.given_up {
-                return Err(Error::MemberGivenUp {
-                    path: directory.to_owned(),
-                    name: name.to_owned(),
-                    told_by: told_by.clone(),
-                });
+                if let Err(error) = replace_file(directory, LOST_FILE, told_by.as_bytes()) {
+                    tracing::error!(%error, path = %marker.display(), "cannot persist the refusal");
+                }
+                return Err(given_up(told_by));
             }
             if !response.known.as_ref().is_none_or(|known| may_advance_to(known, durable_state)) {
                 return Err(Error::OlderMember {

@@ -89,6 +89,12 @@ async fn one_of_three_machines_is_left_and_goes_on_with_every_write_that_it_had(
     assert!(status.code() == Some(1) && log.contains("was declared lost"), "{status}: {log}");
     let found = operator.kv().get("after").await.expect("a read");
     assert_eq!(found.as_deref(), Some(&b"the fire"[..]));
+
+    // It remembers that when nobody can tell it.
+    nodes[0].kill().await;
+    nodes[1].kill().await;
+    let (status, log) = nodes[2].spawn(&[]).ended().await;
+    assert!(status.code() == Some(1) && log.contains("was declared lost"), "{status}: {log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
