@@ -19,8 +19,6 @@ use esker::backup::{
 use esker::model::{KeyRange, Timestamp};
 use esker::{Cluster, ClusterOptions, KvClient, TxnClient};
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::common::process::{Finished, run};
 
@@ -81,20 +79,6 @@ impl Site {
     async fn destroy_range(&self, from: &str, to: &str) {
         let client = tikv_client::TransactionClient::new(vec![self.address()]).await.unwrap();
         client.unsafe_destroy_range(from.to_owned()..to.to_owned()).await.expect("it is destroyed");
-    }
-
-    async fn create_keyspace(&self, name: &str) {
-        let (address, body) = (self.address(), format!(r#"{{"name": "{name}"}}"#));
-        let request = format!(
-            "POST /pd/api/v2/keyspaces HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\
-             Content-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let (mut stream, mut response) =
-            (TcpStream::connect(address).await.unwrap(), String::new());
-        stream.write_all(request.as_bytes()).await.expect("it is sent");
-        stream.read_to_string(&mut response).await.expect("it responds");
-        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
 
     /// TiKV's own clients, in a keyspace.

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tikv_client::{Config, RawClient};
 
 use crate::common::certs::{ADMIN, Certs};
+use crate::common::http::create_keyspace;
 use crate::common::process::{ESKER, Finished, run, run_binary};
 
 struct Site {
@@ -235,6 +236,26 @@ async fn the_keys_of_a_keyspace_are_those_that_its_clients_see() {
     assert!(ttl.is_some_and(|seconds| seconds > 3_000), "{ttl:?}");
     let finished = target.run(&["export", "--keyspace", "DEFAULT", "--prefix", "a "]).await;
     assert_eq!(finished.output, "{\"key\":\"a long key\",\"value\":\"2\"}\n");
+    tokio::join!(source.cluster.stop(), target.cluster.stop());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_gives_no_keyspace_the_pairs_of_another() {
+    let (source, target) = tokio::join!(Site::start(), Site::start());
+    create_keyspace(source.address(), "shop").await;
+    create_keyspace(target.address(), "same-id").await;
+    // The raw key has the keyspace's prefix, but not the form of its keys.
+    for (key, kind) in [(r"r\x00\x00\x01", &[][..]), ("txn", &["--txn"])] {
+        let file = source.file("pair.csv", &format!("key_escaped,value\n{key},1\n"));
+        source.json(&[&["import", &file], kind].concat()).await;
+        source.json(&[&["import", &file, "--keyspace", "shop"], kind].concat()).await;
+        let copy =
+            target.json(&[&["import", "--from-tikv", source.address()], kind].concat()).await;
+        let note = "pairs of the keyspace `shop` that were left out: 1; --keyspace copies them";
+        assert_eq!(json!([copy["pairs"], copy["notes"]]), json!([1, [note]]));
+        let exported = target.run(&[&["export", "--keyspace", "same-id"], kind].concat()).await;
+        assert!(exported.status.success() && exported.output.is_empty(), "{exported:?}");
+    }
     tokio::join!(source.cluster.stop(), target.cluster.stop());
 }
 

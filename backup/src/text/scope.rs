@@ -64,6 +64,16 @@ impl Scope {
         self.keyspace.map(|id| (u32::from(mode) << 24) + id)
     }
 
+    /// The keyspace whose stored keys have the form of this key of API v1, if any.
+    pub fn keyspace_of(self, key: &[u8]) -> Option<u32> {
+        let prefix = u32::from_be_bytes(*key.first_chunk()?);
+        let id = prefix & 0x00FF_FFFF;
+        let scope = Scope { keyspace: Some(id), ..self };
+        let fits = scope.prefix() == Some(prefix)
+            && (!scope.is_encoded() || memcomparable::decode(key).is_some());
+        fits.then_some(id)
+    }
+
     /// A client's key as it is in a request of TiKV's protocol.
     pub fn prefixed(self, key: Bytes) -> Bytes {
         match self.prefix() {

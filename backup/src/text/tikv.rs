@@ -1,6 +1,7 @@
 //! The import from a cluster that speaks TiKV's protocol. Its pairs flow in by ordinary scans, and
 //! are written as they come. It is asked nothing that only Esker serves.
 
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -63,7 +64,8 @@ pub struct TikvOptions {
 /// its keys have there.
 ///
 /// Transactional keys are read at one timestamp, which a service safe point protects from garbage
-/// collection. Raw keys keep their time to live, and are not read at one moment.
+/// collection. Raw keys keep their time to live, and are not read at one moment. A copy that names no
+/// keyspace leaves out all but `DEFAULT`, with a note.
 ///
 /// # Errors
 /// An error says up to which key the pairs were written, and how to continue.
@@ -77,8 +79,9 @@ pub async fn import_from_tikv(
     let target = target.map_err(untouched)?;
     let source = Source::open(source, client, target, options).await.map_err(untouched)?;
     let mut ingester = Ingester::new(client, target, &options.rate_limit, &options.progress);
+    let mut left_out = BTreeMap::new();
     let copied = tokio::select! {
-        copied = source.copy(&mut ingester, &options.progress) => copied,
+        copied = source.copy(&mut ingester, &mut left_out, options) => copied,
         never = source.renew_safe_point() => match never {},
     };
     let advice = |written_up_to: Option<&Bytes>| {
@@ -92,7 +95,13 @@ pub async fn import_from_tikv(
         }
     };
     let bulk = ingester.bulk.clone();
-    let imported = ingester.finish(copied, advice).await?;
+    let mut imported = ingester.finish(copied, advice).await?;
+    imported.notes.extend(left_out.iter().map(|(name, pairs)| {
+        let name = Printable(name.as_bytes());
+        format!(
+            "pairs of the keyspace `{name}` that were left out: {pairs}; --keyspace copies them"
+        )
+    }));
     if let Some(at) = source.at {
         // Programs keep timestamps in their values, and expect later ones to be greater.
         let advanced = bulk.advance_clock(at).await;
@@ -111,6 +120,9 @@ struct Source {
     /// `None` for raw keys.
     at: Option<Timestamp>,
     has_ttl: bool,
+    /// The names of the keyspaces whose pairs are left out. Their ids would be those of other
+    /// keyspaces in the target.
+    other_keyspaces: HashMap<u32, String>,
     /// The name of the service safe point.
     service: String,
 }
@@ -138,8 +150,19 @@ impl Source {
             bounds: scope.prefixed_bounds(&options.from, &options.to)?,
             at: None,
             has_ttl: false,
+            other_keyspaces: HashMap::new(),
             service: format!("esker-import-{:016x}", rand::random::<u64>()),
         };
+        if scope.keyspace.is_none() {
+            let keyspaces = match source.placement.get_all_keyspaces().await {
+                // A PD without this call. Esker refuses it only to tenants, who cannot read
+                // other keyspaces.
+                Err(ClientError::PlacementRefused { .. }) => Vec::new(),
+                listed => listed.map_err(|error| source.failed(&error))?,
+            };
+            let others = keyspaces.into_iter().map(|it| (it.id(), it.name));
+            source.other_keyspaces = others.filter(|(id, _)| *id != 0).collect();
+        }
         if options.txn {
             let now = source.placement.tso(1).await.map_err(|error| source.failed(&error))?;
             let at = options.at.unwrap_or(now);
@@ -188,8 +211,14 @@ impl Source {
         }
     }
 
-    async fn copy(&self, ingester: &mut Ingester, progress: &Progress) -> Result<()> {
-        let bounds = self.bounds.clone();
+    /// Counts the pairs that it passes over in `left_out`, by their keyspaces.
+    async fn copy<'a>(
+        &'a self,
+        ingester: &mut Ingester,
+        left_out: &mut BTreeMap<&'a String, u64>,
+        options: &TikvOptions,
+    ) -> Result<()> {
+        let (bounds, progress) = (self.bounds.clone(), &options.progress);
         let mut milestones =
             Milestones::begin("copying", &self.placement, self.scope, bounds, progress).await;
         let (mut cursor, mut limit) = (self.bounds.0.clone(), FIRST_SCAN_PAIRS);
@@ -200,7 +229,7 @@ impl Source {
                 Some(at) => self.reader.scan_txn(cursor.clone(), end, at, limit).await,
                 None => self.reader.scan_raw(cursor.clone(), end, limit).await,
             };
-            let pairs = match scanned {
+            let mut pairs = match scanned {
                 Ok(pairs) => pairs,
                 // The values may have become too large for one response.
                 Err(_) if limit > FIRST_SCAN_PAIRS => {
@@ -211,14 +240,17 @@ impl Source {
             };
             let Some((last, _)) = pairs.last() else { return Ok(()) };
             cursor = [&last[..], &[0]].concat().into();
-            let bytes: u64 =
-                pairs.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
-            let fitting = BATCH_BYTES * pairs.len() as u64 / bytes.max(1);
+            milestones.reach(&self.scope.unprefixed(last.clone()));
+            let scanned_bytes = size(&pairs);
+            let fitting = BATCH_BYTES * pairs.len() as u64 / scanned_bytes.max(1);
             limit = fitting.clamp(1, MAX_SCAN_PAIRS.min(limit * 4).into()) as u32;
+            pairs.retain(|(key, _)| {
+                let name = self.scope.keyspace_of(key).and_then(|id| self.other_keyspaces.get(&id));
+                name.map(|name| *left_out.entry(name).or_default() += 1).is_none()
+            });
+            let bytes = size(&pairs);
+            options.rate_limit.acquire(scanned_bytes - bytes).await;
             let rows = self.rows(pairs).await?;
-            if let Some(last) = rows.last() {
-                milestones.reach(&last.key);
-            }
             unsplit_bytes += bytes;
             if let Some(first) = rows.first().filter(|_| unsplit_bytes > REGION_BYTES) {
                 ingester.split_at(vec![first.key.clone()]).await;
@@ -304,6 +336,10 @@ impl Source {
             format!("cannot read from the source at {address}: {text}{advice}"),
         )
     }
+}
+
+fn size(pairs: &[(Bytes, Bytes)]) -> u64 {
+    pairs.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
 }
 
 /// Whether a store is a TiKV from before API v2. Esker's own releases begin with 0.

@@ -20,7 +20,10 @@ use esker_rpc::proto::esker::{
     StoreStatesResponse,
 };
 use esker_rpc::proto::keyspacepb::keyspace_client::KeyspaceClient;
-use esker_rpc::proto::keyspacepb::{KeyspaceMeta, LoadKeyspaceRequest, LoadKeyspaceResponse};
+use esker_rpc::proto::keyspacepb::{
+    GetAllKeyspacesRequest, GetAllKeyspacesResponse, KeyspaceMeta, LoadKeyspaceRequest,
+    LoadKeyspaceResponse,
+};
 use esker_rpc::proto::metapb::{self, Store};
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{self, *};
@@ -59,6 +62,7 @@ impl_has_header!(
     BootstrapResponse,
     CancelOperatorResponse,
     ChangeReplicasResponse,
+    GetAllKeyspacesResponse,
     GetAllStoresResponse,
     GetGcSafePointResponse,
     GetMembersResponse,
@@ -524,6 +528,12 @@ impl PlacementClient {
         let response =
             call!(self, KeyspaceClient::load_keyspace, LoadKeyspaceRequest { name: name }).await?;
         Ok(response.keyspace)
+    }
+
+    /// All key spaces, in the order of their ids.
+    pub async fn get_all_keyspaces(&self) -> Result<Vec<KeyspaceMeta>, ClientError> {
+        let response = call!(self, KeyspaceClient::get_all_keyspaces, GetAllKeyspacesRequest {});
+        Ok(response.await?.keyspaces)
     }
 }
 

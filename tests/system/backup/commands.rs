@@ -7,7 +7,7 @@ use esker::client::kv::KeyTtl;
 use super::*;
 use crate::common::certs::{ADMIN, Certs};
 use crate::common::eventually;
-use crate::common::http::metric;
+use crate::common::http::{create_keyspace, metric};
 use crate::common::process::MAX_WAIT;
 
 fn data_files(folder: &Path) -> Vec<PathBuf> {
@@ -74,7 +74,7 @@ async fn a_keyspace_or_a_range_is_restored_beside_other_data() {
     let url = folder.path().display();
     source.fill([numbered("a", 3, 1), numbered("b", 3, 1)].concat()).await;
     for name in ["first", "shop"] {
-        source.create_keyspace(name).await;
+        create_keyspace(source.address(), name).await;
         source.put_in(name, "apple", name).await;
         source.put_in(name, "pear", name).await;
     }

@@ -8,6 +8,7 @@ use esker::client::kv::KeyTtl;
 use tikv_client::{ColumnFamily, RawClient};
 
 use super::*;
+use crate::common::http::create_keyspace;
 
 const CENTURY_SECONDS: u64 = 100 * 365 * 86_400;
 const BINARY_KEY: &[u8] = b"\0\xffbinary";
@@ -29,7 +30,7 @@ async fn write(location: &Location) {
     for (name, cf) in [("lock", ColumnFamily::Lock), ("write", ColumnFamily::Write)] {
         family(&source, cf).await.put("family".to_owned(), name.to_owned()).await.unwrap();
     }
-    source.create_keyspace("shop").await;
+    create_keyspace(source.address(), "shop").await;
     source.put_in("shop", "apple", "red").await;
     source.json("config set merge-below-mib 7").await;
     source.json("rule set hot --from k --to l --voters 1").await;

@@ -10,10 +10,23 @@ use super::process::MAX_WAIT;
 
 /// A response with its head, or the error if there is none.
 pub async fn try_fetch(address: &str, path: &str) -> Result<String> {
+    exchange(address, &format!("GET {path}"), "").await
+}
+
+pub async fn create_keyspace(address: &str, name: &str) {
+    let body = format!(r#"{{"name": "{name}"}}"#);
+    let response =
+        exchange(address, "POST /pd/api/v2/keyspaces", &body).await.expect("it responds");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+}
+
+async fn exchange(address: &str, line: &str, body: &str) -> Result<String> {
     let asked = async {
         let mut stream = TcpStream::connect(address).await?;
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+        let request = format!(
+            "{line} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
         stream.write_all(request.as_bytes()).await?;
         let mut response = String::new();
         stream.read_to_string(&mut response).await?;
