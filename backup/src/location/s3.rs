@@ -4,6 +4,7 @@
 //! metadata address, are fetched only on request. TLS has a configuration of its own, so the
 //! process's default provider of cryptography is neither needed nor set.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,9 +12,12 @@ use std::time::Duration;
 
 use esker_client::ErrorKind;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::client::{HttpClient, HttpConnector};
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+};
 use object_store::path::Path;
-use object_store::{ClientOptions, RetryConfig};
+use object_store::{BackoffConfig, ClientOptions, RetryConfig};
+use parking_lot::Mutex;
 use reqwest::Url;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -25,9 +29,16 @@ use crate::{Error, Result};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// For one request, which carries 16 MiB at most.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// A throttled or failed request is repeated with growing pauses, this often and for so long at most.
-const MAX_RETRIES: usize = 15;
+/// A throttled or failed request is repeated for so long, which outlasts a restart of the server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
+/// The pauses between the attempts. The library's base of 2 hardly lets them grow.
+const BACKOFF: BackoffConfig = BackoffConfig {
+    init_backoff: Duration::from_millis(100),
+    max_backoff: Duration::from_secs(10),
+    base: 3.0,
+};
+/// A server that has never responded gets only so many retries, because its address is probably wrong.
+const MAX_FIRST_RETRIES: usize = 6;
 
 /// Where Debian, Red Hat, SUSE, and Alpine or macOS keep the authorities that they trust.
 const SYSTEM_AUTHORITIES: [&str; 4] = [
@@ -160,17 +171,16 @@ pub(super) fn open(address: &str, options: &S3Options) -> Result<Location> {
     if let Some(endpoint) = &endpoint {
         builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint.as_str());
     }
-    let retry = RetryConfig {
-        max_retries: MAX_RETRIES,
-        retry_timeout: RETRY_TIMEOUT,
-        ..RetryConfig::default()
-    };
+    let retry =
+        RetryConfig { backoff: BACKOFF, max_retries: usize::MAX, retry_timeout: RETRY_TIMEOUT };
+    let client =
+        Client { http: http_client(endpoint.as_ref(), &options)?, contacts: Arc::default() };
     let store = builder
         .with_bucket_name(bucket)
         .with_retry(retry)
         // Not every compatible server has the request that deletes many objects.
         .with_disable_bulk_delete(true)
-        .with_http_connector(Connector(http_client(endpoint.as_ref(), &options)?))
+        .with_http_connector(client)
         .build()
         .map_err(|error| invalid(&error))?;
     Ok(Location { prefix, ..Location::new(Arc::new(store), &name) })
@@ -189,13 +199,45 @@ fn parse_endpoint(text: &str) -> Result<Url> {
     })
 }
 
-/// Gives `object_store` one client for all its requests.
-#[derive(Debug)]
-struct Connector(reqwest::Client);
+/// The one client for all requests of a location.
+#[derive(Clone, Debug)]
+struct Client {
+    http: reqwest::Client,
+    /// By host: the bucket's, and perhaps one that gives credentials.
+    contacts: Arc<Mutex<HashMap<String, Contact>>>,
+}
 
-impl HttpConnector for Connector {
+#[derive(Debug, Default)]
+struct Contact {
+    has_responded: bool,
+    /// Before the first response, since a request was last given up.
+    retries: usize,
+}
+
+impl HttpConnector for Client {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.0.clone()))
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[tonic::async_trait]
+impl HttpService for Client {
+    async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+        let host = request.uri().authority().map(ToString::to_string).unwrap_or_default();
+        let response = self.http.call(request).await;
+        let mut contacts = self.contacts.lock();
+        let contact = contacts.entry(host).or_default();
+        contact.has_responded |= response.is_ok();
+        if contact.has_responded {
+            return response;
+        }
+        if contact.retries < MAX_FIRST_RETRIES {
+            contact.retries += 1;
+            return response;
+        }
+        contact.retries = 0;
+        // This kind is not retried.
+        response.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))
     }
 }
 
@@ -247,7 +289,8 @@ fn authorities(file: Option<PathBuf>) -> Result<RootCertStore> {
     Ok(roots)
 }
 
-/// The error of a request that failed for good, on one line and without the server's XML.
+/// The error of a request that failed for good, on one line, without the server's XML or the library's
+/// settings.
 pub(super) fn failure(action: &str, error: &object_store::Error) -> Error {
     let text = error.to_string();
     let element = |name: &str| {
@@ -257,8 +300,12 @@ pub(super) fn failure(action: &str, error: &object_store::Error) -> Error {
         (Some(code), message) => format!("{code}: {}", message.unwrap_or_default()),
         (None, _) => {
             let root = causes(error).last().map(ToString::to_string).unwrap_or_default();
-            let text = if text.contains(&root) { text.clone() } else { format!("{text}: {root}") };
-            text.split_whitespace().collect::<Vec<_>>().join(" ")
+            let root = root.split_whitespace().collect::<Vec<_>>().join(" ");
+            let urls = text.split_whitespace().filter_map(|word| Url::parse(word).ok());
+            match urls.map(|url| url.origin()).find(|origin| origin.is_tuple()) {
+                Some(server) => format!("{}: {root}", server.ascii_serialization()),
+                None => root,
+            }
         }
     };
     let reason = reason.trim_end_matches(['.', ':', ' ']);

@@ -9,6 +9,8 @@ use super::*;
 use crate::{S3Keys, S3Options};
 
 const SECRET: &str = "not-a-real-secret";
+/// The server closes the connection.
+const NO_RESPONSE: (&str, &str) = ("", "");
 
 fn options(endpoint: &str) -> S3Options {
     let (endpoint, keys) = (Some(endpoint.to_owned()), Some(S3Keys::new("test", SECRET)));
@@ -31,6 +33,9 @@ async fn write_to(responses: &'static [(&'static str, &'static str)]) -> Result<
                 "{}",
                 String::from_utf8_lossy(&head)
             );
+            if (*status, *code) == NO_RESPONSE {
+                continue;
+            }
             let body = format!("<Error>\n<Code>{code}</Code><Message>No.</Message></Error>");
             let response = format!(
                 "HTTP/1.1 {status}\r\nETag: \"1\"\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
@@ -55,6 +60,19 @@ async fn throttling_and_a_passing_failure_are_retried() {
     ];
     write_to(responses).await.expect("the last attempt succeeds");
     assert!(rustls::crypto::CryptoProvider::get_default().is_none());
+}
+
+#[tokio::test]
+async fn an_outage_is_waited_out_only_if_the_server_has_responded() {
+    let mut responses = vec![("503 Service Unavailable", "SlowDown")];
+    responses.extend([NO_RESPONSE; 7]);
+    responses.push(("200 OK", ""));
+    let (after_a_response, from_the_start) =
+        tokio::join!(write_to(responses.leak()), write_to(&[NO_RESPONSE; 7]));
+    after_a_response.expect("the server comes back");
+    let text = from_the_start.expect_err("it gives up").to_string();
+    assert!(text.starts_with("cannot write s3://bucket/a/b/file: http://127.0.0.1:"), "{text}");
+    assert!(text.contains(": connection closed") && !text.contains("max_retries"), "{text}");
 }
 
 #[tokio::test]
