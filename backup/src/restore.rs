@@ -114,6 +114,9 @@ pub async fn restore(
         Error::new(error.kind(), format!("{error}; {outcome}"))
     })?;
     client.end_restore(&mark).await?;
+    if totals == Totals::default() {
+        notes.push(format!("the backup has no records among {}", target.scope));
+    }
     let (id, scope) = (target.newest().header.id.clone(), target.scope.clone());
     Ok(Restored { id, timestamp: target.at, scope, totals, is_resumed, notes })
 }
@@ -228,9 +231,11 @@ fn check_gaps(target: &Target, are_allowed: bool) -> Result<Vec<String>> {
 /// the same keys, and aborting it later would delete this one's.
 async fn check_empty(session: &Session, scope: &Scope) -> Result<()> {
     if let Some(other) = session.client.status().await?.restores.first() {
+        let at = other.id.rsplit_once('@').map(|(_, at)| format!(" with --at {at}"));
+        let at = at.unwrap_or_default();
         let message = format!(
             "the restore {} from {} is unfinished, and a cluster takes one at a time: run its \
-             command again, with --abort to give it up",
+             command again{at} to resume it, or also with --abort to give it up",
             other.id, other.source
         );
         return Err(Error::new(ErrorKind::InUse, message));

@@ -10,6 +10,7 @@ use esker_backup::{
     Selection,
 };
 use esker_client::TxnClient;
+use esker_client::bulk::BulkClient;
 use esker_model::{KeyRange, Timestamp};
 use tokio::time::Instant;
 use view::{AbortView, BackupView, CreateView, PruneView, RestoreView, ShowView, VerifyView, View};
@@ -341,8 +342,9 @@ impl RestoreArguments {
                 let now_ms = client.timestamp().await?.physical();
                 let ago_ms = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
                 let at = Timestamp::new(now_ms.saturating_sub(ago_ms), 0);
-                // The same words mean another moment later.
-                if !cluster.json {
+                // The same words mean another moment later, which resumes nothing.
+                let unfinished = BulkClient::new(client.clone()).status().await;
+                if !cluster.json && unfinished.is_ok_and(|status| status.restores.is_empty()) {
                     note(&format!("note: to resume or abort this restore, give --at {}", at.0));
                 }
                 Some(at)

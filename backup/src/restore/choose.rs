@@ -26,11 +26,14 @@ impl Target {
         self.chain.layers.last().expect("a loaded chain has a backup")
     }
 
-    /// The id of the restore's mark. Two runs have the same if they write the same data.
+    /// The id of the restore's mark. Two runs have the same if they write the same data. A
+    /// timestamp that is not the backup's own ends it, so that an operator can name it again.
     pub fn mark(&self) -> String {
         let header = &self.newest().header;
         let digest = sha256(&encode_document(&(header.cluster_id, self.at.0, &self.scope)));
-        format!("{}-{}", header.id, &digest[..8])
+        let at =
+            if self.at == header.timestamp { String::new() } else { format!("@{}", self.at.0) };
+        format!("{}-{}{at}", header.id, &digest[..8])
     }
 }
 
@@ -70,7 +73,9 @@ pub(super) async fn choose(
         if marks.iter().any(|mark| mark.id.starts_with(&header.id)) {
             let target = load(location, header, scope, options).await?;
             if marks.iter().any(|mark| mark.id == target.mark()) {
-                return Ok((target, Vec::new()));
+                let newest = fitting.last().map(|(it, _)| &it.id).filter(|id| **id != header.id);
+                let note = |id| format!("the newer backup {id} is not part of this restore");
+                return Ok((target, newest.map(note).into_iter().collect()));
             }
         }
     }

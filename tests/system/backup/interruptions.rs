@@ -135,6 +135,26 @@ async fn a_resumed_restore_overwrites_nothing_and_can_be_aborted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_unfinished_restore_names_its_timestamp() {
+    let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
+    source.fill(numbered("k", 500, 9_000)).await;
+    source.back_up(&location, false).await;
+    let at = source.txn.timestamp().await.unwrap();
+    source.back_up(&location, true).await;
+    let mut options = RestoreOptions::default();
+    (options.at, options.rate) = (Some(at), RateLimit::new(2 << 20));
+    stop_in(&options.progress, "writing", restore(&target.txn, &location, &options)).await;
+    let later = target.restore_at(&location, Some(at.next())).await.unwrap_err().to_string();
+    assert!(later.contains(&format!("again with --at {}", at.0)), "{later}");
+    assert!(target.restore_at(&location, Some(at)).await.unwrap().is_resumed);
+
+    let mut options = RestoreOptions::default();
+    options.selection = Selection::range(prefixed("typo/"));
+    let notes = restore(&target.txn, &location, &options).await.unwrap().notes;
+    assert!(notes[0].starts_with("the backup has no records among "), "{notes:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_killed_command_resumes_at_its_timestamp_until_its_hold_expires() {
     let (source, target) = tokio::join!(Site::start(1), Site::start(1));
     source.fill(numbered("k", 200, 5_000)).await;
