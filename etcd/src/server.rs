@@ -118,6 +118,8 @@ struct Shared {
     leading: watch::Sender<Option<Leading>>,
     /// Whether a call has needed a sequencer here.
     is_wanted: watch::Sender<bool>,
+    /// A term, and when a call first found no leader in it.
+    leaderless_since: Mutex<Option<(u64, Instant)>>,
     /// Why the last sequencer did not start.
     failure: Mutex<Option<Error>>,
     /// Read by calls that placement serves for want of the keyspace. A sequencer waits for them.
@@ -145,6 +147,7 @@ impl EtcdServer {
             queues: Default::default(),
             leading: watch::Sender::new(None),
             is_wanted: watch::Sender::new(false),
+            leaderless_since: Mutex::new(None),
             failure: Mutex::new(None),
             placement_calls: RwLock::new(()),
         }))
@@ -260,6 +263,14 @@ impl Shared {
         }
     }
 
+    /// The time since a call first found no leader in this term. So only the first calls of an outage
+    /// wait for an election.
+    fn leaderless_for(&self, term: u64) -> Duration {
+        let mut since = self.leaderless_since.lock();
+        since.take_if(|(earlier, _)| *earlier != term);
+        since.get_or_insert_with(|| (term, Instant::now())).1.elapsed()
+    }
+
     fn leading(&self) -> Option<Leading> {
         self.leading.borrow().clone().filter(|leading| !leading.sequencer.is_closed())
     }
@@ -300,24 +311,26 @@ impl Shared {
             let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
             let is_strict =
                 incoming.parts.headers.get(HAS_LEADER_HEADER).is_some_and(|it| it == "true");
-            if is_strict && leadership.leader.is_none() && waited >= ELECTION_TIMEOUT {
+            let is_status = matches!(incoming.call, Call::Status);
+            if (is_strict || is_status)
+                && leadership.leader.is_none()
+                && waited.max(self.leaderless_for(leadership.term)) >= ELECTION_TIMEOUT
+            {
                 return Err(Error::NoLeader);
             }
-            let is_status = matches!(incoming.call, Call::Status);
             if waited >= if is_status { ELECTION_TIMEOUT } else { REQUEST_TIMEOUT } {
-                return Err(self.why_unserved(is_status && leadership.leader.is_none()));
+                return Err(self.why_unserved());
             }
             let _ = timeout(RETRY_DELAY, self.leading.subscribe().changed()).await;
         }
     }
 
-    fn why_unserved(&self, has_no_leader: bool) -> Error {
+    fn why_unserved(&self) -> Error {
         match self.placement.leader_state() {
             Some(leader) => term::check_usable(&leader)
                 .err()
                 .or_else(|| self.failure.lock().clone())
                 .unwrap_or(Error::Timeout),
-            None if has_no_leader => Error::NoLeader,
             None => Error::Timeout,
         }
     }

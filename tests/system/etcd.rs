@@ -4,6 +4,8 @@
 mod concurrency;
 mod roles;
 
+use std::time::Duration;
+
 use esker::backup::{self, CreateOptions, Location, RestoreOptions, S3Options};
 use esker::model::memcomparable;
 use esker::{AdminClient, Bytes, ClusterOptions, Node, Roles};
@@ -14,6 +16,8 @@ use esker_etcd::proto::etcdserverpb::watch_client::WatchClient;
 use esker_etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use esker_etcd::proto::etcdserverpb::*;
 use esker_rpc::channel::Dialer;
+use esker_rpc::proto::etcdserverpb::MemberListRequest;
+use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;
 use futures_util::future::try_join_all;
 use futures_util::stream;
 use tonic::transport::Channel;
@@ -124,6 +128,29 @@ async fn a_follower_serves_keys_watches_and_leases_across_the_death_of_the_leade
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_quorum_lists_the_members_and_says_at_once_that_it_has_no_leader() {
+    let mut cluster = Cluster::of(Nodes::new(3, 3)).await;
+    let etcd = Etcd::connect(&cluster.nodes[0].address).await;
+    etcd.put("key", "value", 0).await.unwrap();
+    cluster.nodes[1].kill().await;
+    cluster.nodes[2].kill().await;
+    eventually("the refusal comes sooner than an election could", MAX_WAIT, async || {
+        let mut request = tonic::Request::new(range("key", ""));
+        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        match tokio::time::timeout(Duration::from_secs(2), etcd.kv().range(request)).await {
+            Ok(Err(status)) if status.message() == "etcdserver: no leader" => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+    let mut members = ClusterClient::new(etcd.0.clone());
+    let listed = members.member_list(MemberListRequest { linearizable: false }).await.unwrap();
+    assert_eq!(listed.get_ref().members.len(), 3);
+    let refused = members.member_list(MemberListRequest { linearizable: true }).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn revisions_are_unique_and_history_is_whole_when_the_keyspace_has_many_regions() {
     let cluster = embedded(1).await;
     let etcd = Etcd::connect(cluster.placement_address()).await;
@@ -231,6 +258,21 @@ async fn large_requests_and_other_calls_are_refused_in_words() {
         etcd.values(RangeRequest { revision: 2, ..range("k", "l") }).await.unwrap().len(),
         1
     );
+
+    let nested = |depth: usize| {
+        let txn = |request| TxnRequest {
+            success: vec![RequestOp { request: Some(request) }],
+            ..TxnRequest::default()
+        };
+        let innermost = txn(request_op::Request::RequestRange(range("none", "")));
+        (0..depth).fold(innermost, |inner, _| txn(request_op::Request::RequestTxn(inner)))
+    };
+    // This client could not decode the response to 49 levels.
+    let mut untaken = nested(49);
+    untaken.failure = std::mem::take(&mut untaken.success);
+    etcd.kv().txn(untaken).await.unwrap();
+    let too_deep = etcd.kv().txn(nested(50)).await.unwrap_err();
+    assert_eq!(too_deep.message(), "transactions nest at most 49 deep");
 
     let mut client = tonic::client::Grpc::new(etcd.0.clone());
     client.ready().await.unwrap();

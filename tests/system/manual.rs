@@ -214,6 +214,29 @@ async fn the_reference_has_exactly_the_commands_of_the_binary() {
 }
 
 #[tokio::test]
+async fn every_command_that_the_code_names_exists() {
+    let commands = commands().await;
+    let mut unknown = Vec::new();
+    for source in files(".", "rs").into_iter().filter(|path| !path.starts_with("./tests")) {
+        // A string or a comment may wrap within a command.
+        let text = read(&source);
+        let words =
+            text.split_whitespace().filter(|word| !["\\", "///", "//!", "//"].contains(word));
+        for quoted in words.collect::<Vec<_>>().join(" ").split("`esker ").skip(1) {
+            let end = quoted.find(|c: char| !c.is_ascii_lowercase() && !" -".contains(c));
+            let words = quoted[..end.unwrap_or(0)].split(' ');
+            let words = words.take_while(|word| word.starts_with(char::is_alphabetic));
+            let named: Vec<_> = std::iter::once("esker").chain(words).collect();
+            let agrees = |name: &String| name.split(' ').zip(&named).all(|(a, b)| a == *b);
+            if !commands.keys().any(agrees) && named[1] != "help" {
+                unknown.push(format!("{} names `{}`", source.display(), named.join(" ")));
+            }
+        }
+    }
+    assert_none(&unknown);
+}
+
+#[tokio::test]
 async fn the_reference_has_every_setting_that_a_node_accepts() {
     let refusal = process::run(&["start", "--set", "unknown=1"]).await.errors;
     let (_, names) = refusal.split_once("; there are ").expect("the refusal lists the settings");

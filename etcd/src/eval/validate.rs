@@ -19,21 +19,28 @@ const MAX_TXN_OPS: usize = 128;
 /// as many in memory.
 const MAX_TXN_ELEMENTS: usize = 1 << 14;
 
+/// Transactions within one another, below the outermost. Each takes two of the decoder's 100 levels, as
+/// does the innermost operation.
+const MAX_TXN_DEPTH: usize = 49;
+
 /// The largest request that writes.
 const MAX_WRITE_BYTES: usize = 3 << 19;
 
 /// What etcd counts beside the request itself, when it compares a write with that limit.
 const WRITE_ENVELOPE_BYTES: usize = 16;
 
-/// Refuses an encoded transaction with too many elements to decode. Decoding finds what is malformed.
+/// Refuses an encoded transaction with too many elements or levels to decode. Decoding finds what is malformed.
 pub fn check_txn_elements(txn: &[u8]) -> Result<()> {
-    let (mut txns, mut elements) = (vec![txn], 0);
-    while let Some(txn) = txns.pop() {
+    let (mut txns, mut elements) = (vec![(txn, 0)], 0);
+    while let Some((txn, depth)) = txns.pop() {
+        if depth > MAX_TXN_DEPTH {
+            return Err(Error::Limit(format!("transactions nest at most {MAX_TXN_DEPTH} deep")));
+        }
         for (field, element) in embedded(txn) {
             // Fields 2 and 3 are the branches, and field 4 of an operation is a transaction.
             let nested = embedded(element).filter(|(inner, _)| field != 1 && *inner == 4);
             let before = txns.len();
-            txns.extend(nested.map(|(_, nested)| nested).take(MAX_TXN_ELEMENTS));
+            txns.extend(nested.map(|(_, nested)| (nested, depth + 1)).take(MAX_TXN_ELEMENTS));
             elements += (txns.len() - before).max(1);
             if elements > MAX_TXN_ELEMENTS {
                 return Err(Error::TooManyOps);

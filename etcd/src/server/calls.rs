@@ -91,7 +91,7 @@ fn unserved(path: &str) -> Error {
     let name: String = path.trim_start_matches('/').chars().take(80).collect();
     let instead = match name.split_once('/').unwrap_or_default() {
         ("etcdserverpb.Auth", _) => ": certificates carry roles; see `esker cert`",
-        ("etcdserverpb.Cluster", _) | (_, "MoveLeader") => ": see `esker member`",
+        ("etcdserverpb.Cluster", _) | (_, "MoveLeader") => ": see `esker placement`",
         (_, "Snapshot") => ": see `esker backup`",
         (_, "Defragment") => ": the space of compacted revisions is reclaimed without it",
         (_, "RangeStream") => ": use Range with a limit",

@@ -2,7 +2,7 @@
 //! What the pairs promise is in [`crate::etcd`].
 //!
 //! etcd's clients ask any member, and never look for the leader. So a member that does not lead passes a
-//! call on to the leader, once. Every read is linearizable.
+//! call on to the leader, once. Every read of a pair is linearizable.
 
 use std::error::Error as _;
 use std::future::Future;
@@ -18,7 +18,7 @@ use esker_rpc::proto::etcdserverpb::kv_client::KvClient;
 use esker_rpc::proto::etcdserverpb::kv_server::Kv;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::forwarding::leader_unavailable;
 use super::pd;
@@ -148,10 +148,7 @@ impl EtcdService {
 
     /// Clients take the URLs of all members that have names and are no learners for their endpoints. Every member
     /// answers, also one without a vote, so none is called a learner.
-    async fn members(
-        &self,
-        leader_state: Arc<LeaderState>,
-    ) -> Result<wire::MemberListResponse, Status> {
+    fn members(&self, header: Option<wire::ResponseHeader>) -> wire::MemberListResponse {
         let members = self.shared.state.members();
         let members =
             members.iter().map(|member| pd::member_message("http", member)).map(|member| {
@@ -163,8 +160,7 @@ impl EtcdService {
                     is_learner: false,
                 }
             });
-        let (members, revision) = (members.collect(), leader_state.etcd.lock().await.revision());
-        Ok(wire::MemberListResponse { header: self.header(&leader_state, revision), members })
+        wire::MemberListResponse { header, members: members.collect() }
     }
 }
 
@@ -220,8 +216,23 @@ impl Cluster for EtcdService {
             ClusterClient::new(leader).member_list(request).await
         };
         let scheme = format!("{}://", esker_rpc::server::scheme(request.extensions()));
-        let mut response =
-            self.on_leader(request, |leader_state, _| self.members(leader_state), there).await?;
+        let here = |leader_state: Arc<LeaderState>, _| async move {
+            let revision = leader_state.etcd.lock().await.revision();
+            Ok(self.members(self.header(&leader_state, revision)))
+        };
+        let is_serializable = !request.get_ref().linearizable;
+        let listed = self.on_leader(request, here, there).await;
+        // An operator asks for the members above all during an outage.
+        let mut response = match (listed, self.shared.cluster_id()) {
+            (Err(status), Some(cluster_id))
+                if is_serializable && status.code() == Code::Unavailable =>
+            {
+                let member_id = self.shared.state.me().0;
+                let header = wire::ResponseHeader { cluster_id, member_id, ..Default::default() };
+                Response::new(self.members(Some(header)))
+            }
+            (listed, _) => listed?,
+        };
         // The leader does not see how the caller came.
         for member in &mut response.get_mut().members {
             for url in member.peer_ur_ls.iter_mut().chain(&mut member.client_ur_ls) {
