@@ -10,6 +10,7 @@ use esker_client::TxnClient;
 use esker_client::watch::{Event, Watch, WatchOptions};
 use esker_model::{KeyRange, Timestamp};
 use esker_rpc::convert::bound;
+use esker_rpc::setting::parse_size;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 
@@ -26,6 +27,9 @@ const CLOSE_TIME: Duration = Duration::from_millis(20);
 
 /// How long the command may take to end after a signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The least `--buffer`.
+const MIN_BUFFER_BYTES: usize = 1 << 20;
 
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
@@ -47,7 +51,7 @@ pub struct WatchArguments {
     #[command(flatten)]
     keys: KeyArguments,
     /// Watches the raw keys of `esker kv`, not those of `esker txn`. They have no history, so
-    /// --since, --snapshot, --previous and --ordered do not apply
+    /// --since, --snapshot, --previous, --ordered and --buffer do not apply
     #[arg(long, conflicts_with_all = ["since", "snapshot", "previous", "ordered"])]
     raw: bool,
     /// Prints the commits after a timestamp, or after a time before now such as -5m [default: now]
@@ -65,11 +69,21 @@ pub struct WatchArguments {
     /// Prints whole transactions in commit order, which delays them until they are resolved
     #[arg(long)]
     ordered: bool,
+    /// The memory for changes that are not resolved yet. With --ordered, one transaction must fit
+    /// [default: 64MiB]
+    #[arg(long, value_name = "SIZE", conflicts_with = "raw", value_parser = buffer_bytes)]
+    buffer: Option<usize>,
     /// Ends after so many changes; a transaction is printed whole
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = whole(1, u64::MAX))]
     limit: Option<u64>,
     #[command(flatten)]
     cluster: ClusterArguments,
+}
+
+fn buffer_bytes(typed: &str) -> Result<usize, String> {
+    let bytes = parse_size(typed).and_then(|bytes| usize::try_from(bytes).ok());
+    let bytes = bytes.filter(|bytes| *bytes >= MIN_BUFFER_BYTES);
+    bytes.ok_or_else(|| "write a size from 1MiB, such as 256MiB".to_owned())
 }
 
 impl WatchArguments {
@@ -111,6 +125,9 @@ impl WatchArguments {
                 options = options.since(Timestamp::new(now_ms.saturating_sub(ago_ms), 0));
             }
             None => {}
+        }
+        if let Some(bytes) = self.buffer {
+            options = options.buffer_bytes(bytes);
         }
         let options = options
             .snapshot(self.snapshot)
