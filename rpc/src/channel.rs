@@ -10,6 +10,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
+use tonic::codegen::http::header::{CONTENT_TYPE, HeaderMap};
 use tonic::codegen::http::uri::Authority;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{Service, service_fn};
@@ -100,6 +101,11 @@ pub(crate) fn host(address: &str) -> &str {
         .split_once(':')
         .filter(|(_, port)| !port.contains(':'))
         .map_or(address, |(host, _)| host)
+}
+
+/// Whether a request says that it is a gRPC call.
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// Connects now and without TLS, within [`CONNECT_TIMEOUT`]. An error is one line with the address and the reason.

@@ -8,7 +8,6 @@ use std::sync::{Arc, OnceLock};
 use axum::Json;
 use axum::extract::Request;
 use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use esker_model::StoreId;
 use futures_util::future::BoxFuture;
@@ -125,9 +124,7 @@ impl Guard {
     ) -> Response {
         let (path, verb) = (request.uri().path(), request.method().as_str());
         let of_method = method_rule(path);
-        let kind = request.headers().get(CONTENT_TYPE);
-        let is_grpc = of_method.is_some()
-            || kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        let is_grpc = of_method.is_some() || crate::channel::is_grpc(request.headers());
         let rule = of_method.or_else(|| route_rule(verb, path));
         let mut action = if is_grpc {
             path.to_owned()

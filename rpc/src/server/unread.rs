@@ -12,7 +12,6 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::Version;
-use axum::http::header::CONTENT_TYPE;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 
@@ -26,8 +25,7 @@ pub(super) struct SharedBody(Arc<Mutex<Body>>);
 impl SharedBody {
     /// Keeps the body of a request whose client may not expect a reset.
     pub fn keep(request: &mut Request) -> Option<SharedBody> {
-        let kind = request.headers().get(CONTENT_TYPE);
-        let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        let is_grpc = crate::channel::is_grpc(request.headers());
         if is_grpc || request.version() != Version::HTTP_2 || request.body().is_end_stream() {
             return None;
         }
