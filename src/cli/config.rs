@@ -54,7 +54,8 @@ enum ConfigCommand {
     },
     /// Checks a node's configuration file, and lists the settings that it gives on this machine
     ///
-    /// It needs no cluster. The exit status is 1 if `esker start --config` would refuse the file.
+    /// It needs no cluster. The exit status is 1 if `esker start --config` would refuse the file. It
+    /// opens no path that the file names, such as certs-dir.
     #[command(after_help = "Example:\n  esker config check /etc/esker/esker.toml")]
     Check {
         /// The file

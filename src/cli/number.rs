@@ -70,8 +70,9 @@ pub fn time(typed: &str) -> Result<Duration, String> {
 /// A timestamp of placement's, as one whole number.
 pub fn timestamp(typed: &str) -> Result<Timestamp, String> {
     let number = parse_number(typed).filter(|number| (1..u64::MAX).contains(number));
-    let number = number
-        .ok_or("write a timestamp as `esker placement tso` and `esker txn show` print them")?;
+    let number = number.ok_or(
+        "write a timestamp as one number, such as the first that `esker placement tso` prints",
+    )?;
     // As timestamps these numbers lie on the first day of 1970, when no key had a value.
     let (unit, ms) = match number.ilog10() + 1 {
         10 => ("seconds", number * 1_000),
@@ -101,6 +102,8 @@ pub fn moment(typed: &str) -> Result<Moment, String> {
     let ago =
         typed.strip_prefix('-').or_else(|| typed.strip_suffix("ago")).and_then(parse_duration);
     ago.map(Moment::Ago).ok_or_else(|| {
-        "write a time before now, such as -5s, or a timestamp as `esker placement tso` prints it".into()
+        "write a time before now, such as -5s, or a timestamp as one number, such as the first that \
+         `esker placement tso` prints"
+            .into()
     })
 }

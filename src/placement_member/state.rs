@@ -402,6 +402,7 @@ fn refused(error: RequestError) -> StateError {
         RequestError::NotLeader { leader, .. } => {
             StateError::NotLeader { leader: leader.map(|peer| MemberId(peer.id.0)) }
         }
+        RequestError::Stopped { .. } => StateError::NotLeader { leader: None },
         other => {
             // No other refusal has an effect, and each ends the leader's term.
             log_fault(&other);

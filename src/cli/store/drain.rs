@@ -70,6 +70,10 @@ fn progress_line(store: StoreId, state: &wire::StoreState, all: &[wire::StoreSta
     silent.retain(|other| *other != store.0);
     match silent_stores(&silent).filter(|_| state.replicas > 0) {
         Some(silent) => format!("{}; {silent}", left(store, state)),
+        // Placement does not find out whether the replicas of a silent store are stranded.
+        None if state.replicas > 0 && state.liveness() != wire::StoreLiveness::Alive => {
+            format!("{}; each needs a store without its region", left(store, state))
+        }
         None => left(store, state),
     }
 }
@@ -150,7 +154,14 @@ mod tests {
             known(5, Up, Alive),
             known(6, Tombstone, Disconnected),
         ];
-        assert_eq!(progress_line(StoreId(4), &all[0], &all), "store 4: 7 replicas are left (0 B)");
+        assert_eq!(
+            progress_line(StoreId(5), &all[1], &all[1..]),
+            "store 5: 7 replicas are left (0 B)"
+        );
+        assert_eq!(
+            progress_line(StoreId(4), &all[0], &all),
+            "store 4: 7 replicas are left (0 B); each needs a store without its region"
+        );
         all.push(known(7, Up, Disconnected));
         assert_eq!(
             progress_line(StoreId(4), &all[0], &all),

@@ -185,7 +185,7 @@ impl Locking {
         let faults = [
             (
                 request.mutations.iter().any(is_other),
-                "it has another operation than PessimisticLock",
+                "it has another operation than PessimisticLock, such as a shared lock",
             ),
             (
                 request.for_update_ts < request.start_version,
