@@ -10,6 +10,7 @@
 mod calls;
 mod heartbeat;
 mod leader;
+mod route;
 mod timestamps;
 
 use std::future::Future;
@@ -21,8 +22,8 @@ use esker_rpc::channel::{self, Dialer};
 use esker_rpc::proto::pdpb::{self, ErrorType};
 use esker_rpc::tls::Tls;
 use leader::Current;
+use route::Route;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::error::{ClientError, waited_since};
@@ -172,6 +173,18 @@ impl PlacementClient {
     pub fn leader_address(&self) -> String {
         self.shared.leader.address()
     }
+
+    /// The same after a check of who leads, for a caller that connects to the leader itself.
+    #[doc(hidden)]
+    pub async fn find_leader(&self) -> Result<String, ClientError> {
+        self.tso(1).await?;
+        // A forwarded call succeeds whoever leads.
+        let current = self.shared.leader.current();
+        if current.has_forwarder() {
+            self.shared.leader.probe(current.generation).await;
+        }
+        Ok(self.leader_address())
+    }
 }
 
 /// A response with the header that every response has.
@@ -197,7 +210,7 @@ impl Shared {
     async fn call<T, F, Fut>(&self, call: &'static str, make: F) -> Result<T, ClientError>
     where
         T: HasHeader,
-        F: Fn(Channel, pdpb::RequestHeader) -> Fut,
+        F: Fn(Route, pdpb::RequestHeader) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let started = Instant::now();
@@ -205,7 +218,7 @@ impl Shared {
         loop {
             let current = self.leader.current();
             let attempt = async {
-                match make(current.channel.clone(), self.header()).await {
+                match make(self.leader.route(&current, call), self.header()).await {
                     Ok(response) => {
                         let response = response.into_inner();
                         self.check_header(call, response.header()).map(|()| response)
@@ -266,7 +279,7 @@ impl Shared {
         let left = CALL_DEADLINE.saturating_sub(started.elapsed() + MIN_ATTEMPT_TIMEOUT);
         let searched = async {
             tokio::time::sleep(wait).await;
-            self.leader.refresh(failed.generation).await;
+            self.leader.reroute(failed, call).await;
         };
         match tokio::time::timeout(left, searched).await {
             Ok(()) => Ok(()),

@@ -361,8 +361,9 @@ impl PlacementServer {
     }
 
     /// The service `esker.PlacementAdmin`, for operators at the same address.
-    pub fn admin_service(&self) -> PlacementAdminServer<AdminService> {
-        PlacementAdminServer::new(AdminService::new(Arc::clone(&self.shared)))
+    pub fn admin_service(&self) -> Forwarding<PlacementAdminServer<AdminService>> {
+        let local = PlacementAdminServer::new(AdminService::new(Arc::clone(&self.shared)));
+        Forwarding::new(Arc::clone(&self.shared), local)
     }
 
     /// The service `upgradepb.Upgrade`. The cluster version advances only if every member serves it.

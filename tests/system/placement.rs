@@ -6,6 +6,7 @@
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod clocks;
+mod forwarding;
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -306,9 +306,8 @@ impl Source {
             safe_point: at.0,
         };
         let call = async {
-            // This finds the leader, if it has changed.
-            self.placement.tso(1).await.map_err(|error| error.to_string())?;
-            let channel = self.placement.dialer().connect(&self.placement.leader_address()).await?;
+            let leader = self.placement.find_leader().await.map_err(|error| error.to_string())?;
+            let channel = self.placement.dialer().connect(&leader).await?;
             let response = PdClient::new(channel).update_service_gc_safe_point(request).await;
             let response = response.map_err(|status| status.message().to_owned())?.into_inner();
             match response.header.and_then(|header| header.error) {

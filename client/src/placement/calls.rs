@@ -91,10 +91,11 @@ impl_has_header!(
 /// Makes one call on the leader. Each attempt gets a fresh request with clones of the fields.
 macro_rules! call {
     ($client:expr, $service:ident :: $method:ident, $request:ident { $($field:ident : $value:expr),* $(,)? }) => {
-        $client.shared.call(stringify!($method), |channel, header| {
+        $client.shared.call(stringify!($method), |route, header| {
             let request = esker_rpc::message!($request { header: Some(header), $($field: $value.clone(),)* });
+            let request = route.request(request);
             async move {
-                $service::new(channel)
+                $service::new(route.channel)
                     .max_decoding_message_size(MAX_MESSAGE_BYTES)
                     .$method(request)
                     .await

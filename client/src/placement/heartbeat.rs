@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::leader::Current;
+use super::route::Route;
 use super::{AttemptError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, PlacementClient, Shared};
 use crate::error::ClientError;
 
@@ -108,7 +109,7 @@ async fn run(
         };
         let stream = run_stream(
             &shared,
-            current.channel.clone(),
+            shared.leader.route(&current, "region_heartbeat"),
             &mut outgoing,
             &steps,
             &opened,
@@ -131,7 +132,7 @@ async fn run(
                     );
                 }
                 tokio::time::sleep(backoff.step()).await;
-                shared.leader.refresh(current.generation).await;
+                shared.leader.reroute(&current, "region_heartbeat").await;
             }
         }
     }
@@ -158,13 +159,16 @@ async fn detect_silence(
     };
     tokio::select! {
         () = shared.leader.changed(current) => "another member leads".into(),
+        () = shared.leader.reconnected(current), if current.has_forwarder() => {
+            "the leader is reachable again".into()
+        }
         reason = listening => reason,
     }
 }
 
 async fn run_stream(
     shared: &Shared,
-    channel: tonic::transport::Channel,
+    route: Route,
     outgoing: &mut mpsc::Receiver<RegionReport>,
     steps: &mpsc::Sender<SchedulingCommand>,
     opened: &(impl Fn() + Send + Sync),
@@ -175,8 +179,8 @@ async fn run_stream(
         ..report.into()
     };
     let (requests, stream) = mpsc::channel(MAX_QUEUED_HEARTBEATS);
-    let mut client = PdClient::new(channel);
-    let mut responses = match client.region_heartbeat(ReceiverStream::new(stream)).await {
+    let request = route.request(ReceiverStream::new(stream));
+    let mut responses = match PdClient::new(route.channel).region_heartbeat(request).await {
         Ok(responses) => responses.into_inner(),
         Err(status) => return End::Broken(channel::describe(&status)),
     };

@@ -5,7 +5,8 @@
 //! asks the members one after another without waiting for responses ([`HEDGE_DELAY`]). It ends with
 //! the first response that leads to a member which itself responds that it leads. A call on a
 //! silent leader goes on, but the other members are asked ([`LEADER_PROBE_INTERVAL`]). The call
-//! moves as soon as another member is found to lead.
+//! moves as soon as another member is found to lead. If a follower names a leader that does not
+//! respond here, the follower becomes the [forwarder](super::route) until a search reaches a leader.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +29,7 @@ use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::route::{Route, may_forward};
 use super::{MAX_RETRY_DELAY, MIN_RETRY_DELAY};
 use crate::error::{ClientError, waited_since};
 
@@ -114,12 +116,22 @@ pub(super) struct Current {
     /// The member's id, because a member may be reached under more than one address.
     /// `None` if the placement driver gives its members no ids.
     member: Option<u64>,
-    pub(super) channel: Channel,
+    channel: Channel,
+    /// A connection to a follower, if the last search reached the leader only through it, and when.
+    forwarder: Option<(Channel, Instant)>,
     /// Grows with every connection, so that a caller can name the connection that failed.
     pub(super) generation: u64,
 }
 
 impl Current {
+    pub(super) fn has_forwarder(&self) -> bool {
+        self.forwarder.is_some()
+    }
+
+    fn forwarder_found_at(&self) -> Option<Instant> {
+        self.forwarder.as_ref().map(|(_, at)| *at)
+    }
+
     fn is_same_member(&self, member: Option<u64>, address: &str) -> bool {
         match self.member.zip(member) {
             Some((known, member)) => known == member,
@@ -181,6 +193,7 @@ impl Leader {
                         address: found.address,
                         member: found.member,
                         channel: found.channel,
+                        forwarder: None,
                         generation: 0,
                     };
                     let endpoints = merge(found.endpoints, endpoints);
@@ -194,7 +207,7 @@ impl Leader {
                     });
                 }
                 Ok(Err(SearchError::Fatal(error))) => return Err(error),
-                Ok(Err(SearchError::Again)) | Err(_) => {}
+                Ok(Err(SearchError::Again { .. })) | Err(_) => {}
             }
             let wait = backoff.step();
             if started.elapsed() + wait >= deadline {
@@ -220,6 +233,37 @@ impl Leader {
         self.known.borrow().current.clone()
     }
 
+    /// The route of an attempt at `call`.
+    pub(super) fn route(&self, current: &Current, call: &str) -> Route {
+        let forwarder = current.forwarder.as_ref().filter(|_| may_forward(call, &self.dialer));
+        let channel = forwarder.map_or(&current.channel, |(channel, _)| channel).clone();
+        let url = |_| format!("{}://{}", self.dialer.scheme(), bare(&current.address)).parse().ok();
+        Route { channel, forward_to: forwarder.and_then(url) }
+    }
+
+    /// As [`refresh`](Self::refresh), before another attempt at `call`. A search takes seconds behind a
+    /// broken link, so a call that may be forwarded goes on as soon as any search finds a forwarder.
+    pub(super) async fn reroute(&self, failed: &Current, call: &str) {
+        let mut known = self.known.subscribe();
+        let forwarder_found = async {
+            // The sender is a field of `self`, so the wait ends only with a value.
+            let _ = known
+                .wait_for(|known| known.current.forwarder_found_at() > failed.forwarder_found_at())
+                .await;
+        };
+        tokio::select! {
+            biased;
+            () = forwarder_found, if may_forward(call, &self.dialer) => {}
+            () = self.refresh(failed.generation) => {}
+        }
+    }
+
+    /// Completes when a search has reached the leader directly since `current` was handed out.
+    pub(super) async fn reconnected(&self, current: &Current) {
+        let mut known = self.known.subscribe();
+        let _ = known.wait_for(|known| known.current.generation > current.generation).await;
+    }
+
     pub(super) fn address(&self) -> String {
         self.known.borrow().current.address.clone()
     }
@@ -230,7 +274,7 @@ impl Leader {
     }
 
     /// Searches for the leader once, unless another task has searched since the connection of this
-    /// generation was handed out. If no leader is found, nothing changes.
+    /// generation was handed out. If no leader is reached, only the forwarder changes.
     pub(super) async fn refresh(&self, failed_generation: u64) {
         self.search(failed_generation, true).await;
     }
@@ -257,7 +301,10 @@ impl Leader {
         let found = discover_leader(&self.dialer, &endpoints, filter, &mut reason).await;
         *last_search = Some(began);
         match found {
-            Ok(found) if !failed && current.is_same_member(found.member, &found.address) => {}
+            Ok(found)
+                if !failed
+                    && !current.has_forwarder()
+                    && current.is_same_member(found.member, &found.address) => {}
             Ok(found) => self.known.send_modify(|known| {
                 assert_eq!(known.current.generation, generation, "searches run one at a time");
                 known.endpoints = merge(found.endpoints, endpoints);
@@ -265,22 +312,40 @@ impl Leader {
                     address: found.address,
                     member: found.member,
                     channel: found.channel,
+                    forwarder: None,
                     generation: generation + 1,
                 };
             }),
-            Err(SearchError::Again) => tracing::debug!(?reason, "no placement leader found"),
+            Err(SearchError::Again { forwarder }) => {
+                if forwarder.is_some() && !current.has_forwarder() {
+                    tracing::warn!(
+                        reason,
+                        "placement's leader is unreachable: a follower forwards calls"
+                    );
+                } else {
+                    tracing::debug!(?reason, "no placement leader found");
+                }
+                let forwarder = forwarder.map(|channel| (channel, began));
+                self.known.send_modify(|known| known.current.forwarder = forwarder);
+            }
             Err(SearchError::Fatal(error)) => {
                 warn_rate_limited("no placement leader found", &error)
             }
         }
     }
 
-    /// Learns of members that come, until the client is gone.
+    /// Learns of members that come, and of a link to the leader that works again, until the client
+    /// is gone.
     pub(super) async fn refresh_members_loop(leader: Weak<Leader>) {
         loop {
             tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
             let Some(leader) = leader.upgrade() else { return };
-            leader.refresh_members().await;
+            let current = leader.current();
+            if current.has_forwarder() {
+                leader.probe(current.generation).await;
+            } else {
+                leader.refresh_members().await;
+            }
         }
     }
 
@@ -342,7 +407,10 @@ impl Leader {
 
 enum SearchError {
     /// No member leads now, or no leader was reached. The reason is returned separately.
-    Again,
+    Again {
+        /// A follower that named a leader.
+        forwarder: Option<Channel>,
+    },
     Fatal(ClientError),
 }
 
@@ -360,7 +428,7 @@ async fn discover_leader(
     let mut others = endpoints.iter();
     // Why each endpoint is no help. The last reason may make no sense without the others.
     let mut reasons = BTreeSet::new();
-    let mut non_members = 0;
+    let (mut non_members, mut forwarder) = (0, None);
     let is_first = reason.is_none();
     loop {
         if let Some(address) = others.next() {
@@ -370,7 +438,7 @@ async fn discover_leader(
                 let endpoints = endpoints.join(",");
                 return Err(SearchError::Fatal(ClientError::NoPlacement { endpoints }));
             }
-            return Err(SearchError::Again);
+            return Err(SearchError::Again { forwarder });
         }
         tokio::select! {
             Some(response) = asked.next() => match response {
@@ -378,6 +446,9 @@ async fn discover_leader(
                 Err(ProbeError::Fatal(error)) => return Err(SearchError::Fatal(error)),
                 Err(error) => {
                     non_members += usize::from(matches!(error, ProbeError::NoMember(_)));
+                    if let ProbeError::LeaderUnreachable { follower, .. } = &error {
+                        forwarder.get_or_insert_with(|| follower.clone());
+                    }
                     reasons.insert(error.reason());
                     if is_first || asked.is_empty() && others.len() == 0 {
                         let description: Vec<&str> = reasons.iter().map(String::as_str).collect();
@@ -395,6 +466,11 @@ enum ProbeError {
     Failed(String),
     /// There is a response from this address, but not from a placement member.
     NoMember(String),
+    /// The member names a leader that does not respond here.
+    LeaderUnreachable {
+        follower: Channel,
+        reason: String,
+    },
     Fatal(ClientError),
 }
 
@@ -410,7 +486,7 @@ fn warn_rate_limited(what: &str, error: &ClientError) {
 impl ProbeError {
     fn reason(self) -> String {
         match self {
-            ProbeError::Failed(reason) => reason,
+            ProbeError::Failed(reason) | ProbeError::LeaderUnreachable { reason, .. } => reason,
             ProbeError::NoMember(address) => format!("{address} runs no placement member"),
             ProbeError::Fatal(error) => error.to_string(),
         }
@@ -443,12 +519,13 @@ async fn probe_endpoint(
     if leader.client_urls.iter().any(|url| bare(url) == bare(address)) {
         return Ok(Found { cluster_id, member, address: address.to_owned(), channel, endpoints });
     }
-    let mut reason = format!("{address} names a leader without an address");
+    let mut error = ProbeError::Failed(format!("{address} names a leader without an address"));
     for url in &leader.client_urls {
-        let (channel, response) = match get_members(dialer, url, filter.named()).await {
+        let (direct, response) = match get_members(dialer, url, filter.named()).await {
             Ok(reached) => reached,
             Err(why) => {
-                reason = why.reason();
+                let (follower, reason) = (channel.clone(), why.reason());
+                error = ProbeError::LeaderUnreachable { follower, reason };
                 continue;
             }
         };
@@ -461,12 +538,18 @@ async fn probe_endpoint(
             }));
         }
         if response.leader.is_none_or(|named| named.member_id != leader.member_id) {
-            reason = format!("{url} does not lead, though {address} says so");
+            error = ProbeError::Failed(format!("{url} does not lead, though {address} says so"));
             continue;
         }
-        return Ok(Found { cluster_id, member, address: bare(url).into(), channel, endpoints });
+        return Ok(Found {
+            cluster_id,
+            member,
+            address: bare(url).into(),
+            channel: direct,
+            endpoints,
+        });
     }
-    Err(ProbeError::Failed(reason))
+    Err(error)
 }
 
 /// One member's view of the group.

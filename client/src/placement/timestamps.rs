@@ -15,6 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::calls::malformed;
+use super::route::Route;
 use super::{AttemptError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, Shared};
 use crate::error::ClientError;
 
@@ -62,6 +63,7 @@ impl Oracle {
 struct Open {
     requests: mpsc::Sender<TsoRequest>,
     responses: Streaming<TsoResponse>,
+    is_forwarded: bool,
 }
 
 async fn run(shared: Weak<Shared>, mut waiting: mpsc::Receiver<TsoWaiter>) {
@@ -129,10 +131,11 @@ async fn request(
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         let current = shared.leader.current();
+        open.take_if(|open| open.is_forwarded != current.has_forwarder());
         let attempt = async {
             let stream = match open.as_mut() {
                 Some(stream) => stream,
-                None => open.insert(connect(current.channel.clone()).await?),
+                None => open.insert(connect(shared.leader.route(&current, "tso")).await?),
             };
             round_trip(shared, stream, count).await
         };
@@ -150,18 +153,19 @@ async fn request(
     }
 }
 
-async fn connect(channel: tonic::transport::Channel) -> Result<Open, AttemptError> {
+async fn connect(route: Route) -> Result<Open, AttemptError> {
     // One request is open at a time.
     let (requests, outgoing) = mpsc::channel(1);
-    let responses = PdClient::new(channel)
-        .tso(ReceiverStream::new(outgoing))
+    let request = route.request(ReceiverStream::new(outgoing));
+    let responses = PdClient::new(route.channel)
+        .tso(request)
         .await
         .map_err(|status| match status.code() {
             tonic::Code::PermissionDenied => super::classify_status("tso", &status),
             _ => AttemptError::Again(channel::describe(&status)),
         })?
         .into_inner();
-    Ok(Open { requests, responses })
+    Ok(Open { requests, responses, is_forwarded: route.forward_to.is_some() })
 }
 
 async fn round_trip(

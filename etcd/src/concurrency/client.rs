@@ -86,8 +86,7 @@ impl Client {
                 return Err(failure(kind, status.message()));
             }
             sleep(RETRY_DELAY).await;
-            // Any call of the leader makes the placement client find it.
-            let _ = timeout(attempt_timeout, self.placement.tso(1)).await;
+            let _ = timeout(attempt_timeout, self.placement.find_leader()).await;
         }
     }
 }

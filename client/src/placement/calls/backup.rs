@@ -23,11 +23,11 @@ impl PlacementClient {
     /// 0.1.0 takes no report, and needs none: no backup is made before all nodes are upgraded.
     #[doc(hidden)]
     pub async fn record_bypass(&self, bypass: Bypass) -> Result<(), ClientError> {
-        let recorded = self.shared.call("record_bypass", |channel, header| {
+        let recorded = self.shared.call("record_bypass", |route, header| {
             let request =
                 RecordBypassRequest { header: Some(header), bypass: Some(bypass.clone()) };
             async move {
-                match BackupClient::new(channel).record_bypass(request).await {
+                match BackupClient::new(route.channel).record_bypass(request).await {
                     Err(status) if status.code() == Code::Unimplemented => {
                         Ok(Response::new(Done { header: Some(ResponseHeader::default()) }))
                     }
@@ -40,9 +40,9 @@ impl PlacementClient {
 
     /// A leader of release 0.1.0 knows of no backup and no restore.
     pub(crate) async fn backup_status(&self) -> Result<GetStatusResponse, ClientError> {
-        let status = self.shared.call("get_status", |channel, header| async move {
+        let status = self.shared.call("get_status", |route, header| async move {
             let request = GetStatusRequest { header: Some(header) };
-            match BackupClient::new(channel).get_status(request).await {
+            match BackupClient::new(route.channel).get_status(request).await {
                 Err(status) if status.code() == Code::Unimplemented => {
                     let header = Some(ResponseHeader::default());
                     Ok(Response::new(GetStatusResponse { header, ..Default::default() }))

@@ -57,9 +57,9 @@ fn or_old<T>(
 impl PlacementClient {
     /// The cluster version, and what keeps it from advancing.
     pub async fn cluster_version(&self) -> Result<ClusterVersionStatus, ClientError> {
-        let status = self.shared.call("get_cluster_version", |channel, header| async move {
+        let status = self.shared.call("get_cluster_version", |route, header| async move {
             let request = GetClusterVersionRequest { header: Some(header) };
-            let outcome = UpgradeClient::new(channel).get_cluster_version(request).await;
+            let outcome = UpgradeClient::new(route.channel).get_cluster_version(request).await;
             let leader = self.leader_address();
             let old = GetClusterVersionResponse {
                 header: Some(ResponseHeader::default()),
@@ -69,10 +69,10 @@ impl PlacementClient {
             or_old(outcome, old)
         });
         let status = status.await?;
-        let hold = self.shared.call("load_global_config", |channel, _| async move {
+        let hold = self.shared.call("load_global_config", |route, _| async move {
             let (names, config_path) = (vec![HOLD_NAME.to_owned()], HOLD_PATH.to_owned());
             let request = LoadGlobalConfigRequest { names, config_path };
-            let loaded = PdClient::new(channel).load_global_config(request).await;
+            let loaded = PdClient::new(route.channel).load_global_config(request).await;
             loaded.map(|response| response.map(Headerless))
         });
         let Headerless(hold) = hold.await?;
@@ -89,7 +89,7 @@ impl PlacementClient {
     /// an advance that has begun: see [`ClusterVersionStatus::floor`].
     pub async fn hold_cluster_version(&self, is_held: bool) -> Result<(), ClientError> {
         let kind = if is_held { EventType::Put } else { EventType::Delete };
-        let stored = self.shared.call("store_global_config", |channel, _| async move {
+        let stored = self.shared.call("store_global_config", |route, _| async move {
             let change = GlobalConfigItem {
                 name: HOLD_NAME.to_owned(),
                 value: "held".to_owned(),
@@ -98,7 +98,7 @@ impl PlacementClient {
             };
             let (changes, config_path) = (vec![change], HOLD_PATH.to_owned());
             let request = StoreGlobalConfigRequest { changes, config_path };
-            let stored = PdClient::new(channel).store_global_config(request).await;
+            let stored = PdClient::new(route.channel).store_global_config(request).await;
             stored.map(|response| response.map(Headerless))
         });
         stored.await.map(drop)
@@ -112,12 +112,12 @@ impl PlacementClient {
         store: StoreId,
         sealed: ClusterVersion,
     ) -> Result<(ClusterVersion, ClusterVersion), ClientError> {
-        let synced = self.shared.call("sync_store", |channel, header| async move {
+        let synced = self.shared.call("sync_store", |route, header| async move {
             let (store_id, sealed) = (store.0, sealed.to_bits());
             let request = SyncStoreRequest { header: Some(header), store_id, sealed };
             let header = Some(ResponseHeader::default());
             let old = SyncStoreResponse { header, ..Default::default() };
-            or_old(UpgradeClient::new(channel).sync_store(request).await, old)
+            or_old(UpgradeClient::new(route.channel).sync_store(request).await, old)
         });
         let synced = synced.await?;
         Ok((ClusterVersion::from_bits(synced.version), ClusterVersion::from_bits(synced.floor)))
