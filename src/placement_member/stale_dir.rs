@@ -6,9 +6,11 @@
 //! and entries that it acknowledged. So each member reports to the others, at its start and every
 //! minute, how far its durable state has come. They keep that in the file `PEERS`. A member that is
 //! one of several asks them before it sends other messages. It waits until so many have responded
-//! that they would be a majority with it. Without those the group could not work anyway. A loss of
-//! what was written in the last minute before the copy was made can go unnoticed here. Raft's
-//! leader notices it when it meets the member.
+//! that they would be a majority with it. Without those the group could not work anyway.
+//!
+//! An older copy passes if it lacks only the last minute, or if the members that saw its later state
+//! are down. Raft's own checks may notice it later. A member that hears that it was declared lost
+//! records that in the file `LOST`, and never starts again.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -46,19 +46,17 @@ impl<R: LogReader> Group<R> {
         let end = LogIndex(prev_index.0.saturating_add(entries.len() as u64));
         let committed = self.log.commit();
         if prev_index < committed {
-            // Up to our commit index, every leader's log equals ours.
-            let edge = entries.iter().find(|entry| entry.index == committed);
-            if let Some(edge) = edge
-                && !self.log.matches(edge.index, edge.term)
-            {
-                let (here, index) = (self.me.peer, edge.index);
-                return Err(StepError::CommittedConflict { here, from, index });
-            }
+            let edge = entries.iter().take_while(|entry| entry.index <= committed).last();
+            let edge = edge.map_or((prev_index, prev_term), |entry| (entry.index, entry.term));
+            self.check_committed(from, edge)?;
             entries = entries.since(committed.next());
             prev_index = committed;
         } else if prev_index > self.log.last_index()
             || !self.has_previous_entry(prev_index, prev_term)
         {
+            if prev_index == committed {
+                self.check_committed(from, (prev_index, prev_term))?;
+            }
             let (hint_index, hint_term) = self.log.last_at_most(prev_index, prev_term);
             let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
             self.reply_as_follower(from, MessageBody::AppendReply { outcome, stamp });
@@ -78,6 +76,25 @@ impl<R: LogReader> Group<R> {
         }
         self.outbox.acknowledge(reply);
         Ok(())
+    }
+
+    /// Checks the term of the leader's entry at an index that is committed here. Up to our commit
+    /// index, every leader's log equals ours, unless a voter has lost durable state. Of a compacted
+    /// entry we know only that its term is not above the last compacted one.
+    fn check_committed(
+        &self,
+        from: PeerId,
+        (index, term): (LogIndex, Term),
+    ) -> Result<(), StepError> {
+        let agrees = match self.log.term(index) {
+            Some(ours) => term == ours,
+            None => Some(term) <= self.log.term(self.log.first_index().prev()),
+        };
+        if agrees {
+            Ok(())
+        } else {
+            Err(StepError::CommittedConflict { here: self.me.peer, from, index })
+        }
     }
 
     /// Appends the entries that the log does not have. Entries in the log that contradict them are
@@ -196,6 +213,7 @@ impl<R: LogReader> Group<R> {
             return Ok(());
         }
         if meta.index <= self.log.commit() {
+            self.check_committed(from, (meta.index, meta.term))?;
             self.acknowledge_snapshot(from, self.log.commit());
             return Ok(());
         }

@@ -286,6 +286,36 @@ fn an_append_that_contradicts_committed_entries_is_refused() {
 }
 
 #[test]
+fn a_leader_that_lacks_committed_entries_gets_no_acknowledgement() {
+    // Index 5 of term 2 is compacted, and 6 to 8 of term 4 are committed.
+    let committed = || {
+        let mut group = follower();
+        let body = append((5, 2), (6..=8).map(|index| entry(index, 4)).collect());
+        group.step(NOW, message(body, 4)).expect("it fits");
+        let commit = CommitPoint { index: LogIndex(8), term: Term(4) };
+        group.step(NOW, message(MessageBody::Commit { commit }, 4)).expect("it is here");
+        carry_out(&mut group);
+        group
+    };
+    for (prev, entries, conflict) in [
+        ((6, 4), vec![entry(7, 5)], 7),
+        ((7, 5), vec![], 7),
+        ((8, 5), vec![entry(9, 5)], 8),
+        ((2, 1), vec![entry(3, 5)], 3),
+    ] {
+        let error = committed().step(NOW, message(append(prev, entries), 5));
+        let (here, from, index) = (PeerId(1), PeerId(2), LogIndex(conflict));
+        assert_eq!(error, Err(StepError::CommittedConflict { here, from, index }));
+    }
+    for (prev, entries) in [((6, 4), vec![entry(7, 4)]), ((2, 1), vec![entry(3, 2)])] {
+        committed().step(NOW, message(append(prev, entries), 5)).expect("it only comes late");
+    }
+    let error = committed().step(NOW, message(snapshot(5, members(&[1, 2, 3])), 5));
+    assert!(matches!(error, Err(StepError::CommittedConflict { .. })), "{error:?}");
+    committed().step(NOW, message(snapshot(7, members(&[1, 2, 3])), 5)).expect("it comes late");
+}
+
+#[test]
 fn a_leader_counts_no_impossible_acknowledgement_and_no_unknown_peer() {
     let accepted = |index| MessageBody::AppendReply {
         outcome: AppendOutcome::Accepted { match_index: LogIndex(index) },

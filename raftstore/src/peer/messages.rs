@@ -61,7 +61,12 @@ impl Peer {
                 | StepError::TwoLeaders { .. }),
             ) => {
                 let what = format!("the log of region {}", self.id);
-                Err(StoreError::Corrupt { what, why: broken.to_string() })
+                let mut why = broken.to_string();
+                if matches!(broken, StepError::CommittedConflict { .. }) {
+                    why += "; some store may run on an older copy of its directory, and this one may \
+                            be the only one with the later writes: copy its directory before a restart";
+                }
+                Err(StoreError::Corrupt { what, why })
             }
             Err(broken @ StepError::PeerLostEntries { .. }) => {
                 // The peer says so again with every message.
