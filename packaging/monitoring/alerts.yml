@@ -10,6 +10,13 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} does not respond to scrapes.'
           description: Check its process and its log.
+      - alert: EskerClusterDown
+        expr: max by (job) (up{job=~"esker.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No node of {{ $labels.job }} responds to scrapes, so the other alerts are silent.
+          description: Check the nodes, and the network between them and Prometheus.
       - alert: EskerStoreDown
         expr: min by (job, store, address) (esker_cluster_store_up) == 0
         for: 1m

@@ -211,6 +211,7 @@ def test(it: Deployment) -> None:
     probes = [get(survivor, path)[0] for path in ["/healthz", "/readyz", "/version"]]
     assert probes == [200, 503, 200], probes
     check_metrics(survivor)
+    it.expect_alerts("the loss of all nodes", lambda: it.kill(2), {"EskerClusterDown"})
     rules = [rule for group in it.api("rules")["groups"] for rule in group["rules"]]
     assert all(rule["health"] == "ok" for rule in rules), rules
 
