@@ -97,7 +97,7 @@ impl fmt::Display for Feature {
             Feature::AbsentLabelConstraints => "a constraint that a label is absent",
             Feature::ZeroStoreWeights => "a store weight of 0",
             Feature::PeerStreams => "a peer stream",
-            Feature::BulkTransfer => "a backup, restore or import",
+            Feature::BulkTransfer => "a backup, restore, import or export",
         })
     }
 }

@@ -151,7 +151,8 @@ fn missing_leader(found: &mut Findings, members: &[Member], context: &Context) {
         } else if responding == 0 {
             (format!("Start the members at {silent}, or check the network."), "")
         } else {
-            let lost = "Only if their disks are lost for good, plan an unsafe recovery:";
+            let lost = "If they run, check the network, and ask one of them for the status. Only if \
+                        their disks are lost for good, plan an unsafe recovery:";
             (format!("Start the members at {silent}. {lost}"), "placement recover")
         };
         found.add((Severity::Critical, "no_quorum"), what, &todo, command);
