@@ -14,8 +14,12 @@ pub const INITIAL_TERM: u64 = 5;
 /// Commands of one region that wait together become one entry up to this size.
 pub const MAX_BATCHED_ENTRY_BYTES: usize = 1 << 20;
 
-/// A write counts with at least so many bytes in [`StoreConfig::round_bytes`].
-pub const MIN_WRITE_WEIGHT_BYTES: usize = 1 << 10;
+/// So many writes fill a round, however small they are. The number grows with the writes in flight.
+pub const MIN_FULL_ROUND_WRITES: usize = 128;
+/// See [`MIN_FULL_ROUND_WRITES`].
+pub const MAX_FULL_ROUND_WRITES: usize = 1 << 10;
+/// After a slow round, a linger lasts for up to so many times [`StoreConfig::round_linger`].
+pub const MAX_ROUND_LINGERS: u32 = 3;
 /// On a slow disk, a write waits for a round for up to so many times [`StoreConfig::round_timeout`].
 pub const MAX_ROUND_TIMEOUTS: u32 = 4;
 /// A region counts in no round while it has waited for an entry for so many times
@@ -252,8 +256,8 @@ pub struct StoreConfig {
     /// A write waits for a round for at most so long, besides two syncs of the log and a linger; zero
     /// where none ever waits.
     pub round_timeout: Duration,
-    /// How long the next round waits for the writes that follow the responses of the last. A sleeping
-    /// worker may end that up to a millisecond late.
+    /// How long the next round waits for the writes that follow the responses of the last, if that
+    /// was quick. A sleeping worker may end that up to a millisecond late.
     pub round_linger: Duration,
     /// How often a leader reports its region to placement when nothing changes.
     pub region_report_interval: Duration,

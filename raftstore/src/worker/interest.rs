@@ -11,15 +11,36 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicIsize, AtomicUsize, fence};
 
-use super::rounds::weight;
+use super::rounds::Capacity;
 
 /// The interest of one worker.
 #[derive(Debug, Default)]
 pub struct Interest {
     /// How many [`AwaitsSync`] there are.
     syncs: AtomicUsize,
-    /// About the bytes of writes that may still gather for the next round.
-    round_capacity: AtomicIsize,
+    /// About the [`Capacity`] of the next round.
+    round_writes: Countdown,
+    round_bytes: Countdown,
+}
+
+/// An amount that the worker sets and senders use up.
+#[derive(Debug, Default)]
+struct Countdown(AtomicIsize);
+
+impl Countdown {
+    /// Returns whether nothing is left.
+    fn take(&self, amount: usize) -> bool {
+        let amount = isize::try_from(amount).unwrap_or(isize::MAX);
+        self.0.load(SeqCst) <= 0 || self.0.fetch_sub(amount, SeqCst) <= amount
+    }
+
+    fn set(&self, amount: usize) {
+        let amount = isize::try_from(amount).unwrap_or(isize::MAX);
+        // Only the worker raises it, so a value that is not positive stays so.
+        if amount > 0 || self.0.load(Relaxed) > 0 {
+            self.0.store(amount, SeqCst);
+        }
+    }
 }
 
 impl Interest {
@@ -33,18 +54,13 @@ impl Interest {
     /// is to be woken for it.
     pub fn offer_write(&self, bytes: usize) -> bool {
         fence(SeqCst);
-        let weight = isize::try_from(weight(bytes)).unwrap_or(isize::MAX);
-        self.round_capacity.load(SeqCst) <= 0
-            || self.round_capacity.fetch_sub(weight, SeqCst) <= weight
+        self.round_writes.take(1) || self.round_bytes.take(bytes)
     }
 
-    /// So many bytes of writes need not wake the worker: it has a deadline for them.
-    pub fn set_round_capacity(&self, bytes: usize) {
-        let bytes = isize::try_from(bytes).unwrap_or(isize::MAX);
-        // Only the worker raises it, so a value that is not positive stays so.
-        if bytes > 0 || self.round_capacity.load(Relaxed) > 0 {
-            self.round_capacity.store(bytes, SeqCst);
-        }
+    /// Writes within this capacity need not wake the worker: it has a deadline for them.
+    pub fn set_round_capacity(&self, capacity: Capacity) {
+        self.round_bytes.set(capacity.bytes);
+        self.round_writes.set(capacity.writes);
     }
 }
 
@@ -73,10 +89,12 @@ mod tests {
     fn a_write_wakes_the_worker_unless_it_fits_into_the_next_round() {
         let interest = Interest::default();
         assert!(interest.offer_write(1));
-        interest.set_round_capacity(3 * weight(1));
-        assert_eq!([1; 4].map(|bytes| interest.offer_write(bytes)), [false, false, true, true]);
-        interest.set_round_capacity(3 * weight(1));
-        interest.set_round_capacity(0);
-        assert!(interest.offer_write(1));
+        for (writes, bytes) in [(3, 100), (100, 30)] {
+            interest.set_round_capacity(Capacity { writes, bytes });
+            assert_eq!([10; 4].map(|it| interest.offer_write(it)), [false, false, true, true]);
+            interest.set_round_capacity(Capacity { writes, bytes });
+            interest.set_round_capacity(Capacity { writes: 0, bytes });
+            assert!(interest.offer_write(1));
+        }
     }
 }

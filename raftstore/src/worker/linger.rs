@@ -2,11 +2,16 @@
 //!
 //! A client usually writes again as soon as it has its response. A round that begins at once just misses
 //! those writes, so the clients split into two groups that take turns, and each pays for its own frames and
-//! syncs. So the next round waits for half as many new writes as the last one had.
+//! syncs. So the next round waits for three quarters as many new writes as the last one had.
+//!
+//! A write that misses a round waits for all of it. So a linger may last half as long as the last round
+//! did, within bounds.
 
 use std::time::Duration;
 
 use esker_raft::Time;
+
+use crate::config::MAX_ROUND_LINGERS;
 
 /// After so many lingers in a row that few writes came in, a worker lingers only every [`PROBE_ROUNDS`].
 const MAX_MISSES: u64 = 8;
@@ -31,12 +36,13 @@ impl Linger {
         Linger { timeout, wait: None, misses: 0 }
     }
 
-    /// A round of so many writes is committed.
-    pub fn begin(&mut self, now: Time, writes: usize) {
+    /// A round of so many writes is committed, and `took` so long.
+    pub fn begin(&mut self, now: Time, writes: usize, took: Duration) {
         if self.misses >= MAX_MISSES && !self.misses.is_multiple_of(PROBE_ROUNDS) {
             self.misses += 1;
         } else if !self.timeout.is_zero() {
-            let (deadline, expected) = (now + self.timeout, writes.div_ceil(2));
+            let timeout = (took / 2).clamp(self.timeout, self.timeout * MAX_ROUND_LINGERS);
+            let (deadline, expected) = (now + timeout, (3 * writes).div_ceil(4));
             self.wait = Some(Wait { deadline, expected, arrived: 0 });
         }
     }
@@ -79,7 +85,7 @@ mod tests {
 
     /// Whether the worker lingers after a round of four writes, which so many others follow.
     fn lingers(linger: &mut Linger, arrivals: usize) -> bool {
-        linger.begin(Time(0), 4);
+        linger.begin(Time(0), 4, Duration::ZERO);
         let lingers = linger.missing() > 0;
         (0..arrivals).for_each(|_| linger.count_write());
         linger.expire(Time(0) + TIMEOUT);

@@ -10,6 +10,9 @@
 //! - it ends in any case after [`StoreConfig::round_timeout`], and a little later on a slow disk;
 //! - a region that has long waited for an earlier entry does not count in a round;
 //! - writes that fill a round do not wait.
+//!
+//! A round is full at [`StoreConfig::round_bytes`], or with half as many writes as were lately in flight.
+//! So thousands of small writes make large rounds, and two of those still overlap.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,11 +22,24 @@ use esker_raft::Time;
 
 use super::linger::Linger;
 use super::touched::Touched;
-use crate::config::{MAX_ROUND_TIMEOUTS, MIN_WRITE_WEIGHT_BYTES, StoreConfig};
+use crate::config::{
+    MAX_FULL_ROUND_WRITES, MAX_ROUND_TIMEOUTS, MIN_FULL_ROUND_WRITES, StoreConfig,
+};
 
-/// What a write of so many bytes takes of [`StoreConfig::round_bytes`].
-pub fn weight(bytes: usize) -> usize {
-    bytes.max(MIN_WRITE_WEIGHT_BYTES)
+/// Each round lowers the peak of writes in flight by one part in so many.
+const PEAK_DECAY_ROUNDS: usize = 32;
+
+/// What may still gather for the next round. It begins when either is used up.
+#[derive(Clone, Copy, Debug)]
+pub struct Capacity {
+    pub writes: usize,
+    pub bytes: usize,
+}
+
+impl Capacity {
+    fn is_exhausted(self) -> bool {
+        self.writes == 0 || self.bytes == 0
+    }
 }
 
 /// What the peers did in one turn that begins or ends rounds.
@@ -50,9 +66,12 @@ pub struct Rounds {
     in_flight: VecDeque<Round>,
     /// The sum of their writes.
     writes: usize,
+    /// The highest that it was lately, which stands for the number of writers.
+    peak_writes: usize,
     /// The regions whose writes wait for the next round.
     gathered: Touched,
-    /// The [`weight`] of the writes that came since the last round began.
+    /// The writes that came since the last round began, and their bytes.
+    gathered_writes: usize,
     gathered_bytes: usize,
     linger: Linger,
 }
@@ -65,19 +84,22 @@ impl Rounds {
             timeout: config.round_timeout,
             in_flight: VecDeque::new(),
             writes: 0,
+            peak_writes: 0,
             gathered: Touched::default(),
+            gathered_writes: 0,
             gathered_bytes: 0,
             linger: Linger::new(config.round_linger),
         }
     }
 
-    /// The bytes of further writes that may gather; zero when writes do not wait.
-    pub fn capacity(&self) -> usize {
-        let capacity = self.max_bytes.saturating_sub(self.gathered_bytes);
-        if self.is_loaded() {
-            return capacity;
+    /// It is exhausted when writes do not wait.
+    pub fn capacity(&self) -> Capacity {
+        let full = (self.peak_writes / 2).clamp(MIN_FULL_ROUND_WRITES, MAX_FULL_ROUND_WRITES);
+        let writes = full.saturating_sub(self.gathered_writes);
+        Capacity {
+            writes: if self.is_loaded() { writes } else { writes.min(self.linger.missing()) },
+            bytes: self.max_bytes.saturating_sub(self.gathered_bytes),
         }
-        capacity.min(self.linger.missing() * MIN_WRITE_WEIGHT_BYTES)
     }
 
     fn is_loaded(&self) -> bool {
@@ -90,12 +112,13 @@ impl Rounds {
         oldest
             .map(|round| round.deadline)
             .or(self.linger.deadline())
-            .filter(|_| self.capacity() > 0)
+            .filter(|_| !self.capacity().is_exhausted())
     }
 
     /// A region has accepted a write of so many bytes.
     pub fn count_write(&mut self, bytes: usize) {
-        self.gathered_bytes += weight(bytes);
+        self.gathered_writes += 1;
+        self.gathered_bytes += bytes;
         self.linger.count_write();
     }
 
@@ -108,24 +131,25 @@ impl Rounds {
     /// proposed, and those that take too long.
     pub fn end(&mut self, now: Time, committed: Option<Time>) {
         let is_over = |round: &mut Round| Some(round.began) <= committed || round.deadline <= now;
-        let mut responses = 0;
+        let (mut responses, mut took) = (0, Duration::ZERO);
         while let Some(round) = self.in_flight.pop_front_if(is_over) {
             self.writes -= round.writes;
             responses += if now < round.deadline { round.writes } else { 0 };
+            took = now - round.began;
         }
         self.linger.expire(now);
         if responses >= self.min_writes && !self.is_loaded() {
-            self.linger.begin(now, responses);
+            self.linger.begin(now, responses, took);
         }
     }
 
     /// If writes need not wait, adds the regions that have some to `touched`. Returns whether so.
     pub fn release(&mut self, touched: &mut Touched) -> bool {
-        if self.capacity() > 0 {
+        if !self.capacity().is_exhausted() {
             return false;
         }
         touched.append(&mut self.gathered);
-        self.gathered_bytes = 0;
+        (self.gathered_writes, self.gathered_bytes) = (0, 0);
         self.linger.end();
         true
     }
@@ -139,6 +163,7 @@ impl Rounds {
         let timeout = (self.timeout + 2 * sync_time()).min(self.timeout * MAX_ROUND_TIMEOUTS);
         self.in_flight.push_back(Round { began: now, deadline: now + timeout, writes });
         self.writes += writes;
+        self.peak_writes = self.writes.max(self.peak_writes - self.peak_writes / PEAK_DECAY_ROUNDS);
     }
 }
 
@@ -151,7 +176,7 @@ mod tests {
     fn rounds() -> Rounds {
         let config = StoreConfig {
             round_writes: 4,
-            round_bytes: 8 * MIN_WRITE_WEIGHT_BYTES,
+            round_bytes: 8 << 10,
             round_timeout: TIMEOUT,
             round_linger: TIMEOUT / 4,
             ..StoreConfig::default()
@@ -179,7 +204,7 @@ mod tests {
     fn a_committed_round_is_followed_by_a_linger_that_writes_or_its_deadline_end() {
         let lingering = || {
             let mut rounds = rounds();
-            rounds.begin(Time(1), 6, Duration::default);
+            rounds.begin(Time(1), 4, Duration::default);
             rounds.count_write(1);
             rounds.end(Time(2), Some(Time(1)));
             (0..2).for_each(|_| rounds.count_write(1));
@@ -229,10 +254,36 @@ mod tests {
     fn writes_that_fill_a_round_do_not_wait() {
         let mut rounds = rounds();
         rounds.begin(Time(1), 4, Duration::default);
-        (0..7).for_each(|_| rounds.count_write(1));
+        (0..7).for_each(|_| rounds.count_write(1 << 10));
         assert!(!releases(&mut rounds));
-        rounds.count_write(1);
+        rounds.count_write(1 << 10);
         assert!(releases(&mut rounds));
         assert!(!releases(&mut rounds), "the next round is empty again");
+    }
+
+    #[test]
+    fn a_full_round_grows_with_the_writes_in_flight_and_shrinks_after_them() {
+        let mut rounds = rounds();
+        let mut writes_that_fill = |in_flight| {
+            rounds.end(Time(1), Some(Time(1)));
+            rounds.begin(Time(1), in_flight, Duration::default);
+            (1..5_000).find(|_| {
+                rounds.count_write(1);
+                releases(&mut rounds)
+            })
+        };
+        assert_eq!([256, 1_000, 9_000].map(&mut writes_that_fill), [128, 500, 1_024].map(Some));
+        let later = [4; 4 * PEAK_DECAY_ROUNDS].map(writes_that_fill);
+        assert_eq!((later[0], later[later.len() - 1]), (Some(1_024), Some(128)));
+    }
+
+    #[test]
+    fn a_slow_round_is_followed_by_a_longer_linger_within_a_bound() {
+        for (took, lingers) in [(1, 1), (4, 2), (15, 3)] {
+            let (mut rounds, now) = (rounds(), Time(1) + Duration::from_millis(took));
+            rounds.begin(Time(1), 4, || 10 * TIMEOUT);
+            rounds.end(now, Some(Time(1)));
+            assert_eq!(rounds.deadline(), Some(now + Duration::from_millis(lingers)));
+        }
     }
 }

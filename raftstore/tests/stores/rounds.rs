@@ -101,10 +101,10 @@ fn the_writes_that_follow_responses_join_those_that_gathered() {
     let mut second = start(&cluster, &left, "a", 1);
     cluster.settle();
     let first = entries(first)[0];
-    second.extend(start(&cluster, &left, "a", ROUND_WRITES / 2));
+    second.extend(start(&cluster, &left, "a", ROUND_WRITES * 3 / 4));
     // No time passes.
     cluster.settle();
-    assert_eq!(entries(second), [first + 1; 1 + ROUND_WRITES / 2]);
+    assert_eq!(entries(second), [first + 1; 1 + ROUND_WRITES * 3 / 4]);
 }
 
 #[test]
