@@ -117,7 +117,7 @@ pub(super) struct Current {
     /// `None` if the placement driver gives its members no ids.
     member: Option<u64>,
     channel: Channel,
-    /// A connection to a follower, if the last search reached the leader only through it, and when.
+    /// A follower that named an unreachable leader in the last search, and when that search began.
     forwarder: Option<(Channel, Instant)>,
     /// Grows with every connection, so that a caller can name the connection that failed.
     pub(super) generation: u64,

@@ -66,7 +66,7 @@ pub struct Rounds {
     in_flight: VecDeque<Round>,
     /// The sum of their writes.
     writes: usize,
-    /// The highest that it was lately, which stands for the number of writers.
+    /// The recent peak of `writes`, as an estimate of the number of writers.
     peak_writes: usize,
     /// The regions whose writes wait for the next round.
     gathered: Touched,
@@ -92,7 +92,7 @@ impl Rounds {
         }
     }
 
-    /// It is exhausted when writes do not wait.
+    /// The capacity of the next round; exhausted when writes do not wait.
     pub fn capacity(&self) -> Capacity {
         let full = (self.peak_writes / 2).clamp(MIN_FULL_ROUND_WRITES, MAX_FULL_ROUND_WRITES);
         let writes = full.saturating_sub(self.gathered_writes);
