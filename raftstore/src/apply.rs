@@ -7,6 +7,7 @@
 
 mod admin;
 pub(crate) mod dedup;
+pub(crate) mod deferral;
 mod inline;
 pub mod raw_value;
 pub(crate) mod tap;

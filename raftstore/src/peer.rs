@@ -15,6 +15,7 @@
 //!  ready, events     what the group wants after a turn, and what was done of it
 //!  tick              timers
 //!  witness           the rules of a region with witnesses
+//!  apply/deferral    when a follower applies
 //!  split/propose     splits
 //!  merge/leader      merges
 //!  quiesce/peer      quiescing and waking
@@ -37,12 +38,15 @@ pub(crate) mod writes;
 use std::sync::Arc;
 
 use esker_model::{Peer as PeerMeta, Region, RegionId};
-use esker_raft::{Group, GroupId, Identity, PeerId, ProgressState, Restored, RoleKind, Term, Time};
+use esker_raft::{
+    Group, GroupId, Identity, LogIndex, PeerId, ProgressState, Restored, RoleKind, Term, Time,
+};
 
 use self::heartbeat::Reports;
 use self::membership::Members;
 use self::witness::WitnessState;
 use self::writes::Writes;
+use crate::apply::deferral::Deferral;
 use crate::consistency::Check;
 use crate::error::{RequestError, StoreError};
 use crate::health::peer::PeerHealth;
@@ -123,6 +127,7 @@ pub struct Peer {
     pub(crate) load: PeerLoad,
     pub(crate) writes: Writes,
     pub(crate) reads: Reads,
+    pub(crate) deferral: Deferral,
     pub(crate) log: StoredLog,
     pub(crate) snapshots: IncomingSnapshot,
     pub(crate) snapshot_targets: SnapshotTargets,
@@ -190,6 +195,7 @@ impl Peer {
             load: PeerLoad::default(),
             writes: Writes::new(id),
             reads: Reads::new(),
+            deferral: Deferral::new(raft_state.last),
             log: StoredLog::new(id, raft_state, part, cached, now + shared.config.log_gc_interval),
             snapshots: IncomingSnapshot::new(id),
             snapshot_targets: SnapshotTargets::default(),
@@ -237,9 +243,10 @@ impl Peer {
         self.snapshots.is_installing()
     }
 
-    /// See [`StoredLog::is_behind`].
+    /// See [`StoredLog::is_behind`]. Deferred entries do not count: the next append would release them.
     pub fn is_behind_its_log(&self) -> bool {
-        self.log.is_behind(self.applied.index, self.group.commit_index())
+        !self.deferral.is_active()
+            && self.log.is_behind(self.applied.index, self.group.commit_index())
     }
 
     pub fn is_destroying(&self) -> bool {
@@ -271,8 +278,13 @@ impl Peer {
             || self.awaits_sync.is_some()
             || self.load.is_moving()
             || self.is_installing()
-            || durable > self.applied.index.max(self.reads.given())
+            || durable > self.given_to_apply() && !self.deferral.is_active()
             || self.reads.is_waiting()
+    }
+
+    /// The last entry that is applied, or that the apply worker has.
+    pub(crate) fn given_to_apply(&self) -> LogIndex {
+        self.applied.index.max(self.reads.given())
     }
 
     pub fn term(&self) -> Term {

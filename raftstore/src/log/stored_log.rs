@@ -110,6 +110,12 @@ impl StoredLog {
         self.cached.set(spare as u64);
     }
 
+    /// Whether so many bytes of committed entries may stay unapplied: they would stay in the cache, and
+    /// the log need not shrink.
+    pub fn may_retain(&self, bytes: u64) -> bool {
+        bytes <= self.cached.allowance() && !self.part.is_too_large()
+    }
+
     pub fn state(&self) -> &RaftState {
         &self.state
     }

@@ -62,7 +62,7 @@ impl Peer {
             }
         }
         self.group.applied(outcome.applied.index);
-        if !self.wants_turn() {
+        if !self.wants_turn() && !self.deferral.is_active() {
             // Nothing is left that the apply worker is still to be given from memory.
             self.log.trim_cache(&mut self.group);
         }

@@ -44,7 +44,8 @@ impl Peer {
         let mut ready = std::mem::take(&mut out.ready);
         loop {
             let has_capacity = backlog.has_capacity_for(0) || std::mem::take(&mut has_arrived);
-            self.group.hold_committed(!has_capacity || self.load.is_moving());
+            let defers = self.defer_apply(now, shared.config.heartbeat_interval);
+            self.group.hold_committed(!has_capacity || self.load.is_moving() || defers);
             if self.group.ready_into(&mut ready) {
                 self.take_ready(now, shared, backlog, &mut ready, out)?;
                 continue;
@@ -78,7 +79,7 @@ impl Peer {
 
     /// Whether this peer has something to do as soon as its log is synced.
     fn is_blocked_on_sync(&self, config: &StoreConfig) -> bool {
-        self.group.commit_index() > self.group.persisted_index()
+        self.group.commit_index() > self.group.persisted_index() && !self.deferral.is_active()
             || self.group.needs_own_log_to_commit()
             || matches!(self.group.role(), RoleKind::Candidate | RoleKind::PreCandidate)
             || !self.log.has_capacity_for(0, config)
@@ -96,7 +97,9 @@ impl Peer {
                 && self.writes.slowed_until().is_none()
                 && self.log.has_capacity_for(0, config),
             // One that leaves goes on at another worker.
-            for_apply: self.group.has_held_committed() && !self.load.is_moving(),
+            for_apply: self.group.has_held_committed()
+                && !self.load.is_moving()
+                && !self.deferral.is_active(),
         }
     }
 
@@ -125,6 +128,7 @@ impl Peer {
             }
             out.messages.extend(self.address(message));
         }
+        self.deferral.on_append(&ready.entries, self.is_leader());
         self.log.write(
             ready.number,
             &ready.entries,

@@ -61,6 +61,10 @@ pub const MAX_LEADERLESS_RETRY_BYTES: usize = 64 << 20;
 pub const MAX_APPLY_TASKS_PER_TURN: usize = 512;
 /// Bytes after which an apply worker writes its batch even in the middle of a turn.
 pub const APPLY_BATCH_BYTES: usize = 4 << 20;
+/// A follower applies its committed entries at the latest when there are so many: see `apply::deferral`.
+pub const MAX_DEFERRED_ENTRIES: u64 = 16;
+/// It does not defer the entries of a larger append, whose cost is mostly in their bytes.
+pub const MAX_DEFERRED_APPEND_BYTES: usize = 8 << 10;
 /// Requests for confirmed reads that may wait in one region.
 pub const MAX_WAITING_READS: usize = 4 << 10;
 /// A follower is waited for with so many bytes of the log where the logs have no more quota: about

@@ -9,6 +9,7 @@ mod chaos;
 mod cluster;
 mod consistency;
 mod dedup;
+mod deferral;
 mod durability;
 mod full_disk;
 mod heartbeats;
