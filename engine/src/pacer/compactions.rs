@@ -21,8 +21,11 @@ const MIN_BYTES_PER_SECOND: f64 = (4 << 20) as f64;
 const MAX_ADVANCE_BYTES: f64 = (256 << 10) as f64;
 /// Compactions may save up the credit for this much of the writes, of which one may be as large.
 const MAX_SAVED_BYTES: f64 = (4 << 20) as f64;
-/// A compaction that is ahead asks again after so long.
-const PAUSE: Duration = Duration::from_millis(2);
+/// A compaction that is ahead asks again when the writes should have paid for this much, which is one
+/// read. Every wake-up takes a core from a request.
+const PAUSE_BYTES: f64 = (128 << 10) as f64;
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(10);
 
 /// The bucket that the compactions of one engine share.
 #[derive(Default)]
@@ -38,6 +41,8 @@ pub(super) struct CompactionPace {
     /// The same when the present busy period began.
     busy_from_bytes: u64,
     busy_until: Option<Instant>,
+    /// How long the writes took for a byte, between the beginnings of the last two busy periods.
+    seconds_per_byte: f64,
     /// RocksDB's estimate of the bytes that compactions have yet to read.
     debt: u64,
 }
@@ -58,8 +63,10 @@ impl CompactionPace {
         let elapsed = now - self.refilled_at.replace(now).unwrap_or(now);
         let growth = written - std::mem::replace(&mut self.written, written);
         if written - self.busy_from_bytes >= BUSY_BYTES {
-            self.busy_from_bytes = written;
-            self.busy_until = Some(now + BUSY_PERIOD);
+            let bytes = written - std::mem::replace(&mut self.busy_from_bytes, written);
+            let until = now + BUSY_PERIOD;
+            let took = until - self.busy_until.replace(until).unwrap_or(until);
+            self.seconds_per_byte = took.as_secs_f64() / bytes as f64;
         }
         if self.busy_until.is_none_or(|until| until <= now) || self.debt > MAX_PACED_DEBT {
             return Duration::ZERO;
@@ -69,7 +76,11 @@ impl CompactionPace {
         let counted = uncounted.max(MIN_BYTES_PER_SECOND * elapsed.as_secs_f64());
         self.counted_ahead = (counted - uncounted).min(MAX_SAVED_BYTES);
         self.credit = (self.credit + ratio * counted - bytes as f64).min(ratio * MAX_SAVED_BYTES);
-        if self.credit < -MAX_ADVANCE_BYTES { PAUSE } else { Duration::ZERO }
+        if self.credit >= -MAX_ADVANCE_BYTES {
+            return Duration::ZERO;
+        }
+        Duration::from_secs_f64(PAUSE_BYTES / ratio * self.seconds_per_byte)
+            .clamp(MIN_PAUSE, MAX_PAUSE)
     }
 }
 
@@ -83,18 +94,33 @@ mod tests {
     /// The MiB that a compaction reads in ten seconds, of 12,500 that it could. Each write has
     /// `batch_bytes`.
     fn compacted(bytes_per_second: u64, batch_bytes: u64, debt: u64) -> u64 {
+        run(bytes_per_second, batch_bytes, debt).0
+    }
+
+    /// The same, and how often it pauses.
+    fn run(bytes_per_second: u64, batch_bytes: u64, debt: u64) -> (u64, u64) {
         let (mut pace, start) = (CompactionPace::new(MEMTABLE as usize), Instant::now());
         pace.set_debt(debt);
-        let (mut elapsed, mut read, mut bytes) = (Duration::ZERO, 0, 0);
+        let (mut elapsed, mut read, mut bytes, mut pauses) = (Duration::ZERO, 0, 0, 0);
         while elapsed < Duration::from_secs(10) {
             let written = bytes_per_second * elapsed.as_millis() as u64 / 1_000;
             let pause =
                 pace.pause(start + elapsed, bytes, MIB + written / batch_bytes * batch_bytes);
             bytes = if pause.is_zero() { MIB / 8 } else { 0 };
             read += bytes;
+            pauses += u64::from(!pause.is_zero());
             elapsed += pause.max(Duration::from_micros(100));
         }
-        read / MIB
+        (read / MIB, pauses)
+    }
+
+    #[test]
+    fn a_compaction_pauses_about_once_for_each_read() {
+        for mib_per_second in [10, 20] {
+            let (mib, pauses) = run(mib_per_second * MIB, MIB / 16, 0);
+            let reads = mib * 8;
+            assert!(pauses.abs_diff(reads) < reads / 5, "{pauses} pauses for {reads} reads");
+        }
     }
 
     #[test]
