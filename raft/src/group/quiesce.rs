@@ -230,9 +230,22 @@ impl<R: LogReader> Group<R> {
         let node = self.liveness.as_ref().map_or(0, |liveness| liveness.node());
         let (group, from, term) = (self.me.group, self.me.peer, self.term);
         let Role::Leader(leader) = &mut self.role else { return false };
-        let stamp = Stamp { round: leader.round, sent: now };
-        let asked = QuiesceRound { at: now, supports: Vec::new(), is_complete: false };
-        leader.quiesce = Some(Box::new(asked));
+        // A newer request voids the replies that are on their way. If they took longer than a heartbeat
+        // interval, the group would never quiesce. So a request is repeated until it has its replies.
+        let is_awaited = |quiesce: &QuiesceRound| {
+            !quiesce.is_complete
+                && leader.trackers.iter().any(|(peer, tracker)| {
+                    *peer != from
+                        && tracker.acked_sent() < quiesce.at
+                        && now - tracker.last_ack() < timeout
+                })
+        };
+        let asked =
+            leader.quiesce.take().filter(|quiesce| is_awaited(quiesce)).unwrap_or_else(|| {
+                Box::new(QuiesceRound { at: now, supports: Vec::new(), is_complete: false })
+            });
+        let stamp = Stamp { round: leader.round, sent: asked.at };
+        leader.quiesce = Some(asked);
         for (to, tracker) in leader.trackers.iter_mut().filter(|(to, _)| *to != from) {
             let body = if now - tracker.last_ack() < timeout {
                 tracker.record_commit_sent(last);

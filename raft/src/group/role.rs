@@ -84,7 +84,7 @@ pub(super) struct Transfer {
 /// A leader's request to quiesce, and the replies so far.
 #[derive(Debug)]
 pub(super) struct QuiesceRound {
-    /// When the request was sent.
+    /// When the request was first sent. Its repeats name the same time.
     pub at: Time,
     /// The followers that agreed, with the support of their nodes.
     pub supports: Vec<(PeerId, Support)>,

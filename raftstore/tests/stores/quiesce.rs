@@ -1,12 +1,13 @@
 //! Tests of quiescence.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use esker_model::{Clock, PeerChange, Region, RegionId, StoreId};
-use esker_raftstore::envelope::Content;
+use esker_raftstore::envelope::{Address, Content, Envelope};
 use esker_raftstore::{Admin, StoreConfig};
 
-use super::cluster::{Cluster, config};
+use super::cluster::{Cluster, TICK, config};
 
 fn quiescing() -> StoreConfig {
     StoreConfig { quiesce_idle_regions: true, ..config() }
@@ -62,6 +63,35 @@ fn an_idle_region_sends_nothing_and_its_leader_reads_at_once() {
     cluster.run(Duration::from_secs(3));
     assert_ne!(cluster.await_leader(1), leader);
     assert_eq!(cluster.get("a").as_deref(), Some("2"));
+}
+
+#[test]
+fn a_region_quiesces_although_replies_take_longer_than_a_heartbeat_interval() {
+    // Stores that are slow because too many regions are awake could never recover otherwise.
+    for (slow_followers, delay) in [(2, 8), (1, 8), (1, 16)] {
+        let (mut cluster, leader) = quiescent_cluster();
+        let term = cluster.status(leader, 1).unwrap().term;
+        cluster.put("a", "2");
+        let slow: Vec<u64> =
+            (1..=3).filter(|store| *store != leader).take(slow_followers).collect();
+        let is_slow = move |sent: &Envelope| {
+            let Address { from, to, .. } = sent.address;
+            matches!(sent.content, Content::Consensus(_))
+                && [from, to].iter().any(|peer| slow.contains(&peer.store.0))
+        };
+        cluster.lose(is_slow.clone());
+        let mut in_flight = VecDeque::from(vec![Vec::new(); delay]);
+        for _ in 0..100 {
+            cluster.carried = Some(Vec::new());
+            for sent in in_flight.pop_front().unwrap().into_iter().filter(&is_slow) {
+                cluster.store(sent.address.to.store.0).handle.raft_message(sent.into_wire());
+            }
+            cluster.run(TICK);
+            in_flight.push_back(cluster.carried.take().unwrap());
+        }
+        assert_eq!(carried(&mut cluster), 0, "{slow_followers} followers, {delay} ticks each way");
+        assert_eq!(cluster.status(leader, 1).unwrap().term, term);
+    }
 }
 
 #[test]
