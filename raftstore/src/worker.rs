@@ -32,6 +32,7 @@ use esker_model::{Clock, Region, RegionId};
 use esker_raft::Time;
 
 use crate::apply::SharedApplier;
+use crate::config::MAX_TIMERS_PER_TURN;
 use crate::error::{RequestError, StoreError};
 use crate::health::{shed_leaders, stalls};
 use crate::merge::cleanup::MergedLogs;
@@ -152,7 +153,10 @@ impl Worker {
             self.on_input(now, input)?;
         }
         self.inbox.recycle(inputs, events);
-        while let Some(region) = self.deadlines.pop_due(now) {
+        let mut timers = 0;
+        while timers < MAX_TIMERS_PER_TURN
+            && let Some(region) = self.deadlines.pop_due(now)
+        {
             if let Some(peer) = self.peers.get(&region) {
                 if let Some(later) = peer.next_deadline().filter(|later| *later > now) {
                     self.deadlines.schedule(region, Some(later));
@@ -160,6 +164,7 @@ impl Worker {
                 }
                 if !self.campaigns.enqueue_if_due(now, peer) {
                     self.on_timer(now, region);
+                    timers += 1;
                 }
             }
             taken += 1;

@@ -39,6 +39,9 @@ pub const MAX_INBOX_MESSAGES: usize = 8 << 10;
 /// Requests that a worker takes in one turn before it lets its outputs go; as many messages of
 /// other stores; and as many events of the store's own parts.
 pub const MAX_INPUTS_PER_TURN: usize = 2 << 10;
+/// Timers of regions that a worker acts on in one turn. Each may bring several messages. If it sent more
+/// than it reads, queues would grow until leaders and store liveness time out, which wakes more regions.
+pub const MAX_TIMERS_PER_TURN: usize = MAX_INPUTS_PER_TURN / 16;
 /// How long a request is held and tried again before its client is told that the store is busy, or
 /// that nobody leads the region. There are clients that take the first as final, and most queues
 /// are emptied sooner; and clients that ask ten times within a second and a half whoever leads, so

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use esker_model::{NewRegion, PeerId, Region, RegionId, StoreId};
 use esker_raft::MessageBody;
+use esker_raftstore::config::MAX_TIMERS_PER_TURN;
 use esker_raftstore::envelope::Content;
 use esker_raftstore::{Admin, RequestError, ResponseReceiver, StoreConfig, WriteResult};
 
@@ -59,6 +60,29 @@ fn outcomes(writing: Vec<Writing>) -> (usize, usize) {
         }
     }
     (done, busy)
+}
+
+#[test]
+fn overdue_heartbeats_leave_over_several_turns() {
+    let mut cluster = Cluster::replicated_with(StoreConfig {
+        workers: 1,
+        quiesce_idle_regions: false,
+        ..config()
+    });
+    cluster.transfer(1, 1);
+    let keys: Vec<String> = (0..MAX_TIMERS_PER_TURN + 49).map(|n| format!("{n:04}")).collect();
+    cluster.split(1, &keys.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.run(cluster.config.heartbeat_interval);
+    cluster.machines.get_mut(&StoreId(1)).unwrap().frozen = true;
+    cluster.run(cluster.config.heartbeat_interval * 2);
+
+    let machine = cluster.machines.get_mut(&StoreId(1)).unwrap();
+    let worker = &mut machine.store.as_mut().unwrap().workers[0];
+    let sent = [(); 3].map(|()| {
+        worker.turn_if_due(&*cluster.clock).unwrap();
+        machine.sent.take_messages().len()
+    });
+    assert_eq!(sent, [2 * MAX_TIMERS_PER_TURN, 2 * 50, 0]);
 }
 
 #[test]
