@@ -56,6 +56,8 @@ const NON_EXHAUSTIVE: &[&str] = &[
     ".esker.GcStatusResponse",
     ".esker.HoldSnapshotsRequest",
     ".esker.HoldSnapshotsResponse",
+    ".esker.LogTermRequest",
+    ".esker.LogTermResponse",
     ".esker.SettingOverride",
     ".esker.StoredStoreSettings",
     ".esker.StoredTuning",

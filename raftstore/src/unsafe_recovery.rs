@@ -13,8 +13,8 @@
 //!
 //! This is right only if the callers ensure three things:
 //!
-//! - **Only one survivor is told**, the one whose log ends last ([`LogEnd`]). The others' logs may
-//!   lack acknowledged entries that it has.
+//! - **Only one survivor is told.** Of those that have every entry which any survivor has applied, it
+//!   is the one whose log ends last ([`LogEnd`]). The others' logs may lack acknowledged entries.
 //! - **The lost peers never speak again.** Two of them that came back together could elect a leader
 //!   of their own. So their stores are taken out of the cluster first, and placement lets none of
 //!   them start.
@@ -225,6 +225,19 @@ impl StoreHandle {
     /// When the log cannot be read.
     pub fn truncated_term(&self, region: RegionId) -> Result<Term, StoreError> {
         Ok(raft_state(&self.log, region)?.map_or(Term(0), |stored| stored.truncated.1))
+    }
+
+    /// The term of an entry of a region's log here, or of the last that was dropped from it. Reads the disk.
+    ///
+    /// # Errors
+    /// When the log cannot be read.
+    pub fn log_term(&self, region: RegionId, index: LogIndex) -> Result<Option<Term>, StoreError> {
+        match raft_state(&self.log, region)? {
+            Some(stored) if index >= stored.truncated.0 => {
+                term_at(&self.log, region, &stored, index)
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Has a region go on from the replica here, without its replicas on other stores than the

@@ -5,18 +5,18 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use esker_model::{Epoch, PeerId, Region, RegionId, StoreId};
+use esker_model::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId};
 use esker_raft::ProgressState;
 use esker_raftstore::{Admin as RegionAdmin, RegionStatus, ReplicaRole, RequestError};
 use esker_rpc::convert;
 use esker_rpc::proto::esker::admin_server::Admin;
 use esker_rpc::proto::esker::{
     CheckRegionRequest, CheckRegionResponse, CheckedReplica, CreateRegionRequest,
-    CreateRegionResponse, Finding, PeerProgress, RecoverRegionRequest, RecoverRegionResponse,
-    RegionChecksum, RegionDetailRequest, RegionDetailResponse, RemoveWitnessesRequest,
-    RemoveWitnessesResponse, Replica, ReplicasRequest, ReplicasResponse, Role, SplitRegionRequest,
-    SplitRegionResponse, StoreDetailRequest, StoreDetailResponse, TransferLeaderRequest,
-    TransferLeaderResponse,
+    CreateRegionResponse, Finding, LogTermRequest, LogTermResponse, PeerProgress,
+    RecoverRegionRequest, RecoverRegionResponse, RegionChecksum, RegionDetailRequest,
+    RegionDetailResponse, RemoveWitnessesRequest, RemoveWitnessesResponse, Replica,
+    ReplicasRequest, ReplicasResponse, Role, SplitRegionRequest, SplitRegionResponse,
+    StoreDetailRequest, StoreDetailResponse, TransferLeaderRequest, TransferLeaderResponse,
 };
 use esker_rpc::proto::metapb::{RegionEpoch, Store};
 use esker_storage::{Storage, StorageError};
@@ -189,6 +189,21 @@ impl Admin for AdminService {
         let replicas = service.read_disk(read).await;
         let replicas = replicas.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(ReplicasResponse { replicas, next_after }))
+    }
+
+    async fn log_term(
+        &self,
+        request: Request<LogTermRequest>,
+    ) -> Result<Response<LogTermResponse>, Status> {
+        let LogTermRequest { region_id, index, .. } = request.into_inner();
+        let service = self.open()?;
+        let store = service.store().clone();
+        let read = service.read_disk(move || store.log_term(RegionId(region_id), LogIndex(index)));
+        let found = read.await.map_err(|error| Status::internal(error.to_string()))?;
+        let found = found.map_err(|error| Status::internal(error.to_string()))?;
+        let mut response = LogTermResponse::default();
+        response.term = found.unwrap_or_default().0;
+        Ok(Response::new(response))
     }
 
     async fn recover_region(

@@ -8,6 +8,8 @@ use crate::common::eventually;
 use crate::common::load::{Load, split_keys};
 use crate::common::operator::Operator;
 use crate::common::process::MAX_WAIT;
+use esker_rpc::proto::esker::LogTermRequest;
+use esker_rpc::proto::esker::admin_client::AdminClient;
 use serde_json::Value;
 
 /// Repeats a command until it succeeds. Returns what it printed.
@@ -95,6 +97,40 @@ async fn one_of_three_machines_is_left_and_goes_on_with_every_write_that_it_had(
     nodes[1].kill().await;
     let (status, log) = nodes[2].spawn(&[]).ended().await;
     assert!(status.code() == Some(1) && log.contains("was declared lost"), "{status}: {log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_tells_the_terms_of_the_entries_that_it_has() {
+    let Cluster { nodes, operator, stores } = Cluster::of(Nodes::new(3, 3)).await;
+    operator.kv().put("a", "1").await.expect("a write");
+    operator.replicas_are_equal(3, MAX_WAIT).await;
+    let region = operator.regions().await[0].region.id.0;
+    let before = operator.replica(region, stores[0], false).await.expect("its state");
+    let address = format!("http://{}", nodes[0].address);
+    let admin = AdminClient::connect(address).await.expect("a connection");
+    let term_at = async |region, index| {
+        let mut request = LogTermRequest::default();
+        (request.region_id, request.index) = (region, index);
+        admin.clone().log_term(request).await.expect("a response").into_inner().term
+    };
+    let truncated = term_at(region, before.first_index - 1).await;
+    let applied = term_at(region, before.applied_index).await;
+    assert!(0 < truncated && truncated <= applied, "{truncated} {applied}");
+    assert!(applied <= before.term, "{applied} {before:?}");
+    eventually("an entry of a later term is applied", MAX_WAIT, async || {
+        let now = operator.replica(region, stores[0], false).await?;
+        let leader = now.leader.ok_or("it has no leader")?.store_id;
+        if now.term == before.term {
+            let to = *stores.iter().find(|store| **store != leader).expect("another store");
+            operator.transfer_leader(&operator.regions().await[0], to).await?;
+        }
+        let term = term_at(region, now.applied_index).await;
+        (term > before.term && term == now.term).then_some(()).ok_or(format!("{term} {now:?}"))
+    })
+    .await;
+    for (region, index) in [(region, 1), (region, u64::MAX), (u64::MAX, before.applied_index)] {
+        assert_eq!(term_at(region, index).await, 0, "entry {index} of region {region}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -30,13 +30,13 @@ use esker_rpc::proto::esker::transport_client::TransportClient;
 use esker_rpc::proto::esker::{
     AddMemberRequest, CancelOperatorRequest, ChangeReplicasRequest, ChangeSetting,
     CheckRegionRequest, Consensus, CreateRegionRequest, Gone, HandOverRequest, KeyBounds,
-    MemberStageRequest, MemberStatusRequest, MembershipQuestion, MergePrepared, MovedReplica,
-    NewReplica, OperatorsRequest, PlanScatterRequest, RaftBatch, RaftMessage, RecoverMemberRequest,
-    RecoverRegionRequest, RegionChecksum, RegionDetailRequest, RemoveMemberRequest,
-    RemoveStoresRequest, RemoveWitnessesRequest, ReplaceMemberRequest, ReplicaChanges,
-    ReplicaChecksum, ReplicasRequest, SchedulingRequest, SnapshotBlock, SnapshotChunk,
-    SnapshotHead, SnapshotTail, SplitRegionRequest, StoreDetailRequest, StoreStatesRequest,
-    TransferLeaderRequest, raft_message,
+    LogTermRequest, MemberStageRequest, MemberStatusRequest, MembershipQuestion, MergePrepared,
+    MovedReplica, NewReplica, OperatorsRequest, PlanScatterRequest, RaftBatch, RaftMessage,
+    RecoverMemberRequest, RecoverRegionRequest, RegionChecksum, RegionDetailRequest,
+    RemoveMemberRequest, RemoveStoresRequest, RemoveWitnessesRequest, ReplaceMemberRequest,
+    ReplicaChanges, ReplicaChecksum, ReplicasRequest, SchedulingRequest, SnapshotBlock,
+    SnapshotChunk, SnapshotHead, SnapshotTail, SplitRegionRequest, StoreDetailRequest,
+    StoreStatesRequest, TransferLeaderRequest, raft_message,
 };
 use esker_rpc::proto::grpc::health::v1::HealthCheckRequest;
 use esker_rpc::proto::metapb::{self, Peer, Region};
@@ -351,6 +351,11 @@ fn operator_calls(region: &RegionInfo) -> Vec<Call> {
         one("/esker.Admin/CheckRegion", CheckRegionRequest { region_id: id }),
         one("/esker.Admin/StoreDetail", StoreDetailRequest {}),
         one("/esker.Admin/Replicas", ReplicasRequest { after_region: 0 }),
+        one("/esker.Admin/LogTerm", {
+            let mut request = LogTermRequest::default();
+            (request.region_id, request.index) = (id, 6);
+            request
+        }),
         one(
             "/esker.Admin/RecoverRegion",
             RecoverRegionRequest { region_id: id, survivors: vec![1], living_stores: vec![1] },

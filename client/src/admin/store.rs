@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_model::StoreId;
+use esker_model::{LogIndex, RegionId, StoreId, Term};
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker as wire;
 use esker_rpc::proto::esker::admin_client::AdminClient;
@@ -98,6 +98,24 @@ impl StoreAdmin {
     ) -> Result<wire::ReplicasResponse, ClientError> {
         let response = self.client.replicas(request).await;
         self.unwrap_response(response)
+    }
+
+    /// The term of an entry in the log of the store's replica, if it is there and the store's
+    /// release can tell.
+    pub(super) async fn log_term(
+        mut self,
+        region: RegionId,
+        index: LogIndex,
+    ) -> Result<Option<Term>, ClientError> {
+        let mut request = wire::LogTermRequest::default();
+        (request.region_id, request.index) = (region.0, index.0);
+        match self.client.log_term(request).await {
+            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
+            response => {
+                let term = self.unwrap_response(response)?.term;
+                Ok((term > 0).then_some(Term(term)))
+            }
+        }
     }
 
     /// Removes from a region without a leader all permanently lost replicas.

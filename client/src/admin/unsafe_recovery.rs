@@ -3,8 +3,9 @@
 //!
 //! A region that has lost the majority of its voters has no leader, so placement knows nothing of
 //! it. So every store that is left is asked for all its replicas. Of the replicas of one region,
-//! the one with the most complete log is to go on: it has every acknowledged write that is left
-//! anywhere. All survivors stay members of the region, and get that log.
+//! the one with the most complete log is to go on: see [`source`]. All survivors stay members of the region, and get that log.
+
+mod source;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -53,8 +54,8 @@ pub struct LostMajority {
     pub applied: LogIndex,
     /// All stores that still have a replica, in ascending order.
     pub survivors: Vec<StoreId>,
-    /// The stores of witnesses whose logs begin later than those of all survivors with data end. Nobody can use
-    /// such a log, so these witnesses are removed, and are not among the survivors.
+    /// The stores of witnesses whose logs continue that of no survivor with data, or that are leaving the region.
+    /// Nobody can use such a log, so these witnesses are removed, and are not among the survivors.
     pub useless_witnesses: Vec<StoreId>,
 }
 
@@ -84,7 +85,7 @@ pub struct Recovered {
 }
 
 /// A replica, as its store reports it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Replica {
     store: StoreId,
     region: Region,
@@ -141,8 +142,30 @@ impl AdminClient {
             return Err(ClientError::NoStore { store });
         }
         let replicas = try_join_all(left.iter().map(|store| self.replicas(store))).await?;
+        let replicas: Vec<Replica> = replicas.into_iter().flatten().collect();
         let stores = left.iter().map(|store| StoreId(store.id)).collect();
-        Ok(UnsafeRecoveryPlan { stores, ..plan_recovery(replicas.into_iter().flatten().collect()) })
+        let mut plan = UnsafeRecoveryPlan { stores, ..plan_recovery(replicas.clone()) };
+        self.verify_sources(&mut plan.regions, &replicas).await?;
+        Ok(plan)
+    }
+
+    /// Corrects the plan where the ends of the logs do not tell enough.
+    async fn verify_sources(
+        &self,
+        regions: &mut [LostMajority],
+        replicas: &[Replica],
+    ) -> Result<(), ClientError> {
+        let located: HashMap<(RegionId, StoreId), &Replica> =
+            replicas.iter().map(|replica| ((replica.region.id, replica.store), replica)).collect();
+        for lost in regions {
+            let id = lost.region.id;
+            let survivors = lost.survivors.iter().map(|store| located[&(id, *store)]).collect();
+            let term_at = |store: StoreId, index: LogIndex| async move {
+                self.store(store).await?.log_term(id, index).await
+            };
+            source::verify(lost, survivors, &term_at).await?;
+        }
+        Ok(())
     }
 
     /// All replicas on a store.
@@ -389,20 +412,15 @@ fn take_unusable_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
     replicas.extract_if(.., is_unusable).map(|replica| replica.store).collect()
 }
 
-/// The region goes on from the replica with the most complete log. Of two that are equal, a
-/// member's comes first. It may be a witness, which gives its log to the others.
+/// The region goes on from the replica whose log ends last, unless [`source::verify`] passes it over.
 fn choose_recovery_source(
     region: Region,
     replicas: &[Replica],
     survivors: Vec<StoreId>,
     useless_witnesses: Vec<StoreId>,
 ) -> Option<LostMajority> {
-    let best =
-        replicas.iter().filter(|replica| !replica.is_demoting_witness()).max_by_key(|replica| {
-            let is_member = region.peer_on(replica.store).is_some();
-            (replica.last, is_member, replica.has_data(), Reverse(replica.store))
-        });
-    let Replica { store, last: (last_term, last_index), applied, .. } = *best?;
+    let best = *source::ranked(&region, replicas.iter().collect()).first()?;
+    let Replica { store, last: (last_term, last_index), applied, .. } = *best;
     Some(LostMajority {
         region,
         store,
@@ -459,7 +477,7 @@ mod tests {
     use super::*;
 
     /// Region `id` with voters on these stores, as all of them have it.
-    fn region(id: u64, (start, end): (&'static str, &'static str), stores: &[u64]) -> Region {
+    pub fn region(id: u64, (start, end): (&'static str, &'static str), stores: &[u64]) -> Region {
         let end = (!end.is_empty()).then(|| Bytes::from(end));
         let voter = |store: &u64| Peer::voter(PeerId(id * 100 + store), StoreId(*store));
         Region {
@@ -477,7 +495,7 @@ mod tests {
         [keys, KeyRange::from(top)]
     }
 
-    fn replica(region: &Region, store: u64, last: (u64, u64)) -> Replica {
+    pub fn replica(region: &Region, store: u64, last: (u64, u64)) -> Replica {
         let last = (Term(last.0), LogIndex(last.1));
         let (store, first) = (StoreId(store), LogIndex(6));
         Replica {

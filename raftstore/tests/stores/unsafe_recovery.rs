@@ -6,6 +6,8 @@ use std::time::Duration;
 use esker_model::{
     Epoch, KeyRange, NewRegion, Peer, PeerChange, PeerId, Region, RegionId, Role, StoreId,
 };
+use esker_raft::MessageBody;
+use esker_raftstore::envelope::Content;
 use esker_raftstore::{Admin, RecoverError};
 
 use crate::cluster::{Cluster, bytes, peer};
@@ -158,6 +160,42 @@ fn two_survivors_end_with_the_more_complete_log() {
     cluster.run_until("both know the members", |cluster| {
         [4, 5].iter().all(|store| members(cluster.region_on(*store, 1).unwrap()) == [4, 5])
     });
+}
+
+#[test]
+fn the_log_of_the_source_replaces_one_that_ends_in_a_later_term() {
+    let mut cluster = Cluster::new(5);
+    cluster.await_leader(1);
+    for store in 2..=5 {
+        cluster.add_replica(1, store);
+    }
+    cluster.transfer(1, 1);
+    cluster.put("a", "1");
+    cluster.await_agreement(&[1, 2, 3, 4, 5]);
+    // Store 2 alone gets the write. One of the last three is elected, and replicates nothing.
+    cluster.lose(|sent| {
+        let Content::Consensus(consensus) = &sent.content else { return false };
+        matches!(consensus.message.body, MessageBody::Append { .. }) && sent.address.to.store.0 != 2
+    });
+    let region = cluster.region_on(1, 1).unwrap();
+    let _response = cluster.start_put(1, &region, "b", "2").unwrap();
+    cluster.settle();
+    cluster.crash(1);
+    cluster.isolate(2);
+    cluster.run_until("another leads", |cluster| cluster.leader(1).is_some_and(|store| store > 2));
+    let deposed = cluster.await_leader(1);
+    let others: Vec<u64> = (3..=5).filter(|store| *store != deposed).collect();
+    others.iter().for_each(|store| cluster.crash(*store));
+    cluster.run_until("it steps down", |cluster| cluster.leader(1).is_none());
+    cluster.heal();
+
+    let index = cluster.status(2, 1).unwrap().last;
+    let [older, later] = [2, deposed]
+        .map(|store| cluster.store(store).handle.log_term(RegionId(1), index).unwrap().unwrap());
+    assert!(older < later, "{older} {later}");
+    recover(&mut cluster, 1, &[2, deposed]);
+    assert_eq!(cluster.get("b").as_deref(), Some("2"));
+    cluster.await_agreement(&[2, deposed]);
 }
 
 #[test]

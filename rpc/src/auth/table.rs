@@ -162,7 +162,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
     ("esker.Founding", plain(Need::Monitor), "Group"),
     ("esker.Founding", audited(Need::Admin), "Add Remove Replace Recover HandOver"),
     ("esker.Founding", plain(Need::Node), "Stage"),
-    ("esker.Admin", plain(Need::Monitor), "RegionDetail StoreDetail Replicas"),
+    ("esker.Admin", plain(Need::Monitor), "RegionDetail StoreDetail Replicas LogTerm"),
     ("esker.Admin", plain(Need::Admin), "CheckRegion"),
     ("esker.Admin", audited(Need::Admin), "TransferLeader SplitRegion RecoverRegion RemoveWitnesses
         CreateRegion"),

@@ -170,7 +170,7 @@ impl Recovery {
         for lost in &self.regions {
             for store in &lost.removed_witnesses {
                 text += &format!(
-                    "\nregion {}: the witness on store {store} has later writes, but not those before them. \
+                    "\nregion {}: the witness on store {store} has later writes, which no other replica can take. \
                      It is removed, and THESE WRITES ARE LOST",
                     lost.id
                 );
