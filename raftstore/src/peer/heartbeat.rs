@@ -7,7 +7,9 @@ use esker_model::{DownPeer, Peer as PeerMeta, Region, RegionId, RegionReport, Tr
 use esker_raft::{Group, LogIndex, PeerId, ProgressState, Time};
 use esker_rpc::backoff::Backoff;
 
-use crate::config::{DOWN_AFTER, MAX_REPORTED_MERGES, MERGE_REPORT_TTL, QUIESCENT_REPORT_INTERVAL};
+use crate::config::{
+    DOWN_AFTER, MAX_REPORTED_MERGES, MERGE_REPORT_TTL, QUIESCENT_REPORT_INTERVAL, RegionSizes,
+};
 use crate::log::reader::GroupLog;
 use crate::message::ApplyResult;
 use crate::quiesce::timers::{next_second, next_slot};
@@ -24,6 +26,10 @@ const ACTIVITY_REPORT_DELAY: Duration = Duration::from_secs(10);
 const MAX_CAUGHT_UP_LAG_ENTRIES: u64 = 256;
 /// How soon a leader reports again when the size of its region was not known.
 const SIZE_REPORT_DELAY: Duration = Duration::from_secs(1);
+/// Writes below one part in so many of a region's target size hardly change its size.
+const SMALL_WRITES_SHARE: u64 = 4_096;
+/// After such writes, so many reports in a row keep the size. Deletions and compactions change it too.
+const MAX_REPORTS_WITH_OLD_SIZE: u8 = 5;
 
 pub struct Reports {
     region: RegionId,
@@ -54,6 +60,8 @@ pub struct Reports {
     grown_by: u64,
     /// Whether it was told sooner once that the size was not known.
     awaited_size: bool,
+    /// Reports in a row after which the size was not scanned.
+    skipped_size_scans: u8,
     /// Regions that were merged into this one lately, and when. At most [`MAX_REPORTED_MERGES`].
     merged: VecDeque<(Time, RegionId)>,
 }
@@ -84,6 +92,7 @@ impl Reports {
             written_keys: 0,
             grown_by: 0,
             awaited_size: false,
+            skipped_size_scans: 0,
             merged: VecDeque::new(),
         }
     }
@@ -153,6 +162,18 @@ impl Reports {
             self.grown_by = 0;
         }
         has_grown
+    }
+
+    /// Whether the region's size is to be scanned with the report that is due. Thousands of regions with
+    /// a few writes each would keep the scanner busy. The first report without writes always scans.
+    pub fn take_size_scan(&mut self, size: &RegionSize, sizes: &RegionSizes) -> bool {
+        let skips = self.written_keys > 0
+            && self.written_bytes < sizes.target / SMALL_WRITES_SHARE
+            && self.skipped_size_scans < MAX_REPORTS_WITH_OLD_SIZE
+            && size.estimate().is_some()
+            && !size.may_be_too_large(sizes);
+        self.skipped_size_scans = if skips { self.skipped_size_scans + 1 } else { 0 };
+        !skips
     }
 
     /// When a leader has a report to make, or has to check whether it has.
@@ -290,5 +311,30 @@ impl LeaderView<'_> {
             }
         }
         down
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_few_reports_of_small_writes_keep_a_known_size() {
+        let (size, sizes) = (RegionSize::unknown(), RegionSizes::default());
+        let mut reports = Reports::new(RegionId(1), Time(0));
+        let mut scans = |keys, bytes| {
+            (reports.written_keys, reports.written_bytes) = (keys, bytes);
+            reports.take_size_scan(&size, &sizes)
+        };
+        assert!(scans(1, 100), "the size is not known");
+        size.set_estimate(1 << 20);
+        for _ in 0..2 {
+            assert!((0..MAX_REPORTS_WITH_OLD_SIZE).all(|_| !scans(1, 100)));
+            assert!(scans(1, 100));
+        }
+        assert!(scans(1, sizes.target / SMALL_WRITES_SHARE));
+        assert!(!scans(1, 100) && scans(0, 0), "an idle region is reported seldom");
+        size.set_estimate(sizes.max);
+        assert!(scans(1, 100), "the scan asks for its split");
     }
 }

@@ -117,8 +117,10 @@ impl Peer {
         self.delegate.load().set_reported_seldom(self.reports.is_quiescent());
         // To find the region's size may take a read of the disk. It is for the next report. Where too
         // many are to be found already, that one asks again.
-        let _ = size_scans.try_send(self.delegate.clone());
         let (read, size) = (self.delegate.take_read_load(), self.delegate.size());
+        if self.reports.take_size_scan(size, &config.region_sizes) {
+            let _ = size_scans.try_send(self.delegate.clone());
+        }
         Some(self.reports.report(now, &region, self.me, read, size))
     }
 
