@@ -326,8 +326,9 @@ impl Worker {
             // For a peer that a later one has followed here, which a restart emptied.
             return Ok(false);
         }
-        let empty = self.peers.values().filter(|peer| !peer.is_initialized()).count();
-        if empty >= MAX_EMPTY_PEERS {
+        // The count visits every peer. A split that is late here brings many messages that create none.
+        let empty = || self.peers.values().filter(|peer| !peer.is_initialized()).count();
+        if !self.shared.ranges.overlaps(range, region) && empty() >= MAX_EMPTY_PEERS {
             log_refusal(self.shared.store, address, &ValidationError::TooManyEmpty);
             return Ok(false);
         }
