@@ -406,6 +406,7 @@ impl Peer {
     /// What is left of this peer when its data is gone. The apply worker has written the same.
     pub fn tombstone(&self) -> Tombstone {
         let mut tombstone = Tombstone::new(&self.descriptor, self.me.id, self.applied);
+        tombstone.term = self.term();
         if let Lifecycle::Destroying { tombstone_conf_ver } = self.lifecycle {
             let members = tombstone.members.iter().copied();
             // The region goes on without it.

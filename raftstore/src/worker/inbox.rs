@@ -11,7 +11,7 @@ use esker_mutants::bug;
 use esker_raft::{CommitPoint, LogIndex, Message, MessageBody, PeerId, Time};
 use esker_rpc::repeat::Repeated;
 
-use super::Worker;
+use super::{Tombstone, Worker};
 use crate::config::{MAX_EMPTY_PEERS, MAX_INPUTS_PER_TURN};
 use crate::envelope::{Address, Consensus, Content, Envelope};
 use crate::error::{RequestError, StoreError};
@@ -20,7 +20,6 @@ use crate::message::{Event, Input};
 use crate::peer::Peer;
 use crate::router::validation::{Checked, ValidatedMessage, ValidationError, log_refusal};
 use crate::snapshot::ReceivedSnapshot;
-use crate::state::Applied;
 
 /// What comes to a worker.
 #[derive(Clone)]
@@ -300,7 +299,7 @@ impl Worker {
                 // Without members it does not know who stayed.
                 if is_vote && epoch.conf_ver < last.epoch.conf_ver && !last.members.is_empty() {
                     if last.members.contains(&from.id) {
-                        self.refuse_vote(address, message, last.applied);
+                        self.refuse_vote(address, message, last);
                     } else {
                         self.notify_gone(address, last.epoch);
                     }
@@ -379,8 +378,11 @@ impl Worker {
 
     /// A peer that stayed counts on the vote of one that left, because it has not
     /// applied the removal. Told that the removal is committed, it does.
-    fn refuse_vote(&self, address: &Address, asked: &Message, applied: Applied) {
-        let commit = CommitPoint { index: applied.index, term: applied.term };
+    ///
+    /// The reply also ends the terms before the tombstone's. Their leaders need not have the
+    /// committed entry, and the peer would take their appends for contradictions.
+    fn refuse_vote(&self, address: &Address, asked: &Message, left: &Tombstone) {
+        let commit = CommitPoint { index: left.applied.index, term: left.applied.term };
         let (term, body) = match asked.body {
             // A request for a pre-vote names the term after the candidate's own.
             MessageBody::PreVote { .. } => {
@@ -388,6 +390,7 @@ impl Worker {
             }
             _ => (asked.term, MessageBody::VoteReply { granted: false, commit }),
         };
+        let term = term.max(left.term);
         let message = Message { group: asked.group, from: asked.to, to: asked.from, term, body };
         let consensus = Consensus { message, applied: LogIndex(0), creates: None };
         self.shared.outbox.send(Envelope {

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 
 use esker_engine::KvEngine;
 use esker_model::{Epoch, Region, RegionId};
-use esker_raft::PeerId;
+use esker_raft::{PeerId, Term};
 
 use super::Worker;
 use crate::config::MAX_TOMBSTONES;
@@ -26,6 +26,8 @@ pub struct Tombstone {
     /// The peer that was removed. A region's peers on one store have ever larger ids.
     pub peer: PeerId,
     pub applied: Applied,
+    /// The peer's last term. It is not on the disk: after a restart this is the term of `applied`.
+    pub term: Term,
     pub epoch: Epoch,
     /// The members as of that epoch; none where they are not known.
     pub members: Box<[PeerId]>,
@@ -34,7 +36,7 @@ pub struct Tombstone {
 impl Tombstone {
     pub fn new(last: &Region, peer: PeerId, applied: Applied) -> Tombstone {
         let members = last.peers.iter().map(|member| member.id).collect();
-        Tombstone { peer, applied, epoch: last.epoch, members }
+        Tombstone { peer, applied, term: applied.term, epoch: last.epoch, members }
     }
 
     /// Whether the region itself is over, because it was merged: the peer was still a member.
@@ -56,7 +58,10 @@ impl Tombstone {
     /// the disk.
     pub fn is_written(&self, kv: &KvEngine, region: RegionId) -> bool {
         match region_state(kv, region) {
-            Ok(state) => state.as_ref().and_then(Tombstone::of).as_ref() == Some(self),
+            Ok(state) => state
+                .as_ref()
+                .and_then(Tombstone::of)
+                .is_some_and(|written| Tombstone { term: self.term, ..written } == *self),
             // The disk fails, which others will see.
             Err(_) => true,
         }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use esker_model::{Peer, PeerChange, PeerId, PeerLocation, RegionId, Role, StoreId};
+use esker_raft::{CommitPoint, GroupId, LogIndex, Message, MessageBody};
 use esker_raftstore::config::REMOVAL_NOTICE_REPEATS;
+use esker_raftstore::envelope::{Address, Consensus, Content};
 use esker_raftstore::state::{raft_state, region_state};
 use esker_raftstore::{Admin, StoreConfig};
 
@@ -19,6 +21,37 @@ fn remove(cluster: &mut Cluster, region: u64, store: u64) {
 /// Lets the notices of a removal be lost, so that the removed replica has to find out by itself.
 fn outlast_removal_notices(cluster: &mut Cluster) {
     cluster.run(cluster.config.election_timeout * (u32::from(REMOVAL_NOTICE_REPEATS) + 1));
+}
+
+#[test]
+fn a_tombstone_tells_what_is_committed_in_no_term_before_its_own() {
+    let mut cluster = Cluster::replicated();
+    cluster.transfer(1, 1);
+    let before = cluster.region_on(1, 1).unwrap();
+    remove(&mut cluster, 1, 3);
+    cluster.run_until("it has left", |cluster| cluster.region_on(3, 1).is_none());
+    cluster.settle();
+    let term = cluster.status(1, 1).unwrap().term;
+    // A request of store 2 from an earlier term.
+    let [from, to] = [2, 3].map(|store| *before.peer_on(StoreId(store)).unwrap());
+    let (last_index, last_term) = (LogIndex(5), term.prev());
+    let body = MessageBody::PreVote { last_index, last_term, commit: CommitPoint::default() };
+    let message = Message { group: GroupId(1), from: from.id, to: to.id, term, body };
+    let consensus = Consensus { message, applied: LogIndex(0), creates: None };
+    let address = Address { region: before.id, from, to, epoch: before.epoch };
+    let sent = cluster.machines[&StoreId(3)].sent.clone();
+    sent.listen();
+    cluster.store(3).handle.raft_message(address.with(Content::Consensus(Box::new(consensus))));
+    cluster.settle();
+    let replies = sent.listen().into_iter().filter_map(|sent| match sent.content {
+        Content::Consensus(consensus) => Some(consensus.message),
+        _ => None,
+    });
+    let [reply] = &replies.collect::<Vec<_>>()[..] else { panic!("there is one reply") };
+    let MessageBody::PreVoteReply { granted: false, commit } = reply.body else {
+        panic!("{reply:?}")
+    };
+    assert_eq!((reply.term, commit.term), (term, term));
 }
 
 #[test]
