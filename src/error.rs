@@ -355,6 +355,7 @@ impl Error {
             | Error::Store(_)
             | Error::AddressTaken { .. }
             | Error::OlderCopy { .. } => true,
+            Error::File { .. } => self.kind() == ErrorKind::DataLoss,
             Error::Client(ClientError::PlacementRefused { call, .. }) => *call == "put_store",
             _ => false,
         }

@@ -7,6 +7,7 @@
 pub mod admin;
 pub mod assembly;
 pub mod bootstrap;
+pub mod divergence;
 pub mod heartbeats;
 pub mod http;
 pub mod known_stores;

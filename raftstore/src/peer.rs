@@ -121,6 +121,9 @@ pub struct Peer {
     pub(crate) delegate: Arc<ReadDelegate>,
 
     pub(crate) lifecycle: Lifecycle,
+    /// The last commit index that was learned in an election. A tombstone may have named it without the
+    /// term that committed it. Then a deposed leader's late append can contradict it, and nothing is lost.
+    commit_from_vote: LogIndex,
 
     pub(crate) health: PeerHealth,
     pub(crate) witness: WitnessState,
@@ -190,6 +193,7 @@ impl Peer {
             applied,
             delegate,
             lifecycle: Lifecycle::Serving,
+            commit_from_vote: LogIndex(0),
             health: PeerHealth::default(),
             witness: WitnessState::new(fresh, raft_state.last),
             load: PeerLoad::default(),

@@ -64,7 +64,7 @@ use crate::store::raft_ingress::RaftIngress;
 use crate::store::split_checker::SplitChecker;
 use crate::store::store_slot::StoreSlot;
 use crate::store::upgrade::VersionFollower;
-use crate::store::{bootstrap, heartbeats, http, rejoin, space};
+use crate::store::{bootstrap, divergence, heartbeats, http, rejoin, space};
 
 /// How long one search for placement lasts before it is logged and repeated.
 const PLACEMENT_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -180,7 +180,8 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     let of_workers = builder.config.store().workers as u64 * descriptors::WORKER_DESCRIPTORS;
     let share = Share::of(available.saturating_sub(of_workers));
     // Both directories are locked before anything is made in either.
-    let data = runs_store.then(|| DataDir::open(&directory.join(STORE_FOLDER), Kind::Store));
+    let data = runs_store
+        .then(|| divergence::check(DataDir::open(&directory.join(STORE_FOLDER), Kind::Store)?));
     let member = match &members {
         Some(members) => {
             let folder = directory.join(PLACEMENT_FOLDER);
@@ -193,7 +194,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     let is_one_of_many = members.as_ref().is_some_and(|members| members.all.len() > 1);
     let member_continues =
         member.as_ref().is_some_and(|member| is_one_of_many || member.identity().is_some());
-    let (data, store_failure) = match data.transpose().map_err(Error::from) {
+    let (data, store_failure) = match data.transpose() {
         Ok(data) => (data, None),
         Err(error) if member_continues && error.concerns_one_store() => (None, Some(error)),
         Err(error) => return Err(error),

@@ -34,6 +34,7 @@ use super::stale_dir;
 use crate::Error;
 use crate::node::descriptors::Share;
 use crate::store::assembly::{OpenStore, StoreOptions};
+use crate::store::divergence;
 use crate::store::local_transport::LocalTransport;
 use crate::store::outbox::{MemberAddresses, RegionLeader, ReportSink};
 use crate::store::raft_ingress::RaftIngress;
@@ -79,7 +80,7 @@ impl MemberDirectory {
     /// # Errors
     /// When the directory cannot be used, is incomplete, or is another member's.
     pub fn open(directory: &Path, members: &Members, share: Share) -> Result<Self, Error> {
-        let data = DataDir::open(directory, Kind::Member)?;
+        let data = divergence::check(DataDir::open(directory, Kind::Member)?)?;
         let options = EngineOptions {
             block_cache_bytes: 16 << 20,
             write_buffer_bytes: 8 << 20,

@@ -78,6 +78,7 @@ impl OpenStore {
             local_transport: local_transport.clone(),
             transport: transport.clone(),
             report_sink,
+            directory: data.path().to_owned(),
         };
         let opened = Store::open(Parts {
             store,

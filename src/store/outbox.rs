@@ -1,5 +1,6 @@
 //! A store's outbox. Messages leave through the transport, and reports through a channel.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
@@ -13,6 +14,7 @@ use esker_rpc::transport::{
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
+use super::divergence;
 use super::known_stores::KnownStores;
 use super::local_transport::LocalTransport;
 use super::split_checker::SplitCause;
@@ -112,6 +114,8 @@ pub struct NodeOutbox {
     /// For all others, and for snapshots.
     pub transport: RaftTransport,
     pub report_sink: ReportSink,
+    /// The store's directory.
+    pub directory: PathBuf,
 }
 
 impl Outbox for NodeOutbox {
@@ -146,6 +150,10 @@ impl Outbox for NodeOutbox {
 
     fn report_split(&self, regions: Vec<Region>) {
         self.report_sink.report_split(regions);
+    }
+
+    fn log_diverged(&self, finding: &str) {
+        divergence::record(&self.directory, finding);
     }
 
     fn region_oversized(&self, region: RegionId) {

@@ -1,6 +1,7 @@
 //! Disks that fail and directories that vanish, with real processes. Acknowledged writes are never
 //! forgotten without an error, and the operator learns which part is lost and what to do.
 
+mod divergence;
 mod wal;
 
 use std::fs;

@@ -25,6 +25,7 @@ impl Peer {
         now: Time,
         address: &Address,
         consensus: Consensus,
+        outbox: &dyn Outbox,
     ) -> Result<(), StoreError> {
         self.load.count_input();
         let sender = address.from;
@@ -34,11 +35,21 @@ impl Peer {
         {
             self.health.on_timeout_now();
         }
-        let end = self.group.last_index();
+        let is_vote = matches!(
+            message.body,
+            MessageBody::PreVote { .. }
+                | MessageBody::PreVoteReply { .. }
+                | MessageBody::Vote { .. }
+                | MessageBody::VoteReply { .. }
+        );
+        let (end, commit) = (self.group.last_index(), self.group.commit_index());
         let end_term = self.group.term_at(end);
         let stepped = self.group.step(now, message);
         if self.group.term_at(end) != end_term {
             self.group.reader().forget();
+        }
+        if is_vote && self.group.commit_index() > commit {
+            self.commit_from_vote = self.group.commit_index();
         }
         match stepped {
             Ok(()) => {
@@ -63,6 +74,9 @@ impl Peer {
                 let what = format!("the log of region {}", self.id);
                 let mut why = broken.to_string();
                 if matches!(broken, StepError::CommittedConflict { .. }) {
+                    if self.group.commit_index() > self.commit_from_vote {
+                        outbox.log_diverged(&format!("in region {}, {broken}", self.id));
+                    }
                     why += "; some store may run on an older copy of its directory, and this one may \
                             be the only one with the later writes: copy its directory before a restart";
                 }
@@ -94,9 +108,10 @@ impl Peer {
         address: &Address,
         consensus: Consensus,
         files: ReceivedSnapshot,
+        outbox: &dyn Outbox,
     ) -> Result<(), StoreError> {
         self.snapshots.received(files);
-        self.step(now, address, consensus)
+        self.step(now, address, consensus, outbox)
     }
 
     /// The group did not want the snapshot that was received: its files go.

@@ -35,6 +35,10 @@ pub trait Outbox: Send + Sync + 'static {
     /// knows others names them by [`StoreHandle::ask_for_membership`](crate::StoreHandle::ask_for_membership).
     /// Said again, ever more seldom.
     fn replica_may_be_stale(&self, _region: RegionId) {}
+    /// A leader has contradicted an entry that is committed here, and the store stops. It must not start
+    /// again by itself: it may have the only copy of acknowledged writes, which a snapshot would
+    /// replace. This call alone may block.
+    fn log_diverged(&self, _finding: &str) {}
     /// The leader of a region, in `term`, as this store's peer knows it. `here`: it is this peer.
     fn leadership(&self, region: RegionId, term: Term, leader: Option<Peer>, here: bool);
     /// Whether the cluster knows this store. Asked about stores that speak of a region without

@@ -191,7 +191,7 @@ impl Worker {
                         return Ok(());
                     }
                     self.backpressure.count_appended(bytes);
-                    peer.step(now, &address, *consensus)?;
+                    peer.step(now, &address, *consensus, &*self.shared.outbox)?;
                     self.touched.insert(region);
                 }
             }
@@ -503,7 +503,7 @@ impl Worker {
             return Ok(());
         }
         if let Some(peer) = self.peers.get_mut(&region) {
-            peer.step_snapshot(now, &address, *consensus, files)?;
+            peer.step_snapshot(now, &address, *consensus, files, &*self.shared.outbox)?;
             peer.collect(now, &self.shared, self.number, &mut self.out)?;
             if !peer.is_installing() {
                 // The group has all that the snapshot holds, or follows another leader.

@@ -10,6 +10,7 @@ mod cluster;
 mod consistency;
 mod dedup;
 mod deferral;
+mod divergence;
 mod durability;
 mod full_disk;
 mod heartbeats;

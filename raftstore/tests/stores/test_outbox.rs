@@ -16,6 +16,8 @@ pub struct Sent {
     pub hot: Mutex<Vec<HotRegion>>,
     /// Regions whose replicas here have long had no leader, once for each time that it was said.
     pub stale: Mutex<Vec<RegionId>>,
+    /// What the store found when a leader contradicted a committed entry.
+    pub divergence: Mutex<Option<String>>,
     /// What was sent since a test began to listen.
     heard: Mutex<Option<Vec<Envelope>>>,
     /// Stores that the cluster does not know.
@@ -80,6 +82,10 @@ impl Outbox for Sent {
 
     fn replica_may_be_stale(&self, region: RegionId) {
         self.stale.lock().push(region);
+    }
+
+    fn log_diverged(&self, finding: &str) {
+        *self.divergence.lock() = Some(finding.to_owned());
     }
 
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}

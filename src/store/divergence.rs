@@ -1,0 +1,40 @@
+//! The record that a store's log has diverged: a leader has contradicted a committed entry.
+//!
+//! Then acknowledged writes are missing elsewhere, and this directory may have their only copy. If
+//! the store started again, that leader's next snapshot would replace them. So it waits for an operator.
+
+use std::io;
+use std::path::Path;
+
+use esker_engine::{DataDir, replace_file};
+use esker_rpc::text::Printable;
+
+use crate::error::{Cause, Error, ErrorKind};
+
+const FILE: &str = "DIVERGED";
+
+/// Keeps the store in this directory from starting again. Blocks.
+pub fn record(directory: &Path, finding: &str) {
+    if let Err(error) = replace_file(directory, FILE, finding.as_bytes()) {
+        eprintln!(
+            "esker: cannot write {}: {error}; copy that directory before a restart",
+            directory.join(FILE).display()
+        );
+    }
+}
+
+/// Returns the directory if it has no such record.
+///
+/// # Errors
+/// When it has one, or that cannot be read.
+pub fn check(data: DataDir) -> Result<DataDir, Error> {
+    let Some(finding) = data.read_record(FILE)? else { return Ok(data) };
+    let message = format!(
+        "it may have the only copy of acknowledged writes: {}; some node may run on an older copy \
+         of its directory; copy this one, and then delete {} to start",
+        Printable(&finding),
+        data.path().join(FILE).display()
+    );
+    let source = io::Error::other(Cause::new(ErrorKind::DataLoss, message));
+    Err(Error::File { what: "cannot start from", path: data.path().to_owned(), source })
+}
