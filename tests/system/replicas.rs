@@ -189,6 +189,8 @@ async fn what_makes_no_sense_is_refused_in_one_line_and_what_hangs_can_be_cancel
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_its_store_is_back() {
     let mut cluster = Cluster::start(5).await;
+    // A transfer to the store that is killed would hold the region, and the moves would be refused.
+    cluster.nodes.json(&words("scheduler pause balance-leader --for 1h".to_owned())).await;
     // The last store, which has no placement member, gets a replica and is killed.
     let last = *cluster.stores.last().expect("there are five");
     let (region, leader) = cluster.region_of("a").await;
