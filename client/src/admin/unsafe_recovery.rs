@@ -3,7 +3,8 @@
 //!
 //! A region that has lost the majority of its voters has no leader, so placement knows nothing of
 //! it. So every store that is left is asked for all its replicas. Of the replicas of one region,
-//! the one with the most complete log is to go on: see [`source`]. All survivors stay members of the region, and get that log.
+//! the one with the most complete log is to go on: see [`source`]. All survivors stay members
+//! of the region, and get that log.
 
 mod source;
 

@@ -4,6 +4,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::options::BACKGROUND_IO_BYTES;
+
 /// The bytes that compactions may read for each byte written when there is no debt.
 const MIN_RATIO: f64 = 1.5;
 /// The ratio is higher by as much as pays the debt while this many memtables fill. So no compaction
@@ -23,7 +25,7 @@ const MAX_ADVANCE_BYTES: f64 = (256 << 10) as f64;
 const MAX_SAVED_BYTES: f64 = (4 << 20) as f64;
 /// A compaction that is ahead asks again when the writes should have paid for this much, which is one
 /// read. Every wake-up takes a core from a request.
-const PAUSE_BYTES: f64 = (128 << 10) as f64;
+const PAUSE_BYTES: f64 = BACKGROUND_IO_BYTES as f64;
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(10);
 

@@ -470,8 +470,8 @@ impl RegionIter {
         let Ok(true) = self.iter.valid() else { return self.range.detached() };
         let here = self.iter.key();
         if self.is_reverse {
-            let quiescent_lease = KeyRange::from(Bytes::copy_from_slice(here));
-            quiescent_lease.intersection(&self.range).unwrap_or(quiescent_lease).detached()
+            let onward = KeyRange::from(Bytes::copy_from_slice(here));
+            onward.intersection(&self.range).unwrap_or(onward).detached()
         } else {
             only(self.range.start()).spanning(&only(here))
         }
