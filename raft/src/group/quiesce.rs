@@ -340,6 +340,9 @@ impl<R: LogReader> Group<R> {
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.is_quiescent() {
             leader.heartbeat_due = due;
+            // The last check of the quorum may be long ago, and would ask for a tick at once.
+            let heard = leader.quorum_heard_at(&self.configuration, self.me.peer, self.now);
+            leader.quorum_due = heard + self.config.election_timeout;
         }
         if bug!(KeepSupportAfterWake)
             && let Some(quiesce) = &mut leader.quiesce
@@ -371,9 +374,7 @@ impl<R: LogReader> Group<R> {
         let Some(quiesce) = leader.quiesce.as_ref().filter(|quiesce| quiesce.is_complete) else {
             return false;
         };
-        let heard = quorum::reached(&self.configuration, |peer| {
-            if peer == own { now } else { leader.tracker(peer).map_or(Time(0), |f| f.last_ack()) }
-        });
+        let heard = leader.quorum_heard_at(&self.configuration, own, now);
         let is_silent =
             |(peer, tracker): &(PeerId, Tracker)| *peer != own && !self.is_live(tracker.last_ack());
         if self.is_live(heard)

@@ -1,7 +1,9 @@
 //! The roles of a peer, each with the state that only a peer in that role has.
 
+use crate::configuration::Configuration;
 use crate::liveness::Support;
 use crate::progress::Tracker;
+use crate::quorum;
 use crate::read::{ForwardedReads, ReadRounds};
 use crate::ready::RoleKind;
 use crate::types::{LogIndex, PeerId, Time};
@@ -124,6 +126,13 @@ impl Leader {
     /// Whether this leader is quiescent, and has not merely asked to be.
     pub fn is_quiescent(&self) -> bool {
         self.quiesce.as_ref().is_some_and(|quiesce| quiesce.is_complete)
+    }
+
+    /// When a quorum was last heard from. The leader, which is `own`, counts as heard `now`.
+    pub fn quorum_heard_at(&self, members: &Configuration, own: PeerId, now: Time) -> Time {
+        quorum::reached(members, |peer| {
+            if peer == own { now } else { self.tracker(peer).map_or(Time(0), Tracker::last_ack) }
+        })
     }
 
     pub fn tracker_mut(&mut self, peer: PeerId) -> Option<&mut Tracker> {

@@ -3,7 +3,6 @@
 use super::Group;
 use super::role::Role;
 use crate::log::LogReader;
-use crate::quorum;
 use crate::types::Time;
 
 impl<R: LogReader> Group<R> {
@@ -125,12 +124,9 @@ impl<R: LogReader> Group<R> {
         if !self.config.check_quorum || self.now < leader.quorum_due {
             return true;
         }
-        let (own, now) = (self.me.peer, self.now);
-        let heard = quorum::reached(&self.configuration, |peer| {
-            if peer == own { now } else { leader.tracker(peer).map_or(Time(0), |f| f.last_ack()) }
-        });
+        let heard = leader.quorum_heard_at(&self.configuration, self.me.peer, self.now);
         let due = heard + self.config.election_timeout;
-        if due <= now {
+        if due <= self.now {
             self.become_follower(self.term, None);
             return false;
         }

@@ -118,7 +118,7 @@ impl Trace {
     /// - `liveness N M [sent|received|acked]`: N sends M a liveness heartbeat, and M replies, or
     ///   one step of that. With `run` all do so in every heartbeat interval
     /// - `recover SEED`: faults end; the group must work again before long
-    /// - `status`, `log N`, `progress N`, `lease N`, `members N`
+    /// - `status`, `log N`, `progress N`, `lease N`, `deadline N`, `members N`
     fn command(&mut self, command: &Command) -> Outcome {
         match command.name.as_str() {
             "cluster" => {
@@ -212,6 +212,7 @@ impl Trace {
                 }
             }
             "lease" => self.print_lease(peer(word()?)?)?,
+            "deadline" => self.print_deadline(peer(word()?)?)?,
             "members" => {
                 let id = peer(word()?)?;
                 let group = self.running(id)?.group.as_ref();
@@ -339,6 +340,17 @@ impl Trace {
             }
             Some(_) => format!("{id}'s lease has run out"),
             None => format!("{id} has no lease"),
+        });
+        Ok(())
+    }
+
+    fn print_deadline(&mut self, id: PeerId) -> Outcome {
+        let deadline = self.running(id)?.group.as_ref().and_then(|group| group.next_deadline());
+        let world = self.world()?;
+        let now = world.at(id).map_or_else(Default::default, |at| world.local(at));
+        self.print(match deadline {
+            Some(deadline) => format!("{id} wants a tick in {:?}", deadline - now),
+            None => format!("{id} wants no tick"),
         });
         Ok(())
     }
