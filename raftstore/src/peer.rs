@@ -66,6 +66,7 @@ use crate::state::{Applied, RaftState};
 use crate::store::shared::Shared;
 use crate::worker::Tombstone;
 use crate::worker::balance::PeerLoad;
+use crate::worker::deadlines::Timer;
 use crate::worker::interest::AwaitsSync;
 
 pub use outputs::Outputs;
@@ -128,6 +129,7 @@ pub struct Peer {
     pub(crate) health: PeerHealth,
     pub(crate) witness: WitnessState,
     pub(crate) load: PeerLoad,
+    pub(crate) timer: Timer,
     pub(crate) writes: Writes,
     pub(crate) reads: Reads,
     pub(crate) deferral: Deferral,
@@ -197,6 +199,7 @@ impl Peer {
             health: PeerHealth::default(),
             witness: WitnessState::new(fresh, raft_state.last),
             load: PeerLoad::default(),
+            timer: Timer::default(),
             writes: Writes::new(id),
             reads: Reads::new(),
             deferral: Deferral::new(raft_state.last),

@@ -12,7 +12,7 @@ pub(crate) mod backlog;
 pub(crate) mod backpressure;
 pub(crate) mod balance;
 mod campaigns;
-mod deadlines;
+pub(crate) mod deadlines;
 mod inbox;
 pub(crate) mod interest;
 mod lifecycle;
@@ -155,17 +155,16 @@ impl Worker {
         self.inbox.recycle(inputs, events);
         let mut timers = 0;
         while timers < MAX_TIMERS_PER_TURN
-            && let Some(region) = self.deadlines.pop_due(now)
+            && let Some(peer) = self.deadlines.pop_due(now, &mut self.peers)
         {
-            if let Some(peer) = self.peers.get(&region) {
-                if let Some(later) = peer.next_deadline().filter(|later| *later > now) {
-                    self.deadlines.schedule(region, Some(later));
-                    continue;
-                }
-                if !self.campaigns.enqueue_if_due(now, peer) {
-                    self.on_timer(now, region);
-                    timers += 1;
-                }
+            if peer.next_deadline().is_some_and(|later| later > now) {
+                self.deadlines.schedule(peer);
+                continue;
+            }
+            if !self.campaigns.enqueue_if_due(now, peer) {
+                let region = peer.id();
+                self.on_timer(now, region);
+                timers += 1;
             }
             taken += 1;
         }
@@ -227,8 +226,7 @@ impl Worker {
         self.shared.routing.interest(self.number).set_round_capacity(self.rounds.capacity());
         for region in std::mem::take(&mut self.out.leadership) {
             let Some(peer) = self.peers.get_mut(&region) else { continue };
-            let deadline = peer.next_deadline();
-            self.deadlines.schedule(region, deadline);
+            self.deadlines.schedule(peer);
         }
         Ok(())
     }
@@ -255,12 +253,7 @@ impl Worker {
                 held.for_log = false;
             }
             self.backpressure.record(region, held);
-            if peer.is_quiescent() {
-                // Or its last election timeout or heartbeat would wake the worker for nothing.
-                self.deadlines.schedule_exactly(region, peer.next_deadline());
-            } else {
-                self.deadlines.schedule(region, peer.next_deadline());
-            }
+            self.deadlines.schedule(peer);
         }
         self.touched.clear();
         Ok(())
@@ -368,7 +361,6 @@ impl Worker {
                     self.forget(region);
                     self.shared.ranges.release(region);
                     self.shared.ranges.settle(region);
-                    self.deadlines.schedule(region, None);
                     tracing::info!(%region, store = %self.shared.store, "region removed");
                 }
             }
@@ -393,8 +385,7 @@ impl Worker {
             Event::Used { region } => {
                 if let Some(peer) = self.peers.get_mut(&region) {
                     peer.on_activity(now);
-                    let deadline = peer.next_deadline();
-                    self.deadlines.schedule(region, deadline);
+                    self.deadlines.schedule(peer);
                 }
             }
             Event::ReportAll => self.report_all(now),

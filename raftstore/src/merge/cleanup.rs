@@ -29,9 +29,9 @@ impl Worker {
         };
         let (generation, last) = (peer.generation(), peer.leader_term());
         peer.begin_destroy_merged();
+        self.deadlines.cancel(peer);
         self.withdraw(region, last);
         self.out.apply.push(ApplyTask::DestroyMerged { region, generation });
-        self.deadlines.schedule(region, None);
     }
 
     /// The region's log leads to data that a neighbour has now, and that a crash may still take back. So it

@@ -4,7 +4,7 @@
 //! A store-liveness heartbeat says that the leaders on this store live. So it is sent when each
 //! worker has taken an event since it began: the first begins it, and the last sends it.
 
-use esker_model::{RegionId, StoreId};
+use esker_model::StoreId;
 use esker_raft::Time;
 
 use crate::config::{
@@ -122,17 +122,13 @@ impl Worker {
         let count = self.peers.values().filter(|peer| is_concerned(peer)).count();
         let batch_size = count.div_ceil(MAX_REPORT_STEPS as usize).max(MIN_REPORTS_PER_STEP);
         let (mut due, mut left) = (from, batch_size);
-        let mut deadlines: Vec<(RegionId, Option<Time>)> = Vec::with_capacity(count);
-        for (region, peer) in self.peers.iter_mut().filter(|(_, peer)| is_concerned(peer)) {
+        for peer in self.peers.values_mut().filter(|peer| is_concerned(peer)) {
             if left == 0 {
                 (due, left) = (due + REPORT_ALL_WITHIN / MAX_REPORT_STEPS, batch_size);
             }
             left -= 1;
             give(peer, due);
-            deadlines.push((*region, peer.next_deadline()));
-        }
-        for (region, deadline) in deadlines {
-            self.deadlines.schedule(region, deadline);
+            self.deadlines.schedule(peer);
         }
     }
 }

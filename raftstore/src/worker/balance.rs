@@ -184,7 +184,7 @@ impl Worker {
             peer.load.set_moving(false);
             self.touched.insert(region);
             // So that there is a turn for it.
-            self.deadlines.schedule(region, Some(now));
+            self.deadlines.schedule_by(peer, now);
         }
     }
 
@@ -198,7 +198,7 @@ impl Worker {
         peer.awaits_sync = None;
         self.balancer.awaits_sync =
             Some(AwaitsSync::begin(self.shared.routing.interest(self.number)));
-        self.deadlines.schedule(region, None);
+        self.deadlines.cancel(&mut peer);
         self.backpressure.release(region);
         let shared = &self.shared;
         let applier = |worker| shared.routing.applier_of(worker, region);
@@ -236,8 +236,7 @@ impl Worker {
             // Support may have been withdrawn while it was between two workers.
             peer.tick(now);
         }
-        self.peers.insert(region, peer);
-        self.touched.insert(region);
+        self.insert_peer(peer);
     }
 
     /// The worker that this one has given the region to, if it has not come back.

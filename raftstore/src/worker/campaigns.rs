@@ -9,11 +9,12 @@
 //! Waiting delays a peer's timers and nothing else, so it is safe. The peer still votes, and follows
 //! a leader.
 
+use std::collections::VecDeque;
+
 use esker_model::RegionId;
 use esker_raft::{RoleKind, Time};
 
 use super::Worker;
-use super::deadlines::Deadlines;
 use crate::config::{ELECTION_STEP_INTERVAL, MAX_CONCURRENT_CAMPAIGNS};
 use crate::peer::Peer;
 use crate::quiesce::liveness::StoreLiveness;
@@ -22,19 +23,40 @@ use crate::store::id_hash::IdMap;
 /// The campaigns of one worker. Each collection holds a region at most once.
 #[derive(Default)]
 pub(crate) struct Campaigns {
-    /// Regions whose election timeout has passed, the earliest first. Their timers may be unset.
-    waiting: Deadlines,
+    /// Regions whose election timeout has passed, the earliest first. Their timers may be unset, and
+    /// some may have campaigned since.
+    waiting: RegionQueue,
     /// Those of them that a client has asked for.
-    requested: Deadlines,
+    requested: RegionQueue,
     /// Admitted campaigns, and until when each counts at most. Some may be over.
     in_flight: IdMap<RegionId, Time>,
     /// When to look again for those that are over.
     check_at: Time,
 }
 
+/// Regions in the order in which they came.
+#[derive(Default)]
+struct RegionQueue {
+    order: VecDeque<RegionId>,
+    members: IdMap<RegionId, ()>,
+}
+
+impl RegionQueue {
+    /// A region that is queued keeps its place.
+    fn push(&mut self, region: RegionId) {
+        if self.members.insert(region, ()).is_none() {
+            self.order.push_back(region);
+        }
+    }
+
+    fn pop(&mut self) -> Option<RegionId> {
+        self.order.pop_front().inspect(|region| _ = self.members.remove(region))
+    }
+}
+
 impl Campaigns {
     pub fn deadline(&self) -> Option<Time> {
-        self.waiting.first().map(|_| self.check_at)
+        self.waiting.order.front().map(|_| self.check_at)
     }
 
     /// Has the peer wait if its election timeout has passed, unless it retries an admitted campaign.
@@ -43,7 +65,7 @@ impl Campaigns {
         let is_admitted = || self.in_flight.get(&peer.id()).is_some_and(|until| now < *until);
         let must_wait = peer.is_election_due(now) && !is_admitted();
         if must_wait {
-            self.waiting.schedule(peer.id(), Some(now));
+            self.waiting.push(peer.id());
         }
         must_wait
     }
@@ -52,18 +74,16 @@ impl Campaigns {
     pub fn prioritize(&mut self, now: Time, peer: &mut Peer) {
         peer.check_support(now);
         if self.enqueue_if_due(now, peer) {
-            self.requested.schedule(peer.id(), Some(now));
+            self.requested.push(peer.id());
         }
     }
 
     /// Takes the next region that waits, if there is capacity for its campaign.
-    fn pop(&mut self, now: Time) -> Option<RegionId> {
+    fn pop(&mut self) -> Option<RegionId> {
         if self.in_flight.len() >= MAX_CONCURRENT_CAMPAIGNS {
             return None;
         }
-        let region = self.requested.pop_due(now).or_else(|| self.waiting.pop_due(now))?;
-        self.waiting.schedule(region, None);
-        Some(region)
+        self.requested.pop().or_else(|| self.waiting.pop())
     }
 }
 
@@ -84,13 +104,13 @@ impl Worker {
                 now < *until && self.peers.get(region).is_some_and(is_in_flight)
             });
         }
-        while let Some(region) = self.campaigns.pop(now) {
-            let Some(peer) = self.peers.get(&region) else { continue };
+        while let Some(region) = self.campaigns.pop() {
+            let Some(peer) = self.peers.get_mut(&region) else { continue };
             if peer.is_election_due(now) {
                 self.campaigns.in_flight.insert(region, now + self.shared.config.election_timeout);
                 self.on_timer(now, region);
             } else {
-                self.deadlines.schedule(region, peer.next_deadline());
+                self.deadlines.schedule(peer);
             }
         }
     }

@@ -1,80 +1,82 @@
-//! The timer queue of a worker: at most one deadline for each region.
+//! The timer queue of a worker: when each peer is checked next.
 
 use std::collections::BTreeSet;
 
 use esker_model::RegionId;
 use esker_raft::Time;
 
-use crate::store::id_hash::IdMap;
+use super::peers::Peers;
+use crate::peer::Peer;
 
-/// The two collections hold the same pairs.
+/// The times at which a peer is queued. The peer keeps them, because most calls only compare them,
+/// and a table of thousands of regions would cost a cache miss for each.
 #[derive(Default)]
-pub struct Deadlines {
-    deadlines: BTreeSet<(Time, RegionId)>,
-    scheduled: IdMap<RegionId, Time>,
+pub struct Timer {
+    /// Before `quiescent`, if there are both.
+    awake: Option<Time>,
+    /// It stays queued while a write wakes the peer, because it is mostly the same afterwards.
+    quiescent: Option<Time>,
 }
+
+/// Holds exactly the [`Timer`]s of the worker's peers, so a peer is cancelled before it leaves.
+#[derive(Default)]
+pub struct Deadlines(BTreeSet<(Time, RegionId)>);
 
 impl Deadlines {
     /// The earliest deadline.
     pub fn first(&self) -> Option<Time> {
-        self.deadlines.first().map(|(time, _)| *time)
+        self.0.first().map(|(time, _)| *time)
     }
 
-    /// Removes the region with the earliest deadline, if that has come.
-    pub fn pop_due(&mut self, now: Time) -> Option<RegionId> {
-        debug_assert_eq!(self.deadlines.len(), self.scheduled.len());
+    /// Takes the earliest deadline, if that has come, and returns its peer.
+    pub fn pop_due<'a>(&mut self, now: Time, peers: &'a mut Peers) -> Option<&'a mut Peer> {
         if self.first()? > now {
             return None;
         }
-        let (_, region) = self.deadlines.pop_first()?;
-        self.scheduled.remove(&region);
-        Some(region)
+        let (time, region) = self.0.pop_first()?;
+        let peer = peers.get_mut(&region).expect("a peer that leaves is cancelled");
+        let queued = peer.timer.awake.take().or_else(|| peer.timer.quiescent.take());
+        debug_assert_eq!(queued, Some(time), "region {region} was queued at another time");
+        Some(peer)
     }
 
-    /// Checks the region at its deadline, or before. Most deadlines move away all the time, as a
-    /// follower's does with every message of its leader: they are checked when the former one has
-    /// come.
-    pub fn schedule(&mut self, region: RegionId, deadline: Option<Time>) {
-        let scheduled = self.scheduled.get(&region).copied();
-        if scheduled.zip(deadline).is_none_or(|(is, to)| to < is) {
-            self.schedule_exactly(region, deadline);
+    /// Checks the peer at its deadline. While it is awake, that may be sooner: most deadlines move
+    /// away all the time, as a follower's does with every message of its leader. They are checked when
+    /// the former one has come.
+    pub fn schedule(&mut self, peer: &mut Peer) {
+        match peer.next_deadline() {
+            Some(deadline) if !peer.is_quiescent() => self.schedule_by(peer, deadline),
+            // Its last election timeout or heartbeat would wake the worker for nothing.
+            deadline => self.reset(peer, deadline),
         }
     }
 
-    /// Checks the region at its deadline, and not before. That is for a deadline that will stay.
-    pub fn schedule_exactly(&mut self, region: RegionId, deadline: Option<Time>) {
-        let old = match deadline {
-            Some(deadline) => self.scheduled.insert(region, deadline),
-            None => self.scheduled.remove(&region),
-        };
-        if old == deadline {
+    /// Checks the peer at this time, or before.
+    pub fn schedule_by(&mut self, peer: &mut Peer, time: Time) {
+        if peer.timer.awake.or(peer.timer.quiescent).is_none_or(|queued| time < queued) {
+            self.requeue(peer.id, &mut peer.timer.awake, Some(time));
+        }
+    }
+
+    pub fn cancel(&mut self, peer: &mut Peer) {
+        self.reset(peer, None);
+    }
+
+    fn reset(&mut self, peer: &mut Peer, deadline: Option<Time>) {
+        self.requeue(peer.id, &mut peer.timer.awake, None);
+        self.requeue(peer.id, &mut peer.timer.quiescent, deadline);
+    }
+
+    fn requeue(&mut self, region: RegionId, queued: &mut Option<Time>, time: Option<Time>) {
+        let old = std::mem::replace(queued, time);
+        if old == time {
             return;
         }
         if let Some(old) = old {
-            self.deadlines.remove(&(old, region));
+            self.0.remove(&(old, region));
         }
-        if let Some(deadline) = deadline {
-            self.deadlines.insert((deadline, region));
+        if let Some(time) = time {
+            self.0.insert((time, region));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_deadline_moves_away_only_when_it_is_scheduled_exactly() {
-        let (mut deadlines, region) = (Deadlines::default(), RegionId(7));
-        for (deadline, first) in [(5, 5), (9, 5), (3, 3)] {
-            deadlines.schedule(region, Some(Time(deadline)));
-            assert_eq!(deadlines.first(), Some(Time(first)));
-        }
-        deadlines.schedule_exactly(region, Some(Time(9)));
-        assert_eq!(deadlines.pop_due(Time(8)), None);
-        assert_eq!(deadlines.pop_due(Time(9)), Some(region));
-        deadlines.schedule(region, Some(Time(9)));
-        deadlines.schedule(region, None);
-        assert_eq!(deadlines.first(), None);
     }
 }

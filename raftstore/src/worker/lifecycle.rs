@@ -92,11 +92,18 @@ impl Worker {
             self.shared.delegates.insert(region, peer.delegate().clone());
         }
         self.out.apply.push(peer.registration());
+        self.insert_peer(peer);
+        Ok(())
+    }
+
+    /// Gives a peer its first turn here, in the place of an earlier one of its region.
+    pub(super) fn insert_peer(&mut self, peer: Box<Peer>) {
+        let region = peer.id();
         if let Some(mut replaced) = self.peers.insert(region, peer) {
+            self.deadlines.cancel(&mut replaced);
             replaced.fail_all(&RequestError::StaleCommand(region));
         }
         self.touched.insert(region);
-        Ok(())
     }
 
     /// An empty peer, to be filled by its leader.
@@ -151,7 +158,8 @@ impl Worker {
 
     /// The data of a peer is gone, and its tombstone is written.
     pub(crate) fn forget(&mut self, region: RegionId) {
-        let Some(peer) = self.peers.remove(&region) else { return };
+        let Some(mut peer) = self.peers.remove(&region) else { return };
+        self.deadlines.cancel(&mut peer);
         let tombstone = peer.tombstone();
         debug_assert!(
             tombstone.is_written(&self.shared.kv, region),
@@ -175,10 +183,10 @@ impl Worker {
         let (generation, id) = (peer.generation(), peer.me().id);
         let last = peer.leader_term();
         peer.begin_destroy(tombstone_conf_ver);
+        self.deadlines.cancel(peer);
         self.withdraw(region, last);
         let task = ApplyTask::Destroy { region, generation, peer: id, tombstone_conf_ver };
         self.out.apply.push(task);
-        self.deadlines.schedule(region, None);
     }
 
     /// Nobody finds the region here any more. Who follows its leaders learns that this peer is none any more,
