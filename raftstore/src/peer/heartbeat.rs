@@ -12,7 +12,7 @@ use crate::config::{
 };
 use crate::log::reader::GroupLog;
 use crate::message::ApplyResult;
-use crate::quiesce::timers::{next_second, next_slot};
+use crate::quiesce::timers::{next_second, next_slot, shared_tick};
 use crate::split::size::RegionSize;
 
 /// How soon a leader checks again whether its pending peers have caught up.
@@ -196,7 +196,7 @@ impl Reports {
             let is_idle = self.is_idle(region);
             let was_idle = std::mem::replace(&mut self.was_idle, is_idle);
             self.is_quiescent = is_idle && was_idle;
-            self.usual = now + interval;
+            self.usual = shared_tick(now, interval);
             self.next = match (is_idle, self.is_quiescent) {
                 (false, _) => self.usual,
                 (true, false) => next_second(self.usual),
