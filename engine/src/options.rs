@@ -52,7 +52,7 @@ const COMPACTION_DELETION_RATIO: f64 = 0.3;
 /// because it also drops what a reader's snapshot has kept.
 const LAST_LEVEL_REWRITE_DELAY_SECONDS: u32 = 24 * 3_600;
 /// Reads get slower with every range deletion in a memtable. A memtable with this many is full.
-pub(crate) const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 512;
+pub(crate) const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 1_024;
 /// Flushes and compactions read and write this much at a time, so that they do not hold up the log's fsync.
 pub(crate) const BACKGROUND_IO_BYTES: usize = 128 * KIB;
 /// A block of the `kv` instance stays uncompressed unless a KiB shrinks to this: every read that misses the

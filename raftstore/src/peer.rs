@@ -203,7 +203,7 @@ impl Peer {
             writes: Writes::new(id),
             reads: Reads::new(),
             deferral: Deferral::new(raft_state.last),
-            log: StoredLog::new(id, raft_state, part, cached, now + shared.config.log_gc_interval),
+            log: StoredLog::new(id, raft_state, part, cached, &shared.config, now),
             snapshots: IncomingSnapshot::new(id),
             snapshot_targets: SnapshotTargets::default(),
             reports,

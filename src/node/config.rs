@@ -191,7 +191,7 @@ settings! {
     idle_regions_rest, "idle-regions-rest" renamed "quiesce-idle-regions": Bool = 1 in 0..=1,
         "`true` or 1: idle regions quiesce. `false` or 0: idle regions keep sending heartbeats";
     log_gc_threshold, "log-gc-threshold": Count = 4_096 in 1..=1_000_000_000,
-        "log entries kept behind the slowest follower; a large entry counts once for each KiB";
+        "log entries kept behind the slowest follower, or 64 bytes for each (at least 256 KiB); fewer if log-mib is short";
     log_gc_max_lag, "log-gc-max-lag": Count = 100_000 in 1..=1_000_000_000,
         "a follower that lags by more entries does not delay log truncation, and will need a snapshot";
     log_mib, "log-mib": Mib = 2_048 in 64..=1_048_576,

@@ -24,8 +24,11 @@ const MAX_PENDING_POSITIONS: usize = 32;
 const MIN_BUSY_BYTES: u64 = 4 << 20;
 /// A busy log is checked more often: what is truncated before its memtable is flushed never reaches a file.
 const BUSY_CHECKS_PER_INTERVAL: u32 = 12;
-/// Against `log_gc_threshold`, a large entry counts once for every so many bytes.
-const COUNTED_ENTRY_BYTES: u64 = 1 << 10;
+/// Fewer entries than `log_gc_threshold` are truncated if they have so many bytes for each entry of that
+/// setting. So hundreds of regions each truncate before the log's memtable is flushed.
+const THRESHOLD_ENTRY_BYTES: u64 = 64;
+/// But they need this size at least. Smaller truncations would fill a memtable with range deletions.
+const MIN_THRESHOLD_BYTES: u64 = 256 << 10;
 
 /// What the disk will hold of the group's log, once it has all that was handed to the log writer.
 pub struct StoredLog {
@@ -54,6 +57,8 @@ pub struct StoredLog {
     part: LogUsage,
     /// What the group has of the log in memory.
     cached: LogUsage,
+    /// See [`StoreConfig::log_gc_threshold`].
+    gc_threshold: u64,
     /// When to check again whether the log may be shortened.
     next_check: Time,
     /// The end of the log at the last check.
@@ -72,8 +77,10 @@ impl StoredLog {
         state: RaftState,
         part: LogUsage,
         cached: LogUsage,
-        next_check: Time,
+        config: &StoreConfig,
+        now: Time,
     ) -> Self {
+        let next_check = now + config.log_gc_interval;
         assert!(
             state.truncated.0 <= state.last,
             "the log of region {region} ends before it begins"
@@ -90,6 +97,7 @@ impl StoredLog {
             in_flight_bytes: 0,
             part,
             cached,
+            gc_threshold: config.log_gc_threshold,
             next_check,
             checked_at: LogIndex(0),
             is_busy: false,
@@ -128,11 +136,12 @@ impl StoredLog {
     }
 
     /// Whether so many of the log's entries are worth the entry that drops them.
-    fn is_worth_truncating(&self, entries: u64, config: &StoreConfig) -> bool {
+    fn is_worth_truncating(&self, entries: u64) -> bool {
         // By the average alone, the entry that dropped large ones would be worth another.
         let bytes = self.bytes_of(entries).min(self.appended_bytes);
-        entries.max(bytes / COUNTED_ENTRY_BYTES) > config.log_gc_threshold
-            || bytes >= self.part.space().share()
+        let enough =
+            self.gc_threshold.saturating_mul(THRESHOLD_ENTRY_BYTES).max(MIN_THRESHOLD_BYTES);
+        entries > self.gc_threshold || bytes >= enough.min(self.part.space().share())
     }
 
     /// Whether this region may give more to the log writer, besides so many bytes that it will.
@@ -301,12 +310,18 @@ impl StoredLog {
     /// When to check: a leader does when there are new entries, another peer only for what it may
     /// forget. While the region is awake a leader always does, because its followers may catch up.
     /// Later it checks again for the entries that are old by then.
-    pub fn deadline(&self, leads: bool, is_quiescent: bool) -> Option<Time> {
-        let checks = leads && (!is_quiescent || self.checked_at != self.state.last);
+    ///
+    /// A log that is too short to be truncated needs no timer, unless `is_awaited` says that a replica
+    /// depends on the check. So a write to a quiescent region does not cost it a further turn.
+    pub fn deadline(&self, leads: bool, is_quiescent: bool, is_awaited: bool) -> Option<Time> {
+        let entries = self.state.last.0 - self.state.truncated.0.0;
+        let checks = leads
+            && (!is_quiescent || self.checked_at != self.state.last)
+            && (is_awaited || self.is_worth_truncating(entries));
         if checks || self.may_truncate.is_some() || self.part.is_too_large() {
             return Some(self.next_check);
         }
-        let ages = leads && self.state.last.0 - self.state.truncated.0.0 >= MIN_AGED_ENTRIES;
+        let ages = leads && entries >= MIN_AGED_ENTRIES;
         ages.then_some(self.next_check.max(self.ages_at))
     }
 
@@ -376,7 +391,7 @@ pub fn truncation_point(
     }
     let count = behind.next().0.checked_sub(first.0)?;
     let old = stored.old.min(behind).next().0.saturating_sub(first.0);
-    if !stored.is_worth_truncating(count, config) && old < MIN_AGED_ENTRIES {
+    if !stored.is_worth_truncating(count) && old < MIN_AGED_ENTRIES {
         return None;
     }
     Some((behind, group.term_at(behind)?))
@@ -428,6 +443,7 @@ mod tests {
             RaftState::initial(PeerId(1)),
             part,
             LogUsage::new(LogQuota::new(1 << 30), 0),
+            &StoreConfig::default(),
             Time(0),
         );
         let append = |stored: &mut StoredLog, number, indexes: std::ops::Range<u64>, commit| {
@@ -449,18 +465,23 @@ mod tests {
     #[test]
     fn a_few_large_entries_are_worth_a_truncation_and_are_checked_often() {
         let (config, usage) = (StoreConfig::default(), || LogUsage::new(LogQuota::new(1 << 30), 0));
-        for (entry_bytes, is_large) in [(1 << 10, false), (2 << 20, true)] {
+        for (entry_bytes, is_large, is_busy) in
+            [(1 << 10, false, false), (100 << 10, true, false), (2 << 20, true, true)]
+        {
             let state = RaftState::initial(PeerId(1));
             let first = state.last.next().0;
-            let mut stored = StoredLog::new(RegionId(7), state, usage(), usage(), Time(0));
+            let mut stored = StoredLog::new(RegionId(7), state, usage(), usage(), &config, Time(0));
             let payload = Payload::Command(vec![0; entry_bytes].into());
             let entry =
                 |index| Entry { term: Term(6), index: LogIndex(index), payload: payload.clone() };
             let entries: Entries = (first..first + 3).map(entry).collect();
             stored.write(ReadyNumber(1), &entries, None, true, &mut LogBatch::new());
-            assert_eq!(stored.is_worth_truncating(3, &config), is_large);
-            assert!(stored.take_due(Time(0), &config));
-            assert_eq!(stored.take_due(Time(0) + config.log_gc_interval / 4, &config), is_large);
+            assert_eq!(stored.is_worth_truncating(3), is_large);
+            let first_check = Time(0) + config.log_gc_interval;
+            assert_eq!(stored.deadline(true, true, false), is_large.then_some(first_check));
+            assert_eq!(stored.deadline(true, true, true), Some(first_check));
+            assert!(stored.take_due(first_check, &config));
+            assert_eq!(stored.take_due(first_check + config.log_gc_interval / 4, &config), is_busy);
             assert!(!stored.is_busy, "it has not changed since");
         }
     }

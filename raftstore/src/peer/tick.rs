@@ -18,10 +18,12 @@ impl Peer {
             return None;
         }
         let (leads, is_quiescent) = (self.leads(), self.group.is_quiescent());
+        let awaits_log_check =
+            self.witness.has_truncated_alone() || !self.snapshot_targets.is_empty();
         let periodic = [
             self.group.next_deadline(),
             leads.then(|| self.reports.deadline()),
-            self.log.deadline(leads, is_quiescent),
+            self.log.deadline(leads, is_quiescent, awaits_log_check),
         ];
         let periodic = periodic.into_iter().flatten().min();
         let deadlines = [

@@ -102,6 +102,10 @@ impl WitnessState {
         }
     }
 
+    pub fn has_truncated_alone(&self) -> bool {
+        self.truncated_alone.is_some()
+    }
+
     /// Up to where only this leader has truncated its log, if all may do so up to `limit` by now.
     pub fn overdue_truncation(&self, limit: LogIndex) -> Option<LogIndex> {
         self.truncated_alone.filter(|index| *index <= limit)

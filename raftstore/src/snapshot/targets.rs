@@ -99,6 +99,10 @@ impl SnapshotTargets {
         self.0.iter().filter_map(SnapshotTarget::due).min()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// There is no permit for its snapshot.
     pub fn postpone(&mut self, now: Time, peer: PeerId) {
         if let Some(SnapshotTarget { stage: Stage::Waits { until, .. }, .. }) = self.find(peer) {

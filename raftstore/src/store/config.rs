@@ -277,7 +277,8 @@ pub struct StoreConfig {
     pub load_limits: LoadLimits,
     /// How often a region checks whether its log may be shortened.
     pub log_gc_interval: Duration,
-    /// Entries kept behind the slowest useful follower before the log is shortened.
+    /// Entries kept behind the slowest useful follower before the log is shortened. It also sets a bound on
+    /// their bytes: 64 for each entry, and at least 256 KiB.
     pub log_gc_threshold: u64,
     /// A follower this many entries behind is no longer waited for; it will need a snapshot.
     pub log_gc_max_lag: u64,
