@@ -470,8 +470,8 @@ impl RegionIter {
         let Ok(true) = self.iter.valid() else { return self.range.detached() };
         let here = self.iter.key();
         if self.is_reverse {
-            let onward = KeyRange::from(Bytes::copy_from_slice(here));
-            onward.intersection(&self.range).unwrap_or(onward).detached()
+            let passed = KeyRange::from(Bytes::copy_from_slice(here));
+            passed.intersection(&self.range).unwrap_or(passed).detached()
         } else {
             only(self.range.start()).spanning(&only(here))
         }
