@@ -142,7 +142,11 @@ fn one_large_write_causes_no_chain_of_truncation_entries_while_the_flush_is_far_
     cluster.put("a", &"x".repeat(900 << 10));
     cluster.run(LONG);
     let entries = cluster.status(leader, region).unwrap().last.0 - before.0;
-    assert_eq!(entries, 3, "the write, a truncation before its commit, and one after");
+    assert_eq!(entries, 2, "the write, and one truncation");
+    cluster.store(leader).handle.engine().persist().unwrap();
+    cluster.run(LONG);
+    let status = cluster.status(leader, region).unwrap();
+    assert_eq!((status.first.0, status.last.0), (before.0 + 2, before.0 + 2), "it drops the write");
 }
 
 #[test]
