@@ -34,7 +34,7 @@ const MAX_REPORTS_WITH_OLD_SIZE: u8 = 5;
 pub struct Reports {
     region: RegionId,
     /// When the region is reported next, if it is led here then. In the past after every change
-    /// of the descriptor or of the leadership; one interval after the last report otherwise.
+    /// of the descriptor or of the leadership; about one interval after the last report otherwise.
     next: Time,
     /// When it would be due if the region were in use.
     usual: Time,
