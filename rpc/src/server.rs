@@ -22,6 +22,7 @@ mod origin;
 mod peer_stream;
 mod preface;
 mod read_ahead;
+mod read_budget;
 mod refusal;
 mod repoll;
 mod socket;
@@ -161,8 +162,10 @@ pub async fn serve_port(
     let serving = async {
         let stop = watch::Sender::new(());
         let sockets = socket::incoming(listener, Arc::clone(&connections.0), opener);
+        let uploaders = Arc::new(read_budget::Uploaders::new());
         let spawn = |socket| {
-            http::spawn(socket, Arc::clone(&calls), stop.subscribe());
+            let (calls, uploaders) = (Arc::clone(&calls), Arc::clone(&uploaders));
+            tokio::spawn(http::serve(socket, calls, uploaders, stop.subscribe()));
             std::future::ready(())
         };
         sockets.take_until(shutdown).for_each(spawn).await;

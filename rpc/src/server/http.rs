@@ -17,6 +17,7 @@ use super::calls::Calls;
 use super::cork::{Cork, Corked};
 use super::inline::Executor;
 use super::read_ahead::ReadAhead;
+use super::read_budget::{Budgeted, ReadBudget, Uploaders};
 use super::socket::Severable;
 use super::{
     CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_CONCURRENT_STREAMS,
@@ -24,11 +25,12 @@ use super::{
 };
 
 /// Serves a connection. It takes no new calls when `stop` changes, and drops `stop` when it has ended.
-pub(super) fn spawn(socket: Severable, calls: Arc<Calls>, stop: watch::Receiver<()>) {
-    tokio::spawn(serve(socket, calls, stop));
-}
-
-async fn serve(socket: Severable, calls: Arc<Calls>, mut stop: watch::Receiver<()>) {
+pub(super) async fn serve(
+    socket: Severable,
+    calls: Arc<Calls>,
+    uploaders: Arc<Uploaders>,
+    mut stop: watch::Receiver<()>,
+) {
     let (executor, cork) = (Executor::default(), Arc::new(Cork::default()));
     let mut builder = Builder::new(executor.clone());
     builder.http1().timer(TokioTimer::new());
@@ -53,6 +55,8 @@ async fn serve(socket: Severable, calls: Arc<Calls>, mut stop: watch::Receiver<(
         let served = Arc::clone(&calls).serve(Arc::clone(&registered), request, is_inline);
         Box::pin(served.map(Ok::<_, Infallible>))
     });
+    let budget = ReadBudget::default();
+    let socket = Budgeted::new(socket, budget.clone(), uploaders);
     let socket = TokioIo::new(Corked::new(ReadAhead::new(socket), Arc::clone(&cork)));
     let mut connection = pin!(builder.serve_connection(socket, service));
     let ended = async {
@@ -63,7 +67,8 @@ async fn serve(socket: Severable, calls: Arc<Calls>, mut stop: watch::Receiver<(
         }
         connection.await
     };
-    if let Err(error) = executor.run(pin!(ended), &cork).await {
+    let ended = pin!(ended);
+    if let Err(error) = budget.renew_for(pin!(executor.run(ended, &cork))).await {
         tracing::debug!("a connection has failed: {error}");
     }
 }
