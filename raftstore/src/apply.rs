@@ -32,8 +32,9 @@ use metrics::Histogram;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tap::TapWriter;
+use writes::WriteReader;
 
-use crate::command::{Body, Command, CommandError};
+use crate::command::{Body, Command, CommandError, PlainWrite, Write};
 use crate::config::{APPLY_BATCH_BYTES, MAX_APPLY_TASKS_PER_TURN, StoreConfig};
 use crate::consistency::ChecksumTask;
 use crate::error::{RequestError, StoreError};
@@ -440,7 +441,6 @@ impl Applier {
                 Payload::Noop => {}
                 _ if entry.index <= progress.descriptor_index => {}
                 Payload::Command(command) => {
-                    let command = decode(region, at, command.clone())?;
                     self.apply_command(&mut progress, at, command, waiters, &mut outcome)?;
                 }
                 Payload::Change(change) => {
@@ -479,16 +479,29 @@ impl Applier {
         &mut self,
         progress: &mut Progress,
         at: Applied,
-        command: Command,
+        command: &Bytes,
         waiters: Option<Waiters>,
         outcome: &mut ApplyResult,
     ) -> Result<(), StoreError> {
-        let Command { epoch, body } = command;
+        // A witness keeps the log, and leaves the data and all that belongs to it to others.
         let is_witness = progress.region.has_witness_on(self.store);
+        if let Some(plain) = PlainWrite::of(command) {
+            if is_witness {
+                return Ok(());
+            }
+            let (epoch, now_s) = (plain.epoch, plain.now_s);
+            let (mutations, tagged) = (plain.mutations(), plain.tagged());
+            let write = WriteReader { epoch, now_s, mutations, tagged };
+            return self.apply_write(progress, at, write, waiters, outcome);
+        }
+        let Command { epoch, body } = decode(progress.region.id, at, command.clone())?;
         match body {
-            // It keeps the log, and leaves the data and all that belongs to it to others.
             Body::Write(_) | Body::Checksum if is_witness => Ok(()),
-            Body::Write(write) => self.apply_write(progress, at, epoch, &write, waiters, outcome),
+            Body::Write(Write { mutations, tagged, now_s }) => {
+                let (mutations, tagged) = (mutations.iter().map(Into::into), tagged.into_iter());
+                let write = WriteReader { epoch, now_s, mutations, tagged };
+                self.apply_write(progress, at, write, waiters, outcome)
+            }
             admin => self.apply_admin(progress, at, epoch, admin, waiters, outcome),
         }
     }

@@ -1,9 +1,9 @@
 //! Commands: the content of a region's log entries, as types and in its encoded form.
 //!
 //! Entries outlive a process and travel between stores of different ages: `command.proto` is their
-//! form, and [`Command::decode`] the only way to read it. What it returns can be carried out: each
-//! mutation has a kind and a column family that are known, each tag its mutations, and the epoch is
-//! there.
+//! form. [`Command::decode`] reads any entry, and `plain` the common ones in place. What they return can be
+//! carried out: each mutation has a kind and a column family that are known, each tag its mutations, and the epoch
+//! is there.
 
 mod plain;
 
@@ -149,6 +149,28 @@ impl Mutation {
             | Mutation::Collected { key, .. } => Keys::One(key),
             Mutation::CompareAndSwap(swap) => Keys::One(&swap.key),
             Mutation::DeleteRange { range, .. } => Keys::Range(range),
+        }
+    }
+}
+
+/// A [`Mutation`] that is borrowed, from one or from the bytes of an entry.
+#[derive(Clone, Copy)]
+pub(crate) enum MutationRef<'a> {
+    Put { cf: Cf, key: &'a [u8], value: &'a [u8] },
+    Delete { cf: Cf, key: &'a [u8] },
+    DeleteRange { cf: Cf, range: &'a KeyRange },
+    CompareAndSwap(&'a CompareAndSwap),
+    Collected { safe_point: Timestamp },
+}
+
+impl<'a> From<&'a Mutation> for MutationRef<'a> {
+    fn from(mutation: &'a Mutation) -> Self {
+        match *mutation {
+            Mutation::Put { cf, ref key, ref value } => MutationRef::Put { cf, key, value },
+            Mutation::Delete { cf, ref key } => MutationRef::Delete { cf, key },
+            Mutation::DeleteRange { cf, ref range } => MutationRef::DeleteRange { cf, range },
+            Mutation::CompareAndSwap(ref swap) => MutationRef::CompareAndSwap(swap),
+            Mutation::Collected { safe_point, .. } => MutationRef::Collected { safe_point },
         }
     }
 }
@@ -392,7 +414,10 @@ impl TryFrom<wire::MergeStep> for MergeStep {
 }
 
 /// Where a tagged command's mutations are, checked to be there.
-fn check_tagged(all: &[TaggedCommand], mutations: usize) -> Result<(), &'static str> {
+fn check_tagged(
+    all: impl Iterator<Item = TaggedCommand>,
+    mutations: usize,
+) -> Result<(), &'static str> {
     let mut next = 0;
     for tagged in all {
         let (first, count) = (tagged.first as usize, tagged.count as usize);
@@ -413,17 +438,13 @@ impl Command {
     /// # Errors
     /// When it cannot be carried out as it stands.
     pub fn decode(stored: Bytes) -> Result<Command, CommandError> {
-        plain::decode(&stored).map_or_else(|| Command::decode_any(stored), Ok)
-    }
-
-    /// The same without the fast path for plain writes.
-    fn decode_any(stored: Bytes) -> Result<Command, CommandError> {
         let command = wire::RaftCommand::decode(stored)
             .map_err(|error| CommandError::Decode(error.to_string()))?;
         if command.format != format_of(&command) {
             return Err(CommandError::Format { found: command.format, known: WITNESS_FORMAT });
         }
-        check_tagged(&command.tagged, command.mutations.len()).map_err(CommandError::Tags)?;
+        check_tagged(command.tagged.iter().copied(), command.mutations.len())
+            .map_err(CommandError::Tags)?;
         if !command.tagged.is_empty() && command.admin.is_some() {
             return Err(CommandError::Tags("an admin command carries a tag"));
         }
@@ -661,7 +682,7 @@ mod tests {
     fn tags_without_their_mutations_are_refused() {
         let check = |tagged: &[(u32, u32)], mutations| {
             let tag = |&(first, count)| TaggedCommand { first, count, ..TaggedCommand::default() };
-            check_tagged(&tagged.iter().map(tag).collect::<Vec<_>>(), mutations)
+            check_tagged(tagged.iter().map(tag), mutations)
         };
         assert_eq!(check(&[(0, 1), (2, 2)], 4), Ok(()));
         for (tagged, mutations) in [

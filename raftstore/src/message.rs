@@ -9,7 +9,7 @@
 //! `backlog.rs`.
 
 use std::any::Any;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_engine::LogBatch;
@@ -31,7 +31,7 @@ use crate::merge::Merge;
 use crate::peer::Peer as RegionPeer;
 use crate::raw_value::RawValue;
 use crate::read::RegionSnapshot;
-use crate::router::RetainedWrite;
+use crate::router::UnsentWrite;
 use crate::router::validation::ValidatedMessage;
 use crate::snapshot::ReceivedSnapshot;
 use crate::snapshot::limiter::{SnapshotProgress, TransferState};
@@ -91,41 +91,59 @@ pub(crate) type Guard = Arc<dyn Any + Send + Sync>;
 /// Where the response to a request goes.
 #[derive(Debug)]
 pub struct Reply<T> {
-    to: oneshot::Sender<Result<T, RequestError>>,
-    /// What the caller keeps of a write to send it again, for as long as there is a caller.
-    kept: Weak<RetainedWrite>,
+    to: Recipient<T>,
     _guard: Option<Guard>,
 }
+
+#[derive(Debug)]
+pub(crate) enum Recipient<T> {
+    /// A caller that sends its request once.
+    Once(oneshot::Sender<Result<T, RequestError>>),
+    /// A caller that sends it again after a transient refusal.
+    Retrying(oneshot::Sender<Response<T>>),
+}
+
+/// A response, and the write if it was refused and is kept to be sent again.
+pub(crate) type Response<T> = (Result<T, RequestError>, Option<Box<UnsentWrite>>);
 
 /// Where it comes out: to be awaited, or checked from time to time.
 pub type ResponseReceiver<T> = oneshot::Receiver<Result<T, RequestError>>;
 
 impl<T> Reply<T> {
-    pub(crate) fn new(
-        to: oneshot::Sender<Result<T, RequestError>>,
-        kept: Option<&Arc<RetainedWrite>>,
-        guard: Option<Guard>,
-    ) -> Reply<T> {
-        Reply { to, kept: kept.map_or_else(Weak::new, Arc::downgrade), _guard: guard }
+    pub(crate) fn new(to: Recipient<T>, guard: Option<Guard>) -> Reply<T> {
+        Reply { to, _guard: guard }
     }
 
-    /// Responds. From now on the caller keeps no more of its write than the store has capacity for,
-    /// also if it never checks the response.
+    /// Responds. A write that gets a transient error so is not sent again: see `RetryPools::refuse`.
     ///
     /// # Errors
     /// The response, when the caller has gone.
     pub fn send(self, response: Result<T, RequestError>) -> Result<(), Result<T, RequestError>> {
-        if let Some(kept) = self.kept.upgrade() {
-            kept.on_response(response.as_ref().err());
+        self.send_with((response, None))
+    }
+
+    pub(crate) fn is_retried(&self) -> bool {
+        matches!(self.to, Recipient::Retrying(_))
+    }
+
+    /// Responds with an error, and gives the caller its write back.
+    pub(crate) fn refuse(self, error: RequestError, retained: Option<UnsentWrite>) {
+        // A caller that is gone needs no response.
+        let _ = self.send_with((Err(error), retained.map(Box::new)));
+    }
+
+    fn send_with(self, response: Response<T>) -> Result<(), Result<T, RequestError>> {
+        match self.to {
+            Recipient::Once(to) => to.send(response.0),
+            Recipient::Retrying(to) => to.send(response).map_err(|response| response.0),
         }
-        self.to.send(response)
     }
 }
 
 impl<T> From<oneshot::Sender<Result<T, RequestError>>> for Reply<T> {
     /// For a request that its caller does not send again.
     fn from(to: oneshot::Sender<Result<T, RequestError>>) -> Reply<T> {
-        Reply::new(to, None, None)
+        Reply::new(Recipient::Once(to), None)
     }
 }
 

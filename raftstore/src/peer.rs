@@ -11,6 +11,7 @@
 //!
 //! ```text
 //!  propose, admin    requests, validated against the current region
+//!  batch             the writes that share an entry
 //!  messages          Raft messages from and to the region's other peers
 //!  ready, events     what the group wants after a turn, and what was done of it
 //!  tick              timers
@@ -24,6 +25,7 @@
 //! ```
 
 mod admin;
+mod batch;
 mod events;
 pub(crate) mod heartbeat;
 pub(crate) mod membership;

@@ -27,7 +27,6 @@ use esker_rpc::quota::Quota;
 use tokio::sync::SetOnce;
 
 use self::request::{Administer, Check, LEASE_READS, Read, Status, Write};
-use self::retry::RetryPools;
 use crate::command::Mutation;
 use crate::config::{MAX_RECEIVED_SNAPSHOTS, RegionSizes};
 use crate::error::RequestError;
@@ -44,7 +43,7 @@ use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
 
 pub use request::{Call, Request};
-pub(crate) use retry::RetainedWrite;
+pub(crate) use retry::{RetryPools, UnsentWrite};
 
 /// A store, as the rest of the node sees it. Cheap to clone.
 #[derive(Clone)]
@@ -279,12 +278,17 @@ impl StoreHandle {
             return self.deliver_to(&self.inboxes, region, input);
         };
         let worker = self.routing.of(region);
-        self.inboxes[worker].try_send_quietly(input).map_err(|refused| match refused {
-            TrySendError::Full(_) => self.is_busy(),
-            TrySendError::Disconnected(_) => self.stopped(region),
-        })?;
-        if self.routing.interest(worker).offer_write(bytes) {
-            self.inboxes[worker].wake();
+        match self.inboxes[worker].try_send_quietly(input) {
+            Ok(()) if self.routing.interest(worker).offer_write(bytes) => {
+                self.inboxes[worker].wake()
+            }
+            Ok(()) => {}
+            // By way of its reply, which takes the mutations back.
+            Err(TrySendError::Full(Input::Write(request))) if request.reply.is_retried() => {
+                self.held.refuse(request, self.is_busy());
+            }
+            Err(TrySendError::Full(_)) => return Err(self.is_busy()),
+            Err(TrySendError::Disconnected(_)) => return Err(self.stopped(region)),
         }
         Ok(())
     }
@@ -324,7 +328,7 @@ impl StoreHandle {
         context: RequestContext,
         mutations: Vec<Mutation>,
     ) -> Request<'_, Write> {
-        Request::new(self, region, Write::new(self, region, context, mutations))
+        Request::new(self, region, Write::new(region, context, mutations))
     }
 
     /// The region's data, linearizable: under a lease at once and on this thread,

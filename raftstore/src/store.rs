@@ -165,6 +165,7 @@ impl Store {
         let shared = Arc::new(Shared {
             store,
             raft: Arc::new(config.raft()),
+            held: Arc::default(),
             config,
             kv: kv.clone(),
             log: log.clone(),
@@ -229,7 +230,7 @@ impl Store {
             clock: clock.clone(),
             stopped: Arc::new(AtomicBool::new(false)),
             corruption: Arc::new(SetOnce::new()),
-            held: Default::default(),
+            held: shared.held.clone(),
             writes: Quota::new(shared.config.write_quota),
             messages: Quota::new(shared.config.message_quota),
             receiving: Quota::new(MAX_RECEIVED_SNAPSHOTS),

@@ -7,83 +7,86 @@ use esker_rpc::display_key;
 
 use super::dedup::Verdict;
 use super::{Applier, PendingResponse, Progress};
-use crate::command::{CompareAndSwap, Mutation, Swap, TaggedCommand, Write};
+use crate::command::{CompareAndSwap, MutationRef, Swap, TaggedCommand};
 use crate::error::{RequestError, StoreError};
 use crate::message::{ApplyResult, SwapResult, Waiter, Waiters, WriteResult};
 use crate::raw_value::RawValue;
 use crate::state::{Applied, bounds};
 
+/// The writes of one entry, which are read once and in order.
+pub(super) struct WriteReader<M, T> {
+    /// The region's epoch for which they were made.
+    pub epoch: Epoch,
+    /// See [`Write::now_s`](crate::command::Write::now_s).
+    pub now_s: u64,
+    pub mutations: M,
+    pub tagged: T,
+}
+
 impl Applier {
-    /// Applies the writes of one entry, which were made for the region at `epoch`.
-    pub(crate) fn apply_write(
+    /// Applies the writes of one entry. A tagged command must not take effect twice: see [`super::dedup`].
+    pub(super) fn apply_write<'a>(
         &mut self,
         progress: &mut Progress,
         at: Applied,
-        epoch: Epoch,
-        write: &Write,
+        write: WriteReader<
+            impl Iterator<Item = MutationRef<'a>>,
+            impl Iterator<Item = TaggedCommand>,
+        >,
         waiters: Option<Waiters>,
         outcome: &mut ApplyResult,
     ) -> Result<(), StoreError> {
+        let WriteReader { epoch, now_s, mut mutations, tagged } = write;
         if !epoch.is_same_range(progress.region.epoch) {
             // The region was split between proposal and commit: on every replica alike.
             let error = RequestError::epoch_not_match(&progress.region);
             self.respond_writes(waiters, &mut |_| Err(error.clone()));
             return Ok(());
         }
-        if !write.tagged.is_empty() {
-            return self.apply_tagged(progress, at, write, waiters, outcome);
+        let (id, index, mut tagged) = (progress.region.id, at.index, tagged.peekable());
+        if tagged.peek().is_none() {
+            let swap = self.apply_mutations(progress, mutations, outcome)?;
+            self.respond_writes(waiters, &mut |_| Ok(WriteResult { swap: swap.clone(), index }));
+            return Ok(());
         }
-        let swap = self.apply_mutations(progress, &write.mutations, outcome)?;
-        let index = at.index;
-        self.respond_writes(waiters, &mut |_| Ok(WriteResult { swap: swap.clone(), index }));
-        Ok(())
-    }
-
-    /// As the rest of [`Self::apply_write`], for an entry with commands that must not take
-    /// effect twice: see [`super::dedup`].
-    fn apply_tagged(
-        &mut self,
-        progress: &mut Progress,
-        at: Applied,
-        command: &Write,
-        waiters: Option<Waiters>,
-        outcome: &mut ApplyResult,
-    ) -> Result<(), StoreError> {
-        let id = progress.region.id;
         let mut known = self.take_dedup(progress)?;
-        let mut swap = None;
-        let mut verdicts = Vec::with_capacity(command.tagged.len());
-        let mut next = 0;
-        for tagged in &command.tagged {
-            let first = tagged.first as usize;
-            self.apply_mutations(progress, &command.mutations[next..first], outcome)?;
-            next = first + tagged.count as usize;
-            let verdict = known.judge(at.index, tagged);
-            if verdict == Verdict::New {
-                let mutations = &command.mutations[first..next];
-                swap = self.apply_mutations(progress, mutations, outcome)?;
-                known.add(at.index, command.now_s, tagged);
+        // The errors of tagged commands, in the order of their numbers.
+        let mut errors = Vec::new();
+        let (mut swap, mut next) = (None, 0);
+        for (number, tagged) in tagged.enumerate() {
+            let (first, count) = (tagged.first as usize, tagged.count as usize);
+            if next < first {
+                self.apply_mutations(progress, mutations.by_ref().take(first - next), outcome)?;
             }
-            count_verdict(verdict);
-            verdicts.push(verdict);
+            next = first + count;
+            let own = mutations.by_ref().take(count);
+            match known.judge(index, &tagged) {
+                Verdict::New => {
+                    swap = self.apply_mutations(progress, own, outcome)?;
+                    known.add(index, now_s, &tagged);
+                }
+                Verdict::Duplicate => {
+                    metrics::counter!("esker_apply_duplicate_writes_total").increment(1);
+                    // A swap has happened, but what it found is not recorded.
+                    if let Some(MutationRef::CompareAndSwap(_)) = own.last() {
+                        errors.push((number, RequestError::Undetermined(id)));
+                    }
+                }
+                Verdict::Forgotten => {
+                    metrics::counter!("esker_apply_forgotten_writes_total").increment(1);
+                    own.for_each(drop);
+                    errors.push((number, RequestError::Forgotten { region: id, applied: index }));
+                }
+            }
         }
-        self.apply_mutations(progress, &command.mutations[next..], outcome)?;
-        known.finish(&mut self.batch, id, at.index, self.dedup_capacity);
+        self.apply_mutations(progress, mutations, outcome)?;
+        known.finish(&mut self.batch, id, index, self.dedup_capacity);
         self.put_dedup(progress, known);
-        let is_swap = |tagged: &TaggedCommand| command.mutations[tagged.first as usize].is_swap();
-        let index = at.index;
-        self.respond_writes(waiters, &mut |waiter| {
-            let verdict = waiter.tagged.map(|number| (verdicts[number], &command.tagged[number]));
-            match verdict {
-                Some((Verdict::Forgotten, _)) => {
-                    Err(RequestError::Forgotten { region: id, applied: index })
-                }
-                // It has happened, but what it found is not recorded.
-                Some((Verdict::Duplicate, tagged)) if is_swap(tagged) => {
-                    Err(RequestError::Undetermined(id))
-                }
-                _ => Ok(WriteResult { swap: swap.clone(), index }),
-            }
+        self.respond_writes(waiters, &mut |waiter| match errors
+            .binary_search_by_key(&waiter.tagged, |(number, _)| Some(*number))
+        {
+            Ok(found) => Err(errors[found].1.clone()),
+            Err(_) => Ok(WriteResult { swap: swap.clone(), index }),
         });
         Ok(())
     }
@@ -102,32 +105,32 @@ impl Applier {
 
     /// Applies what one command changes. Returns what became of it where it is a compare-and-swap,
     /// which is alone in its command.
-    fn apply_mutations(
+    fn apply_mutations<'a>(
         &mut self,
         progress: &mut Progress,
-        mutations: &[Mutation],
+        mutations: impl Iterator<Item = MutationRef<'a>>,
         outcome: &mut ApplyResult,
     ) -> Result<Option<SwapResult>, StoreError> {
         for mutation in mutations {
             match mutation {
-                Mutation::Put { cf, key, value } => {
+                MutationRef::Put { cf, key, value } => {
                     outcome.written_bytes += (key.len() + value.len()) as u64;
-                    self.batch.put(*cf, key, value);
+                    self.batch.put(cf, key, value);
                 }
-                Mutation::Delete { cf, key } => {
+                MutationRef::Delete { cf, key } => {
                     outcome.written_bytes += key.len() as u64;
-                    self.batch.delete(*cf, key);
+                    self.batch.delete(cf, key);
                 }
-                Mutation::DeleteRange { cf, range } => {
+                MutationRef::DeleteRange { cf, range } => {
                     let (start, end) = bounds(range);
                     bug!(DeleteRangePastEnd, end = None);
-                    self.batch.delete_range(*cf, start, end);
+                    self.batch.delete_range(cf, start, end);
                 }
-                Mutation::Collected { safe_point, .. } => {
-                    self.delegates.collects(*safe_point);
+                MutationRef::Collected { safe_point } => {
+                    self.delegates.collects(safe_point);
                     continue;
                 }
-                Mutation::CompareAndSwap(swap) => {
+                MutationRef::CompareAndSwap(swap) => {
                     return self.compare_and_swap(progress, swap, outcome).map(Some);
                 }
             }
@@ -177,17 +180,5 @@ impl Applier {
             Swap::Delete | Swap::Put { .. } => {}
         }
         Ok(SwapResult { swapped, previous })
-    }
-}
-
-fn count_verdict(verdict: Verdict) {
-    match verdict {
-        Verdict::New => {}
-        Verdict::Duplicate => {
-            metrics::counter!("esker_apply_duplicate_writes_total").increment(1);
-        }
-        Verdict::Forgotten => {
-            metrics::counter!("esker_apply_forgotten_writes_total").increment(1);
-        }
     }
 }

@@ -1,17 +1,18 @@
 //! Plain writes: entries that only put and delete single keys, which nearly all do.
 //!
 //! Applying one reads no data and changes nothing about its region, so a worker may apply it inline.
-//! They also have a fast decoder. It takes only known fields, in the order in which [`Command::encode`]
-//! writes them, and leaves everything else, and every error, to the general one.
+//! They also have a fast codec, which reads an entry in place and counts no references. It takes only known
+//! fields, in the order in which [`Command::encode`](super::Command::encode) writes them, and leaves everything
+//! else, and every error, to the general decoder.
+
+use std::iter::from_fn;
 
 use bytes::Bytes;
 use esker_model::Epoch;
 use esker_rpc::proto::metapb::RegionEpoch;
-use prost::encoding::decode_varint;
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint, message};
 
-use super::{
-    Body, Command, FORMAT, Mutation, TAGGED_FORMAT, TaggedCommand, Write, check_tagged, family,
-};
+use super::{FORMAT, MutationRef, TAGGED_FORMAT, TaggedCommand, check_tagged, family};
 
 /// The numbers of `RaftCommand`'s fields.
 const FORMAT_FIELD: u8 = 1;
@@ -22,58 +23,98 @@ const NOW_S: u8 = 6;
 /// Those of `Mutation`'s.
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
+/// Those of `Put`'s and `Delete`'s.
+const CF: u8 = 1;
+const KEY: u8 = 2;
+const VALUE: u8 = 3;
 
-/// The outline of a plain write, found without decoding its mutations.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PlainWrite {
-    mutations: usize,
-    tagged: usize,
-    /// See [`Write::now_s`].
+/// Protobuf's wire types.
+const VARINT: u8 = 0;
+const FIXED64: u8 = 1;
+const DELIMITED: u8 = 2;
+
+/// A valid plain write, within the bytes of its entry.
+#[derive(Clone, Copy)]
+pub(crate) struct PlainWrite<'a> {
+    pub epoch: Epoch,
+    /// See [`Write::now_s`](super::Write::now_s).
     pub now_s: u64,
+    /// The entry from its first mutation on, and from its first tag on.
+    mutations: Fields<'a>,
+    tagged: Fields<'a>,
+    is_tagged: bool,
 }
 
-impl PlainWrite {
-    /// `None` for every other command.
-    pub fn of(stored: &[u8]) -> Option<PlainWrite> {
-        let (mut fields, mut write) = (Fields(stored), PlainWrite::default());
+impl<'a> PlainWrite<'a> {
+    /// `None` for every other command, and for all that is malformed.
+    pub fn of(stored: &'a [u8]) -> Option<Self> {
+        let mut fields = Fields(stored);
         let format = fields.varint(FORMAT_FIELD);
-        fields.delimited(EPOCH)?;
-        while let Some(mut mutation) = fields.delimited(MUTATION) {
-            mutation.delimited(PUT).or_else(|| mutation.delimited(DELETE))?;
-            mutation.end()?;
-            write.mutations += 1;
-        }
-        while fields.delimited(TAGGED).is_some() {
-            write.tagged += 1;
-        }
-        write.now_s = fields.varint(NOW_S);
+        let epoch = decode_epoch(fields.delimited(EPOCH)?)?;
+        let mutations = fields;
+        let count = from_fn(|| fields.mutation()).count();
+        let tagged = fields;
+        check_tagged(from_fn(|| fields.tagged()), count).ok()?;
+        let is_tagged = fields.0.len() < tagged.0.len();
+        let now_s = fields.varint(NOW_S);
         fields.end()?;
-        let expected = if write.is_tagged() { TAGGED_FORMAT } else { FORMAT };
-        (format == u64::from(expected)).then_some(write)
+        (format == format_of(is_tagged)).then_some(PlainWrite {
+            epoch,
+            now_s,
+            mutations,
+            tagged,
+            is_tagged,
+        })
     }
 
     /// Whether it needs the region's deduplication table.
     pub fn is_tagged(&self) -> bool {
-        self.tagged > 0
+        self.is_tagged
+    }
+
+    pub fn mutations(&self) -> impl Iterator<Item = MutationRef<'a>> + use<'a> {
+        let mut fields = self.mutations;
+        from_fn(move || fields.mutation())
+    }
+
+    /// The key of each mutation.
+    pub fn keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        self.mutations().filter_map(|mutation| Some(Plain::of(mutation)?.key))
+    }
+
+    pub fn tagged(&self) -> impl Iterator<Item = TaggedCommand> + use<'a> {
+        let mut fields = self.tagged;
+        from_fn(move || fields.tagged())
+    }
+
+    /// The bytes that the general encoder makes of such a write. `None` if it is not plain.
+    pub fn encode(
+        epoch: Epoch,
+        mutations: impl Iterator<Item = MutationRef<'a>> + Clone,
+        tagged: &[TaggedCommand],
+        now_s: u64,
+    ) -> Option<Bytes> {
+        let (format, epoch) = (format_of(!tagged.is_empty()), RegionEpoch::from(epoch));
+        let mutations = mutations.map(Plain::of);
+        let size_of = |plain: Plain<'_>| delimited_len(delimited_len(plain.len()));
+        let size = varint_len(format)
+            + message::encoded_len(EPOCH.into(), &epoch)
+            + mutations.clone().map(|plain| plain.map(size_of)).sum::<Option<usize>>()?
+            + message::encoded_len_repeated(TAGGED.into(), tagged)
+            + varint_len(now_s);
+        let mut out = Vec::with_capacity(size);
+        put_varint(FORMAT_FIELD, format, &mut out);
+        message::encode(EPOCH.into(), &epoch, &mut out);
+        mutations.flatten().for_each(|plain| plain.encode(&mut out));
+        message::encode_repeated(TAGGED.into(), tagged, &mut out);
+        put_varint(NOW_S, now_s, &mut out);
+        debug_assert_eq!(out.len(), size);
+        Some(out.into())
     }
 }
 
-/// Decodes a valid plain write. `None` for everything else.
-pub(super) fn decode(stored: &Bytes) -> Option<Command> {
-    let outline = PlainWrite::of(stored)?;
-    let mut fields = Fields(stored);
-    fields.varint(FORMAT_FIELD);
-    let epoch = decode_epoch(fields.delimited(EPOCH)?)?;
-    let mut mutations = Vec::with_capacity(outline.mutations);
-    while let Some(mutation) = fields.delimited(MUTATION) {
-        mutations.push(decode_mutation(mutation, stored)?);
-    }
-    let mut tagged = Vec::with_capacity(outline.tagged);
-    while let Some(tag) = fields.delimited(TAGGED) {
-        tagged.push(decode_tagged(tag)?);
-    }
-    check_tagged(&tagged, mutations.len()).ok()?;
-    Some(Command { epoch, body: Body::Write(Write { mutations, tagged, now_s: outline.now_s }) })
+fn format_of(is_tagged: bool) -> u64 {
+    if is_tagged { TAGGED_FORMAT } else { FORMAT }.into()
 }
 
 fn decode_epoch(mut fields: Fields<'_>) -> Option<Epoch> {
@@ -82,28 +123,66 @@ fn decode_epoch(mut fields: Fields<'_>) -> Option<Epoch> {
     epoch.try_into().ok()
 }
 
-/// Keys and values are slices of `stored`.
-fn decode_mutation(mut mutation: Fields<'_>, stored: &Bytes) -> Option<Mutation> {
-    let put = mutation.delimited(PUT);
-    let mut fields = put.or_else(|| mutation.delimited(DELETE))?;
-    let cf = family(fields.varint(1).try_into().ok()?).ok()?;
-    let mut bytes = |number| stored.slice_ref(fields.delimited(number).unwrap_or_default().0);
-    let mutation = match put {
-        Some(_) => Mutation::Put { cf, key: bytes(2), value: bytes(3) },
-        None => Mutation::Delete { cf, key: bytes(2) },
-    };
-    fields.end().map(|()| mutation)
+/// The fields of a put, or of a delete, whose value is empty.
+#[derive(Clone, Copy)]
+struct Plain<'a> {
+    kind: u8,
+    cf: u64,
+    key: &'a [u8],
+    value: &'a [u8],
 }
 
-fn decode_tagged(mut fields: Fields<'_>) -> Option<TaggedCommand> {
-    let tagged = TaggedCommand {
-        client: fields.fixed64(1),
-        sequence: fields.varint(2),
-        horizon: fields.varint(3),
-        first: fields.varint(4).try_into().ok()?,
-        count: fields.varint(5).try_into().ok()?,
-    };
-    fields.end().map(|()| tagged)
+impl<'a> Plain<'a> {
+    fn of(mutation: MutationRef<'a>) -> Option<Self> {
+        let (kind, cf, key, value) = match mutation {
+            MutationRef::Put { cf, key, value } => (PUT, cf, key, value),
+            MutationRef::Delete { cf, key } => (DELETE, cf, key, &[][..]),
+            _ => return None,
+        };
+        Some(Plain { kind, cf: cf.number().into(), key, value })
+    }
+
+    fn len(&self) -> usize {
+        let len_of = |bytes: &[u8]| if bytes.is_empty() { 0 } else { delimited_len(bytes.len()) };
+        varint_len(self.cf) + len_of(self.key) + len_of(self.value)
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let len = self.len();
+        put_length(MUTATION, delimited_len(len), out);
+        put_length(self.kind, len, out);
+        put_varint(CF, self.cf, out);
+        for (number, bytes) in [(KEY, self.key), (VALUE, self.value)] {
+            if !bytes.is_empty() {
+                put_length(number, bytes.len(), out);
+                out.extend_from_slice(bytes);
+            }
+        }
+    }
+}
+
+/// Protobuf leaves out a number that is zero.
+fn varint_len(value: u64) -> usize {
+    if value == 0 { 0 } else { 1 + encoded_len_varint(value) }
+}
+
+fn put_varint(number: u8, value: u64, out: &mut Vec<u8>) {
+    if value != 0 {
+        out.push(number << 3 | VARINT);
+        encode_varint(value, out);
+    }
+}
+
+fn delimited_len(len: usize) -> usize {
+    1 + encoded_len_varint(len as u64) + len
+}
+
+fn put_length(number: u8, len: usize, out: &mut Vec<u8>) {
+    out.push(number << 3 | DELIMITED);
+    match u8::try_from(len) {
+        Ok(short @ ..0x80) => out.push(short),
+        _ => encode_varint(len as u64, out),
+    }
 }
 
 /// The unread fields of a protobuf message. A field is read only if it comes next and is well-formed.
@@ -112,23 +191,57 @@ fn decode_tagged(mut fields: Fields<'_>) -> Option<TaggedCommand> {
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
-    fn varint(&mut self, number: u8) -> u64 {
-        self.next(number << 3, |rest| decode_varint(rest).ok()).unwrap_or(0)
-    }
-
-    fn fixed64(&mut self, number: u8) -> u64 {
-        let read = |rest: &mut &'a [u8]| rest.split_off(..8)?.try_into().ok();
-        self.next(number << 3 | 1, read).map_or(0, u64::from_le_bytes)
-    }
-
-    fn delimited(&mut self, number: u8) -> Option<Fields<'a>> {
-        self.next(number << 3 | 2, |rest| {
-            let length = usize::try_from(decode_varint(rest).ok()?).ok()?;
-            rest.split_off(..length).map(Fields)
+    /// A put or a delete.
+    #[inline]
+    fn mutation(&mut self) -> Option<MutationRef<'a>> {
+        self.next(MUTATION << 3 | DELIMITED, |rest| {
+            let mut mutation = read_delimited(rest)?;
+            let put = mutation.delimited(PUT);
+            let mut fields = put.or_else(|| mutation.delimited(DELETE))?;
+            mutation.end()?;
+            let cf = family(fields.varint(CF).try_into().ok()?).ok()?;
+            let mut bytes = |number| fields.delimited(number).unwrap_or_default().0;
+            let mutation = match put {
+                Some(_) => MutationRef::Put { cf, key: bytes(KEY), value: bytes(VALUE) },
+                None => MutationRef::Delete { cf, key: bytes(KEY) },
+            };
+            fields.end().map(|()| mutation)
         })
     }
 
+    #[inline]
+    fn tagged(&mut self) -> Option<TaggedCommand> {
+        self.next(TAGGED << 3 | DELIMITED, |rest| {
+            let mut fields = read_delimited(rest)?;
+            let tagged = TaggedCommand {
+                client: fields.fixed64(1),
+                sequence: fields.varint(2),
+                horizon: fields.varint(3),
+                first: fields.varint(4).try_into().ok()?,
+                count: fields.varint(5).try_into().ok()?,
+            };
+            fields.end().map(|()| tagged)
+        })
+    }
+
+    #[inline(always)]
+    fn varint(&mut self, number: u8) -> u64 {
+        self.next(number << 3 | VARINT, read_varint).unwrap_or(0)
+    }
+
+    #[inline(always)]
+    fn fixed64(&mut self, number: u8) -> u64 {
+        let read = |rest: &mut &'a [u8]| rest.split_off(..8)?.try_into().ok();
+        self.next(number << 3 | FIXED64, read).map_or(0, u64::from_le_bytes)
+    }
+
+    #[inline(always)]
+    fn delimited(&mut self, number: u8) -> Option<Fields<'a>> {
+        self.next(number << 3 | DELIMITED, read_delimited)
+    }
+
     /// `key` is the field's number and wire type.
+    #[inline(always)]
     fn next<T>(&mut self, key: u8, read: impl FnOnce(&mut &'a [u8]) -> Option<T>) -> Option<T> {
         let mut rest = self.0.strip_prefix(&[key])?;
         read(&mut rest).inspect(|_| self.0 = rest)
@@ -139,6 +252,29 @@ impl<'a> Fields<'a> {
     }
 }
 
+#[inline(always)]
+fn read_delimited<'a>(rest: &mut &'a [u8]) -> Option<Fields<'a>> {
+    let length = usize::try_from(read_varint(rest)?).ok()?;
+    rest.split_off(..length).map(Fields)
+}
+
+/// Nearly all have one byte or two.
+#[inline(always)]
+fn read_varint(rest: &mut &[u8]) -> Option<u64> {
+    let (value, after) = match **rest {
+        [low @ ..0x80, ref after @ ..] => (low.into(), after),
+        [low, high @ ..0x80, ref after @ ..] => {
+            (u64::from(low & 0x7f) | u64::from(high) << 7, after)
+        }
+        _ => {
+            let mut after = *rest;
+            (decode_varint(&mut after).ok()?, after)
+        }
+    };
+    *rest = after;
+    Some(value)
+}
+
 #[cfg(test)]
 mod tests {
     use esker_engine::Cf;
@@ -147,10 +283,31 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
-    use crate::command::MergeStep;
+    use crate::command::{Body, Command, MergeStep, Mutation, Write};
 
-    fn plain(body: Body) -> Option<PlainWrite> {
-        PlainWrite::of(&Command { epoch: Epoch::FIRST, body }.encode())
+    /// What the fast decoder finds.
+    fn decode(stored: &Bytes) -> Option<Command> {
+        let plain = PlainWrite::of(stored)?;
+        let own = Bytes::copy_from_slice;
+        let mutations = plain.mutations().map(|mutation| match mutation {
+            MutationRef::Put { cf, key, value } => {
+                Mutation::Put { cf, key: own(key), value: own(value) }
+            }
+            MutationRef::Delete { cf, key } => Mutation::Delete { cf, key: own(key) },
+            _ => panic!("it is not plain"),
+        });
+        let (mutations, tagged) = (mutations.collect(), plain.tagged().collect());
+        let write = Write { mutations, tagged, now_s: plain.now_s };
+        assert_eq!(plain.is_tagged(), !write.tagged.is_empty());
+        assert_eq!(plain.keys().count(), write.mutations.len());
+        Some(Command { epoch: plain.epoch, body: Body::Write(write) })
+    }
+
+    /// What the fast encoder makes.
+    fn encode(command: &Command) -> Option<Bytes> {
+        let Body::Write(write) = &command.body else { return None };
+        let mutations = write.mutations.iter().map(MutationRef::from);
+        PlainWrite::encode(command.epoch, mutations, &write.tagged, write.now_s)
     }
 
     fn put_and(other: Mutation) -> Write {
@@ -159,14 +316,15 @@ mod tests {
     }
 
     #[test]
-    fn puts_and_deletes_are_plain_with_and_without_tags() {
-        let write = put_and(Mutation::Delete { cf: Cf::Default, key: "l".into() });
-        let untagged = PlainWrite { mutations: 2, ..PlainWrite::default() };
-        assert_eq!(plain(Body::Write(write.clone())), Some(untagged));
-        let tag = TaggedCommand { client: 1, sequence: 2, horizon: 3, first: 0, count: 1 };
-        let tagged = Write { tagged: vec![tag], now_s: 1 << 40, ..write };
-        let expected = PlainWrite { tagged: 1, now_s: 1 << 40, ..untagged };
-        assert_eq!(plain(Body::Write(tagged)), Some(expected));
+    fn both_codecs_agree_on_lengths_of_two_and_three_bytes() {
+        for length in 16_360..16_390 {
+            let put =
+                Mutation::Put { cf: Cf::Lock, key: "l".into(), value: vec![7; length].into() };
+            let command = Command { epoch: Epoch::FIRST, body: Body::Write(put_and(put)) };
+            let stored = command.clone().encode();
+            assert_eq!(encode(&command).as_ref(), Some(&stored));
+            assert_eq!(decode(&stored), Some(command));
+        }
     }
 
     #[test]
@@ -182,7 +340,9 @@ mod tests {
             Body::Checksum,
         ];
         for body in others {
-            assert_eq!(plain(body.clone()), None, "{body:?}");
+            let command = Command { epoch: Epoch::FIRST, body };
+            assert_eq!(encode(&command), None, "{command:?}");
+            assert_eq!(decode(&command.clone().encode()), None, "{command:?}");
         }
     }
 
@@ -190,14 +350,14 @@ mod tests {
     fn a_truncated_mutation_is_not_plain() {
         let write = put_and(Mutation::Delete { cf: Cf::Default, key: "l".into() });
         let stored = Command { epoch: Epoch::FIRST, body: Body::Write(write) }.encode();
-        assert_eq!(PlainWrite::of(&stored[..stored.len() - 1]), None);
+        assert_eq!(decode(&stored.slice(..stored.len() - 1)), None);
     }
 
     /// Numbers of every length, and empty keys and values: protobuf leaves out what is zero.
     fn random_write(random: &mut ChaCha8Rng) -> Command {
         let number = |random: &mut ChaCha8Rng| random.random::<u64>() >> random.random_range(0..64);
         let bytes = |random: &mut ChaCha8Rng| {
-            let length = [0, 1, 5, 130][random.random_range(0..4)];
+            let length = [0, 1, 5, 122, 127, 128][random.random_range(0..6)];
             (0..length).map(|_| random.random::<u8>()).collect::<Bytes>()
         };
         let mut write = Write { now_s: number(random), ..Write::default() };
@@ -218,11 +378,12 @@ mod tests {
     }
 
     #[test]
-    fn both_decoders_agree_on_every_plain_write_and_on_all_damage_that_the_fast_one_takes() {
+    fn both_codecs_agree_on_every_plain_write_and_on_all_damage_that_the_fast_one_takes() {
         let (mut random, mut taken) = (ChaCha8Rng::seed_from_u64(33), 0);
         for _ in 0..2_000 {
             let command = random_write(&mut random);
             let stored = command.clone().encode();
+            assert_eq!(encode(&command).as_ref(), Some(&stored));
             assert_eq!(decode(&stored), Some(command));
             for _ in 0..50 {
                 let (mut damaged, at) = (stored.to_vec(), random.random_range(0..stored.len()));
@@ -235,7 +396,7 @@ mod tests {
                 }
                 let damaged = Bytes::from(damaged);
                 if let Some(fast) = decode(&damaged) {
-                    assert_eq!(Command::decode_any(damaged), Ok(fast));
+                    assert_eq!(Command::decode(damaged), Ok(fast));
                     taken += 1;
                 }
             }

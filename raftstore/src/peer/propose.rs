@@ -5,6 +5,7 @@ use esker_model::Epoch;
 use esker_mutants::bug;
 use esker_raft::{LogIndex, PeerId, ProposeError, Term, Time};
 
+use super::batch::{self, Batch};
 use super::{Lifecycle, Outputs, Peer, writes};
 use crate::command::{Body, Command, Keys};
 use crate::config::{LATE_AFTER_ROUND_TIMEOUTS, MAX_SLOWED_BYTES, MIN_THROTTLE_DELAY};
@@ -16,14 +17,14 @@ use crate::store::shared::Shared;
 
 impl Peer {
     /// Returns whether the write was accepted. If not, it has its response.
-    pub fn on_write(&mut self, now: Time, request: WriteRequest, space: &DiskFullTracker) -> bool {
+    pub fn on_write(&mut self, now: Time, request: WriteRequest, shared: &Shared) -> bool {
         self.load.count_input();
         let checked = self.check_write(&request);
         let has_capacity = |()| {
             if request.context.uses_reserve {
                 Ok(())
             } else {
-                self.check_disk_space(now, space, &request.mutations)
+                self.check_disk_space(now, shared.health.space(), &request.mutations)
             }
         };
         match checked.and_then(has_capacity) {
@@ -39,7 +40,7 @@ impl Peer {
                 true
             }
             Err(error) => {
-                let _ = request.reply.send(Err(error));
+                shared.held.refuse(request, error);
                 false
             }
         }
@@ -170,7 +171,7 @@ impl Peer {
         // They may have waited while the region was split, or got another leader.
         let (descriptor, term) = (&self.descriptor, self.group.term());
         let not_leader = (!self.leads()).then(|| self.not_leader());
-        self.writes.refuse(|request| {
+        self.writes.refuse(&shared.held, |request| {
             if not_leader.is_some() {
                 return not_leader.clone();
             }
@@ -200,20 +201,28 @@ impl Peer {
         }
         let late_after = shared.config.round_timeout * LATE_AFTER_ROUND_TIMEOUTS;
         let is_late = self.writes.oldest_proposed_at().is_some_and(|at| at + late_after <= now);
-        let mut batches = self.writes.take_batches();
+        let mut waiting = self.writes.take_waiting().into_iter();
         let mut proposed = 0;
         while has_capacity(self, proposed)
             && (pause.is_none() || proposed == 0)
-            && let Some((write, waiters, bytes)) = batches.next()
+            && let Some(batch) = Batch::first_of(waiting.as_slice())
         {
-            let command = self.command(Body::Write(write));
-            let writes = waiters.len();
-            if self.propose(now, command, Waiters::Write(waiters)).is_some() && !is_late {
-                out.round.proposed += writes;
+            let outcome = self.group.propose(now, batch.encode(self.descriptor.epoch));
+            proposed += batch.bytes();
+            let count = batch.count();
+            let requests = waiting.by_ref().take(count);
+            match outcome {
+                Ok((index, term)) => {
+                    self.writes.await_outcome(now, index, term, batch::waiters(requests));
+                    out.round.proposed += if is_late { 0 } else { count };
+                }
+                Err(refused) => {
+                    let error = writes::refusal(self.id, &refused, || self.not_leader());
+                    requests.for_each(|request| shared.held.refuse(request, error.clone()));
+                }
             }
-            proposed += bytes;
         }
-        self.writes.put_back(batches);
+        waiting.for_each(|request| self.writes.push(request));
     }
 
     /// A command for the region as it is now.

@@ -2,21 +2,14 @@
 //! exactly one response.
 
 use std::collections::VecDeque;
-use std::iter::Peekable;
-use std::sync::LazyLock;
 
 use esker_model::RegionId;
-use esker_mutants::bug;
 use esker_raft::{Entries, Entry, LogIndex, ProposeError, Term, Time};
-use metrics::Histogram;
 
-use crate::command::{Mutation, TaggedCommand, Write};
-use crate::config::{MAX_BATCHED_ENTRY_BYTES, MAX_WAITING_PROPOSALS};
+use crate::config::MAX_WAITING_PROPOSALS;
 use crate::error::RequestError;
-use crate::message::{Proposal, Waiter, Waiters, WriteRequest};
-
-static COMMANDS_PER_ENTRY: LazyLock<Histogram> =
-    LazyLock::new(|| metrics::histogram!("esker_commands_per_entry"));
+use crate::message::{Proposal, Waiters, WriteRequest};
+use crate::router::RetryPools;
 
 pub struct Writes {
     region: RegionId,
@@ -79,7 +72,11 @@ impl Writes {
     }
 
     /// Refuses those of the writes that waited which do not fit any more.
-    pub fn refuse(&mut self, why: impl Fn(&WriteRequest) -> Option<RequestError>) {
+    pub fn refuse(
+        &mut self,
+        held: &RetryPools,
+        why: impl Fn(&WriteRequest) -> Option<RequestError>,
+    ) {
         if self.waiting.iter().all(|request| why(request).is_none()) {
             return;
         }
@@ -87,27 +84,19 @@ impl Writes {
         for request in std::mem::take(&mut self.waiting) {
             match why(&request) {
                 None => self.push(request),
-                Some(error) => {
-                    // A caller that is gone needs no response.
-                    let _ = request.reply.send(Err(error));
-                }
+                Some(error) => held.refuse(request, error),
             }
         }
     }
 
-    /// Everything that waits: as few entries as their size allows.
-    pub fn take_batches(&mut self) -> Batches {
+    /// Everything that waits. What is not proposed is to be [pushed](Self::push) again.
+    pub fn take_waiting(&mut self) -> Vec<WriteRequest> {
         debug_assert_eq!(
             self.waiting_bytes,
             self.waiting.iter().map(|write| write.bytes).sum::<usize>()
         );
         self.waiting_bytes = 0;
-        Batches(std::mem::take(&mut self.waiting).into_iter().peekable())
-    }
-
-    /// For what is left there is no capacity.
-    pub fn put_back(&mut self, left: Batches) {
-        left.0.for_each(|request| self.push(request));
+        std::mem::take(&mut self.waiting)
     }
 
     /// The group has taken an entry for which somebody waits.
@@ -177,6 +166,7 @@ impl Writes {
 
     /// Responds to everybody who waits. Proposals may still be committed by others.
     pub fn fail_all(&mut self, error: &RequestError) {
+        debug_assert!(error.transient().is_none(), "these writes do not come back to be retried");
         let unknown = RequestError::Undetermined(self.region);
         for proposal in self.proposals.drain(..) {
             proposal.fail(&unknown);
@@ -224,72 +214,9 @@ impl Writes {
     }
 }
 
-/// Writes that wait, as the entries that they become.
-pub struct Batches(Peekable<std::vec::IntoIter<WriteRequest>>);
-
-impl Iterator for Batches {
-    /// What one entry holds, who waits for it, and its size.
-    type Item = (Write, Vec<Waiter>, usize);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let first = self.0.next()?;
-        // The term decides for a whole entry, so only commands that agree share one.
-        let term = first.context.term;
-        let mut bytes = first.bytes;
-        let mut mutations: Vec<Mutation> = Vec::new();
-        let mut waiters = Vec::new();
-        let mut tagged: Vec<TaggedCommand> = Vec::new();
-        let mut now_s = 0;
-        let mut take = |request: WriteRequest| {
-            // A write of nothing may happen twice.
-            let tag = request.context.tag.filter(|_| !request.mutations.is_empty());
-            let number = tag.map(|tag| {
-                now_s = tag.now_s.max(now_s);
-                tagged.push(TaggedCommand {
-                    client: tag.client,
-                    sequence: tag.sequence,
-                    horizon: tag.horizon.0,
-                    first: position(mutations.len()),
-                    count: position(request.mutations.len()),
-                });
-                tagged.len() - 1
-            });
-            waiters.push(Waiter { reply: request.reply, tagged: number, taken: request.taken });
-            mutations.extend(request.mutations);
-        };
-        let alone = is_swap(&first);
-        take(first);
-        while !alone
-            && let Some(next) = self.0.next_if(|next| {
-                bytes + next.bytes <= MAX_BATCHED_ENTRY_BYTES
-                    && next.context.term == term
-                    && !is_swap(next)
-            })
-        {
-            bytes += next.bytes;
-            take(next);
-        }
-        COMMANDS_PER_ENTRY.record(waiters.len() as f64);
-        Some((Write { mutations, tagged, now_s }, waiters, bytes))
-    }
-}
-
-/// Whether the request decides on what it finds: it is alone in its entry.
-fn is_swap(request: &WriteRequest) -> bool {
-    if bug!(BatchCompareAndSwap) {
-        return false;
-    }
-    request.mutations.iter().any(Mutation::is_swap)
-}
-
 /// Whether a committed entry is the one that was proposed.
 fn is_proposed_as(proposal: &Proposal, entry: &Entry) -> bool {
     proposal.index == entry.index && proposal.term == entry.term
-}
-
-/// A place among the mutations of one entry, of which there are as many as its size allows.
-fn position(of: usize) -> u32 {
-    u32::try_from(of).expect("an entry has fewer than 2^32 mutations")
 }
 
 /// What a client is told when the group does not take its command.
@@ -312,8 +239,6 @@ pub fn refusal(
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use esker_engine::Cf;
     use esker_raft::Payload;
     use esker_rpc::quota::Permit;
     use rand::{RngExt, SeedableRng};
@@ -322,52 +247,10 @@ mod tests {
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
-    use crate::command::{CompareAndSwap, Swap};
-    use crate::message::{RequestContext, ResponseReceiver, WriteResult};
+    use crate::message::{ResponseReceiver, Waiter, WriteResult};
+    use crate::peer::batch::tests::{put, write};
 
     const REGION: RegionId = RegionId(7);
-
-    fn write(mutation: Mutation, term: Option<Term>, bytes: usize) -> WriteRequest {
-        let context = RequestContext { term, ..RequestContext::default() };
-        let reply = oneshot::channel().0.into();
-        let taken = Permit::default();
-        WriteRequest { region: REGION, context, mutations: vec![mutation], bytes, taken, reply }
-    }
-
-    fn put() -> Mutation {
-        Mutation::Put { cf: Cf::Default, key: "k".into(), value: Bytes::new() }
-    }
-
-    fn swap() -> Mutation {
-        Mutation::CompareAndSwap(CompareAndSwap {
-            cf: Cf::Default,
-            key: "k".into(),
-            expected: None,
-            then: Swap::Delete,
-            now_s: 0,
-        })
-    }
-
-    /// How many commands are in each entry.
-    fn entries(requests: Vec<WriteRequest>) -> Vec<usize> {
-        let mut writes = Writes::new(REGION);
-        requests.into_iter().for_each(|request| writes.push(request));
-        let entries = writes.take_batches().map(|(_, waiters, _)| waiters.len()).collect();
-        assert!(writes.take_batches().next().is_none(), "they are taken once");
-        entries
-    }
-
-    #[test]
-    fn writes_of_one_turn_share_an_entry_unless_they_are_large_or_disagree() {
-        assert_eq!(entries(vec![]), [0; 0]);
-        assert_eq!(entries((0..3).map(|_| write(put(), None, 10)).collect()), [3]);
-        let half = MAX_BATCHED_ENTRY_BYTES / 2;
-        assert_eq!(entries((0..3).map(|_| write(put(), None, half)).collect()), [2, 1]);
-        let terms = [None, Some(Term(5)), Some(Term(5)), None];
-        assert_eq!(entries(terms.into_iter().map(|t| write(put(), t, 10)).collect()), [1, 2, 1]);
-        let swaps = [put(), put(), swap(), put()];
-        assert_eq!(entries(swaps.into_iter().map(|m| write(m, None, 10)).collect()), [2, 1, 1]);
-    }
 
     #[test]
     fn writes_that_waited_are_refused_if_they_do_not_fit_any_more_and_the_others_stay() {
@@ -379,11 +262,13 @@ mod tests {
             responses.push(response);
         }
         let stale = RequestError::StaleCommand(REGION);
-        writes.refuse(|request| (request.context.term != Some(Term(4))).then(|| stale.clone()));
+        writes.refuse(&RetryPools::default(), |request| {
+            (request.context.term != Some(Term(4))).then(|| stale.clone())
+        });
         assert_eq!(responses[0].try_recv().unwrap(), Err(stale.clone()));
         assert!(responses[1].try_recv().is_err(), "it waits");
         assert_eq!(responses[2].try_recv().unwrap(), Err(stale));
-        assert_eq!(writes.take_batches().count(), 1);
+        assert_eq!(writes.take_waiting().len(), 1);
         assert!(!writes.is_waiting());
     }
 

@@ -12,13 +12,13 @@ use tokio::sync::oneshot;
 use tokio::time::Sleep;
 
 use super::StoreHandle;
-use super::retry::{RetainedWrite, Retry};
+use super::retry::{Retry, UnsentWrite};
 use crate::command::{Keys, Mutation};
 use crate::consistency::RegionCheck;
 use crate::error::{RequestError, Transient};
 use crate::message::{
-    Admin, AdminRequest, AdminResult, Guard, Input, ReadRequest, RegionStatus, Reply,
-    RequestContext, ResponseReceiver, WriteRequest, WriteResult,
+    Admin, AdminRequest, AdminResult, Guard, Input, ReadRequest, Recipient, RegionStatus, Reply,
+    RequestContext, Response, ResponseReceiver, WriteRequest, WriteResult,
 };
 use crate::read::RegionSnapshot;
 use crate::router::validation::check_request;
@@ -41,15 +41,15 @@ pub trait Call: Unpin {
         None
     }
 
-    /// What is kept of it to be sent again, where that is large.
-    fn kept(&self) -> Option<&Arc<RetainedWrite>> {
-        None
+    /// Takes what came back with a refusal. Returns whether the request is still here to be sent again.
+    fn on_refusal(&mut self, _: &StoreHandle, _: &RequestError, _: Option<UnsentWrite>) -> bool {
+        true
     }
 
     /// The message to the region's worker, if it is one that may be sent, and if there is capacity
     /// for it in the store.
     fn input(
-        &self,
+        &mut self,
         store: &StoreHandle,
         region: RegionId,
         reply: Reply<Self::Response>,
@@ -75,7 +75,7 @@ enum At<T> {
     /// Here, to be sent.
     Due,
     /// With the region's worker.
-    Sent(ResponseReceiver<T>),
+    Sent(oneshot::Receiver<Response<T>>),
     /// Refused, and held.
     Held(Pin<Box<Sleep>>),
 }
@@ -97,37 +97,25 @@ impl<'a, C: Call> Request<'a, C> {
     ///
     /// # Errors
     /// When the request cannot be sent. It has had no effect then.
-    pub fn start(self) -> Result<ResponseReceiver<C::Response>, RequestError> {
+    pub fn start(mut self) -> Result<ResponseReceiver<C::Response>, RequestError> {
+        let (reply, receiver) = oneshot::channel();
         match self.call.serve_locally(self.store, self.region) {
-            Some(response) => {
-                let (reply, receiver) = oneshot::channel();
-                let _ = reply.send(Ok(response));
-                Ok(receiver)
-            }
-            None => self.send(),
+            Some(response) => _ = reply.send(Ok(response)),
+            None => self.send(Recipient::Once(reply))?,
         }
+        Ok(receiver)
     }
 
-    fn send(&self) -> Result<ResponseReceiver<C::Response>, RequestError> {
-        let (store, region, kept) = (self.store, self.region, self.call.kept());
-        let (reply, response) = oneshot::channel();
-        let reply = Reply::new(reply, kept, self.guard.clone());
-        let input = self.call.input(store, region, reply);
-        match input.and_then(|input| store.deliver(region, input)) {
-            Ok(()) => Ok(response),
-            Err(refused) => {
-                if let Some(kept) = kept {
-                    kept.on_response(Some(&refused));
-                }
-                Err(refused)
-            }
-        }
+    fn send(&mut self, to: Recipient<C::Response>) -> Result<(), RequestError> {
+        let (store, region) = (self.store, self.region);
+        let input = self.call.input(store, region, Reply::new(to, self.guard.clone()))?;
+        store.deliver(region, input)
     }
 
     /// How long to wait before a request that was refused so is sent again; nothing when its client
     /// is to be told.
-    fn hold(&mut self, refused: &RequestError) -> Option<Duration> {
-        if !C::IS_RETRIED || self.call.kept().is_some_and(|kept| !kept.is_here()) {
+    fn hold(&mut self, refused: &RequestError, retained: Option<UnsentWrite>) -> Option<Duration> {
+        if !C::IS_RETRIED || !self.call.on_refusal(self.store, refused, retained) {
             return None;
         }
         // A store that is about to stop may not hear of the next leader any more.
@@ -154,24 +142,28 @@ impl<C: Call> Future for Request<'_, C> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         loop {
-            let outcome = match &mut this.at {
+            let (refused, retained) = match &mut this.at {
                 At::New => match this.call.serve_locally(this.store, this.region) {
-                    Some(response) => Ok(response),
+                    Some(response) => return Poll::Ready(Ok(response)),
                     None => {
                         this.at = At::Due;
                         continue;
                     }
                 },
-                At::Due => match this.send() {
-                    Ok(response) => {
-                        this.at = At::Sent(response);
-                        continue;
+                At::Due => {
+                    let (reply, response) = oneshot::channel();
+                    match this.send(Recipient::Retrying(reply)) {
+                        Ok(()) => {
+                            this.at = At::Sent(response);
+                            continue;
+                        }
+                        Err(refused) => (refused, None),
                     }
-                    Err(refused) => Err(refused),
-                },
+                }
                 At::Sent(response) => match ready!(Pin::new(response).poll(cx)) {
-                    Ok(response) => response,
-                    Err(_) => Err(this.no_response()),
+                    Ok((Ok(response), _)) => return Poll::Ready(Ok(response)),
+                    Ok((Err(refused), retained)) => (refused, retained),
+                    Err(_) => (this.no_response(), None),
                 },
                 At::Held(sleep) => {
                     ready!(sleep.as_mut().poll(cx));
@@ -179,9 +171,9 @@ impl<C: Call> Future for Request<'_, C> {
                     continue;
                 }
             };
-            match outcome.as_ref().err().and_then(|refused| this.hold(refused)) {
+            match this.hold(&refused, retained.map(|write| *write)) {
                 Some(wait) => this.at = At::Held(Box::pin(tokio::time::sleep(wait))),
-                None => return Poll::Ready(outcome),
+                None => return Poll::Ready(Err(refused)),
             }
         }
     }
@@ -192,12 +184,12 @@ pub struct Write {
     context: RequestContext,
     /// What the write takes in an entry, or why no store takes it.
     bytes: Result<usize, RequestError>,
-    kept: Arc<RetainedWrite>,
+    /// Nothing while it is with the region's worker, and when it will not be sent again.
+    unsent: Option<UnsentWrite>,
 }
 
 impl Write {
     pub(super) fn new(
-        store: &StoreHandle,
         region: RegionId,
         context: RequestContext,
         mutations: Vec<Mutation>,
@@ -207,8 +199,8 @@ impl Write {
         let tag = context.tag.map_or(0, |_| TAG_BYTES);
         let bytes = check_mutations(region, &mutations).map(|bytes| bytes + tag);
         let mutations = mutations.into_iter().map(Mutation::with_own_keys).collect();
-        let kept = RetainedWrite::new(store.held.clone(), *bytes.as_ref().unwrap_or(&0), mutations);
-        Write { context, bytes, kept: Arc::new(kept) }
+        let unsent = Some(UnsentWrite::new(mutations, *bytes.as_ref().unwrap_or(&0)));
+        Write { context, bytes, unsent }
     }
 }
 
@@ -217,19 +209,26 @@ impl Call for Write {
     const CHANGES: bool = true;
     const IS_RETRIED: bool = true;
 
-    fn kept(&self) -> Option<&Arc<RetainedWrite>> {
-        Some(&self.kept)
+    fn on_refusal(
+        &mut self,
+        store: &StoreHandle,
+        error: &RequestError,
+        retained: Option<UnsentWrite>,
+    ) -> bool {
+        // It is still here if the store's quota refused it.
+        self.unsent = retained.or_else(|| store.held.retain(self.unsent.take()?, error));
+        self.unsent.is_some()
     }
 
     fn input(
-        &self,
+        &mut self,
         store: &StoreHandle,
         region: RegionId,
         reply: Reply<WriteResult>,
     ) -> Result<Input, RequestError> {
         let (context, bytes) = (self.context, self.bytes.clone()?);
         let taken = store.writes.try_acquire(bytes).ok_or_else(|| store.is_busy())?;
-        let mutations = self.kept.mutations().ok_or_else(|| store.is_busy())?;
+        let mutations = self.unsent.take().ok_or_else(|| store.is_busy())?.into_mutations();
         Ok(Input::Write(WriteRequest { region, context, mutations, bytes, taken, reply }))
     }
 }
@@ -255,7 +254,7 @@ impl Call for Read {
     }
 
     fn input(
-        &self,
+        &mut self,
         _: &StoreHandle,
         region: RegionId,
         reply: Reply<RegionSnapshot>,
@@ -276,7 +275,7 @@ impl Call for Administer {
     const IS_RETRIED: bool = false;
 
     fn input(
-        &self,
+        &mut self,
         _: &StoreHandle,
         region: RegionId,
         reply: Reply<AdminResult>,
@@ -296,7 +295,7 @@ impl Call for Status {
     const IS_RETRIED: bool = true;
 
     fn input(
-        &self,
+        &mut self,
         _: &StoreHandle,
         region: RegionId,
         reply: Reply<RegionStatus>,
@@ -314,7 +313,7 @@ impl Call for Check {
     const IS_RETRIED: bool = false;
 
     fn input(
-        &self,
+        &mut self,
         _: &StoreHandle,
         region: RegionId,
         reply: Reply<RegionCheck>,

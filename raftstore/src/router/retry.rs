@@ -1,17 +1,17 @@
 //! Retries of transient refusals: a request is held and sent again for a while before its client
 //! gets the error.
 //!
-//! A write that is held is in memory. While it is with the region's worker, its bytes are in the
-//! store's quota for writes. While it is refused, they are in a pool of their own, or else the
-//! write is not kept. That is decided when the response is given, and not when the caller checks
-//! it: a client that has stopped reading its responses must neither keep memory nor use up a quota.
+//! A write's mutations move to the region's worker, and come back with a transient refusal, so no
+//! copy is kept for a retry. While it is with the worker, its bytes are in the store's quota for
+//! writes. While it is refused, they are in a pool of their own, or else the write is not kept.
+//! That is decided when the response is given, and not when the caller checks it: a client that
+//! has stopped reading its responses must neither keep memory nor use up a quota.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use esker_rpc::backoff::Backoff;
 use esker_rpc::quota::{Permit, Quota};
-use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -21,6 +21,7 @@ use crate::config::{
     REQUEST_RETRY_BACKOFF, RETRY_TIMEOUT,
 };
 use crate::error::{RequestError, Transient};
+use crate::message::WriteRequest;
 
 /// The pools of requests that wait until the store is less busy, and for those that wait until a
 /// region has a leader.
@@ -57,63 +58,43 @@ impl RetryPools {
             Transient::Leaderless => &self.leaderless,
         }
     }
+
+    /// What is kept of a write that was refused so; nothing when it will not be sent again.
+    pub fn retain(&self, mut write: UnsentWrite, error: &RequestError) -> Option<UnsentWrite> {
+        let transient = error.transient()?;
+        if write.waits.as_ref().is_none_or(|(waits_for, _)| *waits_for != transient) {
+            write.waits = Some((transient, self.of(transient).bytes.try_acquire(write.bytes)?));
+        }
+        Some(write)
+    }
+
+    /// Refuses a write that is in no entry. Only a write that is refused here can be sent again.
+    pub fn refuse(&self, request: WriteRequest, error: RequestError) {
+        let WriteRequest { mutations, bytes, reply, .. } = request;
+        let write = reply.is_retried().then(|| UnsentWrite::new(mutations, bytes));
+        let retained = write.and_then(|write| self.retain(write, &error));
+        reply.refuse(error, retained);
+    }
 }
 
-/// What a write keeps to be sent again. Its caller has it, and its [`Reply`] handles it.
-///
-/// [`Reply`]: crate::message::Reply
+/// The mutations of a write that is not with the region's worker.
 #[derive(Debug)]
-pub struct RetainedWrite {
-    pools: Arc<RetryPools>,
-    bytes: usize,
-    /// Nothing when the write will not be sent again.
-    load: Mutex<Option<Payload>>,
-}
-
-#[derive(Debug)]
-struct Payload {
+pub struct UnsentWrite {
     mutations: Vec<Mutation>,
-    /// While it is refused: why, and its part of the bytes of that pool.
+    bytes: usize,
+    /// Once it is refused: why, and its part of the bytes of that pool.
     waits: Option<(Transient, Permit)>,
 }
 
-impl RetainedWrite {
+impl UnsentWrite {
     /// A write of so many bytes.
-    pub fn new(pools: Arc<RetryPools>, bytes: usize, mutations: Vec<Mutation>) -> RetainedWrite {
-        RetainedWrite { pools, bytes, load: Mutex::new(Some(Payload { mutations, waits: None })) }
-    }
-
-    /// Whether the write may be sent again.
-    pub fn is_here(&self) -> bool {
-        self.load.lock().is_some()
+    pub fn new(mutations: Vec<Mutation>, bytes: usize) -> UnsentWrite {
+        UnsentWrite { mutations, bytes, waits: None }
     }
 
     /// The mutations, to be sent. From now on they are in the store's quota.
-    pub fn mutations(&self) -> Option<Vec<Mutation>> {
-        let mut load = self.load.lock();
-        let load = load.as_mut()?;
-        load.waits = None;
-        Some(load.mutations.clone())
-    }
-
-    /// The write is served, or refused for this reason.
-    pub fn on_response(&self, error: Option<&RequestError>) {
-        let mut load = self.load.lock();
-        let Some(kept) = load.as_mut() else { return };
-        let transient = error.and_then(RequestError::transient);
-        if let (Some(transient), Some((waits_for, _))) = (transient, &kept.waits)
-            && transient == *waits_for
-        {
-            return;
-        }
-        let taken = transient.and_then(|transient| {
-            let taken = self.pools.of(transient).bytes.try_acquire(self.bytes)?;
-            Some((transient, taken))
-        });
-        match taken {
-            Some(waits) => kept.waits = Some(waits),
-            None => *load = None,
-        }
+    pub fn into_mutations(self) -> Vec<Mutation> {
+        self.mutations
     }
 }
 
@@ -168,20 +149,18 @@ mod tests {
     const VALUE: usize = 8 << 20;
 
     /// The writes that are kept of so many that are refused at the same time.
-    fn refuse(pools: &Arc<RetryPools>, writes: usize, error: &RequestError) -> Vec<RetainedWrite> {
-        let mut kept: Vec<RetainedWrite> =
-            (0..writes).map(|_| RetainedWrite::new(pools.clone(), VALUE, Vec::new())).collect();
-        kept.iter().for_each(|write| write.on_response(Some(error)));
-        kept.retain(RetainedWrite::is_here);
-        kept
+    fn refuse(pools: &RetryPools, writes: usize, error: &RequestError) -> Vec<UnsentWrite> {
+        (0..writes)
+            .filter_map(|_| pools.retain(UnsentWrite::new(Vec::new(), VALUE), error))
+            .collect()
     }
 
     #[test]
     fn the_writes_that_are_held_are_bounded_in_bytes() {
-        let pools = Arc::new(RetryPools::default());
+        let pools = RetryPools::default();
         let busy = RequestError::ServerIsBusy { reason: "a test".into() };
         let leaderless = RequestError::NotLeader { region: RegionId(7), leader: None };
-        let held = refuse(&pools, 100, &busy);
+        let mut held = refuse(&pools, 100, &busy);
         assert_eq!(held.len(), MAX_BUSY_RETRY_BYTES / VALUE);
         let others = refuse(&pools, 100, &leaderless);
         assert_eq!(
@@ -190,25 +169,19 @@ mod tests {
             "they have a pool of their own"
         );
         // One is tried again, and refused again, before it was sent.
-        held[0].on_response(Some(&busy));
-        assert!(held[0].is_here());
+        let again = pools.retain(held.remove(0), &busy).expect("it keeps its place");
         assert_eq!(refuse(&pools, 100, &busy).len(), 0);
         // It is sent, and frees quota for another.
-        assert!(held[0].mutations().is_some());
+        let _sent = again.into_mutations();
         assert_eq!(refuse(&pools, 100, &busy).len(), 1);
+        assert!(pools.retain(held.remove(0), &leaderless).is_none(), "the other pool is full");
         drop(held);
         assert_eq!(refuse(&pools, 100, &busy).len(), MAX_BUSY_RETRY_BYTES / VALUE);
     }
 
     #[test]
     fn a_write_is_not_kept_when_its_outcome_is_decided() {
-        let pools = Arc::new(RetryPools::default());
-        let decided = [None, Some(RequestError::StaleCommand(RegionId(7)))];
-        for outcome in decided {
-            let write = RetainedWrite::new(pools.clone(), VALUE, Vec::new());
-            assert!(write.is_here() && write.mutations().is_some());
-            write.on_response(outcome.as_ref());
-            assert!(!write.is_here() && write.mutations().is_none());
-        }
+        let decided = RequestError::StaleCommand(RegionId(7));
+        assert_eq!(refuse(&RetryPools::default(), 1, &decided).len(), 0);
     }
 }

@@ -16,6 +16,7 @@ use crate::log::RaftLogs;
 use crate::message::Event;
 use crate::quiesce::Quiescence;
 use crate::read::{ReadDelegate, ReadDelegates};
+use crate::router::RetryPools;
 use crate::router::outbox::Outbox;
 use crate::snapshot::StoreSnapshots;
 use crate::store::journal::Journal;
@@ -36,6 +37,8 @@ pub(crate) struct Shared {
     pub delegates: Arc<ReadDelegates>,
     pub ranges: Arc<RangeIndex>,
     pub routing: Arc<WorkerRouting>,
+    /// Where writes wait that were refused for a reason that is over soon.
+    pub held: Arc<RetryPools>,
     /// Regions whose sizes are to be found.
     pub size_scans: Sender<Arc<ReadDelegate>>,
     /// Regions whose checksums are to be computed.

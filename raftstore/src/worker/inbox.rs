@@ -85,7 +85,7 @@ impl Worker {
             Input::Write(request) => match self.peers.get_mut(&request.region) {
                 Some(peer) => {
                     let (region, bytes) = (request.region, request.bytes);
-                    if peer.on_write(now, request, self.shared.health.space()) {
+                    if peer.on_write(now, request, &self.shared) {
                         self.rounds.count_write(bytes);
                         self.rounds.gather(region);
                     } else {

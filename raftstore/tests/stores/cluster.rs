@@ -481,7 +481,7 @@ impl Cluster {
         RequestContext { epoch: region.epoch, ..RequestContext::default() }
     }
 
-    fn put_of(key: &str, value: &str) -> Mutation {
+    pub fn put_of(key: &str, value: &str) -> Mutation {
         Mutation::Put { cf: Cf::Default, key: bytes(key), value: bytes(value) }
     }
 

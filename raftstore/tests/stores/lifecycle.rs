@@ -1,9 +1,13 @@
 //! Tests of a cluster's lifecycle: bootstrap, replication, splits, crashes and restarts.
 
+use std::task::Poll;
 use std::time::Duration;
 
 use esker_model::{NewRegion, PeerId, RegionId, StoreId};
+use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::{Admin, ReplicaRole, RequestError};
+use futures_util::poll;
+use tokio::time::advance;
 
 use crate::cluster::{Cluster, TICK, bytes};
 
@@ -200,6 +204,40 @@ fn a_transfer_that_meets_another_one_is_to_be_asked_for_again() {
     assert!(first.try_recv().unwrap().is_ok());
     let refused = second.try_recv().unwrap();
     assert!(matches!(refused, Err(RequestError::ServerIsBusy { .. })), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_that_meet_a_transfer_are_held_and_sent_again_whole() {
+    let mut cluster = Cluster::replicated();
+    cluster.transfer(1, 1);
+    let (region, handle) = (cluster.region_on(1, 1).unwrap(), cluster.store(1).handle.clone());
+    // The target does not hear that it is to campaign.
+    cluster.broken_links.insert((StoreId(1), StoreId(2)));
+    let transfer = Admin::TransferLeader(Some(region.peer_on(StoreId(2)).unwrap().id));
+    let mut transferred = handle.admin(region.id, region.epoch, transfer).start().unwrap();
+    cluster.settle();
+    let mut writes = [["a", "b"], ["c", "d"]].map(|keys| {
+        let puts = keys.map(|key| Cluster::put_of(key, key)).into();
+        handle.write(region.id, Cluster::context(&region), puts)
+    });
+    // They share an entry, which the group refuses, and do so again.
+    for _ in 0..4 {
+        for write in &mut writes {
+            assert!(poll!(write).is_pending());
+        }
+        cluster.settle();
+        advance(RETRY_TIMEOUT / 10).await;
+    }
+    cluster.run_until("the transfer is given up", |_| transferred.try_recv().is_ok());
+    assert_eq!(cluster.local(1, "a"), None);
+    for mut write in writes {
+        assert!(poll!(&mut write).is_pending());
+        cluster.settle();
+        assert!(matches!(poll!(write), Poll::Ready(Ok(_))));
+    }
+    for key in ["a", "b", "c", "d"] {
+        assert_eq!(cluster.local(1, key).as_deref(), Some(key));
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use esker_model::{Epoch, PeerChange, Region};
 use esker_raft::{ConfChange, Entries, Entry, LeaveJoint, LogIndex, Payload};
 
 use super::{ValidationError, check_bound, check_key};
-use crate::command::{Body, Command, CommandError, Keys, MergeStep, Mutation, Split};
+use crate::command::{Body, Command, CommandError, Keys, MergeStep, Mutation, PlainWrite, Split};
 use crate::message::Admin;
 use crate::region::conf_change;
 
@@ -103,6 +103,10 @@ fn check_entry(entry: &Entry, span: &mut KeySpan) -> Result<(), ValidationError>
     match &entry.payload {
         Payload::Noop => Ok(()),
         Payload::Command(command) => {
+            check_size(command)?;
+            if let Some(write) = PlainWrite::of(command) {
+                return check_plain(command, &write, span);
+            }
             let Command { epoch, body } = decode(entry.index, command)?;
             match body {
                 Body::Write(write) => check_mutations(epoch, &write.mutations, span),
@@ -145,10 +149,14 @@ fn check_merge(step: &MergeStep) -> Result<(), ValidationError> {
     }
 }
 
-fn decode(index: LogIndex, command: &Bytes) -> Result<Command, ValidationError> {
+fn check_size(command: &[u8]) -> Result<(), ValidationError> {
     if command.len() > MAX_ENTRY_BYTES {
         return Err(ValidationError::TooLarge { size: command.len(), limit: MAX_ENTRY_BYTES });
     }
+    Ok(())
+}
+
+fn decode(index: LogIndex, command: &Bytes) -> Result<Command, ValidationError> {
     Command::decode(command.clone()).map_err(|error| match error {
         CommandError::Format { found, known } => ValidationError::Format { index, found, known },
         error => ValidationError::Entry { index, why: error.to_string() },
@@ -163,14 +171,36 @@ fn check_mutations(
     for mutation in mutations {
         let keys = mutation.keys();
         if let Keys::One(key) = keys {
-            if key.is_empty() {
-                return Err(ValidationError::Missing("key"));
-            }
-            check_key(key)?;
+            check_written_key(key)?;
         }
         span.take(epoch.version, keys);
     }
     Ok(())
+}
+
+/// The same for the plain write in `stored`.
+fn check_plain(
+    stored: &Bytes,
+    write: &PlainWrite<'_>,
+    span: &mut KeySpan,
+) -> Result<(), ValidationError> {
+    let mut keys = write.keys();
+    let Some(first) = keys.next() else { return Ok(()) };
+    check_written_key(first)?;
+    let (mut lowest, mut highest) = (first, first);
+    for key in keys {
+        check_written_key(key)?;
+        (lowest, highest) = (lowest.min(key), highest.max(key));
+    }
+    span.take(write.epoch.version, Keys::One(&stored.slice_ref(lowest)));
+    if highest != lowest {
+        span.take(write.epoch.version, Keys::One(&stored.slice_ref(highest)));
+    }
+    Ok(())
+}
+
+fn check_written_key(key: &[u8]) -> Result<(), ValidationError> {
+    if key.is_empty() { Err(ValidationError::Missing("key")) } else { check_key(key) }
 }
 
 fn check_split(split: &Split) -> Result<(), ValidationError> {
@@ -266,6 +296,7 @@ fn check_change(index: LogIndex, change: &ConfChange) -> Result<(), ValidationEr
         }
         return Ok(());
     }
+    check_size(&change.context)?;
     let Body::ChangePeers(changes) = decode(index, &change.context)?.body else {
         return Err(ValidationError::Missing("change of members that is known here"));
     };
