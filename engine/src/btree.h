@@ -74,6 +74,7 @@ class BTree {
   static constexpr size_t kSlots = 32;
   static constexpr size_t kCacheLineBytes = 64;
   static constexpr size_t kSampledChildren = 4;
+  static constexpr size_t kPrefetchedEntryBytes = 40;
 
   // A field that is read while it may change. Its orderings keep every access between those of the version.
   template <typename T>
@@ -86,6 +87,15 @@ class BTree {
    private:
     std::atomic<T> value_{};
   };
+
+  // An entry begins anywhere in a cache line, so its key often ends in the next one. `entry` may be null.
+  static void PrefetchEntry(const char* entry) {
+    __builtin_prefetch(entry);
+    __builtin_prefetch(reinterpret_cast<const char*>(reinterpret_cast<uintptr_t>(entry) + kPrefetchedEntryBytes - 1));
+  }
+
+  // The first of some slots, and the one behind the last.
+  using Slots = std::pair<size_t, size_t>;
 
   struct Inner;
 
@@ -101,8 +111,8 @@ class BTree {
       }
     }
 
-    // The slots that have the head of `key`: the first, and the one behind the last.
-    std::pair<size_t, size_t> EqualHeads(const Key& key) const {
+    // The slots that have the head of `key`.
+    Slots EqualHeads(const Key& key) const {
       const uint64_t head = key.Head(prefix);
       const size_t end = count;
       // Appended keys go along the right edge, whose nodes have no prefix and so often only one head.
@@ -123,8 +133,10 @@ class BTree {
     }
 
     // The number of slots before `key`, and with `or_equal` also at it.
-    size_t Rank(const Key& key, bool or_equal) const {
-      auto [low, high] = EqualHeads(key);
+    size_t Rank(const Key& key, bool or_equal) const { return Rank(key, or_equal, EqualHeads(key)); }
+
+    size_t Rank(const Key& key, bool or_equal, Slots equal_heads) const {
+      auto [low, high] = equal_heads;
       const auto is_before = [&](size_t at) { return Key::Of(entries[at]).Compare(key) < or_equal; };
       if (low == high) return low;
       // Among equal heads, a new version comes first and an appended key last.
@@ -177,7 +189,7 @@ class BTree {
       const size_t common = std::mismatch(first.begin(), first.end(), last.begin(), last.end()).first - first.begin();
       if (common == prefix) return;
       prefix = common;
-      for (size_t at = 0; at < count; ++at) __builtin_prefetch(entries[at]);
+      for (size_t at = 0; at < count; ++at) PrefetchEntry(entries[at]);
       for (size_t at = 0; at < count; ++at) heads[at] = Key::Of(entries[at]).Head(common);
     }
 
@@ -259,11 +271,19 @@ class BTree {
       if (hinted) hinted->Prefetch();
       nodes[at] = hinted ? hinted : static_cast<Node*>(root_);
     }
+    std::array<Slots, kMaxProbes> equal_heads;
     for (bool descends = true; std::exchange(descends, false);) {
+      for (size_t at = 0; at < count; ++at) {
+        Node& node = *nodes[at];
+        if (node.is_leaf) continue;
+        const auto [low, high] = equal_heads[at] = node.EqualHeads(Key::Latest(probes[at].key));
+        __builtin_prefetch(&node.children()[low]);
+        if (low < high) PrefetchEntry(node.entries[low]);
+      }
       for (size_t at = 0; at < count; ++at) {
         Node*& node = nodes[at];
         if (node->is_leaf) continue;
-        node = node->children()[node->Rank(Key::Latest(probes[at].key), true)];
+        node = node->children()[node->Rank(Key::Latest(probes[at].key), true, equal_heads[at])];
         node->Prefetch();
         descends = true;
       }
@@ -271,10 +291,10 @@ class BTree {
     for (size_t at = 0; at < count; ++at) {
       Node& leaf = *nodes[at];
       *probes[at].hint = &leaf;
-      __builtin_prefetch(leaf.lower);
-      __builtin_prefetch(leaf.upper);
+      PrefetchEntry(leaf.lower);
+      PrefetchEntry(leaf.upper);
       const auto [low, high] = leaf.EqualHeads(Key::Latest(probes[at].key));
-      if (low < high) __builtin_prefetch(leaf.entries[low]);
+      if (low < high) PrefetchEntry(leaf.entries[low]);
     }
   }
 
@@ -307,6 +327,7 @@ class BTree {
     void Next() {
       if (MoveTo(at_.rank + 1)) return Prefetch(at_.rank + kPrefetchSlots);
       FindForward([key = Key::Of(entry_)](const Node& node) { return node.Rank(key, true); });
+      for (size_t ahead = 1; ahead <= kPrefetchSlots; ++ahead) Prefetch(at_.rank + ahead);
     }
 
     void Prev() {
@@ -315,7 +336,7 @@ class BTree {
     }
 
    private:
-    static constexpr size_t kPrefetchSlots = 2;
+    static constexpr size_t kPrefetchSlots = 4;
 
     // The entry behind a leaf's last is its upper bound.
     bool MoveTo(size_t rank) {
@@ -330,7 +351,7 @@ class BTree {
     }
 
     void Prefetch(size_t rank) const {
-      if (rank < kSlots) __builtin_prefetch(at_.node->entries[rank]);
+      if (rank < kSlots) PrefetchEntry(at_.node->entries[rank]);
     }
 
     template <typename Rank>

@@ -22,6 +22,8 @@
 #include "rocksdb/memtablerep.h"
 #include "rocksdb/slice_transform.h"
 #include "rocksdb/write_buffer_manager.h"
+#define XXH_INLINE_ALL
+#include "util/xxhash.h"
 
 using namespace ROCKSDB_NAMESPACE;
 using esker::BTree;
@@ -43,6 +45,8 @@ constexpr size_t kHintSlots = 128 << 10;
 constexpr size_t kPageBytes = 4 << 10;
 constexpr size_t kAlignment = alignof(void*);
 constexpr size_t kCacheLineBytes = 64;
+
+uint64_t Hash(std::string_view key) { return XXH3_64bits(key.data(), key.size()); }
 
 // The blocks of one engine. It never holds more than the memtables once had together, and the prefaulted ones.
 class Pool {
@@ -262,7 +266,7 @@ class HashIndex {
   }
 
   std::pair<Slot*, uint64_t> Locate(std::string_view key) const {
-    const uint64_t hash = std::hash<std::string_view>{}(key);
+    const uint64_t hash = Hash(key);
     return {&slots_[hash % (slots_.size() / kBucketSlots) * kBucketSlots], hash & kTagMask};
   }
 
@@ -279,7 +283,7 @@ class Hints {
   // Null for a key without a prefix.
   BTree::Hint* Of(Slice key) {
     if (slots_.empty() || !prefixes_->InDomain(key)) return nullptr;
-    return &slots_[std::hash<std::string_view>{}(prefixes_->Transform(key).ToStringView()) % kHintSlots];
+    return &slots_[Hash(prefixes_->Transform(key).ToStringView()) % kHintSlots];
   }
 
  private:
