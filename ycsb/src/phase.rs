@@ -60,20 +60,18 @@ pub struct Options {
 /// How many operations have ended, for a task that draws the progress.
 #[derive(Debug, Default)]
 pub struct Progress {
-    ended: AtomicU64,
+    failed: AtomicU64,
     succeeded: AtomicU64,
 }
 
 impl Progress {
     pub fn ended(&self) -> u64 {
-        self.ended.load(Ordering::Relaxed)
+        self.succeeded.load(Ordering::Relaxed) + self.failed.load(Ordering::Relaxed)
     }
 
     fn add(&self, operations: u64, successful: bool) {
-        if successful {
-            self.succeeded.fetch_add(operations, Ordering::Relaxed);
-        }
-        self.ended.fetch_add(operations, Ordering::Relaxed);
+        let counter = if successful { &self.succeeded } else { &self.failed };
+        counter.fetch_add(operations, Ordering::Relaxed);
     }
 }
 

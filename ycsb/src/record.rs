@@ -3,6 +3,8 @@
 //! A plain key-value store has no fields, so the fields are one after the other in the value of the
 //! record's key.
 
+use std::fmt::Write as _;
+
 use bytes::{Bytes, BytesMut};
 use rand::Rng;
 
@@ -12,7 +14,10 @@ use super::generator::{Uniform, fnv_hash};
 /// The key of record `number`: `user` and a hash, so that records that are inserted one after the
 /// other are scattered over the key space.
 pub fn key(number: u64) -> Bytes {
-    Bytes::from(format!("user{}", fnv_hash(number)))
+    const MAX_KEY_BYTES: usize = 24;
+    let mut key = String::with_capacity(MAX_KEY_BYTES);
+    write!(key, "user{}", fnv_hash(number)).expect("a string takes everything");
+    key.into()
 }
 
 /// Whether a key has the form of a record's. The cluster may hold other data, too.
