@@ -55,7 +55,10 @@ impl TagSource {
     /// Records a response of the region that its log has been applied up to this index.
     pub(super) fn advance_horizon(&self, region: RegionId, index: u64) {
         if let Some(known) = self.horizons.read().get(&region) {
-            known.fetch_max(index, Ordering::Relaxed);
+            // The writes of one entry bring the same index, and only the first has to change it.
+            if known.load(Ordering::Relaxed) < index {
+                known.fetch_max(index, Ordering::Relaxed);
+            }
             return;
         }
         let mut horizons = self.horizons.write();

@@ -7,7 +7,7 @@
 //! The flags byte is there even without an expiry, so that a value written by a
 //! client without a time to live is never mistaken for one with.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 
 const HAS_EXPIRY: u8 = 1;
 const EXPIRY_BYTES: usize = 8;
@@ -39,7 +39,9 @@ impl RawValue {
     }
 
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(1 + EXPIRY_BYTES + self.value.len());
+        // With spare capacity, `Bytes` would make a second allocation.
+        let expiry_bytes = self.expires_at.map_or(0, |_| EXPIRY_BYTES);
+        let mut out = Vec::with_capacity(1 + expiry_bytes + self.value.len());
         match self.expires_at {
             Some(at) => {
                 out.put_u8(HAS_EXPIRY);
@@ -48,7 +50,7 @@ impl RawValue {
             None => out.put_u8(0),
         }
         out.put_slice(&self.value);
-        out.freeze()
+        out.into()
     }
 
     /// Reads a stored value without copying the user's bytes.

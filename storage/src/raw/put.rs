@@ -54,7 +54,8 @@ impl Put {
         cf: &str,
         pairs: impl ExactSizeIterator<Item = (Bytes, Bytes, u64)>,
     ) -> Result<Box<Put>, StorageError> {
-        let (target, cf, now_s) = (storage.target(context)?, family(cf)?, storage.now_s());
+        let (target, cf) = (storage.target(context)?, family(cf)?);
+        let now_s = target.context.tag.map_or_else(|| storage.now_s(), |tag| tag.now_s);
         let (keys, mutations) = (Vec::with_capacity(pairs.len()), Vec::with_capacity(pairs.len()));
         let mut put = Box::new(Put { target, cf, keys, mutations, first_expiry: None });
         for (key, value, ttl) in pairs {
@@ -68,13 +69,14 @@ impl Put {
     }
 
     /// Returns what [`write_tagged`] does.
-    pub async fn write(mut self: Box<Self>, storage: &Storage) -> Result<u64, StorageError> {
+    pub async fn write(self: Box<Self>, storage: &Storage) -> Result<u64, StorageError> {
         await_family(storage, self.cf).await?;
         let registration = storage.begin_raw_write(self.cf, &self.target, &self.keys).await?;
-        // The write has copies, and the message that they came in need not wait with it.
-        self.keys = Vec::new();
-        let index = write_tagged(storage, &self.target, self.mutations, registration).await?;
-        record_expiry(storage, self.target, self.first_expiry);
+        // The box is freed while it is in the processor's cache. The write has copies of the keys, and the
+        // message that they came in need not wait with it.
+        let Put { target, mutations, first_expiry, .. } = *{ self };
+        let index = write_tagged(storage, &target, mutations, registration).await?;
+        record_expiry(storage, target, first_expiry);
         Ok(index)
     }
 }

@@ -62,8 +62,9 @@ impl Default for RawWrites {
 pub(crate) struct RawWrite {
     registry: Arc<RawWrites>,
     hashes: Vec<u64>,
-    /// The slots of an early write, which has no hashes.
-    slots: [Option<u16>; MAX_KEYS_LOOKED_UP],
+    /// The slots of an early write, which has no hashes, and how many they are.
+    slots: [u16; MAX_KEYS_LOOKED_UP],
+    slot_count: usize,
 }
 
 fn early_slot(key: &[u8]) -> u16 {
@@ -82,18 +83,16 @@ impl RawWrites {
         for hash in &hashes {
             self.shard(*hash).lock().entry(*hash).or_default().writes += 1;
         }
-        RawWrite { registry: Arc::clone(self), hashes, slots: Default::default() }
+        RawWrite { registry: Arc::clone(self), hashes, slots: Default::default(), slot_count: 0 }
     }
 
     /// Registers a write on a store that has met no transaction. The caller checks that afterwards.
-    pub fn register_early<'k>(
-        self: &Arc<Self>,
-        mut keys: impl Iterator<Item = &'k Bytes>,
-    ) -> RawWrite {
-        let slots = std::array::from_fn(|_| keys.next().map(|key| early_slot(key)));
-        let write = RawWrite { registry: Arc::clone(self), hashes: Vec::new(), slots };
-        for slot in write.slots.into_iter().flatten() {
-            self.early[usize::from(slot)].fetch_add(1, SeqCst);
+    pub fn register_early<'k>(self: &Arc<Self>, keys: impl Iterator<Item = &'k Bytes>) -> RawWrite {
+        let mut write = self.register(std::iter::empty());
+        for (slot, key) in write.slots.iter_mut().zip(keys) {
+            *slot = early_slot(key);
+            write.slot_count += 1;
+            self.early[usize::from(*slot)].fetch_add(1, SeqCst);
         }
         write
     }
@@ -117,7 +116,7 @@ impl RawWrites {
 
 impl Drop for RawWrite {
     fn drop(&mut self) {
-        for slot in self.slots.into_iter().flatten() {
+        for &slot in &self.slots[..self.slot_count] {
             self.registry.early[usize::from(slot)].fetch_sub(1, SeqCst);
         }
         for hash in &self.hashes {
