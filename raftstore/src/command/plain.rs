@@ -192,59 +192,68 @@ struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     /// A put or a delete.
-    #[inline]
     fn mutation(&mut self) -> Option<MutationRef<'a>> {
-        self.next(MUTATION << 3 | DELIMITED, |rest| {
-            let mut mutation = read_delimited(rest)?;
-            let put = mutation.delimited(PUT);
-            let mut fields = put.or_else(|| mutation.delimited(DELETE))?;
-            mutation.end()?;
-            let cf = family(fields.varint(CF).try_into().ok()?).ok()?;
-            let mut bytes = |number| fields.delimited(number).unwrap_or_default().0;
-            let mutation = match put {
-                Some(_) => MutationRef::Put { cf, key: bytes(KEY), value: bytes(VALUE) },
-                None => MutationRef::Delete { cf, key: bytes(KEY) },
-            };
-            fields.end().map(|()| mutation)
-        })
+        let mut rest = *self;
+        let mut mutation = rest.delimited(MUTATION)?;
+        let put = mutation.delimited(PUT);
+        let mut fields = put.or_else(|| mutation.delimited(DELETE))?;
+        mutation.end()?;
+        let cf = family(fields.varint(CF).try_into().ok()?).ok()?;
+        let key = fields.delimited(KEY).unwrap_or_default().0;
+        let mutation = match put {
+            Some(_) => {
+                MutationRef::Put { cf, key, value: fields.delimited(VALUE).unwrap_or_default().0 }
+            }
+            None => MutationRef::Delete { cf, key },
+        };
+        fields.end()?;
+        *self = rest;
+        Some(mutation)
     }
 
-    #[inline]
     fn tagged(&mut self) -> Option<TaggedCommand> {
-        self.next(TAGGED << 3 | DELIMITED, |rest| {
-            let mut fields = read_delimited(rest)?;
-            let tagged = TaggedCommand {
-                client: fields.fixed64(1),
-                sequence: fields.varint(2),
-                horizon: fields.varint(3),
-                first: fields.varint(4).try_into().ok()?,
-                count: fields.varint(5).try_into().ok()?,
-            };
-            fields.end().map(|()| tagged)
-        })
+        let mut rest = *self;
+        let mut fields = rest.delimited(TAGGED)?;
+        let tagged = TaggedCommand {
+            client: fields.fixed64(1),
+            sequence: fields.varint(2),
+            horizon: fields.varint(3),
+            first: fields.varint(4).try_into().ok()?,
+            count: fields.varint(5).try_into().ok()?,
+        };
+        fields.end()?;
+        *self = rest;
+        Some(tagged)
     }
 
     #[inline(always)]
     fn varint(&mut self, number: u8) -> u64 {
-        self.next(number << 3 | VARINT, read_varint).unwrap_or(0)
+        let Some(field) = self.after(number, VARINT) else { return 0 };
+        let Some((value, rest)) = split_varint(field) else { return 0 };
+        self.0 = rest;
+        value
     }
 
     #[inline(always)]
     fn fixed64(&mut self, number: u8) -> u64 {
-        let read = |rest: &mut &'a [u8]| rest.split_off(..8)?.try_into().ok();
-        self.next(number << 3 | FIXED64, read).map_or(0, u64::from_le_bytes)
+        let Some(field) = self.after(number, FIXED64) else { return 0 };
+        let Some((value, rest)) = field.split_first_chunk() else { return 0 };
+        self.0 = rest;
+        u64::from_le_bytes(*value)
     }
 
     #[inline(always)]
     fn delimited(&mut self, number: u8) -> Option<Fields<'a>> {
-        self.next(number << 3 | DELIMITED, read_delimited)
+        let (length, field) = split_varint(self.after(number, DELIMITED)?)?;
+        let (content, rest) = field.split_at_checked(length.try_into().ok()?)?;
+        self.0 = rest;
+        Some(Fields(content))
     }
 
-    /// `key` is the field's number and wire type.
+    /// What follows the key of this field, if it comes next.
     #[inline(always)]
-    fn next<T>(&mut self, key: u8, read: impl FnOnce(&mut &'a [u8]) -> Option<T>) -> Option<T> {
-        let mut rest = self.0.strip_prefix(&[key])?;
-        read(&mut rest).inspect(|_| self.0 = rest)
+    fn after(self, number: u8, wire_type: u8) -> Option<&'a [u8]> {
+        self.0.strip_prefix(&[number << 3 | wire_type])
     }
 
     fn end(self) -> Option<()> {
@@ -252,27 +261,19 @@ impl<'a> Fields<'a> {
     }
 }
 
+/// The varint at the beginning, and what follows it. Nearly all are short.
 #[inline(always)]
-fn read_delimited<'a>(rest: &mut &'a [u8]) -> Option<Fields<'a>> {
-    let length = usize::try_from(read_varint(rest)?).ok()?;
-    rest.split_off(..length).map(Fields)
-}
-
-/// Nearly all have one byte or two.
-#[inline(always)]
-fn read_varint(rest: &mut &[u8]) -> Option<u64> {
-    let (value, after) = match **rest {
-        [low @ ..0x80, ref after @ ..] => (low.into(), after),
-        [low, high @ ..0x80, ref after @ ..] => {
-            (u64::from(low & 0x7f) | u64::from(high) << 7, after)
+fn split_varint(mut bytes: &[u8]) -> Option<(u64, &[u8])> {
+    const MAX_SHORT_BYTES: usize = 5;
+    let mut value = 0;
+    for at in 0..MAX_SHORT_BYTES {
+        let byte = *bytes.get(at)?;
+        value |= u64::from(byte & 0x7f) << (7 * at);
+        if byte < 0x80 {
+            return Some((value, &bytes[at + 1..]));
         }
-        _ => {
-            let mut after = *rest;
-            (decode_varint(&mut after).ok()?, after)
-        }
-    };
-    *rest = after;
-    Some(value)
+    }
+    Some((decode_varint(&mut bytes).ok()?, bytes))
 }
 
 #[cfg(test)]
