@@ -9,7 +9,7 @@ use esker_raftstore::{Admin, ReplicaRole, RequestError};
 use futures_util::poll;
 use tokio::time::advance;
 
-use crate::cluster::{Cluster, TICK, bytes};
+use crate::cluster::{Cluster, TICK, bytes, config};
 
 #[test]
 fn a_cluster_grows_splits_changes_leaders_and_survives_a_crash() {
@@ -214,8 +214,9 @@ async fn writes_that_meet_a_transfer_are_held_and_sent_again_whole() {
     // The target does not hear that it is to campaign.
     cluster.broken_links.insert((StoreId(1), StoreId(2)));
     let transfer = Admin::TransferLeader(Some(region.peer_on(StoreId(2)).unwrap().id));
-    let mut transferred = handle.admin(region.id, region.epoch, transfer).start().unwrap();
+    let mut begun = handle.admin(region.id, region.epoch, transfer).start().unwrap();
     cluster.settle();
+    assert!(begun.try_recv().unwrap().is_ok());
     let mut writes = [["a", "b"], ["c", "d"]].map(|keys| {
         let puts = keys.map(|key| Cluster::put_of(key, key)).into();
         handle.write(region.id, Cluster::context(&region), puts)
@@ -228,7 +229,8 @@ async fn writes_that_meet_a_transfer_are_held_and_sent_again_whole() {
         cluster.settle();
         advance(RETRY_TIMEOUT / 10).await;
     }
-    cluster.run_until("the transfer is given up", |_| transferred.try_recv().is_ok());
+    // The transfer is aborted.
+    cluster.run(config().election_timeout + TICK);
     assert_eq!(cluster.local(1, "a"), None);
     for mut write in writes {
         assert!(poll!(&mut write).is_pending());
