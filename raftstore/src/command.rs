@@ -153,7 +153,7 @@ impl Mutation {
     }
 }
 
-/// A [`Mutation`] that is borrowed, from one or from the bytes of an entry.
+/// A borrowed [`Mutation`]. Its bytes lie in an owned mutation, or in an entry.
 #[derive(Clone, Copy)]
 pub(crate) enum MutationRef<'a> {
     Put { cf: Cf, key: &'a [u8], value: &'a [u8] },

@@ -114,7 +114,7 @@ impl<T> Reply<T> {
         Reply { to, _guard: guard }
     }
 
-    /// Responds. A write that gets a transient error so is not sent again: see `RetryPools::refuse`.
+    /// Responds. A write that is to be retried must be refused through `RetryPools::refuse` instead.
     ///
     /// # Errors
     /// The response, when the caller has gone.

@@ -83,7 +83,7 @@ pub(super) fn waiters(requests: impl Iterator<Item = WriteRequest>) -> Waiters {
     Waiters::Write(waiters.collect())
 }
 
-/// A write of nothing may happen twice.
+/// An empty write needs no tag: applying it twice changes nothing.
 fn tag_of(request: &WriteRequest) -> Option<WriteTag> {
     request.context.tag.filter(|_| !request.mutations.is_empty())
 }

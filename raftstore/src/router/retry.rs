@@ -2,7 +2,7 @@
 //! gets the error.
 //!
 //! A write's mutations move to the region's worker, and come back with a transient refusal, so no
-//! copy is kept for a retry. While it is with the worker, its bytes are in the store's quota for
+//! copy is kept for a retry. While a write is with the worker, its bytes are in the store's quota for
 //! writes. While it is refused, they are in a pool of their own, or else the write is not kept.
 //! That is decided when the response is given, and not when the caller checks it: a client that
 //! has stopped reading its responses must neither keep memory nor use up a quota.
