@@ -104,7 +104,7 @@ enum RegionCommand {
         /// The keys are transactional; such keys are stored in another encoding
         #[arg(long, requires = "keys")]
         txn: bool,
-        /// The number of resulting regions [default: 2]
+        /// The number of resulting regions, from 2 to 128 [default: 2]
         #[arg(long, value_name = "N", conflicts_with = "keys", allow_negative_numbers = true,
               value_parser = whole(2, MAX_PARTS))]
         parts: Option<u32>,
