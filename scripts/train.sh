@@ -11,7 +11,6 @@ seconds=${2:-5}
 data=$(mktemp -d)
 nodes=()
 
-# A node writes its profile when it exits in order.
 stop() {
     if ((${#nodes[@]} > 0)); then
         kill "${nodes[@]}" || true
@@ -70,3 +69,11 @@ done
 # So many regions that most writes find theirs quiescent.
 split_all 100
 run ycsb run --workload u --records 20000 --seconds $((2 * seconds))
+
+# A node writes its profile only when it exits in order.
+kill "${nodes[@]}"
+stopping=("${nodes[@]}")
+nodes=()
+for node in "${stopping[@]}"; do
+    wait "$node" || { echo "esker: a node of the training exited with $?" >&2 && exit 1; }
+done
