@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds FOLDER/esker with profile-guided optimisation: an instrumented release build runs
-# scripts/train.sh, and a second build uses its profile. RocksDB is compiled as always.
+# scripts/train.sh, and a second build uses its profile. That includes RocksDB where
+# scripts/rocksdb.sh compiles it with GCC.
 #
 #   scripts/build-pgo.sh target/pgo
 #
@@ -42,18 +43,49 @@ fi
 profdata=$(find_profdata) ||
     fail "llvm-profdata of LLVM $llvm is missing: run 'rustup component add llvm-tools'"
 
-# With --target, the flag does not reach build scripts and macros.
-build() {
-    RUSTFLAGS="${RUSTFLAGS:-} $1" "${CARGO:-cargo}" build --release --locked --bin esker \
-        --target "$host" --target-dir "$folder"
-}
-
 # Cargo does not notice that a profile has changed, so each has a new name.
 profiles=$(mktemp -d)
 trap 'rm -rf "$profiles"' EXIT
-build "-Cprofile-generate=$profiles/raw"
+
+read -ra compiler <<<"${CXX:-c++}"
+rustc_generate=-Cprofile-generate=$profiles/raw
+rocksdb=
+if [[ $(uname -s) == Linux && -z ${ROCKSDB_LIB_DIR:-} &&
+    $(LC_ALL=C "${compiler[@]}" -v 2>&1) == *"gcc version"* ]]; then
+    # GCC finds a profile by the path of its object, so both builds use one folder.
+    rocksdb=$profiles/rocksdb
+    # The library that writes GCC's profiles.
+    rustc_generate+=" -Clink-arg=$("${compiler[@]}" -print-file-name=libgcov.a)"
+else
+    echo "esker: RocksDB gets no profile: that needs Linux, GCC, and no ROCKSDB_LIB_DIR" >&2
+fi
+
+# Threads lose some counts. Code that the training misses, such as recovery, is optimised as usual.
+gcc_use="-fprofile-use=$profiles/gcc -fprofile-correction -fprofile-partial-training"
+if [[ $host == x86_64-* ]]; then
+    # With a profile, GCC would inline memcpy as `rep movs`, which slows down small writes.
+    gcc_use+=" -mstringop-strategy=libcall"
+fi
+
+# Builds with the flags $1 for rustc, and $2 for RocksDB.
+build() {
+    local environment=("RUSTFLAGS=${RUSTFLAGS:-} $1")
+    if [[ -n $rocksdb ]]; then
+        # In position-independent code, GCC inlines exported functions only with this flag.
+        CXXFLAGS="${CXXFLAGS:-} -fno-semantic-interposition $2" scripts/rocksdb.sh "$rocksdb"
+        environment+=("ROCKSDB_LIB_DIR=$rocksdb" ROCKSDB_STATIC=1)
+    fi
+    # With --target, the flags do not reach build scripts and macros.
+    env "${environment[@]}" "${CARGO:-cargo}" build --release --locked --bin esker \
+        --target "$host" --target-dir "$folder"
+}
+
+build "$rustc_generate" "-fprofile-generate=$profiles/gcc"
 scripts/train.sh "$folder/$host/release/esker"
 "$profdata" merge --output "$profiles/esker.profdata" "$profiles/raw"
-build "-Cprofile-use=$profiles/esker.profdata"
+if [[ -n $rocksdb ]] && ! compgen -G "$profiles/gcc/*.gcda" >/dev/null; then
+    fail "the training left no profile of RocksDB"
+fi
+build "-Cprofile-use=$profiles/esker.profdata" "$gcc_use"
 mv "$folder/$host/release/esker" "$folder/esker"
 rm -rf "${folder:?}/$host"

@@ -6,8 +6,13 @@
 # sources with the same options as a few large units (a unity build), into a cache that all
 # checkouts share. Without it, cargo compiles RocksDB the slow way, and the result is the same.
 #
+#   scripts/rocksdb.sh [FOLDER]
+#
+# With FOLDER, it compiles FOLDER/librocksdb.a anew, and leaves the cache and cargo alone.
+#
 # It does nothing outside Linux, or when ROCKSDB_LIB_DIR names a library already.
 set -euo pipefail
+own_folder=${1:+$(realpath -m "$1")}
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec </dev/null
 
@@ -47,8 +52,9 @@ inputs=$({
 } | cksum)
 cache="${XDG_CACHE_HOME:-$HOME/.cache}/esker/rocksdb-$(locked_version librocksdb-sys)-${inputs%% *}"
 
+# Compiles librocksdb.a into a folder.
 compile() {
-    local metadata sys work jobs by_memory
+    local folder=$1 metadata sys work jobs by_memory
     metadata=$("${CARGO:-cargo}" metadata --locked --format-version 1 \
         --filter-platform "$(rustc -vV | sed -n 's/^host: //p')")
     sys=$(sources_of librocksdb-sys "$metadata")
@@ -56,7 +62,7 @@ compile() {
         -I "$sys/rocksdb/third-party/gtest-1.8.1/fused-src"
         -I "$(sources_of lz4-sys "$metadata")/liblz4/lib" -I "$(sources_of zstd-sys "$metadata")/zstd/lib")
 
-    work=$cache/work
+    work=$folder/librocksdb.work
     rm -rf "$work"
     mkdir -p "$work"
     # The crate brings a build_version.cc of its own.
@@ -67,7 +73,7 @@ compile() {
     jobs=$(nproc)
     by_memory=$(($(sed -n 's/^MemAvailable: *\([0-9]*\).*/\1/p' /proc/meminfo) / UNIT_MEMORY_KIB))
     ((jobs <= by_memory)) || jobs=$((by_memory > 0 ? by_memory : 1))
-    echo "esker: compiling RocksDB in $UNITS units, $jobs at a time, once for this machine" >&2
+    echo "esker: compiling RocksDB in $UNITS units, $jobs at a time, into $folder" >&2
     (
         cd "$work"
         # shellcheck disable=SC2016 # The inner shell expands these.
@@ -77,14 +83,19 @@ compile() {
         "${AR:-ar}" crs librocksdb.a unit*.o checksum.o
     )
     # The archive appears whole or not at all, so an interrupted run begins again.
-    mv "$work/librocksdb.a" "$cache/librocksdb.a"
+    mv "$work/librocksdb.a" "$folder/librocksdb.a"
     rm -rf "$work"
 }
+
+if [[ -n $own_folder ]]; then
+    compile "$own_folder"
+    exit
+fi
 
 mkdir -p "$cache"
 # A second checkout waits for the first.
 exec 9>"$cache/lock"
 flock 9
-[[ -e $cache/librocksdb.a ]] || compile
+[[ -e $cache/librocksdb.a ]] || compile "$cache"
 
 printf '# Written by scripts/rocksdb.sh.\n[env]\nROCKSDB_LIB_DIR = "%s"\nROCKSDB_STATIC = "1"\n' "$cache" >"$CARGO_SETTINGS"
