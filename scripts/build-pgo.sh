@@ -87,5 +87,9 @@ if [[ -n $rocksdb ]] && ! compgen -G "$profiles/gcc/*.gcda" >/dev/null; then
     fail "the training left no profile of RocksDB"
 fi
 build "-Cprofile-use=$profiles/esker.profdata" "$gcc_use"
+# GCC's warnings are off. With a profile and -O2 or more, it puts functions in such sections.
+if [[ -n $rocksdb ]] && ! grep -qF .text.hot. "$rocksdb/librocksdb.a"; then
+    echo "esker: RocksDB shows no sign of its profile: see that CXXFLAGS does not override it" >&2
+fi
 mv "$folder/$host/release/esker" "$folder/esker"
 rm -rf "${folder:?}/$host"
