@@ -25,6 +25,10 @@ T = TypeVar("T")
 Pairs = dict[bytes, bytes]
 
 
+def key_of(prefix: bytes, number: int) -> bytes:
+    return b"%s%02d" % (prefix, number)
+
+
 def fault(route: str) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     opener.open(f"{os.environ['ESKER_CONTROL']}/{route}", data=b"").close()
@@ -77,8 +81,8 @@ class Raw:
         return dict(self.client.batch_get(keys))
 
     def scan(self, lower: bytes, upper: bytes) -> list[tuple[bytes, bytes]]:
-        # A scan does not refresh the client's region cache; a get does.
-        self.client.get(lower)
+        # A scan does not refresh the client's region cache. A get does, for its key's region alone.
+        self.get([key_of(self.prefix, number) for number in range(KEYS)])
         return list(self.client.scan(lower, upper, KEYS))
 
 
@@ -113,9 +117,18 @@ class Transactions:
         return list(snapshot.scan(lower, upper, KEYS))
 
 
-def step(client: PurePython | Raw | Transactions, model: Pairs, chance: random.Random) -> None:
+Client = PurePython | Raw | Transactions
+
+
+def check_scan(client: Client, model: Pairs, lower: bytes, upper: bytes) -> None:
+    scanned = retry(functools.partial(client.scan, lower, upper))
+    expected = sorted(pair for pair in model.items() if lower <= pair[0] < upper)
+    assert scanned == expected, (lower, upper, scanned, expected)
+
+
+def step(client: Client, model: Pairs, chance: random.Random) -> None:
     def keys(count: int) -> list[bytes]:
-        return [b"%s%02d" % (client.prefix, number) for number in chance.sample(range(KEYS), count)]
+        return [key_of(client.prefix, number) for number in chance.sample(range(KEYS), count)]
 
     deleted, *written = keys(4)
     puts = {key: chance.randbytes(chance.randrange(1, 40)) for key in written}
@@ -127,21 +140,20 @@ def step(client: PurePython | Raw | Transactions, model: Pairs, chance: random.R
     found = retry(functools.partial(client.get, wanted))
     assert found == {key: model[key] for key in wanted if key in model}, (wanted, found, model)
 
-    lower, upper = sorted(keys(2))
-    scanned = retry(functools.partial(client.scan, lower, upper))
-    expected = sorted(pair for pair in model.items() if lower <= pair[0] < upper)
-    assert scanned == expected, (lower, upper, scanned, expected)
+    check_scan(client, model, *sorted(keys(2)))
 
 
 def main() -> None:
     chance = random.Random(1)
-    clients: list[PurePython | Raw | Transactions] = [PurePython(), Raw(), Transactions()]
+    clients: list[Client] = [PurePython(), Raw(), Transactions()]
     models: list[Pairs] = [{} for _ in clients]
     splits = [f"split?key={(one.prefix + b'30').hex()}{one.split_options}" for one in clients]
     for route in [*splits, "transfer-leaders", "kill-store", "restart", "merge"]:
         fault(route)
         began = time.monotonic()
         for client, model in zip(clients, models, strict=True):
+            # First, while the client's cache still has the regions of before the fault.
+            check_scan(client, model, key_of(client.prefix, 0), key_of(client.prefix, KEYS))
             for _ in range(STEPS_PER_FAULT):
                 step(client, model, chance)
         print(f"  after {route}: all agree with the model ({time.monotonic() - began:.1f} s)")
