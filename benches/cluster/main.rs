@@ -72,7 +72,8 @@ async fn benchmark(options: &Options) -> Outcome<()> {
     let mut soak = None;
     if let Some(minutes) = options.soak.filter(|_| outcome.is_ok()) {
         outcome = interruptible(soak::run(minutes, options, folder.path())).await.map(|done| {
-            println!("\n{}\n{}\n", goals::table(&done.verdicts()), done.summary());
+            println!("\n{}\n{}", goals::table(&done.verdicts()), done.slowest_windows());
+            println!("{}\n", done.summary());
             verdicts.extend(done.verdicts());
             soak = Some(done);
         });

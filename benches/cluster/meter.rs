@@ -56,12 +56,28 @@ fn threads(processes: &[u32]) -> BTreeMap<String, (Stat, u64)> {
     processes.iter().filter_map(tasks).flatten().flatten().filter_map(read).collect()
 }
 
-/// Bytes that anybody has written to the block device that holds `directory`.
-fn disk_bytes(directory: &Path) -> Option<u64> {
-    let device = std::fs::metadata(directory).ok()?.dev() as rustix::fs::Dev;
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    let text = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
-    Some(text.split_whitespace().nth(6)?.parse::<u64>().ok()? * SECTOR_BYTES)
+/// What anybody has written to a block device.
+#[derive(Clone, Copy)]
+pub struct DiskCounters {
+    pub writes: u64,
+    pub bytes: u64,
+    /// The sum of the writes' latencies.
+    pub write_ms: u64,
+}
+
+impl DiskCounters {
+    /// Of the device that holds `directory`.
+    pub fn read(directory: &Path) -> Option<DiskCounters> {
+        let device = std::fs::metadata(directory).ok()?.dev() as rustix::fs::Dev;
+        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        let text = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
+        let field = |index: usize| text.split_whitespace().nth(index)?.parse::<u64>().ok();
+        Some(DiskCounters {
+            writes: field(4)?,
+            bytes: field(6)? * SECTOR_BYTES,
+            write_ms: field(7)?,
+        })
+    }
 }
 
 /// `perf stat`, which counts system calls for as long as its `cat` has input. It needs root, or
@@ -137,7 +153,7 @@ impl<'a> Meter<'a> {
             total(self.servers, |stat| stat.ticks),
             total(self.clients, |stat| stat.ticks).filter(|_| !self.clients.is_empty()),
             total(self.servers, |stat| stat.faults),
-            disk_bytes(self.directory),
+            DiskCounters::read(self.directory).map(|disk| disk.bytes),
         ]
     }
 

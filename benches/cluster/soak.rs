@@ -1,21 +1,41 @@
 //! The soak: a long run of YCSB A on data that is ten times the block cache, with regions that split
 //! and move as they do by default.
 
+mod conditions;
+
 use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
 
+use self::conditions::Conditions;
 use crate::cases::{Data, Load, System, VALUE_BYTES};
 use crate::driver::{Extent, Job, Outcome, WINDOW};
 use crate::goals::{Bound, Verdict};
 use crate::options::Options;
-use crate::results::number;
+use crate::results::{median, number, table};
 use crate::systems::{Deployment, NODES, Sample};
 
 const DATA_PER_CACHE: u64 = 10;
 /// The bytes of a key and its value.
 const RECORD_BYTES: u64 = 23 + VALUE_BYTES as u64;
+/// The windows that the summary shows.
+const SLOWEST_WINDOWS: usize = 5;
+
+/// One figure of a window's conditions.
+type Figure = fn(&Conditions) -> Option<f64>;
+
+/// The heading, the figure and the decimals of each column.
+const COLUMNS: [(&str, Figure, usize); 8] = [
+    ("steal %", |it| it.steal_percent, 0),
+    ("idle %", |it| it.idle_percent, 0),
+    ("disk write ms", |it| it.disk_write_ms, 2),
+    ("log write ms", |it| it.log_write_ms, 2),
+    ("write stall s", |it| it.write_stall_seconds, 1),
+    ("throttled entries", |it| it.throttled_entries, 0),
+    ("leader changes", |it| it.leader_changes, 0),
+    ("compaction debt MiB", |it| it.compaction_debt_mib, 0),
+];
 
 #[derive(Debug, Serialize)]
 pub struct Soak {
@@ -25,6 +45,8 @@ pub struct Soak {
     /// Bytes that reached the disk for each byte that a replica was given, its Raft log included.
     write_amplification: Option<f64>,
     sample: Sample,
+    /// Of each of the sample's windows. The run may end before those of the last are read.
+    conditions: Vec<Conditions>,
 }
 
 pub async fn run(minutes: u64, options: &Options, folder: &Path) -> Outcome<Soak> {
@@ -38,20 +60,46 @@ pub async fn run(minutes: u64, options: &Options, folder: &Path) -> Outcome<Soak
     esker.drive(&servers, &Job { records, ..esker.insertion(Load::YCSB_A) }).await?;
     eprintln!("soak: running for {minutes} min");
     let extent = Extent::Time(Duration::from_secs(60 * minutes));
-    let sample = esker.drive(&servers, &Job { records, ..esker.job(Load::YCSB_A, extent) }).await?;
+    let job = Job { records, ..esker.job(Load::YCSB_A, extent) };
+    let (nodes, mut conditions) = (esker.members(), Vec::new());
+    let observer = conditions::record(&nodes, folder, &mut conditions);
+    let sample = esker.drive_observed(&servers, &job, observer).await?;
     servers.kill().await?;
     let given = (sample.report.updates * RECORD_BYTES * NODES as u64) as f64;
     let written = sample.costs.disk_bytes.map(|each| each * sample.report.operations as f64);
     let write_amplification = written.map(|written| written / given);
-    Ok(Soak { minutes, memory_mib, records, write_amplification, sample })
+    Ok(Soak { minutes, memory_mib, records, write_amplification, sample, conditions })
 }
 
 impl Soak {
+    /// Each window's rate, divided by the mean.
+    fn relative_rates(&self) -> impl Iterator<Item = f64> {
+        let mean = self.sample.report.per_second * WINDOW.as_secs_f64();
+        self.sample.report.windows.iter().map(move |operations| *operations as f64 / mean)
+    }
+
+    /// The conditions of the slowest windows, beside the medians of all.
+    pub fn slowest_windows(&self) -> String {
+        let row = |name: String, rate: Option<f64>, of: &dyn Fn(Figure) -> Option<f64>| {
+            let figures = COLUMNS.map(|(_, figure, decimals)| number(of(figure), decimals));
+            [name, number(rate, 2)].into_iter().chain(figures).collect()
+        };
+        let mut windows: Vec<_> = self.relative_rates().enumerate().collect();
+        windows.sort_by(|one, other| one.1.total_cmp(&other.1));
+        let medians = |figure| median(self.conditions.iter().filter_map(figure));
+        let mut rows = vec![row("median".into(), median(self.relative_rates()), &medians)];
+        for (index, rate) in windows.into_iter().take(SLOWEST_WINDOWS) {
+            let start = index as u64 * WINDOW.as_secs();
+            let name = format!("at {}:{:02}", start / 60, start % 60);
+            rows.push(row(name, Some(rate), &|figure| figure(self.conditions.get(index)?)));
+        }
+        let headings = ["slowest windows", "rate : mean"].into_iter().chain(COLUMNS.map(|it| it.0));
+        table(&headings.collect::<Vec<_>>(), 1, &rows)
+    }
+
     pub fn verdicts(&self) -> [Verdict; 2] {
-        let Sample { report, costs } = &self.sample;
-        let mean = report.per_second * WINDOW.as_secs_f64();
-        let worst = report.windows.iter().min().map(|operations| *operations as f64 / mean);
-        let peak = costs.peak_resident_mib.map(|mib| mib as f64);
+        let worst = self.relative_rates().min_by(f64::total_cmp);
+        let peak = self.sample.costs.peak_resident_mib.map(|mib| mib as f64);
         let verdict = |what, goal, measured: Option<f64>| {
             let load = format!("YCSB A for {} min, data ten times the cache", self.minutes);
             Verdict::new(load, what, goal, Vec::from_iter(measured))

@@ -4,6 +4,8 @@
 //! memtable, compaction debt, log or allocator state from another.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::future::pending;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -98,7 +100,7 @@ impl Deployment {
         self.folder.join(format!("{data:?}"))
     }
 
-    fn members(&self) -> Vec<String> {
+    pub fn members(&self) -> Vec<String> {
         self.addresses[..NODES].to_vec()
     }
 
@@ -166,7 +168,8 @@ impl Deployment {
     pub async fn measure(&self, load: Load, extent: Extent) -> Outcome<Sample> {
         copy(&self.state(load.data), &self.live())?;
         let servers = self.start(load.data).await?;
-        let (sample, mut driver) = self.sample(&servers, &self.job(load, extent)).await?;
+        let (sample, mut driver) =
+            self.sample(&servers, &self.job(load, extent), pending()).await?;
         driver.child.kill().await?;
         servers.kill().await?;
         std::fs::remove_dir_all(self.live())?;
@@ -175,12 +178,27 @@ impl Deployment {
 
     /// Runs a job, and lets its driver end in order.
     pub async fn drive(&self, servers: &Servers, job: &Job) -> Outcome<Sample> {
-        let (sample, driver) = self.sample(servers, job).await?;
+        self.drive_observed(servers, job, pending()).await
+    }
+
+    /// The same, with an `observer` that runs from the end of the warm-up to that of the measurement.
+    pub async fn drive_observed(
+        &self,
+        servers: &Servers,
+        job: &Job,
+        observer: impl Future<Output = Infallible>,
+    ) -> Outcome<Sample> {
+        let (sample, driver) = self.sample(servers, job, observer).await?;
         driver.stop().await?;
         Ok(sample)
     }
 
-    async fn sample(&self, servers: &Servers, job: &Job) -> Outcome<(Sample, Driver)> {
+    async fn sample(
+        &self,
+        servers: &Servers,
+        job: &Job,
+        observer: impl Future<Output = Infallible>,
+    ) -> Outcome<(Sample, Driver)> {
         let mut driver = Driver::start(&self.driver, job).await?;
         let (mut servers, mut clients) = (servers.ids(), Vec::from_iter(driver.child.id()));
         if servers.is_empty() {
@@ -191,7 +209,10 @@ impl Deployment {
         wait_until_idle(&servers).await;
         driver.resume().await?;
         let meter = Meter::start(&servers, &clients, &self.folder).await;
-        let report: Report = serde_json::from_str(&driver.resume().await?)?;
+        let report: Report = tokio::select! {
+            line = driver.resume() => serde_json::from_str(&line?)?,
+            never = observer => match never {},
+        };
         let costs = meter.stop(report.operations).await;
         Ok((Sample { report, costs }, driver))
     }
