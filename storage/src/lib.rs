@@ -54,6 +54,7 @@ pub use error::StorageError;
 pub use reads::ReadLimits;
 pub use txn::old_locks::OldLock;
 
+use futures_util::TryFutureExt;
 use raw::put::Put;
 use raw::ttl::ExpiryTracker;
 use reads::Reads;
@@ -173,11 +174,12 @@ impl Storage {
         }
         macro_rules! put_reply {
             ($variant:ident, $response:ident, $put:expr) => {{
-                let put = $put;
-                reply!($variant, async {
-                    let applied_index = put?.write(&self).await?;
-                    Ok(kvrpcpb::$response { applied_index, ..Default::default() })
-                })
+                let respond =
+                    |applied_index| kvrpcpb::$response { applied_index, ..Default::default() };
+                match $put {
+                    Ok(put) => reply!($variant, put.write(&self).map_ok(respond)),
+                    Err(error) => reply!($variant, std::future::ready(Err(error))),
+                }
             }};
         }
         Some(match request {

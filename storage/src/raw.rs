@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_engine::Cf;
-use esker_model::{Feature, KeyRange};
+use esker_model::{Feature, KeyRange, RegionId};
 use esker_mutants::bug;
 use esker_raftstore::raw_value::{MalformedRawValue, RawValue};
 use esker_raftstore::{CompareAndSwap, Mutation, RequestError, Swap, WriteResult};
@@ -174,9 +174,9 @@ pub(crate) async fn key_ttl(
 }
 
 /// Has a value that was written removed when it expires.
-fn record_expiry(storage: &Storage, target: Target, at_s: Option<u64>) {
+fn record_expiry(storage: &Storage, region: RegionId, at_s: Option<u64>) {
     if let Some(at_s) = at_s {
-        storage.shared.expiries.record(target.region, at_s);
+        storage.shared.expiries.record(region, at_s);
     }
 }
 
@@ -270,7 +270,7 @@ pub(crate) async fn compare_and_swap(
     let result =
         write(storage, &target, vec![Mutation::CompareAndSwap(swap)], registration).await?;
     let swap = result.swap.expect("a compare-and-swap returns its result");
-    record_expiry(storage, target, expires_at.filter(|_| swap.swapped));
+    record_expiry(storage, target.region, expires_at.filter(|_| swap.swapped));
     let previous = swap.previous.map(|previous| previous.value);
     let size = previous.as_ref().map_or(0, quota_bytes);
     if !reservation.try_reserve(size) {

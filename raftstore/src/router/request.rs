@@ -183,7 +183,7 @@ impl<C: Call> Future for Request<'_, C> {
 pub struct Write {
     context: RequestContext,
     /// What the write takes in an entry, or why no store takes it.
-    bytes: Result<usize, RequestError>,
+    bytes: Result<usize, Box<RequestError>>,
     /// Nothing while it is with the region's worker, and when it will not be sent again.
     unsent: Option<UnsentWrite>,
 }
@@ -197,7 +197,7 @@ impl Write {
         /// What a tag adds to its entry.
         const TAG_BYTES: usize = 40;
         let tag = context.tag.map_or(0, |_| TAG_BYTES);
-        let bytes = check_mutations(region, &mutations).map(|bytes| bytes + tag);
+        let bytes = check_mutations(region, &mutations).map(|bytes| bytes + tag).map_err(Box::new);
         let mutations = mutations.into_iter().map(Mutation::with_own_keys).collect();
         let unsent = Some(UnsentWrite::new(mutations, *bytes.as_ref().unwrap_or(&0)));
         Write { context, bytes, unsent }
@@ -226,7 +226,7 @@ impl Call for Write {
         region: RegionId,
         reply: Reply<WriteResult>,
     ) -> Result<Input, RequestError> {
-        let (context, bytes) = (self.context, self.bytes.clone()?);
+        let (context, bytes) = (self.context, self.bytes.clone().map_err(|error| *error)?);
         let taken = store.writes.try_acquire(bytes).ok_or_else(|| store.is_busy())?;
         let mutations = self.unsent.take().ok_or_else(|| store.is_busy())?.into_mutations();
         Ok(Input::Write(WriteRequest { region, context, mutations, bytes, taken, reply }))

@@ -101,7 +101,8 @@ impl UnsentWrite {
 /// How one request is held.
 #[derive(Default)]
 pub(super) struct Retry {
-    slot: Option<RetrySlot>,
+    /// Boxed, because few requests are held and every request has room for it.
+    slot: Option<Box<RetrySlot>>,
 }
 
 /// A slot in one of the two pools.
@@ -128,7 +129,7 @@ impl Retry {
                     (Instant::now(), REQUEST_RETRY_BACKOFF)
                 }
             };
-            self.slot = Some(RetrySlot { since, transient, wait, _permit: permit });
+            self.slot = Some(Box::new(RetrySlot { since, transient, wait, _permit: permit }));
         }
         let slot = self.slot.as_mut()?;
         let wait = slot.wait.delay();

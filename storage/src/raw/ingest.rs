@@ -51,7 +51,7 @@ pub(crate) async fn ingest(
     }
     let registration = check_key_modes(storage, target, put_keys).await?;
     let applied_index = write_tagged(storage, &target, mutations, registration).await?;
-    record_expiry(storage, target, first_expiry);
+    record_expiry(storage, target.region, first_expiry);
     Ok(RawIngestResponse { applied_index, ..Default::default() })
 }
 

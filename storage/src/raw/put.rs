@@ -1,14 +1,16 @@
 //! Raw puts. A request is checked and encoded before its future is made, because a future would hold
-//! three copies of it for as long as the write is in flight.
+//! three copies of it for as long as the write is in flight. With thousands in flight, a future has left the
+//! processor's caches when its response comes, so its size is a cost of every put.
 
 use bytes::Bytes;
 use esker_engine::Cf;
-use esker_raftstore::Mutation;
 use esker_raftstore::raw_value::RawValue;
+use esker_raftstore::{Mutation, RequestError, WriteResult};
 use esker_rpc::proto::kvrpcpb::{Context, RawBatchPutRequest, RawPutRequest};
 
-use super::{await_family, expires_at, family, record_expiry, write_tagged};
+use super::{await_family, expires_at, family, record_expiry};
 use crate::target::Target;
+use crate::txn::raw_writes::RawWrite;
 use crate::{Storage, StorageError};
 
 /// Puts of one region that are ready to be written.
@@ -68,15 +70,27 @@ impl Put {
         Ok(put)
     }
 
-    /// Returns what [`write_tagged`] does.
+    /// Returns what [`write_tagged`](super::write_tagged) does.
     pub async fn write(self: Box<Self>, storage: &Storage) -> Result<u64, StorageError> {
         await_family(storage, self.cf).await?;
         let registration = storage.begin_raw_write(self.cf, &self.target, &self.keys).await?;
-        // The box is freed while it is in the processor's cache. The write has copies of the keys, and the
-        // message that they came in need not wait with it.
-        let Put { target, mutations, first_expiry, .. } = *{ self };
-        let index = write_tagged(storage, &target, mutations, registration).await?;
-        record_expiry(storage, target, first_expiry);
-        Ok(index)
+        storage.shared.bulk.pause.admit(self.target.region).await;
+        let (region, is_tagged) = (self.target.region, self.target.context.tag.is_some());
+        let first_expiry = self.first_expiry;
+        let result = self.into_request(storage, registration).await?;
+        record_expiry(storage, region, first_expiry);
+        Ok(if is_tagged { result.index.0 } else { 0 })
+    }
+
+    /// The box is freed while it is in the processor's cache. The request has copies of the keys, and the
+    /// message that they came in need not wait with it.
+    #[allow(clippy::boxed_local, reason = "the caller's future would keep a copy of the content")]
+    fn into_request(
+        self: Box<Self>,
+        storage: &Storage,
+        registration: Option<RawWrite>,
+    ) -> impl Future<Output = Result<WriteResult, RequestError>> {
+        let Target { region, context, .. } = self.target;
+        storage.shared.store.write(region, context, self.mutations).with_guard(registration)
     }
 }
