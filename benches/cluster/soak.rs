@@ -28,7 +28,7 @@ type Figure = fn(&Conditions) -> Option<f64>;
 /// The heading, the figure and the decimals of each column.
 const COLUMNS: [(&str, Figure, usize); 8] = [
     ("steal %", |it| it.steal_percent, 0),
-    ("idle %", |it| it.idle_percent, 0),
+    ("idle or iowait %", |it| it.idle_percent, 0),
     ("disk write ms", |it| it.disk_write_ms, 2),
     ("log write ms", |it| it.log_write_ms, 2),
     ("write stall s", |it| it.write_stall_seconds, 1),

@@ -25,6 +25,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Conditions {
     /// The part of all processor time for which the hypervisor ran something else.
     pub steal_percent: Option<f64>,
+    /// With the time in which a processor only waited for the disk.
     pub idle_percent: Option<f64>,
     /// The mean latency of the block device's writes.
     pub disk_write_ms: Option<f64>,
@@ -33,6 +34,7 @@ pub struct Conditions {
     /// This and the following are sums over the stores.
     pub write_stall_seconds: Option<f64>,
     pub throttled_entries: Option<f64>,
+    /// With the first leader of each region that a split made.
     pub leader_changes: Option<f64>,
     /// At the end of the window.
     pub compaction_debt_mib: Option<f64>,
@@ -58,24 +60,27 @@ struct Counters {
     /// The ticks of all processors in each state, in the order of `/proc/stat`.
     ticks: Option<[u64; 8]>,
     disk: Option<DiskCounters>,
-    /// Of all nodes, in Prometheus' text format.
-    metrics: Option<String>,
+    /// Of each node, in Prometheus' text format.
+    metrics: Vec<Option<String>>,
 }
 
 impl Counters {
     async fn read(nodes: &[String], directory: &Path) -> Counters {
         let (ticks, disk) = (processor_ticks(), DiskCounters::read(directory));
-        let metrics = join_all(nodes.iter().map(|node| scrape(node))).await.into_iter().collect();
+        let metrics = join_all(nodes.iter().map(|node| scrape(node))).await;
         Counters { ticks, disk, metrics }
     }
 
-    /// The sum of a metric's series.
+    /// The sum of a metric's series. A node with a slow disk leaves out those of its engines.
     fn metric(&self, name: &str) -> Option<f64> {
         let value = |line: &str| {
             let rest = line.strip_prefix(name).filter(|rest| rest.starts_with([' ', '{']))?;
             rest.rsplit(' ').next()?.parse::<f64>().ok()
         };
-        self.metrics.as_ref()?.lines().filter_map(value).reduce(|sum, value| sum + value)
+        let of_node = |text: &Option<String>| {
+            text.as_ref()?.lines().filter_map(value).reduce(|sum, value| sum + value)
+        };
+        self.metrics.iter().map(of_node).sum()
     }
 
     fn since(&self, before: &Counters) -> Conditions {

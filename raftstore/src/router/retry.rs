@@ -101,7 +101,7 @@ impl UnsentWrite {
 /// How one request is held.
 #[derive(Default)]
 pub(super) struct Retry {
-    /// Boxed, because few requests are held and every request has room for it.
+    /// Boxed to keep requests small: few are held.
     slot: Option<Box<RetrySlot>>,
 }
 

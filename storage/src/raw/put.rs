@@ -70,7 +70,8 @@ impl Put {
         Ok(put)
     }
 
-    /// Returns what [`write_tagged`](super::write_tagged) does.
+    /// Takes the steps of [`write_tagged`](super::write_tagged), and must change with it. A call would keep
+    /// further copies of its arguments in the future.
     pub async fn write(self: Box<Self>, storage: &Storage) -> Result<u64, StorageError> {
         await_family(storage, self.cf).await?;
         let registration = storage.begin_raw_write(self.cf, &self.target, &self.keys).await?;
