@@ -9,7 +9,8 @@ use esker_raft_simulator::Trace;
 
 #[test]
 fn every_trace_matches_its_recording() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/traces");
+    // Relative to the package, because clones that share a build cache share this binary.
+    let folder = "tests/traces";
     let files = std::fs::read_dir(folder).expect("the traces are there");
     let mut paths: Vec<_> = files.map(|file| file.expect("a readable folder").path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
