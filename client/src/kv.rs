@@ -22,6 +22,7 @@ mod connections;
 mod dedup;
 mod direct;
 mod fan_out;
+mod lookup;
 mod ops;
 mod replica;
 mod request;
@@ -37,17 +38,18 @@ use esker_rpc::display_key;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::service::StoreService;
 use fnv::FnvHashMap;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::error::{ClientError, waited_since};
 use crate::placement::PlacementClient;
 
-pub(crate) use attempt::At;
 pub(crate) use attempt::feed::FeedError;
 pub(crate) use cache::Route;
 pub(crate) use dedup::{WriteState, unknown};
 pub(crate) use direct::NoResponse;
 pub(crate) use fan_out::FanOut;
+pub(crate) use lookup::At;
 pub(crate) use ops::after;
 pub(crate) use request::{MAX_INGEST_BYTES, RegionRequest};
 
@@ -155,6 +157,8 @@ pub struct KvClient {
 struct Shared {
     placement: PlacementClient,
     cache: cache::RegionCache,
+    /// The permits of lookups at placement.
+    lookups: Semaphore,
     tags: dedup::TagSource,
     /// Stores in this process, by id.
     local: FnvHashMap<StoreId, Arc<dyn StoreService>>,
@@ -175,6 +179,7 @@ impl KvClient {
             shared: Arc::new(Shared {
                 placement,
                 cache,
+                lookups: Semaphore::new(lookup::LOOKUP_PERMITS),
                 tags: dedup::TagSource::default(),
                 local,
                 remote,

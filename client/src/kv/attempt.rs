@@ -23,11 +23,11 @@ use tokio::time::Instant;
 use super::cache::Route;
 use super::connections::Connection;
 use super::dedup::WriteState;
+use super::lookup::At;
 use super::request::{Effect, RegionRequest};
 use super::send_error::SendError;
 use super::{Attempts, Failure, KvClient, Retry, Wait};
 use crate::error::ClientError;
-use crate::placement::RegionInfo;
 
 impl KvClient {
     /// Sends the request to the region that holds `key`, until it gets a response.
@@ -88,22 +88,10 @@ impl KvClient {
         attempts: &mut Attempts,
         write_state: &mut WriteState,
     ) -> Result<(Arc<Route>, R::Response), Failure> {
-        let known = match at {
-            At::Key => self.shared.cache.get(routing_key),
-            At::Below => self.shared.cache.get_below(routing_key),
-        };
-        let route = match known {
+        let route = match self.cached_route(at, routing_key) {
             Some(route) => route,
-            // Rare, and large: it would make every request's future as large.
-            None => {
-                let lookup = async {
-                    match at {
-                        At::Key => self.route(routing_key).await,
-                        At::Below => self.route_below(routing_key).await,
-                    }
-                };
-                Box::pin(attempts.with_lookup_deadline(lookup)).await?
-            }
+            // Boxed, because a rare lookup would make every request's future as large.
+            None => Box::pin(attempts.with_lookup_deadline(self.look_up(at, routing_key))).await?,
         };
         let timeout = attempts.timeout();
         let response =
@@ -125,54 +113,6 @@ impl KvClient {
                 Err(Failure::Again(retry)) => attempts.next(retry).await?,
             }
         }
-    }
-
-    /// The region that holds a key, from the cache or from placement. Takes as long as placement
-    /// does: see [`Attempts::with_lookup_deadline`].
-    pub(super) async fn route(&self, key: &Bytes) -> Result<Arc<Route>, Failure> {
-        if let Some(route) = self.shared.cache.get(key) {
-            return Ok(route);
-        }
-        // Rare, and large: it would make the future of every batch as large.
-        let found = Box::pin(self.shared.placement.region_by_key(key.clone())).await?;
-        let route = self.cache_route(found, key)?;
-        if route.contains(key) { Ok(route) } else { Err(changing()) }
-    }
-
-    /// The region that holds the keys just below `bound`. An empty bound is above all keys. Takes as
-    /// long as placement does: see [`Attempts::with_lookup_deadline`].
-    pub(super) async fn route_below(&self, bound: &Bytes) -> Result<Arc<Route>, Failure> {
-        if let Some(route) = self.shared.cache.get_below(bound) {
-            return Ok(route);
-        }
-        /// Longer than any key and any bound of a region. Filled with the highest byte, such a key
-        /// is above all of them.
-        const ABOVE_ALL_KEYS: usize = 10 << 10;
-        let key = if bound.is_empty() {
-            Bytes::from_static(&[0xff; ABOVE_ALL_KEYS])
-        } else {
-            bound.clone()
-        };
-        let mut found = self.shared.placement.region_by_key(key.clone()).await?;
-        if found.as_ref().is_some_and(|found| *found.region.range.start() == key) {
-            found = self.shared.placement.previous_region(key.clone()).await?;
-        }
-        let route = self.cache_route(found, &key)?;
-        // There may have been a split or a merge between the two questions.
-        if route.contains_below(bound) { Ok(route) } else { Err(changing()) }
-    }
-
-    fn cache_route(&self, found: Option<RegionInfo>, key: &[u8]) -> Result<Arc<Route>, Failure> {
-        let Some(found) = found else {
-            let key = display_key(key);
-            return Err(Failure::Final(ClientError::NoRegion { key }));
-        };
-        // Without a known leader any peer will do, because each peer knows better than placement.
-        let Some(leader) = found.leader.or_else(|| found.region.peers.first().cloned()) else {
-            let reason = format!("region {} has no peers yet", found.region.id);
-            return Err(Failure::Again(Retry { wait: Wait::Backoff, reason }));
-        };
-        Ok(self.shared.cache.insert(Route::new(found.region, leader)))
     }
 
     /// Sends one request to the region's leader, after another replica if its context allows that.
@@ -446,15 +386,6 @@ impl KvClient {
     }
 }
 
-/// Which region belongs to a key.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum At {
-    /// The region that holds the key.
-    Key,
-    /// The region that holds the keys just below the key.
-    Below,
-}
-
 /// The transport to one store.
 enum Transport<'a> {
     Local(StoreId, &'a Arc<dyn StoreService>),
@@ -500,12 +431,6 @@ pub(super) fn check_size(call: &'static str, route: &Route, size: usize) -> Resu
     }
     let (region, size) = (route.region.id, size as u64);
     Err(Failure::Final(ClientError::TooLarge { call, region, size }))
-}
-
-/// The failure of a lookup where placement named a region that does not hold the keys asked for.
-fn changing() -> Failure {
-    let reason = "placement's regions were changing".into();
-    Failure::Again(Retry { wait: Wait::Backoff, reason })
 }
 
 fn is_newer(a: &Region, b: &Region) -> bool {

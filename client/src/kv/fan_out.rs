@@ -185,11 +185,7 @@ impl KvClient {
                 part.items.push(item.clone());
                 continue;
             }
-            let route = match self.shared.cache.get(&routing_key) {
-                Some(route) => route,
-                // Rare, and large: it would make every request's future as large.
-                None => Box::pin(self.route(&routing_key)).await?,
-            };
+            let route = self.route(&routing_key).await?;
             check_size(R::CALL, &route, item_size)?;
             parts.push((
                 route,

@@ -8,9 +8,9 @@ use esker_mutants::bug;
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::kvrpcpb::*;
 
-use super::attempt::At;
 use super::cache::Route;
 use super::dedup::{WriteState, unknown};
+use super::lookup::At;
 use super::request::RegionRequest;
 use super::{Attempts, Failure, KvClient};
 use crate::error::ClientError;

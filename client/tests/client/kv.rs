@@ -13,9 +13,10 @@ use esker_rpc::proto::errorpb::{
 };
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 use esker_rpc::service::StoreService;
+use futures_util::future::try_join_all;
 
 use crate::placement::Placement;
-use crate::support::{Server, closed_address, frozen_address, soon};
+use crate::support::{Server, TIMEOUT, closed_address, frozen_address, soon};
 use crate::world::World;
 
 const NO_LOCAL: [Arc<dyn StoreService>; 0] = [];
@@ -169,6 +170,36 @@ async fn regions_are_split_at_the_keys_given_and_at_none_twice() {
     assert_eq!(starts, ["", "b", "c", "t", "x"]);
     assert_eq!(cluster.client.split_region(keys).await.expect("nothing to do"), []);
     cluster.client.batch_put(six()).await.expect("written in the new regions");
+}
+
+/// The lookups that a client begins before it waits for their results.
+const LOOKUP_PERMITS: usize = 64;
+
+#[tokio::test]
+async fn requests_that_miss_the_same_region_share_their_lookups() {
+    let cluster = Cluster::start().await;
+    // No wait for a permit runs out on a slow machine: paused time stands still while a blocking task runs.
+    tokio::time::pause();
+    let (done, is_done) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || is_done.recv_timeout(TIMEOUT));
+    try_join_all((0..2_000).map(|_| cluster.client.get("a"))).await.expect("read");
+    drop(done);
+    let asked = cluster.placement.regions_asked();
+    assert!((1..=LOOKUP_PERMITS).contains(&asked), "{asked} lookups");
+}
+
+#[tokio::test]
+async fn a_lookup_does_not_depend_on_others_that_are_stuck() {
+    let cluster = Cluster::start().await;
+    let client = &cluster.client;
+    let mut parked = Vec::new();
+    for _ in 0..2 * LOOKUP_PERMITS {
+        let mut get = Box::pin(client.get("a"));
+        assert!(futures_util::poll!(&mut get).is_pending());
+        parked.push(get);
+    }
+    assert_eq!(soon("the read", client.get("z")).await.expect("read"), None);
+    try_join_all(parked).await.expect("read");
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
 /// Far longer than anything here takes. A test that waits so long has failed.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits for something that must happen.
 pub async fn soon<T>(what: &str, event: impl Future<Output = T>) -> T {

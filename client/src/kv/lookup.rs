@@ -1,0 +1,100 @@
+//! Region lookups. A key flows in, and the route of its region flows out: from the cache, or else from
+//! placement.
+//!
+//! A lookup takes one of [`LOOKUP_PERMITS`], and then checks the cache again. So thousands of requests that
+//! miss the same few regions share the results of the first lookups. No lookup depends on another: it goes on
+//! without a permit after [`MAX_PERMIT_WAIT`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_rpc::display_key;
+
+use super::cache::Route;
+use super::{Failure, KvClient, Retry, Wait};
+use crate::error::ClientError;
+use crate::placement::RegionInfo;
+
+/// Shared by a client and its clones. Enough for the lookups of different regions to overlap.
+pub(super) const LOOKUP_PERMITS: usize = 64;
+/// Longer than placement usually takes. A permit is held for much longer if placement does not know the
+/// region, or if the caller has stopped polling its request.
+const MAX_PERMIT_WAIT: Duration = Duration::from_millis(100);
+
+/// Longer than any key and any bound of a region. Filled with the highest byte, such a key is above all
+/// of them.
+const ABOVE_ALL_KEYS_BYTES: usize = 10 << 10;
+
+/// Which region belongs to a key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum At {
+    /// The region that holds the key.
+    Key,
+    /// The region that holds the keys just below the key. An empty key is above all keys.
+    Below,
+}
+
+impl KvClient {
+    /// The region that holds a key. It has no deadline of its own: see
+    /// [`Attempts::with_lookup_deadline`](super::Attempts::with_lookup_deadline).
+    pub(super) async fn route(&self, key: &Bytes) -> Result<Arc<Route>, Failure> {
+        match self.cached_route(At::Key, key) {
+            Some(route) => Ok(route),
+            // Boxed, because a rare lookup would make every request's future as large.
+            None => Box::pin(self.look_up(At::Key, key)).await,
+        }
+    }
+
+    pub(super) fn cached_route(&self, at: At, key: &[u8]) -> Option<Arc<Route>> {
+        match at {
+            At::Key => self.shared.cache.get(key),
+            At::Below => self.shared.cache.get_below(key),
+        }
+    }
+
+    /// The region after a miss of the cache.
+    pub(super) async fn look_up(&self, at: At, key: &Bytes) -> Result<Arc<Route>, Failure> {
+        let _permit = tokio::time::timeout(MAX_PERMIT_WAIT, self.shared.lookups.acquire()).await;
+        match self.cached_route(at, key) {
+            Some(route) => Ok(route),
+            None => self.ask_placement(at, key).await,
+        }
+    }
+
+    async fn ask_placement(&self, at: At, key: &Bytes) -> Result<Arc<Route>, Failure> {
+        let asked = match at {
+            At::Below if key.is_empty() => Bytes::from_static(&[0xff; ABOVE_ALL_KEYS_BYTES]),
+            At::Key | At::Below => key.clone(),
+        };
+        let mut found = self.shared.placement.region_by_key(asked.clone()).await?;
+        if matches!(at, At::Below)
+            && found.as_ref().is_some_and(|found| *found.region.range.start() == asked)
+        {
+            found = self.shared.placement.previous_region(asked.clone()).await?;
+        }
+        let route = self.cache_route(found, &asked)?;
+        let is_wanted = match at {
+            At::Key => route.contains(key),
+            // There may have been a split or a merge between the two questions.
+            At::Below => route.contains_below(key),
+        };
+        if is_wanted { Ok(route) } else { Err(again("placement's regions were changing".into())) }
+    }
+
+    fn cache_route(&self, found: Option<RegionInfo>, key: &[u8]) -> Result<Arc<Route>, Failure> {
+        let Some(found) = found else {
+            let key = display_key(key);
+            return Err(Failure::Final(ClientError::NoRegion { key }));
+        };
+        // Without a known leader any peer will do, because each peer knows better than placement.
+        let Some(leader) = found.leader.or_else(|| found.region.peers.first().cloned()) else {
+            return Err(again(format!("region {} has no peers yet", found.region.id)));
+        };
+        Ok(self.shared.cache.insert(Route::new(found.region, leader)))
+    }
+}
+
+fn again(reason: String) -> Failure {
+    Failure::Again(Retry { wait: Wait::Backoff, reason })
+}
