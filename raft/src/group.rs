@@ -433,6 +433,13 @@ impl<R: LogReader> Group<R> {
         self.log.trim(bytes);
     }
 
+    /// Drops all entries from memory, also those that are not committed. They are read back when they
+    /// are needed, as after a restart. Returns whether it did: a leader keeps its entries, and so does a
+    /// peer that has some to write.
+    pub fn clear_cache(&mut self) -> bool {
+        !matches!(self.role, Role::Leader(_)) && self.log.clear_cache()
+    }
+
     /// Frees memory that an idle group does not need. A group does so by itself between two
     /// heartbeats without work.
     pub fn shrink(&mut self) {

@@ -580,6 +580,15 @@ impl<R: LogReader> Log<R> {
         while self.cache.bytes() > most && self.cache.drop_first(durable) {}
     }
 
+    /// Drops all entries from the cache, if all are durable. Returns whether they are.
+    pub fn clear_cache(&mut self) -> bool {
+        let is_durable = self.persisted == self.last.0;
+        if is_durable {
+            self.cache.clear();
+        }
+        is_durable
+    }
+
     /// Frees memory that an idle group does not need.
     pub fn shrink(&mut self) {
         let done = self.persisted.min(self.applied);

@@ -61,6 +61,12 @@ impl Peer {
             let (region, generation) = (self.id, self.generation);
             shared.logs.fetch(FetchTask { region, generation, fetch });
         }
+        // A region without a majority may never commit what this peer proposed. Other regions need the quota.
+        if self.writes.has_stalled_with_quota(now, shared.config.election_timeout)
+            && self.group.clear_cache()
+        {
+            self.writes.release_quota();
+        }
         self.log.trim_cache(&mut self.group);
         self.watch_disk(now, out);
         self.forget_failed_transfer();

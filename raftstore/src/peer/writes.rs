@@ -2,9 +2,11 @@
 //! exactly one response.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use esker_model::RegionId;
 use esker_raft::{Entries, Entry, LogIndex, ProposeError, Term, Time};
+use esker_rpc::quota::Permit;
 
 use crate::config::MAX_WAITING_PROPOSALS;
 use crate::error::RequestError;
@@ -30,6 +32,8 @@ pub struct Writes {
     /// Every waiter gets one response. No more writes are taken when there are
     /// [`MAX_WAITING_PROPOSALS`].
     proposals: VecDeque<Proposal>,
+    /// Whether all of these have given back their part of the store's quota.
+    is_quota_released: bool,
     /// A split that this peer has proposed since it became the leader, and has not applied yet.
     /// Another store may apply it first and let the new region be written there: until it is
     /// applied here, this leader serves no reads under its lease, and proposes no other split.
@@ -46,6 +50,7 @@ impl Writes {
             waiting: Vec::new(),
             waiting_bytes: 0,
             proposals: VecDeque::new(),
+            is_quota_released: false,
             splitting: None,
             slowed_until: None,
         }
@@ -106,6 +111,22 @@ impl Writes {
             "proposals are ordered by term, then by index"
         );
         self.proposals.push_back(Proposal { index, term, proposed_at: now, waiters });
+        self.is_quota_released = false;
+    }
+
+    /// Whether a proposal has waited for `timeout`, and some may still hold the store's quota.
+    pub fn has_stalled_with_quota(&self, now: Time, timeout: Duration) -> bool {
+        !self.is_quota_released && self.oldest_proposed_at().is_some_and(|at| at + timeout <= now)
+    }
+
+    /// Gives back the quota of the proposals, whose entries have left memory. They go on waiting.
+    pub fn release_quota(&mut self) {
+        for proposal in &mut self.proposals {
+            if let Waiters::Write(waiters) = &mut proposal.waiters {
+                waiters.iter_mut().for_each(|waiter| waiter.taken = Permit::default());
+            }
+        }
+        self.is_quota_released = true;
     }
 
     /// When the entry was proposed that has waited longest for its outcome.
@@ -240,7 +261,6 @@ pub fn refusal(
 #[cfg(test)]
 mod tests {
     use esker_raft::Payload;
-    use esker_rpc::quota::Permit;
     use rand::{RngExt, SeedableRng};
     use rand_chacha::ChaCha8Rng;
     use tokio::sync::oneshot;

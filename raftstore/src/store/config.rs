@@ -293,7 +293,8 @@ pub struct StoreConfig {
     pub log_kept_for_snapshot: Duration,
     /// See [`MAX_INBOX_MESSAGES`]. Not to be tuned: tests make it small.
     pub inbox: usize,
-    /// Bytes of writes that are not completed yet. Past it clients are told that the store is busy.
+    /// Bytes of writes that are not completed yet. Past it clients are told that the store is busy. Those of a
+    /// deposed leader leave memory and the quota after an election timeout.
     pub write_quota: usize,
     /// Bytes of other stores' messages that no worker has taken yet. Past it those that are not
     /// small are dropped: see [`SMALL_MESSAGE_BYTES`].

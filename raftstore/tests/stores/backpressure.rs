@@ -379,6 +379,35 @@ fn a_throttled_region_leaves_write_quota_for_the_others() {
 }
 
 #[test]
+fn a_region_without_a_majority_gives_its_write_quota_back_and_commits_its_writes_later() {
+    const WRITES: usize = 8;
+    let write_quota = WRITES * ENTRY;
+    let mut cluster = Cluster::replicated_with(StoreConfig { write_quota, ..config() });
+    for part in cluster.split(1, &["m"]) {
+        cluster.await_leader(part.id.0);
+        cluster.transfer(part.id.0, 1);
+    }
+    let (stuck, other) = (cluster.region_of(b"a").id, cluster.region_of(b"z"));
+    cluster.lose(move |envelope| envelope.address.region == stuck);
+    let writing = write_large(&mut cluster, WRITES);
+    let value = "v".repeat(VALUE);
+    let refused = cluster.start_put(1, &other, "z", &value).err();
+    assert!(matches!(refused, Some(RequestError::ServerIsBusy { .. })), "{refused:?}");
+
+    cluster.run(3 * cluster.config.election_timeout);
+    let mut response = cluster.start_put(1, &other, "z", &value).expect("the store has capacity");
+    cluster.settle();
+    assert!(matches!(response.try_recv(), Ok(Ok(_))));
+
+    // Store 2 lacks the entries, so store 1 is elected again, and has to read them back.
+    cluster.crash(3);
+    cluster.heal();
+    cluster.run_until("the writes are applied", |cluster| cluster.local(2, "a0007").is_some());
+    cluster.await_agreement(&[1, 2]);
+    assert_eq!(outcomes(writing), (WRITES, 0));
+}
+
+#[test]
 fn a_log_full_of_what_nobody_committed_takes_the_entries_of_the_next_leader() {
     let limits = StoreConfig { log_bytes: 16 * VALUE as u64, ..config() };
     let mut cluster = Cluster::replicated_with(limits);
