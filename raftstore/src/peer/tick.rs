@@ -183,13 +183,15 @@ impl Peer {
         let for_all = truncation_point(limit).or_else(overdue);
         let alone = || truncation_point(LogIndex::MAX).filter(|_| self.may_truncate_alone());
         let Some((index, term)) = for_all.or_else(alone) else { return };
-        self.witness.on_truncation(index, for_all.is_none());
         if for_all.is_none() {
+            self.witness.on_truncation(index, true);
             self.log.may_truncate(index, term);
             return;
         }
         let command = self.command(Body::Compact { index, term });
         // Nobody waits for it; a refusal is made good at the next check.
-        let _ = self.group.propose(now, command.encode());
+        if self.group.propose(now, command.encode()).is_ok() {
+            self.witness.on_truncation(index, false);
+        }
     }
 }

@@ -22,9 +22,11 @@ use std::collections::BTreeSet;
 
 use esker_model::{Peer as PeerMeta, PeerChange, Region, RegionId, Role, StoreId};
 use esker_raft::quorum::{self, Tally};
-use esker_raft::{Configuration, LogIndex, PeerId, PeerSet};
+use esker_raft::{Configuration, Group, LogIndex, PeerId, PeerSet};
 
 use super::Peer;
+use crate::config::INITIAL_INDEX;
+use crate::log::reader::GroupLog;
 use crate::read::ReadDelegates;
 use crate::region::{ChangeError, changed, configuration};
 use crate::snapshot::RegionSnapshotSource;
@@ -72,7 +74,7 @@ pub struct WitnessState {
     missed: Missed,
     /// The regions that were made by the splits which are missed, unless another replica with data led then.
     split_off: Box<[RegionId]>,
-    /// This leader has truncated its own log up to here, and the witness has not been told to.
+    /// This leader has truncated its own log up to here, and the witness may not have been told to.
     truncated_alone: Option<LogIndex>,
 }
 
@@ -88,9 +90,13 @@ impl WitnessState {
         }
     }
 
-    /// This peer became the leader, with a log that ends at `last`.
-    pub fn on_elected(&mut self, last: LogIndex) {
-        self.logs_begin_by = last;
+    /// This peer became the leader of its group. It does not know whether an earlier leader told the witness
+    /// to truncate as far as its own log.
+    pub fn on_elected(&mut self, group: &Group<GroupLog>) {
+        self.logs_begin_by = group.last_index();
+        let truncated = group.first_index().prev();
+        let has_witness = !group.configuration().witnesses.is_empty();
+        self.truncated_alone = (has_witness && truncated.0 > INITIAL_INDEX).then_some(truncated);
     }
 
     /// This leader truncates the log up to `index`: on all replicas, or only its own if `alone`.

@@ -161,6 +161,23 @@ fn a_replica_that_was_away_for_long_needs_nothing_that_the_witness_has_forgotten
 }
 
 #[test]
+fn a_new_leader_has_the_witness_forget_what_an_earlier_one_truncated_alone() {
+    let mut cluster = with_witness(3);
+    let lacks = leave_behind(&mut cluster);
+    cluster.run(Duration::from_secs(10));
+    cluster.crash(1);
+    cluster.start(StoreId(1));
+    cluster.run_until("store 1 leads again", |cluster| cluster.leader(1) == Some(1));
+    cluster.run(Duration::from_secs(10));
+    assert!(cluster.status(3, 1).unwrap().first <= lacks, "store 2 may still need it");
+    cluster.heal();
+    cluster.await_agreement(&[1, 2]);
+    cluster.run_until("the witness forgets what all have", |cluster| {
+        cluster.status(3, 1).unwrap().first > LogIndex(lacks.0 + 100)
+    });
+}
+
+#[test]
 fn the_log_of_a_new_witness_has_what_a_replica_lacks_that_is_away() {
     let mut cluster = with_witness(4);
     cluster.put("a", "2");
