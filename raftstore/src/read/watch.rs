@@ -62,6 +62,7 @@ impl LeaderWatch {
         now: Time,
         except: &[Bytes],
     ) -> Vec<(RegionId, Option<LeaderPosition>)> {
+        assert!(except.is_sorted(), "a region's key would not be found");
         let is_excepted = |region: &Region| {
             let first = except.partition_point(|key| key < region.range.start());
             except.get(first).is_some_and(|key| region.contains(key))

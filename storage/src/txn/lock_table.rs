@@ -125,12 +125,13 @@ impl LockTable {
         Ok(())
     }
 
-    /// Stored keys of the writers that a read of everything at `ts` would still wait for: one of each at least.
+    /// Stored keys of the writers that a read of everything at `ts` would still wait for: one of each at least,
+    /// in key order.
     pub fn unapplied(&self, ts: Timestamp) -> Vec<Bytes> {
-        self.blocking(ts, Span::Ranges(&[KeyRange::all()]))
-            .into_iter()
-            .map(|(key, _)| key)
-            .collect()
+        let blocking = self.blocking(ts, Span::Ranges(&[KeyRange::all()]));
+        let mut keys: Vec<Bytes> = blocking.into_iter().map(|(key, _)| key).collect();
+        keys.sort_unstable();
+        keys
     }
 
     fn blocking(&self, ts: Timestamp, span: Span<'_>) -> Vec<(Bytes, Arc<Pending>)> {

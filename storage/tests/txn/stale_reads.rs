@@ -53,6 +53,35 @@ fn nothing_commits_at_a_timestamp_that_is_closed() {
 }
 
 #[test]
+fn nothing_is_closed_above_the_unapplied_commits_of_several_regions() {
+    let (c, _) = Stores::three();
+    let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    for key in &keys[1..] {
+        c.split(key);
+    }
+    let leaders = keys.map(|key| c.transfer(key, 1));
+    for leader in &leaders {
+        c.await_followers(leader);
+        c.until("it has a lease", || leader.has_lease());
+    }
+    c.close(&[1, 2]);
+    c.env.hold(1);
+    let propose =
+        |(key, leader): (&str, &Endpoint)| leader.propose(c.begin(key).one_phase(&[put(key, "1")]));
+    let proposed: Vec<_> = keys.into_iter().zip(&leaders).map(propose).collect();
+    c.close(&[1, 2]);
+    let closed_for = |(key, leader): (&str, &Endpoint)| is_not_ready(&leader.stale(2), key, MAX);
+    let closed: Vec<_> = keys.into_iter().zip(&leaders).map(closed_for).collect();
+    c.env.heal();
+    for ((key, proposed), closed) in keys.into_iter().zip(proposed).zip(closed) {
+        assert!(
+            proposed.ok().one_pc_commit_ts > closed,
+            "a follower would miss the write of {key}"
+        );
+    }
+}
+
+#[test]
 fn a_follower_that_lags_stays_at_the_timestamp_that_it_has_the_entries_for() {
     let (c, s) = Stores::three();
     let old = c.put("k", "old");
