@@ -105,7 +105,7 @@ impl Storage {
             lock_table.before_read(ts, Span::Ranges(&[KeyRange::all()])),
         )
         .await;
-        let unapplied = lock_table.unapplied(ts);
+        let unapplied: Vec<_> = lock_table.unapplied(ts).into_iter().map(|(key, _)| key).collect();
         let (now, closed) = (self.store().clock().now(), &self.txn().closed);
         let mut watch = closed.watch.lock();
         let updates = watch.poll(self.store().delegates(), now, &unapplied);

@@ -126,10 +126,11 @@ impl LockTable {
     }
 
     /// Stored keys of the writers that a read of everything at `ts` would still wait for: one of each at least,
-    /// in key order.
-    pub fn unapplied(&self, ts: Timestamp) -> Vec<Bytes> {
+    /// in key order, with the least timestamp at which it commits.
+    pub fn unapplied(&self, ts: Timestamp) -> Vec<(Bytes, Timestamp)> {
         let blocking = self.blocking(ts, Span::Ranges(&[KeyRange::all()]));
-        let mut keys: Vec<Bytes> = blocking.into_iter().map(|(key, _)| key).collect();
+        let mut keys: Vec<_> =
+            blocking.into_iter().map(|(key, it)| (key, it.min_commit_ts())).collect();
         keys.sort_unstable();
         keys
     }

@@ -8,6 +8,7 @@ mod bugs;
 mod bulk;
 mod commit_and_resolve;
 mod faults;
+mod feed;
 mod gc;
 mod harness;
 mod leader_crash;

@@ -3,7 +3,8 @@
 //! A round does what a read of all watched keys at a fresh timestamp does. It raises `max_ts`, waits
 //! for memory locks, checks the leases and takes a view. Whatever commits at that timestamp or before
 //! then has its version or its lock in the view. So a span is resolved up to the timestamp, or up to
-//! the start of its oldest lock. That is queued after every change that the view shows.
+//! the start of its oldest lock, and below the memory locks that were not waited out. That is queued
+//! after every change that the view shows.
 //!
 //! A quiescent leader keeps its lease, so a round wakes no region. A leader without one is confirmed by
 //! ReadIndex in each round: after a failed transfer it has none for the rest of its term.
@@ -110,18 +111,28 @@ fn lead_all(replicas: &[Replica], range: &KeyRange, now: Time, confirmed: &Confi
 struct Round {
     began: Instant,
     ts: Timestamp,
-    /// Stored keys of the commands that may still commit at `ts` or before.
-    unapplied: Vec<Bytes>,
+    /// Stored keys of the commands that may still commit at `ts` or before, and from when on.
+    unapplied: Vec<(Bytes, Timestamp)>,
+}
+
+impl Round {
+    /// The last timestamp at which no unapplied command commits in this span.
+    fn limit(&self, span: &Span) -> Timestamp {
+        // The table names one key of each command, so a whole region waits for it.
+        let is_here = |key: &Bytes| span.replicas.iter().any(|it| it.region.contains(key));
+        let here = self.unapplied.iter().filter(|(key, _)| is_here(key));
+        here.map(|(_, min_commit_ts)| min_commit_ts.previous()).fold(self.ts, Timestamp::min)
+    }
 }
 
 fn is_due(session: &Session, at: Instant) -> bool {
     session.name.keys == Keys::Transactional && session.resolve_at <= at
 }
 
-/// The spans of one session that a round resolves, in key order.
+/// The spans of one session that a round resolves, in key order, each with its [limit](Round::limit).
 struct Due {
     session: u64,
-    spans: Vec<(u64, KeyRange)>,
+    spans: Vec<(u64, KeyRange, Timestamp)>,
 }
 
 impl Storage {
@@ -229,19 +240,15 @@ impl Storage {
     /// Resolves the sessions that are due. Returns how long the scan of locks took; `None` where nothing
     /// was resolved.
     async fn resolve_spans(&self, round: Round, confirmed: &Confirmed) -> Option<Duration> {
-        let Round { began, ts, unapplied } = round;
+        let Round { began, ts, .. } = round;
         let (sessions, now) = (&self.feeds().sessions, self.store().clock().now());
-        // The table names one key of each command, so a whole region waits for it.
-        let is_blocked = |it: &Replica| unapplied.iter().any(|key: &Bytes| it.region.contains(key));
-        let is_ready = |span: &Span| {
-            lead_all(&span.replicas, &span.range, now, confirmed)
-                && !span.replicas.iter().any(is_blocked)
-        };
+        let is_ready = |span: &Span| lead_all(&span.replicas, &span.range, now, confirmed);
         let mut due = Vec::new();
         for session in sessions.lock().all.values_mut().filter(|session| is_due(session, began)) {
             let spans = session.starts.values().map(|id| (*id, &session.spans[id]));
             let spans = spans.filter(|(_, span)| is_ready(span));
-            let spans: Vec<_> = spans.map(|(id, span)| (id, span.range.clone())).collect();
+            let spans: Vec<_> =
+                spans.map(|(id, span)| (id, span.range.clone(), round.limit(span))).collect();
             let (ready, all) = (spans.len(), session.spans.len());
             tracing::trace!(session = session.name.id, ready, all, %ts, "a watch's spans are resolved");
             if ready == all && !session.options.is_ordered {
@@ -278,23 +285,23 @@ impl Storage {
 /// `sharers` divide the bounds on old locks among them.
 fn resolve(
     view: &KvSnapshot,
-    spans: &[(u64, KeyRange)],
+    spans: &[(u64, KeyRange, Timestamp)],
     ts: Timestamp,
     sharers: usize,
 ) -> Result<Resolution, StorageError> {
     let mut resolution = Resolution::default();
-    let Some(((_, first), (_, last))) = spans.first().zip(spans.last()) else {
+    let Some(((_, first, _), (_, last, _))) = spans.first().zip(spans.last()) else {
         return Ok(resolution);
     };
     let whole = first.spanning(last);
     let (start, end) = bounds(&whole);
     let (mut locks, mut old_bytes) = (view.iter(Cf::Lock, start, end), 0);
     locks.seek_to_first();
-    for (id, range) in spans {
+    for (id, range, limit) in spans {
         if locks.valid()? && *locks.key() < range.start()[..] {
             locks.seek(range.start());
         }
-        let mut resolved = ts;
+        let mut resolved = *limit;
         while locks.valid()? && range.is_above(locks.key()) {
             let mut lock = Lock::decode(locks.key(), locks.value())?;
             if lock.changes_data() && !bug!(ResolvePastLocks) {
