@@ -200,9 +200,10 @@ impl Decoder {
             let (stored, newest) = key::parts(keys.key())?;
             let key = Bytes::copy_from_slice(stored);
             let mut after = if key == scan.cursor.key { scan.cursor.after } else { scan.since };
-            let mut is_positioned = false;
+            let (mut is_positioned, mut is_after_rollback) = (false, false);
             loop {
-                if self.is_full() {
+                // An older lock may still commit below a rollback, and the next step would begin above that.
+                if self.is_full() && !is_after_rollback {
                     return Ok(Some(Cursor { key, after }));
                 }
                 self.records += 1;
@@ -217,6 +218,7 @@ impl Decoder {
                 let is_there = records.valid()?;
                 assert!(is_there, "both iterators have the key's newest record");
                 after = key::parts(records.key())?.1;
+                is_after_rollback = Write::decode(records.key(), records.value())?.0.is_rollback();
                 if let Some(change) = self.version(Some(view), records.key(), records.value())? {
                     self.count(&change);
                     changes.push(change);
@@ -238,4 +240,49 @@ fn pass_versions(records: &mut KvIter, stored: &[u8]) -> Result<(), StorageError
     }
     records.seek(&key::at(stored, Timestamp::ZERO));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use esker_engine::{EngineOptions, KvBatch, KvEngine, MemoryEnv};
+    use esker_model::memcomparable;
+
+    use super::*;
+
+    /// The queue's versions are dropped for a key that is not behind the cursor.
+    #[test]
+    fn a_step_that_ends_at_a_rollback_misses_no_later_commit_below_it() {
+        let options = EngineOptions::in_memory(MemoryEnv::new());
+        let engine = KvEngine::open(Path::new("/kv"), &options).unwrap();
+        let write = |stored: &[u8], kind, start, at| {
+            let record = Write { kind, start_ts: Timestamp(start), has_overlapped_rollback: false };
+            let mut batch = KvBatch::new();
+            batch.put(Cf::Write, &key::at(stored, Timestamp(at)), &record.encode(None));
+            engine.write(&batch).unwrap();
+        };
+        let step = |cursor, records| {
+            let (keys, until) = (Keys::Transactional, Timestamp::MAX);
+            let mut decoder =
+                Decoder { keys, wants_previous: false, until, now_s: 0, bytes: 0, records };
+            let scan = Scan { span: 1, range: KeyRange::all(), since: Timestamp::ZERO, cursor };
+            decoder.scan(&engine.snapshot(), vec![scan]).unwrap().remove(0)
+        };
+        let (locked, next) = (memcomparable::encode(b"k"), memcomparable::encode(b"l"));
+        write(
+            &locked,
+            WriteKind::Rollback { is_protected: true, collapsed: 0, last_commit: None },
+            20,
+            20,
+        );
+        write(&next, WriteKind::Delete, 1, 2);
+        let first = Cursor { key: Bytes::new(), after: Timestamp::ZERO };
+        let cursor = step(first, MAX_SCANNED_RECORDS - 1).cursor.expect("a key is left");
+
+        write(&locked, WriteKind::Delete, 10, 15);
+        let is_queued = locked < cursor.key;
+        let is_scanned = step(cursor, 0).changes.iter().any(|change| change.commit_ts == 15);
+        assert!(is_queued != is_scanned, "queued: {is_queued}, scanned: {is_scanned}");
+    }
 }
