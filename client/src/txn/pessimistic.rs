@@ -153,7 +153,17 @@ impl Locks {
         }
         // Until this call returns, because it may be dropped.
         self.unread = keys.first().cloned();
-        let now = self.client.snapshot(self.client.timestamp().await?);
+        let mut now = self.client.timestamp().await?;
+        // The commit that a key was locked past may still be in its commit wait. A read below it would return the
+        // value that it has replaced.
+        if now < self.for_update {
+            if !self.client.commit_wait(self.for_update).await? {
+                let reason = "placement has not reached the key's last commit".to_owned();
+                return Err(ClientError::RolledBack { key: display_key(&keys[0]), reason });
+            }
+            now = self.client.timestamp().await?;
+        }
+        let now = self.client.snapshot(now);
         values
             .extend(now.batch_get(keys).await?.into_iter().map(|(key, value)| (key, Some(value))));
         self.unread = None;

@@ -195,7 +195,7 @@ impl TxnClient {
 
     /// Waits until every transaction that begins would see a commit, as a store does before it responds
     /// to a prewrite. Returns whether that was within the deadline.
-    async fn commit_wait(&self, commit: Timestamp) -> Result<bool, ClientError> {
+    pub(super) async fn commit_wait(&self, commit: Timestamp) -> Result<bool, ClientError> {
         let (began, mut backoff) =
             (Instant::now(), Backoff::new(MIN_LOCK_BACKOFF, MAX_LOCK_BACKOFF));
         while self.timestamp().await? < commit.previous() {

@@ -451,3 +451,32 @@ async fn no_read_and_no_lock_request_is_ahead_of_placement() -> Outcome {
     world.stop().await;
     Ok(())
 }
+
+/// A store applies a commit before its commit wait. A read below it would cache the value that it has replaced,
+/// and a write that depends on that would lose the update.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_is_locked_past_a_commit_ahead_of_placement_is_read_above_it() -> Outcome {
+    let world = World::start().await;
+    let keys = &spread("k")[..1];
+    let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
+    let mut txn = client.begin_pessimistic().await?;
+    let commit = world.write(keys, "new").await;
+    let ahead = Timestamp::new(commit.physical() + 500, 0);
+    *tap.edit.lock() = Box::new(move |reply| {
+        if let Reply::PessimisticLock(locked) = reply {
+            locked.results.iter_mut().for_each(|forced| forced.locked_with_conflict_ts = ahead.0);
+        }
+    });
+    txn.lock(keys.to_vec()).await?;
+    let next = world.client.timestamp().await?;
+    let read_at =
+        tap.seen.borrow().served_requests.iter().find_map(|(_, request, _)| match request {
+            Request::BatchGet(get) => Some(Timestamp(get.version)),
+            _ => None,
+        });
+    assert!(read_at.is_some_and(|at| ahead <= at && at < next), "{ahead}, {read_at:?}, {next}");
+    assert_eq!(txn.get(keys[0].clone()).await?, some("new"));
+    txn.rollback().await?;
+    world.stop().await;
+    Ok(())
+}

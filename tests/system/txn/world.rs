@@ -68,7 +68,11 @@ impl World {
         deadline: Duration,
         rule: impl FnMut(&mut Request) -> Delivery + Send + 'static,
     ) -> (TxnClient, Arc<Tap>) {
-        let tap = Arc::new(Tap { rule: Mutex::new(Box::new(rule)), seen: Default::default() });
+        let tap = Arc::new(Tap {
+            rule: Mutex::new(Box::new(rule)),
+            edit: Mutex::new(Box::new(|_| {})),
+            seen: Default::default(),
+        });
         let stores = self.stores.iter().cloned().map(|(id, store)| {
             Arc::new(Tapped { id, store, tap: Arc::clone(&tap) }) as Arc<dyn StoreService>
         });
@@ -143,9 +147,12 @@ pub enum Delivery {
 }
 
 pub type Rule = Box<dyn FnMut(&mut Request) -> Delivery + Send>;
+pub type Edit = Box<dyn FnMut(&mut Reply) + Send>;
 
 pub struct Tap {
     pub rule: Mutex<Rule>,
+    /// Changes a reply on its way to the client.
+    pub edit: Mutex<Edit>,
     pub seen: watch::Sender<Seen>,
 }
 
@@ -208,7 +215,10 @@ impl StoreService for Tapped {
         tap.seen.send_modify(|seen| seen.in_flight += 1);
         // It goes on when its sender dies.
         let sent = tokio::spawn(async move {
-            let reply = request.clone().send_alone(&mut store).await;
+            let mut reply = request.clone().send_alone(&mut store).await;
+            if let Ok(reply) = &mut reply {
+                (tap.edit.lock())(reply);
+            }
             tap.seen.send_modify(|seen| {
                 seen.in_flight -= 1;
                 seen.served_requests.extend(reply.clone().ok().map(|reply| (id, request, reply)));
