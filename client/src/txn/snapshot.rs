@@ -5,6 +5,7 @@
 //! again.
 
 use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use esker_model::Timestamp;
@@ -21,6 +22,9 @@ use crate::kv::{At, Pair, RegionRequest, Route};
 
 /// Transactions that one read names to the stores as decided. Then it begins the list anew.
 const MAX_RESOLVED_TXNS: usize = 1024;
+
+/// Placement is taken to have passed the timestamp of a stale read that is so old by the local clock.
+const MIN_STALE_AGE: Duration = Duration::from_secs(1);
 
 /// The keys as they were at one timestamp. Cheap to clone.
 ///
@@ -171,8 +175,9 @@ impl Snapshot {
     }
 
     async fn sync_with_oracle(&self) -> Result<(), ClientError> {
-        // A stale read needs no placement, and a closed timestamp is one that it has handed out.
-        if !self.stale {
+        // A closed timestamp needs no placement, which has handed it out. A recent one is read at the leader.
+        let at = UNIX_EPOCH + Duration::from_millis(self.at.physical());
+        if !self.stale || at + MIN_STALE_AGE > SystemTime::now() {
             self.client.sync_with_oracle(self.at).await?;
         }
         Ok(())

@@ -431,6 +431,9 @@ async fn no_read_and_no_lock_request_is_ahead_of_placement() -> Outcome {
         let commit = world.write(&keys[..1], "old").await;
         assert_eq!(client.snapshot(commit).get(keys[0].clone()).await?, some("old"));
         assert!(world.client.timestamp().await? > commit, "the read of round {round}");
+        let commit = world.write(&keys[..1], "old").await;
+        assert_eq!(client.snapshot(commit).stale().get(keys[0].clone()).await?, some("old"));
+        assert!(world.client.timestamp().await? > commit, "the stale read of round {round}");
 
         let mut txn = client.begin_pessimistic().await?;
         let commit = world.write(&keys[..1], "new").await;
