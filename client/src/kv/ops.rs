@@ -7,6 +7,7 @@ use esker_model::Region;
 use esker_mutants::bug;
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::kvrpcpb::*;
+use parking_lot::Mutex;
 
 use super::cache::Route;
 use super::dedup::{WriteState, unknown};
@@ -319,20 +320,28 @@ impl KvClient {
         let (mut cursor, end) = (start.into(), end.into());
         let mut begun = false;
         while end.is_empty() || cursor < end {
-            let request = |route: &Route| RawDeleteRangeRequest {
-                start_key: cursor.clone(),
-                end_key: lower_end(&end, &end_key(&route.region.range)),
-                ..Default::default()
+            // A part must not grow with a merge: the region would take the retry for a duplicate of the
+            // shorter deletion. Nor must it shrink with an outdated route, or its rest would be deleted twice.
+            let part = Mutex::new((0, end.clone()));
+            let request = |route: &Route| {
+                let (version, part_end) = &mut *part.lock();
+                if route.region.epoch.version >= *version {
+                    *version = route.region.epoch.version;
+                    *part_end = lower_end(part_end, &end_key(&route.region.range));
+                }
+                let (start_key, end_key) = (cursor.clone(), part_end.clone());
+                RawDeleteRangeRequest { start_key, end_key, ..Default::default() }
             };
-            let (route, _) =
-                self.call_region_at(At::Key, &cursor, request).await.map_err(|error| {
-                    if begun { unknown(RawDeleteRangeRequest::CALL, &cursor, error) } else { error }
-                })?;
-            let Some(reached) = route.region.range.end() else { break };
+            self.call_region_at(At::Key, &cursor, request).await.map_err(|error| {
+                if begun { unknown(RawDeleteRangeRequest::CALL, &cursor, error) } else { error }
+            })?;
+            (_, cursor) = part.into_inner();
+            if cursor.is_empty() {
+                break;
+            }
             begun = true;
-            cursor = reached.clone();
             if bug!(DeleteRangeSkipsBoundaryKey) {
-                cursor = after(reached);
+                cursor = after(&cursor);
             }
         }
         Ok(())

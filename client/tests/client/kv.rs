@@ -444,6 +444,24 @@ async fn a_put_whose_outcome_is_unknown_is_repeated() {
 }
 
 #[tokio::test]
+async fn a_range_deletion_that_is_repeated_after_a_merge_leaves_no_key() {
+    let mut cluster = Cluster::start().await;
+    cluster.client.batch_put(six()).await.expect("written");
+    cluster.world.mute.send_replace(true);
+    let mut acted = cluster.world.acted.subscribe();
+    let before = *acted.borrow_and_update();
+    let client = cluster.client.clone();
+    let deleting = tokio::spawn(async move { client.delete_range("a", "").await });
+    soon("the store acts", acted.wait_for(|now| *now > before)).await.expect("alive");
+    cluster.world.merge("d");
+    cluster.world.mute.send_replace(false);
+    let address = cluster.stores.remove(0).stop().await;
+    let _back = Server::start_at(address, cluster.world.routes(1)).await;
+    soon("the deletion ends", deleting).await.expect("no panic").expect("deleted");
+    assert_eq!(cluster.client.scan("", "", 10).await.expect("read"), []);
+}
+
+#[tokio::test]
 async fn the_second_of_two_attempts_that_both_arrive_changes_nothing() {
     let mut cluster = Cluster::start().await;
     cluster.client.put("a", "0").await.expect("written");

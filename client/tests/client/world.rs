@@ -108,6 +108,17 @@ impl World {
         self.state.lock().split(key.into(), Some(leader));
     }
 
+    /// The region that begins at a key merges into its left neighbour.
+    pub fn merge(&self, key: &str) {
+        let mut state = self.state.lock();
+        let (source, _) = state.regions.remove(key.as_bytes()).expect("a region begins there");
+        let start = state.region(key.as_bytes()).0.start_key.clone();
+        let (target, _) = state.regions.get_mut(&start).expect("a region");
+        target.end_key = source.end_key;
+        let epoch = target.region_epoch.as_mut().expect("every region has one");
+        epoch.version = epoch.version.max(source.region_epoch.expect("this too").version) + 1;
+    }
+
     pub fn lead(&self, key: &str, store: u64) {
         let mut state = self.state.lock();
         let start = state.region(key.as_bytes()).0.start_key.clone();
