@@ -124,6 +124,8 @@ pub struct Peer {
     pub(crate) delegate: Arc<ReadDelegate>,
 
     pub(crate) lifecycle: Lifecycle,
+    /// Its store stops, and it has given up its proposals.
+    is_stopped: bool,
     /// The last commit index that was learned in an election. A tombstone may have named it without the
     /// term that committed it. Then a deposed leader's late append can contradict it, and nothing is lost.
     commit_from_vote: LogIndex,
@@ -197,6 +199,7 @@ impl Peer {
             applied,
             delegate,
             lifecycle: Lifecycle::Serving,
+            is_stopped: false,
             commit_from_vote: LogIndex(0),
             health: PeerHealth::default(),
             witness: WitnessState::new(fresh, raft_state.last),
@@ -354,6 +357,7 @@ impl Peer {
                     && self.merging.is_none()
                     && !self.is_installing()
                     && self.lifecycle == Lifecycle::Serving
+                    && !self.is_stopped
                     && sees_commits =>
             {
                 debug_assert!(self.is_leader(), "only a leader holds a lease");
@@ -427,6 +431,14 @@ impl Peer {
             }
         }
         tombstone
+    }
+
+    /// Its store stops. The lease goes first: writers release their memory locks when they hear of it, and a
+    /// read that waited for one would miss a write that the next leader commits.
+    pub fn stop(&mut self) {
+        self.is_stopped = true;
+        self.delegate.withdraw_lease();
+        self.fail_all(&RequestError::Stopped { store: self.me.store, region: self.id });
     }
 
     /// Responds to everybody who waits. Proposals may still be committed by others.

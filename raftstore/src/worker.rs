@@ -33,7 +33,7 @@ use esker_raft::Time;
 
 use crate::apply::SharedApplier;
 use crate::config::MAX_TIMERS_PER_TURN;
-use crate::error::{RequestError, StoreError};
+use crate::error::StoreError;
 use crate::health::{shed_leaders, stalls};
 use crate::merge::cleanup::MergedLogs;
 use crate::message::{Adopted, ApplyResult, ApplyTask, Durable, Effect, Event, Input};
@@ -401,10 +401,7 @@ impl Worker {
             }
             Event::Stop => {
                 self.stopping = true;
-                let store = self.shared.store;
-                for (region, peer) in self.peers.iter_mut() {
-                    peer.fail_all(&RequestError::Stopped { store, region: *region });
-                }
+                self.peers.values_mut().for_each(Peer::stop);
             }
         }
         Ok(())

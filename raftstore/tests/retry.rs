@@ -216,3 +216,17 @@ async fn a_store_that_stops_says_that_it_does_not_lead_and_never_that_it_is_busy
         }
     }
 }
+
+/// It has given up its proposals, which the next leader may commit.
+#[tokio::test]
+async fn a_store_that_has_stopped_serves_no_read_under_its_lease() {
+    let running = store(1).start().expect("threads");
+    let handle = running.handle().clone();
+    let context = RequestContext { epoch: Epoch::FIRST, ..RequestContext::default() };
+    while !handle.holds_lease(REGION) {
+        handle.snapshot(REGION, context).await.expect("it leads");
+    }
+    drop(running);
+    let error = handle.snapshot(REGION, context).await.expect_err("it has stopped");
+    assert!(matches!(error, RequestError::Stopped { .. }), "{error:?}");
+}

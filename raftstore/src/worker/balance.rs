@@ -15,7 +15,6 @@ use esker_raft::{PeerId, Progress, ProgressState, Time};
 
 use super::Worker;
 use super::interest::AwaitsSync;
-use crate::error::RequestError;
 use crate::message::{Adopted, ApplyTask, Event, Input};
 use crate::peer::{Lifecycle, Peer};
 use crate::store::id_hash::IdMap;
@@ -228,8 +227,7 @@ impl Worker {
             peer.yield_elections(self.shedding.is_some());
         }
         if self.stopping {
-            let store = self.shared.store;
-            peer.fail_all(&RequestError::Stopped { store, region });
+            peer.stop();
         }
         peer.report_by(now + REPORT_WITHIN);
         if peer.is_quiescent() {
