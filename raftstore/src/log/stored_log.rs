@@ -221,12 +221,18 @@ impl StoredLog {
         self.put_state(batch);
     }
 
-    /// The group has agreed to forget the log up to this entry.
+    /// The group has agreed to forget the log up to this entry. A longer truncation that waits for a flush
+    /// stands.
     pub fn may_truncate(&mut self, index: LogIndex, term: Term) {
-        self.may_truncate = Some((index, term));
+        self.may_truncate = self.may_truncate.max(Some((index, term)));
         // One of the later entries is the command itself.
         let later = self.state.last.0.saturating_sub(index.next().0);
         self.appended_bytes = self.appended_bytes.min(self.bytes_of(later));
+    }
+
+    /// The last entry of a truncation that waits for a flush.
+    pub fn pending_truncation(&self) -> Option<LogIndex> {
+        self.may_truncate.map(|(index, _)| index)
     }
 
     /// Checks how far the key-value engine has the region durably, which is applied up to
@@ -371,7 +377,7 @@ pub fn truncation_point(
     config: &StoreConfig,
 ) -> Option<(LogIndex, Term)> {
     // What was agreed on may wait until it is durable, and need not be agreed on again.
-    let agreed = stored.may_truncate.map_or(LogIndex(0), |(index, _)| index.next());
+    let agreed = stored.pending_truncation().map_or(LogIndex(0), LogIndex::next);
     let first = group.first_index().max(agreed);
     let mut behind = applied.min(limit);
     for (peer, progress) in group.progress() {
@@ -460,6 +466,17 @@ mod tests {
         let restored = raft_state(&log, region).unwrap().unwrap();
         assert_eq!((restored.last, restored.hard_state.commit), (LogIndex(10), LogIndex(8)));
         assert_eq!(restored.hard_state, stored.state().hard_state);
+    }
+
+    /// A new leader of a region with a witness repeats the last truncation that has taken effect.
+    #[test]
+    fn a_shorter_truncation_does_not_replace_one_that_waits_for_a_flush() {
+        let (config, usage) = (StoreConfig::default(), || LogUsage::new(LogQuota::new(1 << 30), 0));
+        let state = RaftState { last: LogIndex(30), ..RaftState::initial(PeerId(1)) };
+        let mut stored = StoredLog::new(RegionId(7), state, usage(), usage(), &config, Time(0));
+        stored.may_truncate(LogIndex(20), Term(6));
+        stored.may_truncate(LogIndex(10), Term(6));
+        assert_eq!(stored.pending_truncation(), Some(LogIndex(20)));
     }
 
     #[test]

@@ -201,7 +201,7 @@ impl Peer {
     fn take_role(&mut self, now: Time, role: &RoleChange, shared: &Shared, out: &mut Outputs) {
         let leads = self.leads();
         if leads {
-            self.witness.on_elected(&self.group);
+            self.witness.on_elected(&self.group, self.log.pending_truncation());
         }
         self.on_leader_changed();
         self.count_log();

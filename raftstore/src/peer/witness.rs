@@ -91,10 +91,10 @@ impl WitnessState {
     }
 
     /// This peer became the leader of its group. It does not know whether an earlier leader told the witness
-    /// to truncate as far as its own log.
-    pub fn on_elected(&mut self, group: &Group<GroupLog>) {
+    /// to truncate as far as its own log. A `pending` truncation of that waits for a flush.
+    pub fn on_elected(&mut self, group: &Group<GroupLog>, pending: Option<LogIndex>) {
         self.logs_begin_by = group.last_index();
-        let truncated = group.first_index().prev();
+        let truncated = group.first_index().prev().max(pending.unwrap_or_default());
         let has_witness = !group.configuration().witnesses.is_empty();
         self.truncated_alone = (has_witness && truncated.0 > INITIAL_INDEX).then_some(truncated);
     }
@@ -102,9 +102,11 @@ impl WitnessState {
     /// This leader truncates the log up to `index`: on all replicas, or only its own if `alone`.
     pub fn on_truncation(&mut self, index: LogIndex, alone: bool) {
         self.logs_begin_by = self.logs_begin_by.max(index);
-        self.truncated_alone = alone.then_some(index);
         if alone {
+            self.truncated_alone = self.truncated_alone.max(Some(index));
             self.missed = Missed::Entries(index);
+        } else {
+            self.truncated_alone.take_if(|alone| *alone <= index);
         }
     }
 

@@ -178,6 +178,32 @@ fn a_new_leader_has_the_witness_forget_what_an_earlier_one_truncated_alone() {
 }
 
 #[test]
+fn a_truncation_that_waits_for_a_flush_during_an_election_reaches_the_witness() {
+    let flush_after = Duration::from_secs(20);
+    let mut cluster = pair_with(3, StoreConfig { flush_after, ..config() });
+    cluster.add_witness(1, 3);
+    await_log(&mut cluster, 1, 3);
+    cluster.isolate(2);
+    let lacks = cluster.status(2, 1).unwrap().last.next();
+    for n in 0..200 {
+        cluster.put("a", &n.to_string());
+    }
+    cluster.run(2 * cluster.config.log_gc_interval);
+    cluster.isolate(3);
+    cluster.run_until("store 1 steps down", |cluster| cluster.leader(1).is_none());
+    cluster.heal();
+    cluster.isolate(2);
+    cluster.run_until("store 1 leads again", |cluster| cluster.leader(1) == Some(1));
+    assert!(cluster.status(1, 1).unwrap().first <= lacks, "the flush is still to come");
+    cluster.run(2 * flush_after);
+    assert!(cluster.status(1, 1).unwrap().first > LogIndex(lacks.0 + 100));
+    cluster.heal();
+    cluster.run_until("the witness forgets what all have", |cluster| {
+        cluster.status(3, 1).unwrap().first > LogIndex(lacks.0 + 100)
+    });
+}
+
+#[test]
 fn the_log_of_a_new_witness_has_what_a_replica_lacks_that_is_away() {
     let mut cluster = with_witness(4);
     cluster.put("a", "2");
