@@ -9,7 +9,7 @@ use esker_mutants::bug;
 use esker_raft::{MessageBody, Ready, RoleChange, RoleKind, SnapshotMeta, Time};
 
 use super::{Outputs, Peer};
-use crate::config::StoreConfig;
+use crate::config::{PROPOSAL_ELECTION_TIMEOUTS, StoreConfig};
 use crate::error::StoreError;
 use crate::log::fetcher::FetchTask;
 use crate::message::{ApplyTask, Durable};
@@ -61,12 +61,6 @@ impl Peer {
             let (region, generation) = (self.id, self.generation);
             shared.logs.fetch(FetchTask { region, generation, fetch });
         }
-        // A region without a majority may never commit what this peer proposed. Other regions need the quota.
-        if self.writes.has_stalled_with_quota(now, shared.config.election_timeout)
-            && self.group.clear_cache()
-        {
-            self.writes.release_quota();
-        }
         self.log.trim_cache(&mut self.group);
         self.watch_disk(now, out);
         self.forget_failed_transfer();
@@ -74,6 +68,7 @@ impl Peer {
         // Before the messages of this turn leave: among them may be the one that
         // makes another peer the leader.
         self.publish_lease();
+        self.expire_proposals(now, &shared.config);
         self.track_quiescence(now, shared.quiescence.counts());
         let awaits_sync = self.is_blocked_on_sync(&shared.config);
         if awaits_sync != self.awaits_sync.is_some() {
@@ -81,6 +76,22 @@ impl Peer {
                 awaits_sync.then(|| AwaitsSync::begin(shared.routing.interest(worker)));
         }
         Ok(())
+    }
+
+    /// Frees what the proposals of a deposed leader hold, because a region without a majority may never
+    /// decide them: first their memory and write quota, then their callers, with stream slots and other quotas.
+    ///
+    /// Callers release their latches then. So the lease must have been withdrawn, or a read could miss a
+    /// write that is committed later.
+    fn expire_proposals(&mut self, now: Time, config: &StoreConfig) {
+        let Some(proposed_at) = self.writes.oldest_proposed_at() else { return };
+        let has_waited = |timeouts| proposed_at + config.election_timeout * timeouts <= now;
+        if has_waited(1) && self.group.clear_cache() {
+            self.writes.release_quota();
+            if has_waited(PROPOSAL_ELECTION_TIMEOUTS) {
+                self.writes.abandon_proposals();
+            }
+        }
     }
 
     /// Whether this peer has something to do as soon as its log is synced.

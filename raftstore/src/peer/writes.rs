@@ -2,7 +2,6 @@
 //! exactly one response.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use esker_model::RegionId;
 use esker_raft::{Entries, Entry, LogIndex, ProposeError, Term, Time};
@@ -27,7 +26,8 @@ pub struct Writes {
     ///
     /// - with the committed entry of the same index and term, to the apply worker;
     /// - with a committed entry which shows that it can never be committed;
-    /// - when a snapshot covers it, or the peer ends: nobody can tell what became of it.
+    /// - when a snapshot covers it, the peer ends, or it times out on a deposed leader: nobody can tell
+    ///   what became of it.
     ///
     /// Every waiter gets one response. No more writes are taken when there are
     /// [`MAX_WAITING_PROPOSALS`].
@@ -114,19 +114,16 @@ impl Writes {
         self.is_quota_released = false;
     }
 
-    /// Whether a proposal has waited for `timeout`, and some may still hold the store's quota.
-    pub fn has_stalled_with_quota(&self, now: Time, timeout: Duration) -> bool {
-        !self.is_quota_released && self.oldest_proposed_at().is_some_and(|at| at + timeout <= now)
-    }
-
     /// Gives back the quota of the proposals, whose entries have left memory. They go on waiting.
     pub fn release_quota(&mut self) {
+        if std::mem::replace(&mut self.is_quota_released, true) {
+            return;
+        }
         for proposal in &mut self.proposals {
             if let Waiters::Write(waiters) = &mut proposal.waiters {
                 waiters.iter_mut().for_each(|waiter| waiter.taken = Permit::default());
             }
         }
-        self.is_quota_released = true;
     }
 
     /// When the entry was proposed that has waited longest for its outcome.
@@ -185,13 +182,18 @@ impl Writes {
         }
     }
 
-    /// Responds to everybody who waits. Proposals may still be committed by others.
-    pub fn fail_all(&mut self, error: &RequestError) {
-        debug_assert!(error.transient().is_none(), "these writes do not come back to be retried");
+    /// Responds to every proposal that its outcome is unknown. Others may still commit it.
+    pub fn abandon_proposals(&mut self) {
         let unknown = RequestError::Undetermined(self.region);
         for proposal in self.proposals.drain(..) {
             proposal.fail(&unknown);
         }
+    }
+
+    /// Responds to everybody who waits.
+    pub fn fail_all(&mut self, error: &RequestError) {
+        debug_assert!(error.transient().is_none(), "these writes do not come back to be retried");
+        self.abandon_proposals();
         self.waiting_bytes = 0;
         for write in self.waiting.drain(..) {
             let _ = write.reply.send(Err(error.clone()));

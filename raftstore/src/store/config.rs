@@ -60,6 +60,9 @@ pub const MAX_BUSY_RETRY_BYTES: usize = 64 << 20;
 pub const MAX_LEADERLESS_RETRIES: usize = 1 << 10;
 /// See [`MAX_BUSY_RETRY_BYTES`].
 pub const MAX_LEADERLESS_RETRY_BYTES: usize = 64 << 20;
+/// A deposed leader waits for the outcome of its proposals for so many times
+/// [`StoreConfig::election_timeout`]. Then it responds that the outcome is unknown.
+pub const PROPOSAL_ELECTION_TIMEOUTS: u32 = 5;
 /// Tasks an apply worker merges into one write of the key-value engine.
 pub const MAX_APPLY_TASKS_PER_TURN: usize = 512;
 /// Bytes after which an apply worker writes its batch even in the middle of a turn.

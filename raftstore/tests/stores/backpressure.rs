@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use esker_model::{NewRegion, PeerId, Region, RegionId, StoreId};
 use esker_raft::MessageBody;
-use esker_raftstore::config::MAX_TIMERS_PER_TURN;
+use esker_raftstore::config::{MAX_TIMERS_PER_TURN, PROPOSAL_ELECTION_TIMEOUTS};
 use esker_raftstore::envelope::Content;
 use esker_raftstore::{Admin, RequestError, ResponseReceiver, StoreConfig, WriteResult};
 
@@ -405,6 +405,24 @@ fn a_region_without_a_majority_gives_its_write_quota_back_and_commits_its_writes
     cluster.run_until("the writes are applied", |cluster| cluster.local(2, "a0007").is_some());
     cluster.await_agreement(&[1, 2]);
     assert_eq!(outcomes(writing), (WRITES, 0));
+}
+
+#[test]
+fn a_deposed_leader_answers_undecided_writes_as_undetermined_and_may_still_commit_them() {
+    let mut cluster = Cluster::replicated_with(config());
+    cluster.transfer(1, 1);
+    cluster.isolate(1);
+    let mut response = write_large(&mut cluster, 1).remove(0).unwrap();
+    cluster.crash(3);
+    let timeout = cluster.config.election_timeout;
+    cluster.run((PROPOSAL_ELECTION_TIMEOUTS - 1) * timeout);
+    assert!(response.try_recv().is_err(), "a short outage may still decide it");
+    cluster.run(3 * timeout);
+    assert_eq!(response.try_recv(), Ok(Err(RequestError::Undetermined(RegionId(1)))));
+
+    cluster.heal();
+    cluster.run_until("the write is applied", |cluster| cluster.local(2, "a0000").is_some());
+    cluster.await_agreement(&[1, 2]);
 }
 
 #[test]
