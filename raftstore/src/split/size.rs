@@ -17,6 +17,8 @@ pub struct RegionSize {
     counted: AtomicU64,
     /// What was written since then, or since the region has been here.
     written: AtomicU64,
+    /// What was written before that.
+    written_earlier: AtomicU64,
     /// So much is to be written before they are counted again.
     recount_after: AtomicU64,
     /// How many keys it has by the engine's average, which holds until they are counted.
@@ -32,6 +34,7 @@ impl RegionSize {
             estimate: zero(),
             counted: zero(),
             written: zero(),
+            written_earlier: zero(),
             recount_after: zero(),
             guessed_keys: zero(),
             counted_keys: zero(),
@@ -40,9 +43,9 @@ impl RegionSize {
 
     /// Another range, or other data.
     pub fn forget(&self) {
-        let RegionSize { estimate, counted, written, recount_after, guessed_keys, counted_keys } =
-            self;
-        for part in [estimate, counted, written, recount_after, guessed_keys, counted_keys] {
+        self.take_written(u64::MAX);
+        let RegionSize { estimate, counted, recount_after, guessed_keys, counted_keys, .. } = self;
+        for part in [estimate, counted, recount_after, guessed_keys, counted_keys] {
             part.store(0, Relaxed);
         }
     }
@@ -76,6 +79,11 @@ impl RegionSize {
         self.written.load(Relaxed)
     }
 
+    /// All that was written since the replica has been here. No count and no split resets it.
+    pub(crate) fn total_written(&self) -> u64 {
+        self.written_earlier.load(Relaxed) + self.written()
+    }
+
     pub fn add_written(&self, bytes: u64) {
         self.written.fetch_add(bytes, Relaxed);
     }
@@ -89,8 +97,13 @@ impl RegionSize {
         let recount_after = if has_grown { 0 } else { self.recount_after.load(Relaxed) * 2 };
         let recount_after = recount_after.clamp(sizes.target / 2, sizes.target.saturating_mul(2));
         self.recount_after.store(recount_after, Relaxed);
-        let remainder = |written: u64| Some(written.saturating_sub(written_before));
-        let _ = self.written.fetch_update(Relaxed, Relaxed, remainder);
+        self.take_written(written_before);
+    }
+
+    /// Takes up to `bytes` off [`written`](Self::written), but not off the total.
+    fn take_written(&self, bytes: u64) {
+        let before = self.written.update(Relaxed, Relaxed, |written| written.saturating_sub(bytes));
+        self.written_earlier.fetch_add(before.min(bytes), Relaxed);
     }
 
     /// Whether the region may have outgrown its size, and is to be counted.
@@ -112,6 +125,18 @@ mod tests {
     use super::*;
 
     const SIZES: RegionSizes = RegionSizes { target: 96, max: 144 };
+
+    /// The usage checker would take a busy region for idle, and compact it.
+    #[test]
+    fn the_total_of_the_writes_survives_a_count_and_a_split() {
+        let size = RegionSize::unknown();
+        size.add_written(20);
+        size.set_counted(130, 12, &SIZES);
+        assert_eq!((size.written(), size.total_written()), (8, 20));
+        size.forget();
+        size.add_written(3);
+        assert_eq!((size.written(), size.total_written()), (3, 23));
+    }
 
     #[test]
     fn a_region_is_counted_when_it_may_be_too_large_and_not_again_before_much_was_written() {

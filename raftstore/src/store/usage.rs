@@ -142,7 +142,7 @@ impl UsageChecker {
     fn scan(&mut self, now: Time, replica: &ReadDelegate) -> Result<Duration, StoreError> {
         let (state, descriptor) = (state_of(replica), replica.descriptor());
         let (start, end) = bounds(&descriptor.range);
-        let written_bytes = replica.size().written();
+        let written_bytes = replica.size().total_written();
         let (since, written_before) = match self.scans.get(&descriptor.id) {
             Some(last) => (last.at, last.written_bytes),
             None => (self.started_at, 0),
