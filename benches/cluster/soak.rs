@@ -26,7 +26,7 @@ const SLOWEST_WINDOWS: usize = 5;
 type Figure = fn(&Conditions) -> Option<f64>;
 
 /// The heading, the figure and the decimals of each column.
-const COLUMNS: [(&str, Figure, usize); 8] = [
+const COLUMNS: [(&str, Figure, usize); 10] = [
     ("steal %", |it| it.steal_percent, 0),
     ("idle or iowait %", |it| it.idle_percent, 0),
     ("disk write ms", |it| it.disk_write_ms, 2),
@@ -34,7 +34,9 @@ const COLUMNS: [(&str, Figure, usize); 8] = [
     ("write stall s", |it| it.write_stall_seconds, 1),
     ("throttled entries", |it| it.throttled_entries, 0),
     ("leader changes", |it| it.leader_changes, 0),
+    ("dead data compactions", |it| it.dead_data_compactions, 0),
     ("compaction debt MiB", |it| it.compaction_debt_mib, 0),
+    ("available GiB", |it| it.available_gib, 0),
 ];
 
 #[derive(Debug, Serialize)]

@@ -36,8 +36,12 @@ pub struct Conditions {
     pub throttled_entries: Option<f64>,
     /// With the first leader of each region that a split made.
     pub leader_changes: Option<f64>,
+    /// Those that ended in the window.
+    pub dead_data_compactions: Option<f64>,
     /// At the end of the window.
     pub compaction_debt_mib: Option<f64>,
+    /// Of the one disk. A store on a disk that is nearly full deletes files without pacing.
+    pub available_gib: Option<f64>,
 }
 
 /// Appends the conditions of each [`WINDOW`] from now on, and reports the progress.
@@ -103,6 +107,7 @@ impl Counters {
         };
         let disk_write_ms = || ratio(disk(|it| it.write_ms)?, disk(|it| it.writes)?);
         let debt = self.metric("esker_engine_pending_compaction_bytes");
+        let available = self.metric("esker_disk_available_bytes");
         Conditions {
             steal_percent: percent(&[STEAL]),
             idle_percent: percent(&[IDLE, IOWAIT]),
@@ -111,7 +116,9 @@ impl Counters {
             write_stall_seconds: increase("esker_engine_write_stall_seconds_total"),
             throttled_entries: increase("esker_log_slowed_entries_total"),
             leader_changes: increase("esker_region_leader_changes_total"),
+            dead_data_compactions: increase("esker_store_dead_data_compactions_total"),
             compaction_debt_mib: debt.map(|bytes| bytes / f64::from(1 << 20)),
+            available_gib: available.map(|sum| sum / (self.metrics.len() << 30) as f64),
         }
     }
 }
