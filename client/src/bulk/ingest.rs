@@ -42,6 +42,9 @@ impl BulkClient {
     /// The call is not atomic, and may be repeated. Transactional entries become ordinary versions at fresh
     /// timestamps. They wait for the locks of transactions, and overwrite whatever those have committed.
     ///
+    /// After a lost response, raw entries may be written twice, also after the call has returned. So nothing else
+    /// should write their keys during a load.
+    ///
     /// # Errors
     /// After any error some of the entries may be written, also later.
     pub async fn ingest(
