@@ -408,7 +408,7 @@ fn a_region_without_a_majority_gives_its_write_quota_back_and_commits_its_writes
 }
 
 #[test]
-fn a_deposed_leader_answers_undecided_writes_as_undetermined_and_may_still_commit_them() {
+fn a_deposed_leader_reports_undecided_writes_as_undetermined_and_may_still_commit_them() {
     let mut cluster = Cluster::replicated_with(config());
     cluster.transfer(1, 1);
     cluster.isolate(1);
