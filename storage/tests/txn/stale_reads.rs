@@ -56,11 +56,11 @@ fn nothing_commits_at_a_timestamp_that_is_closed() {
 fn nothing_is_closed_above_the_unapplied_commits_of_several_regions() {
     let (c, _) = Stores::three();
     let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
-    for key in &keys[1..] {
+    for key in keys[1..].iter().chain(&["idle"]) {
         c.split(key);
     }
-    let leaders = keys.map(|key| c.transfer(key, 1));
-    for leader in &leaders {
+    let (leaders, idle) = (keys.map(|key| c.transfer(key, 1)), c.transfer("idle", 1));
+    for leader in leaders.iter().chain([&idle]) {
         c.await_followers(leader);
         c.until("it has a lease", || leader.has_lease());
     }
@@ -69,7 +69,11 @@ fn nothing_is_closed_above_the_unapplied_commits_of_several_regions() {
     let propose =
         |(key, leader): (&str, &Endpoint)| leader.propose(c.begin(key).one_phase(&[put(key, "1")]));
     let proposed: Vec<_> = keys.into_iter().zip(&leaders).map(propose).collect();
-    c.close(&[1, 2]);
+    let after = c.ts();
+    c.start_background_tasks();
+    c.until("a round has given up waiting for the commits", || {
+        is_not_ready(&idle.stale(2), "idle", MAX) > after
+    });
     let closed_for = |(key, leader): (&str, &Endpoint)| is_not_ready(&leader.stale(2), key, MAX);
     let closed: Vec<_> = keys.into_iter().zip(&leaders).map(closed_for).collect();
     c.env.heal();
