@@ -478,10 +478,10 @@ impl Worker {
             self.ensure_peer(now, &address, &first)?
         };
         let same = |id| self.peers.get(&region).is_some_and(|peer| peer.me().id == id);
-        let busy = self
-            .peers
-            .get(&region)
-            .is_some_and(|peer| peer.is_installing() || peer.is_destroying());
+        // The result of a split or a merge that is being applied would replace the claim below.
+        let busy = self.peers.get(&region).is_some_and(|peer| {
+            peer.is_installing() || peer.is_destroying() || !peer.is_apply_idle()
+        });
         if !here || busy || !same(address.to.id) {
             files.discard();
             return Ok(());

@@ -140,6 +140,38 @@ fn the_other_regions_of_an_apply_worker_go_on_while_a_snapshot_is_put_in_place()
     cluster.await_agreement(&[1, 2, 3]);
 }
 
+/// The split's result would replace the snapshot's claim to its range, which another region could then take.
+#[test]
+fn a_replica_accepts_no_snapshot_while_it_applies_a_split() {
+    let mut cluster = Cluster::replicated();
+    cluster.transfer(1, 1);
+    cluster.await_agreement(&[1, 2, 3]);
+    cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = true;
+    cluster.split(1, &["m"]);
+    let split = cluster.status(1, 1).unwrap().applied;
+    cluster.run_until("store 3 applies the split", |cluster| {
+        cluster.status(3, 1).unwrap().commit >= split
+    });
+    cluster.isolate(3);
+    for n in 0..200 {
+        cluster.put(&format!("x{n:03}"), "v");
+    }
+    let behind = cluster.status(3, 1).unwrap().last;
+    cluster.run_until("the leader has forgotten what store 3 needs", |cluster| {
+        cluster.status(1, 1).is_some_and(|leader| leader.first > behind.next())
+    });
+    cluster.slow_snapshots.insert(RegionId(1));
+    cluster.heal();
+    cluster.run_until("a snapshot is in flight", |cluster| {
+        cluster.machines[&StoreId(1)].sent.has_snapshot_of(1)
+    });
+    cluster.slow_snapshots.clear();
+    cluster.run(Duration::from_secs(1));
+    assert_eq!(cluster.status(3, 1).unwrap().last, behind);
+    cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = false;
+    cluster.await_agreement(&[1, 2, 3]);
+}
+
 #[test]
 fn a_store_that_crashes_before_a_snapshot_is_put_in_place_gets_another() {
     let mut cluster = with_keys(config(), &["a", "b"], "v");
