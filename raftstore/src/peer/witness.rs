@@ -154,10 +154,14 @@ impl Peer {
         };
         match self.group.configuration().witnesses.len() {
             0 => !self.me.witness,
-            // The leader handles who is behind.
-            1 => !self.me.witness && (!self.is_leader() || may_skip()),
+            // Another leader handles who is behind. Without one, this replica may lead next.
+            1 => !self.me.witness && (self.follows_replica_with_data() || may_skip()),
             _ => false,
         }
+    }
+
+    fn follows_replica_with_data(&self) -> bool {
+        self.leader().is_some_and(|leader| leader.id != self.me.id)
     }
 
     /// Whether the region may be split, although a replica with data may be behind.
@@ -179,8 +183,7 @@ impl Peer {
     pub(crate) fn was_split(&mut self, index: LogIndex, children: &[Region]) {
         // A split that was proposed here may be committed by a witness, which then transfers
         // leadership to this peer.
-        let is_others_care = self.leader().is_some_and(|leader| leader.id != self.me.id);
-        if !self.me.witness && !is_others_care {
+        if !self.me.witness && !self.follows_replica_with_data() {
             let earlier = std::mem::take(&mut self.witness.split_off);
             if !self.group.configuration().witnesses.is_empty() {
                 let earlier = earlier.iter().copied().filter(|_| self.missed() != Missed::Nothing);

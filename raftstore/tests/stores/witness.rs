@@ -369,6 +369,25 @@ fn a_replica_that_missed_a_split_can_do_without_the_other_one_at_any_time() {
 }
 
 #[test]
+fn a_leader_that_steps_down_keeps_the_log_of_a_missed_split_beyond_its_quota() {
+    const PART: usize = 1 << 20;
+    let mut cluster = pair_with(3, StoreConfig { log_bytes: 16 * PART as u64, ..config() });
+    cluster.add_witness(1, 3);
+    await_log(&mut cluster, 1, 3);
+    cluster.isolate(2);
+    let [left, _] = halves(&mut cluster);
+    for _ in 0..20 {
+        cluster.put("z", &"v".repeat(PART));
+    }
+    cluster.isolate(3);
+    cluster.run(Duration::from_secs(10));
+    assert_eq!(cluster.leader(1), None);
+    cluster.heal();
+    cluster.isolate(2);
+    does_without_the_first(&mut cluster, left);
+}
+
+#[test]
 fn a_leader_knows_that_a_split_is_missed_although_the_witness_has_committed_it() {
     let mut cluster = with_witness(3);
     // A peer that has not followed another since its start takes everything for missed anyway.
