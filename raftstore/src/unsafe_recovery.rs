@@ -138,9 +138,9 @@ fn next_term(status: &RegionStatus) -> Term {
     Term(status.term.0.saturating_add(TERM_GAP))
 }
 
-/// The entries after which `lost` are no members any more, and `me` is a voter. If that is a witness, there
-/// is one with data beside it, to which it gives its log. Each entry changes one member, so that none needs a
-/// joint configuration.
+/// The entries after which `lost` are no members any more, and `me` is a voter. If that is a witness, so are
+/// all survivors with data: any of them may be the only one to which it can give its log. Each entry changes one
+/// member, so that none needs a joint configuration.
 fn removal_entries(
     region: &Region,
     me: PeerId,
@@ -161,10 +161,9 @@ fn removal_entries(
     let gone = ChangeError::NoSuchPeer { region: region.id, peer: me };
     let me = region.peer(me).ok_or(gone)?;
     let is_left = |peer: &&Peer| !lost.iter().any(|lost| lost.id == peer.id);
-    let votes_with_data = |peer: &Peer| peer.role == Role::Voter && !peer.witness;
-    let needs_all = me.witness && !region.peers.iter().filter(is_left).any(votes_with_data);
+    let may_take_over = |peer: &&Peer| me.witness && !peer.witness && is_left(peer);
     let is_promoted =
-        |peer: &&Peer| peer.role != Role::Voter && (peer.id == me.id || needs_all && is_left(peer));
+        |peer: &&Peer| peer.role != Role::Voter && (peer.id == me.id || may_take_over(peer));
     let promoted = region.peers.iter().filter(is_promoted);
     let promoted = promoted.map(|peer| PeerChange::AddVoter(peer.into()));
     let left = lost.iter().filter(|lost| region.peer(lost.id).is_some());

@@ -372,6 +372,35 @@ fn a_witness_gives_its_log_to_a_learner_where_no_other_data_is_left() {
 }
 
 #[test]
+fn a_witness_gives_its_log_to_a_learner_where_the_other_voter_is_too_far_behind() {
+    let mut cluster = Cluster::new(6);
+    cluster.await_leader(1);
+    for store in 2..=4 {
+        cluster.add_replica(1, store);
+    }
+    cluster.add_witness(1, 5);
+    let learner = PeerChange::AddLearner(peer(cluster.allocate(), 6).into());
+    cluster.admin(1, &Admin::ChangePeers(vec![learner]));
+    cluster.await_agreement(&[1, 2, 3, 4, 6]);
+    cluster.isolate(4);
+    for n in 0..100 {
+        cluster.put("a", &n.to_string());
+    }
+    cluster.run_until("the witness has forgotten what store 4 lacks", |cluster| {
+        cluster.status(5, 1).unwrap().first > cluster.status(4, 1).unwrap().last.next()
+    });
+    cluster.await_agreement(&[1, 6]);
+    cluster.isolate(6);
+    cluster.put("b", "2");
+    cluster.settle();
+    lose(&mut cluster, &[1, 2, 3]);
+    recover(&mut cluster, 1, &[5, 4, 6]);
+    assert_eq!(cluster.get("b").as_deref(), Some("2"));
+    cluster.put("c", "3");
+    cluster.await_agreement(&[4, 6]);
+}
+
+#[test]
 fn a_witness_that_is_left_alone_makes_place_for_an_empty_region() {
     let mut cluster = Cluster::new(3);
     cluster.await_leader(1);
