@@ -122,6 +122,14 @@ impl AdminClient {
         &self,
         lost: &[StoreId],
     ) -> Result<UnsafeRecoveryPlan, ClientError> {
+        Ok(self.plan_with_replicas(lost).await?.0)
+    }
+
+    /// The plan, and all replicas that are left.
+    async fn plan_with_replicas(
+        &self,
+        lost: &[StoreId],
+    ) -> Result<(UnsafeRecoveryPlan, Vec<Replica>), ClientError> {
         let states = self.placement.store_states().await?;
         let mut left: Vec<&metapb::Store> = Vec::new();
         for state in &states {
@@ -147,7 +155,7 @@ impl AdminClient {
         let stores = left.iter().map(|store| StoreId(store.id)).collect();
         let mut plan = UnsafeRecoveryPlan { stores, ..plan_recovery(replicas.clone()) };
         self.verify_sources(&mut plan.regions, &replicas).await?;
-        Ok(plan)
+        Ok((plan, replicas))
     }
 
     /// Corrects the plan where the ends of the logs do not tell enough.
@@ -227,6 +235,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// Those of [`AdminClient::remove_failed_stores`] and [`AdminClient::plan_unsafe_recovery`].
+    /// [`ClientError::RegionRefused`] while a replica that is behind may hold keys that look lost.
     pub async fn recover_regions(
         &self,
         lost: &[StoreId],
@@ -242,9 +251,9 @@ impl AdminClient {
         // A region that was being split or moved when the stores were asked only looked lost.
         sleep(QUORUM_LOSS_CONFIRM_DELAY).await;
         let mut known = ids(&before.regions);
-        let mut left = self.plan_unsafe_recovery(lost).await?;
+        let (mut left, mut replicas) = self.plan_with_replicas(lost).await?;
         for _ in 0..MAX_RECOVERY_ROUNDS {
-            if left.regions.is_empty() {
+            if left.regions.is_empty() && behind_split(&replicas, &left.keys).is_none() {
                 break;
             }
             let both = left.regions.iter().filter(|lost| known.contains(&lost.region.id));
@@ -262,7 +271,16 @@ impl AdminClient {
                     }
                 }
             }
-            left = self.plan_unsafe_recovery(lost).await?;
+            (left, replicas) = self.plan_with_replicas(lost).await?;
+        }
+        if left.regions.is_empty()
+            && let Some(Replica { store, region, .. }) = behind_split(&replicas, &left.keys)
+        {
+            let reason = format!(
+                "its replica on store {store} has yet to apply a split, and may hold keys that look lost; \
+                 repeat the recovery"
+            );
+            return Err(ClientError::RegionRefused { region: region.id, reason });
         }
         Ok(Recovered { regions, left, refusal })
     }
@@ -385,9 +403,27 @@ fn plan_recovery(replicas: Vec<Replica>) -> UnsafeRecoveryPlan {
     UnsafeRecoveryPlan { regions: lost, keys: gaps(&held), witnessed, stores: Vec::new() }
 }
 
+/// A member with data that holds some of the `lost` keys, because it has yet to apply a split. The new region gets
+/// its data on that store then. Without a quorum the member would never get there.
+fn behind_split<'a>(replicas: &'a [Replica], lost: &[KeyRange]) -> Option<&'a Replica> {
+    let holds_lost = |replica: &&Replica| {
+        replica.has_data() && lost.iter().any(|keys| keys.overlaps(&replica.region.range))
+    };
+    replicas.iter().filter(holds_lost).find(|replica| {
+        let same = replicas.iter().filter(|other| other.region.id == replica.region.id);
+        let stores: Vec<StoreId> = same.clone().map(|other| other.store).collect();
+        let id = |region: &Region| region.peer_on(replica.store).map(|peer| peer.id);
+        newest_of(same).is_some_and(|newest| {
+            newest.epoch.version > replica.region.epoch.version
+                && id(newest) == id(&replica.region)
+                && has_quorum(newest, &stores)
+        })
+    })
+}
+
 /// The region as the newest of its replicas has it.
-fn newest_of(replicas: &[Replica]) -> Option<&Region> {
-    let regions = replicas.iter().map(|replica| &replica.region);
+fn newest_of<'a>(replicas: impl IntoIterator<Item = &'a Replica>) -> Option<&'a Region> {
+    let regions = replicas.into_iter().map(|replica| &replica.region);
     regions.max_by_key(|region| (region.epoch.version, region.epoch.conf_ver))
 }
 
@@ -396,7 +432,7 @@ fn newest_of(replicas: &[Replica]) -> Option<&Region> {
 /// none of the others, so the region would never have a leader. Returns the stores of these witnesses.
 fn take_unusable_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
     let stores: Vec<StoreId> = replicas.iter().map(|replica| replica.store).collect();
-    let is_lost = newest_of(replicas).is_some_and(|newest| !has_quorum(newest, &stores));
+    let is_lost = newest_of(&*replicas).is_some_and(|newest| !has_quorum(newest, &stores));
     let with_data = replicas.iter().filter(|replica| replica.has_data());
     let ends: Vec<(Term, LogIndex)> = with_data.map(|replica| replica.last).collect();
     // A log that could not be read says nothing about the witness, which may have the only copy of some writes.
@@ -613,6 +649,28 @@ mod tests {
         let plan = plan_recovery(vec![replica(&old, 1, (5, 8)), replica(&part, 4, (6, 9))]);
         assert_eq!(found(&plan), [(9, 4)]);
         assert_eq!(plan.keys, from("m"));
+    }
+
+    #[test]
+    fn keys_are_not_given_up_while_a_member_has_yet_to_split_them_off() {
+        let mut whole = region(1, ("", ""), &[1, 2, 3, 4]);
+        let mut child = region(9, ("", "m"), &[1, 2, 3, 4]);
+        (whole.peers[3].witness, child.peers[3].witness) = (true, true);
+        let mut parent = Region { range: KeyRange::from(Bytes::from("m")), ..whole.clone() };
+        (parent.epoch.version, child.epoch.version) = (2, 2);
+        let behind = |on_three: &Region, parent: &Region| {
+            let on_witness = [replica(parent, 4, (6, 20)), replica(&child, 4, (6, 9))];
+            let replicas = [&[replica(on_three, 3, (6, 8))], &on_witness[..]].concat();
+            let lost = plan_recovery(replicas.clone()).keys;
+            assert_eq!(lost, [child.range.clone()]);
+            behind_split(&replicas, &lost).map(|replica| replica.store)
+        };
+        assert_eq!(behind(&whole, &parent), None, "the parent has no quorum");
+        parent.peers.drain(..2);
+        assert_eq!(behind(&whole, &parent), Some(StoreId(3)));
+        assert_eq!(behind(&parent, &parent), None, "a snapshot has skipped the split");
+        parent.peers.remove(0);
+        assert_eq!(behind(&whole, &parent), None, "a removed replica never catches up");
     }
 
     #[test]
