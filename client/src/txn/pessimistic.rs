@@ -138,7 +138,25 @@ impl Locks {
             Some(_) => Since::Now,
             None => since,
         };
-        self.acquire(vec![key], since, true, &mut LockWaiter::new(self.options.lock_wait)).await
+        let mut waiter = LockWaiter::new(self.options.lock_wait);
+        let value = self.acquire(vec![key.clone()], since, true, &mut waiter).await?;
+        // Otherwise a transaction that begins next could read an older value.
+        if self.is_ahead {
+            // Until this call returns, because it may be dropped.
+            self.unread = Some(key.clone());
+            self.commit_wait(&key).await?;
+            self.unread = None;
+        }
+        Ok(value)
+    }
+
+    /// Waits until placement has reached the commit that `key` was locked past.
+    async fn commit_wait(&self, key: &Bytes) -> Result<(), ClientError> {
+        if self.client.commit_wait(self.for_update).await? {
+            return Ok(());
+        }
+        let reason = "placement has not reached the key's last commit".to_owned();
+        Err(ClientError::RolledBack { key: display_key(key), reason })
     }
 
     /// The newest values of those of the keys that are locked, and may have changed since the start.
@@ -157,10 +175,7 @@ impl Locks {
         // The commit that a key was locked past may still be in its commit wait. A read below it would return the
         // value that it has replaced.
         if now < self.for_update {
-            if !self.client.commit_wait(self.for_update).await? {
-                let reason = "placement has not reached the key's last commit".to_owned();
-                return Err(ClientError::RolledBack { key: display_key(&keys[0]), reason });
-            }
+            self.commit_wait(&keys[0]).await?;
             now = self.client.timestamp().await?;
         }
         let now = self.client.snapshot(now);

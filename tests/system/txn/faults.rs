@@ -455,6 +455,32 @@ async fn no_read_and_no_lock_request_is_ahead_of_placement() -> Outcome {
     Ok(())
 }
 
+/// Makes lock responses report a commit as later than it is. Returns its new timestamp.
+fn report_ahead_of_placement(tap: &Tap, commit: Timestamp) -> Timestamp {
+    let ahead = Timestamp::new(commit.physical() + 500, 0);
+    *tap.edit.lock() = Box::new(move |reply| {
+        if let Reply::PessimisticLock(locked) = reply {
+            locked.results.iter_mut().for_each(|forced| forced.locked_with_conflict_ts = ahead.0);
+        }
+    });
+    ahead
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn get_for_update_returns_a_commit_only_when_later_transactions_see_it() -> Outcome {
+    let world = World::start().await;
+    let keys = &spread("k")[..1];
+    let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
+    let mut txn = client.begin_pessimistic().await?;
+    let ahead = report_ahead_of_placement(&tap, world.write(keys, "new").await);
+    assert_eq!(txn.get_for_update(keys[0].clone()).await?, some("new"));
+    let next = world.client.timestamp().await?;
+    assert!(ahead <= next, "a transaction at {next} would miss the commit at {ahead}");
+    txn.rollback().await?;
+    world.stop().await;
+    Ok(())
+}
+
 /// A store applies a commit before its commit wait. A read below it would cache the value that it has replaced,
 /// and a write that depends on that would lose the update.
 #[tokio::test(flavor = "multi_thread")]
@@ -463,13 +489,7 @@ async fn a_key_that_is_locked_past_a_commit_ahead_of_placement_is_read_above_it(
     let keys = &spread("k")[..1];
     let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
     let mut txn = client.begin_pessimistic().await?;
-    let commit = world.write(keys, "new").await;
-    let ahead = Timestamp::new(commit.physical() + 500, 0);
-    *tap.edit.lock() = Box::new(move |reply| {
-        if let Reply::PessimisticLock(locked) = reply {
-            locked.results.iter_mut().for_each(|forced| forced.locked_with_conflict_ts = ahead.0);
-        }
-    });
+    let ahead = report_ahead_of_placement(&tap, world.write(keys, "new").await);
     txn.lock(keys.to_vec()).await?;
     let next = world.client.timestamp().await?;
     let read_at =
