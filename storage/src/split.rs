@@ -216,7 +216,7 @@ impl Storage {
     ) -> Result<Vec<Region>, StorageError> {
         let extended: Vec<_> = keys.iter().filter_map(extended_key).collect();
         // No transaction gives one of these keys its first record between the check and the split.
-        let _latches = self.hold_latches(&extended, None).await;
+        let _latches = self.hold_latches(&extended).await;
         let target = self.target(Some(&context_of(region, epoch)))?;
         let checked = keys.clone();
         let ids = async |region: &Region, count| {

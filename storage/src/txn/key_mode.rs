@@ -19,7 +19,6 @@ use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::{RequestContext, RequestError};
 use esker_rpc::display_key;
-use esker_rpc::quota::AsyncPermit;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -77,13 +76,8 @@ pub(super) fn check_delete(
 }
 
 impl Storage {
-    /// Keeps commands of transactions off these encoded keys until the result is dropped. `permit` is held for as
-    /// long as the latches are awaited or held.
-    pub(crate) async fn hold_latches(
-        &self,
-        keys: &[Bytes],
-        permit: Option<AsyncPermit>,
-    ) -> Option<oneshot::Sender<()>> {
+    /// Keeps commands of transactions off these encoded keys until the result is dropped.
+    pub(crate) async fn hold_latches(&self, keys: &[Bytes]) -> Option<oneshot::Sender<()>> {
         if keys.is_empty() {
             return None;
         }
@@ -96,7 +90,6 @@ impl Storage {
             let _held = transactions.scheduler.latches.acquire(hashes).await;
             let _ = acquired.send(());
             let _ = released.await;
-            drop(permit);
         }));
         is_acquired.await.ok().map(|()| release)
     }
@@ -125,13 +118,12 @@ impl Storage {
         let is_latched = keys
             .iter()
             .any(|key| txn.scheduler.latches.is_held(latches::hash(&memcomparable::encode(key))));
-        let (write, _latches) = if is_latched {
+        let write = if is_latched {
             // The holder of a latch may be waiting for this registration to end.
             drop(write);
-            let latches = Box::pin(self.latch_for_raw_write(*target, keys)).await?;
-            (txn.raw_writes.register(keys.iter()), latches)
+            Box::pin(self.register_under_latches(*target, keys)).await?
         } else {
-            (write, None)
+            write
         };
         if !self.store().holds_lease(target.region) {
             // After a linearizable read, the engine has the writes of earlier leaders.
@@ -142,21 +134,29 @@ impl Storage {
         Ok(Some(write))
     }
 
-    /// Waits for the latches of a raw write's keys. The wait counts against the memory quota of commands.
-    async fn latch_for_raw_write(
+    /// Registers a raw write when it has its keys' latches. The wait counts against the memory quota of commands.
+    async fn register_under_latches(
         &self,
         target: Target,
         plain: &[Bytes],
-    ) -> Result<Option<oneshot::Sender<()>>, RequestError> {
-        let (mut keys, mut stored) = (Vec::new(), Vec::new());
-        for plain in plain {
-            let key = Key { plain: plain.clone(), stored: memcomparable::encode(plain) };
-            stored.push(key.stored.clone());
-            keys.push(key);
-        }
+    ) -> Result<RawWrite, RequestError> {
+        let key =
+            |plain: &Bytes| Key { plain: plain.clone(), stored: memcomparable::encode(plain) };
+        let keys: Vec<Key> = plain.iter().map(key).collect();
         let permit = self.reserve_command(target, &keys, Needs::default()).await?;
-        let latches = timeout(RETRY_TIMEOUT, self.hold_latches(&stored, Some(permit))).await;
-        latches.map_err(|_| RequestError::ServerIsBusy {
+        let (transactions, (registered, write)) =
+            (self.shared.transactions.clone(), oneshot::channel());
+        // The caller may be cancelled, or cease to poll while its client does not read. The latches must not
+        // stay with it.
+        tokio::spawn(metrics::scoped(async move {
+            let hashes = keys.iter().map(|key| latches::hash(&key.stored)).collect();
+            let _held = transactions.scheduler.latches.acquire(hashes).await;
+            let write = transactions.raw_writes.register(keys.iter().map(|key| &key.plain));
+            let _ = registered.send(write);
+            drop(permit);
+        }));
+        let write = timeout(RETRY_TIMEOUT, write).await.ok().and_then(Result::ok);
+        write.ok_or_else(|| RequestError::ServerIsBusy {
             reason: "a command of a transaction on the same key is in flight".into(),
         })
     }

@@ -75,6 +75,19 @@ fn a_raw_write_waits_for_a_transaction_in_flight_and_is_refused() {
 }
 
 #[test]
+fn a_raw_write_whose_client_stops_reading_holds_up_no_commit() {
+    let (c, s) = Stores::three();
+    let txn = c.begin("k");
+    c.env.hold(1);
+    let prewrite = s.propose(txn.prewrite(&[put("k", "1")]));
+    let _stalled = s.stall(raw_put("k", 0));
+    c.env.release();
+    prewrite.ok();
+    s.ok(txn.commit(&["k"], c.ts()));
+    assert_eq!(s.value("k", c.ts()), "1");
+}
+
+#[test]
 fn raw_writes_to_lock_and_write_are_refused_while_an_older_node_may_run() {
     let (_c, s) =
         Stores::with(1, |config| config.features = FeatureGate::new(ClusterVersion::V0_1));

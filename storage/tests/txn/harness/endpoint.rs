@@ -12,8 +12,11 @@ use esker_rpc::proto::bulkpb::{
 };
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::service::{Caller, Procedure, Reply, Request, ScanQuirk, StoreService};
+use esker_rpc::service::{
+    Caller, Procedure, Reply, Request, ResponseFuture, ScanQuirk, StoreService,
+};
 use esker_storage::Storage;
+use futures_util::FutureExt as _;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -212,6 +215,17 @@ impl Endpoint {
     pub fn start<P: Procedure>(&self, mut request: P) -> Pending<P> {
         request.set_context(self.context.clone());
         Pending(self.runtime.clone(), self.spawn(request.into()), PhantomData)
+    }
+
+    /// Runs a request for as long as it can, and then no more, as a stream does whose client has stopped reading.
+    /// It ends when the result is dropped.
+    pub fn stall<P: Procedure>(&self, mut request: P) -> ResponseFuture {
+        request.set_context(self.context.clone());
+        let _inside = self.runtime.enter();
+        let caller = Caller { scans: self.quirk, connection: None };
+        let mut pending = self.storage().handle(request.into(), caller);
+        assert!((&mut pending).now_or_never().is_none(), "it did not wait");
+        pending
     }
 
     /// Returns when the request has an entry in the log.
