@@ -106,8 +106,15 @@ impl Queue {
     }
 
     fn set_holder(&mut self, holder: Option<Timestamp>) {
-        if std::mem::replace(&mut self.holder, holder).is_some() && holder.is_none() {
-            self.wake_first(Signal::Released);
+        match (std::mem::replace(&mut self.holder, holder), holder) {
+            (Some(_), None) => self.wake_first(Signal::Released),
+            // A request that was repeated waits beside the one that has got the lock.
+            (before, Some(holder)) if before != Some(holder) => {
+                for (_, own) in self.waiters.range((holder, 0)..=(holder, u64::MAX)) {
+                    own.wake(Signal::Released);
+                }
+            }
+            _ => {}
         }
     }
 }

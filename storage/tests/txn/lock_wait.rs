@@ -73,6 +73,19 @@ fn every_end_of_a_lock_wakes_its_waiter() {
 }
 
 #[test]
+fn a_repeated_request_does_not_wait_for_the_lock_that_the_first_one_has_got() {
+    let (c, s) = Stores::one();
+    let ([t, ..], holder) = contenders(&c);
+    let (waiting, began) = ([(); 2].map(|()| s.start(t.wait_for("k"))), Instant::now());
+    c.until("both wait", || s.waits().len() == 2);
+    s.ok(holder.unlock(&["k"]));
+    for request in waiting {
+        request.ok();
+    }
+    assert!(began.elapsed() < Duration::from_millis(900), "one has waited for its limit");
+}
+
+#[test]
 fn after_a_commit_the_waiters_hear_of_the_conflict_or_force_the_lock() {
     let (c, s) = Stores::one();
     let ([first, second, third], holder) = contenders(&c);
