@@ -25,7 +25,7 @@ use crate::global_config::GlobalConfig;
 use crate::ids::IdAllocator;
 use crate::keyspaces::Keyspaces;
 use crate::map::StoreMap;
-use crate::server::gc::upgrade;
+use crate::server::gc::{extend_barriers, upgrade};
 use crate::server::upgrade as cluster_version;
 use crate::server::{Shared, convert};
 use crate::state::{
@@ -352,8 +352,7 @@ async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible 
         };
         let seconds = ahead_ms / 1_000;
         if is_right {
-            info!(seconds, "timestamps follow the clock, which is ahead of them");
-            leader_state.counters.lock().clock_guard.follow(at);
+            follow_clock(leader_state, at).await;
             continue;
         }
         if let Some(times) = wrong.failed(Instant::now()) {
@@ -365,6 +364,18 @@ async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible 
             );
         }
         tokio::time::sleep(CLOCK_RECHECK_INTERVAL).await;
+    }
+}
+
+/// Moves time to that of a clock which has jumped ahead, and is right.
+async fn follow_clock(leader_state: &LeaderState, at: Reading) {
+    // Nobody sets a barrier by the old time meanwhile, and no tool moves the time. One may have done so since `at`.
+    let facts = leader_state.lock_facts().await;
+    let Some(ahead_ms) = leader_state.counters.lock().clock_guard.jump(at) else { return };
+    // After a failure the leader term is over.
+    if let Ok(_facts) = extend_barriers(leader_state, facts, ahead_ms).await {
+        info!(seconds = ahead_ms / 1_000, "timestamps follow the clock, which is ahead of them");
+        leader_state.counters.lock().clock_guard.follow(at);
     }
 }
 

@@ -298,8 +298,8 @@ pub async fn set_gc_barrier(
         return Err(Refusal::invalid("a barrier holds for at least a second"));
     }
     check_not_future(&leader_state, request.barrier_ts).await?;
-    let now_s = leader_state.time_s();
     let facts = leader_state.lock_facts().await;
+    let now_s = leader_state.time_s();
     let txn = txn_safe_point(&facts);
     if request.barrier_ts < txn {
         return Err(Refusal::invalid(format!(
@@ -332,7 +332,7 @@ pub async fn set_gc_barrier(
 }
 
 /// Has barriers hold for as long as they were to, although time is about to jump by so many milliseconds.
-pub(super) async fn extend_barriers(
+pub(crate) async fn extend_barriers(
     leader_state: &LeaderState,
     facts: WriteGuard,
     by_ms: u64,

@@ -391,8 +391,8 @@ pub async fn update_service_gc_safe_point(
     if request.ttl > 0 {
         gc::check_not_future(&leader_state, request.safe_point).await?;
     }
-    let now_s = leader_state.time_s();
     let mut facts = leader_state.lock_facts().await;
+    let now_s = leader_state.time_s();
     if id == gc::GC_WORKER {
         if request.ttl != i64::MAX {
             return Err(Refusal::invalid(

@@ -282,13 +282,21 @@ async fn a_clock_that_jumps_ends_no_barrier() {
         header: header.clone(),
         barrier_id: "backup".to_owned(),
         barrier_ts: 20,
-        ttl_seconds: 100,
+        ttl_seconds: 24 * 3_600,
         ..Default::default()
     };
     let response = pd.client.set_gc_barrier(barrier).await.unwrap().into_inner();
     assert_eq!(error_of(&response.header), None);
     clock.set_wall_ms(NOON + YEAR);
     let request = pdpb::AdvanceTxnSafePointRequest { header, target: 30, ..Default::default() };
+    let moved = pd.client.advance_txn_safe_point(request.clone()).await.unwrap().into_inner();
+    assert_eq!(moved.new_txn_safe_point, 20, "{moved:?}");
+
+    // Nor when the timestamps follow it.
+    while pd.timestamp(1).await.unwrap() >> 18 < NOON + YEAR {
+        clock.advance_moment(10);
+        tokio::task::yield_now().await;
+    }
     let moved = pd.client.advance_txn_safe_point(request).await.unwrap().into_inner();
     assert_eq!(moved.new_txn_safe_point, 20, "{moved:?}");
 }
