@@ -133,7 +133,7 @@ impl Rule {
         self
     }
 
-    /// Checks what can be known of a rule without the cluster.
+    /// Checks what can be known of a rule without the cluster. Its labels come last.
     fn check(&self) -> Result<(), RuleError> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         let name = &self.name;
@@ -207,6 +207,23 @@ impl Rules {
     /// When the rule makes no sense, or shares a key with another one. Then nothing has changed.
     pub fn set(&mut self, rule: Rule) -> Result<(), RuleError> {
         rule.check()?;
+        self.insert(rule)
+    }
+
+    /// Adds a stored rule. An earlier release told labels apart by their case, so it took rules that contradict
+    /// themselves now. They must not stop placement.
+    pub(crate) fn restore(&mut self, rule: Rule) -> Result<(), RuleError> {
+        let rule = rule.with_one_witness();
+        match rule.check() {
+            Err(error @ RuleError::Contradiction { .. }) => {
+                tracing::warn!(rule = rule.name, %error, "a stored rule cannot be met: set it again");
+            }
+            checked => checked?,
+        }
+        self.insert(rule)
+    }
+
+    fn insert(&mut self, rule: Rule) -> Result<(), RuleError> {
         let known = self.named(&rule.name).map(|known| known.range.clone());
         if known.is_none() && self.iter().count() >= MAX_RULES {
             return Err(RuleError::TooManyRules);

@@ -5,6 +5,7 @@ pub mod rules;
 
 use std::collections::HashSet;
 
+use esker_model::limits::MAX_LABEL_BYTES;
 use esker_model::{Region, RegionReport, ReplicaCounts, SchedulingCommand, StoreId, Time};
 use esker_rpc::proto::{esker as wire, metapb, pdpb};
 use esker_rpc::{convert, version};
@@ -65,10 +66,14 @@ pub fn store_descriptor(message: metapb::Store) -> Result<StoreDescriptor, Malfo
     Ok(descriptor)
 }
 
-/// A store that is durable. An earlier release took stores that gave several values for one label: the first counts.
+/// A store that is durable. An earlier release took stores that gave several values for one label, and labels beyond
+/// today's limits. They must not stop placement: the first value counts, and the labels within the limits.
 pub fn stored_descriptor(mut message: metapb::Store) -> Result<StoreDescriptor, Malformed> {
     let mut seen = HashSet::new();
-    message.labels.retain(|label| seen.insert(label.key.clone()));
+    message.labels.retain(|label| {
+        label.key.len().max(label.value.len()) <= MAX_LABEL_BYTES && seen.insert(label.key.clone())
+    });
+    message.labels.truncate(validation::MAX_LABELS);
     store_descriptor(message)
 }
 
@@ -329,6 +334,18 @@ mod tests {
         let store = metapb::Store { id: 1, labels: labels_of, ..Default::default() };
         assert!(store_descriptor(store.clone()).is_err(), "a new one is refused");
         assert_eq!(stored_descriptor(store).unwrap().labels, labels("zone=a,host=x"));
+    }
+
+    #[test]
+    fn a_store_of_an_earlier_release_is_read_although_its_labels_exceed_the_limits() {
+        let label = |key, value| metapb::StoreLabel { key, value };
+        let long = label("long".to_owned(), "x".repeat(MAX_LABEL_BYTES + 1));
+        let many =
+            (0..=validation::MAX_LABELS).map(|number| label(format!("k{number}"), "v".into()));
+        let labels = [long].into_iter().chain(many).collect();
+        let read =
+            stored_descriptor(metapb::Store { id: 1, labels, ..Default::default() }).unwrap();
+        assert_eq!((read.labels.len(), &read.labels[0].key[..]), (validation::MAX_LABELS, "k0"));
     }
 
     #[test]

@@ -154,7 +154,7 @@ pub fn restore(
 ) -> Result<Layers, UnreadableRules> {
     let layers = layers(message.layers, message.groups)?;
     for message in message.rules {
-        cluster.config.rules.set(rule(message)?.with_one_witness())?;
+        cluster.config.rules.restore(rule(message)?)?;
     }
     if let Some(wire::Site { labels, isolation }) = message.site {
         cluster.stores.set_site(Site::new(labels)?, now);
@@ -201,6 +201,20 @@ mod tests {
     use crate::operator::OperatorLimits;
     use crate::schedule::ScheduleConfig;
     use crate::testing::{constraints, labels, rule as rule_for};
+
+    #[test]
+    fn a_stored_rule_whose_labels_differ_only_in_case_is_restored() {
+        let mut on = [constraints("zone=a"), constraints("zone=b")].concat();
+        on[0].key = "Zone".to_owned();
+        let rule = rule_for("eu", "b", "", &[(ReplicaKind::Voter, 3, on)]);
+        assert!(Rules::default().set(rule.clone()).is_err());
+        let message =
+            wire::PlacementRules { rules: vec![rule_message(&rule)], ..Default::default() };
+        let (stores, config) = (StoreMap::default(), ScheduleConfig::default());
+        let mut cluster = Cluster::new(stores, config, OperatorLimits::default());
+        restore(message, &mut cluster, Time::default()).unwrap();
+        assert!(cluster.config.rules.remove("eu"));
+    }
 
     #[test]
     fn rules_and_settings_read_back_as_they_were_written() {
