@@ -11,7 +11,7 @@ mod stores;
 
 use bytes::Bytes;
 use esker_model::{
-    KeyRange, PeerId, Region, RegionId, RegionReport, SchedulingCommand, StoreId, Time,
+    DownPeer, KeyRange, PeerId, Region, RegionId, RegionReport, SchedulingCommand, StoreId, Time,
 };
 use tracing::{debug, info};
 
@@ -252,6 +252,8 @@ impl Cluster {
                 && (operator.asked.is_some() || replicas::abandons_learner(&view, report, store))
             {
                 Some(format!("store {store} does not respond"))
+            } else if view.is_full(store) && replicas::abandons_learner(&view, report, store) {
+                Some(format!("the disk of store {store} is full"))
             } else {
                 None
             }
@@ -367,20 +369,12 @@ impl Cluster {
     /// region for the keys of a new part until its first heartbeat.
     pub fn split_happened(&mut self, regions: Vec<Region>, now: Time) {
         self.regions.advance(now);
-        let leader_store = regions
-            .iter()
-            .find_map(|region| self.regions.get(region.id))
-            .map(|known| known.leader.store);
-        let Some(store) = leader_store else {
+        let Some(whole) = regions.iter().find_map(|region| self.regions.get(region.id)) else {
             return;
         };
-        let parts = u64::try_from(regions.len()).unwrap_or(u64::MAX).max(1);
-        let whole = regions
-            .iter()
-            .find_map(|region| self.regions.get(region.id))
-            .map_or((0, 0), |known| (known.approximate_size, known.approximate_keys));
+        let (whole, parts) = (whole.clone(), u64::try_from(regions.len()).unwrap_or(u64::MAX));
         for region in regions {
-            let Some(leader) = region.peer_on(store).copied() else {
+            let Some(leader) = region.peer_on(whole.leader.store).copied() else {
                 continue;
             };
             let is_known =
@@ -389,9 +383,14 @@ impl Cluster {
                 continue;
             }
             let id = region.id;
+            // A replica that was behind is so in each part. An empty learner must not take a voter's place.
+            let in_part = |peer| Some(region.peer_on(whole.region.peer(peer)?.store)?.id);
+            let down = |down: &DownPeer| Some(DownPeer { peer: in_part(down.peer)?, ..*down });
             let report = RegionReport {
-                approximate_size: whole.0 / parts,
-                approximate_keys: whole.1 / parts,
+                approximate_size: whole.approximate_size / parts,
+                approximate_keys: whole.approximate_keys / parts,
+                pending: whole.pending.iter().copied().filter_map(in_part).collect(),
+                down: whole.down.iter().filter_map(down).collect(),
                 ..bare(region, leader)
             };
             match self.learn(report, now) {
@@ -601,6 +600,21 @@ mod tests {
         let commands = cluster.tick(Time::from_millis(4), &mut none);
         assert_eq!(commands.len(), 2);
         assert!(commands.iter().all(|command| matches!(command.action, Action::TransferLeader(_))));
+    }
+
+    #[test]
+    fn replicas_that_are_behind_stay_so_in_the_parts_of_a_split() {
+        let mut cluster = cluster(4);
+        let region = |id, start, end| report(id, start, end).voters(&[1, 2, 3, 4]);
+        let whole = region(1, "", "").pending(3).down(4, 30).build();
+        cluster.heartbeat(whole, Time::default(), &mut || None).unwrap();
+        let parts = [region(2, "", "m"), region(1, "m", "")].map(|it| it.version(2).build().region);
+        cluster.split_happened(parts.to_vec(), Time::from_millis(1_000));
+        for part in parts {
+            let known = cluster.regions.get(part.id).unwrap();
+            let caught_up = part.peers.iter().filter(|peer| known.is_caught_up(peer.id));
+            assert_eq!(caught_up.map(|peer| peer.store.0).collect::<Vec<_>>(), [1, 2]);
+        }
     }
 
     #[test]

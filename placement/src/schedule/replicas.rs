@@ -335,14 +335,19 @@ impl<'a> Replicas<'a> {
         let able = self.learners.iter().filter(|learner| self.may_vote(learner, bad));
         let learner = able.min_by_key(|learner| (!learner.is_caught_up, learner.peer.id))?;
         // The learner's store went away before the learner was filled, as its leader and placement
-        // both see. It holds nothing that would be missed, and the region lacks a voter while it is
-        // waited for. Any other is waited for like a voter.
+        // both see, or its disk is full. It holds nothing that would be missed, and the region lacks a
+        // voter while it is waited for. Any other is waited for like a voter.
+        let is_away = self.report.down.iter().any(|down| down.peer == learner.peer.id)
+            && self.view.is_silent(learner.peer.store);
         if !learner.is_caught_up
-            && self.report.down.iter().any(|down| down.peer == learner.peer.id)
-            && self.view.is_silent(learner.peer.store)
+            && (is_away || self.view.is_full(learner.peer.store))
             && self.choose_store(ReplicaKind::Voter, bad).is_some()
         {
-            let why = "a learner is on a store that does not respond";
+            let why = if is_away {
+                "a learner is on a store that does not respond"
+            } else {
+                "a learner is on a store whose disk is full"
+            };
             let steps = vec![Step::Remove(location(&learner.peer))];
             return Some(operator(self.view, self.report, why, steps));
         }

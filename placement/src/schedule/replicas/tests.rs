@@ -56,6 +56,22 @@ fn a_learner_whose_store_went_away_before_it_was_filled_is_not_waited_for() {
     assert_eq!(checked(&stores, unfilled()), promoted, "its store responds");
 }
 
+#[test]
+fn a_learner_that_is_behind_on_a_full_disk_is_not_waited_for() {
+    let mut stores = five_stores(&[]);
+    let full = || StoreStats { capacity: 1 << 30, available: 0, ..StoreStats::default() };
+    stores.heartbeat(StoreId(3), full(), NOW, 1);
+    let region = || report(1, "", "").voters(&[1, 2]).with(3, Role::Learner);
+    let removed = "region 1: a learner is on a store whose disk is full: remove 103 on store 3";
+    assert_eq!(checked(&stores, region().pending(3)), removed);
+    let promoted = "region 1: 2 voters where 3 are wanted: promote 103 on store 3";
+    assert_eq!(checked(&stores, region()), promoted, "it has all");
+    for id in [4, 5] {
+        stores.heartbeat(StoreId(id), full(), NOW, 1);
+    }
+    assert_eq!(checked(&stores, region().pending(3)), promoted, "no other store has space");
+}
+
 /// What is wrong with a region, and what the checker does about it.
 #[test]
 fn every_defect_of_a_region_has_its_remedy() {
