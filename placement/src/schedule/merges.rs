@@ -109,6 +109,10 @@ pub fn plan(
         check_ready(view, report)?;
         check_learners(&report.region)?;
     }
+    // One may lack a replica that no store can take yet. The merged region would forget that.
+    if view.config.wanted(&report.region.range) != view.config.wanted(&target.region.range) {
+        return Err(MergeError::OtherReplicas);
+    }
     let steps = steps(report, target, fresh_peer)?;
     let reason = format!("region {source}: {why}");
     Ok(Operator::plan(report, OperatorKind::Merge, reason, steps, view.now))
@@ -463,6 +467,17 @@ mod tests {
         let voters = [(ReplicaKind::Voter, 3, vec![])];
         scene.config.rules.set(rule("low", "", "m", &voters)).unwrap();
         assert_eq!(scene.plan(1, 2).unwrap_err(), MergeError::OtherRule);
+    }
+
+    #[test]
+    fn regions_that_want_different_numbers_of_replicas_stay_apart() {
+        let mut scene = Scene::new([on_three(1, "", "m"), on_three(2, "m", "")]);
+        scene.stores = stores(3, scene.now);
+        let right = on_three(2, "m", "").build().region.range;
+        let mut wanted = scene.config.wanted(&right);
+        wanted.voters = 5;
+        scene.config.choose(&right, wanted);
+        assert_eq!(scene.plan(1, 2).unwrap_err(), MergeError::OtherReplicas);
     }
 
     #[test]
