@@ -120,8 +120,10 @@ impl Caller {
         if !joined.is_first {
             candidate.waiting = Some(leader.rev);
             let turn = recipe::await_turn(self, &queue, &joined.pair).await;
-            // After an error the call is repeated, or its lease ends.
-            candidate.waiting = None;
+            // A call that is repeated keeps its place. After another error the key would hold the name for nobody.
+            if matches!(turn, Ok(_) | Err(Error::LeaderChanged | Error::LeaderFailed)) {
+                candidate.waiting = None;
+            }
             revision = turn?.ok_or(Error::SessionExpired)?;
         }
         Ok((leader, revision))

@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tonic::async_trait;
 
-use self::renewals::Renewals;
+use self::renewals::{Renewal, Renewals};
 pub use self::run::start;
 use crate::error::{Error, Result};
 use crate::eval::batch::{Batch, Command, Outcome};
@@ -93,6 +93,8 @@ struct Job {
     prefix: Bytes,
     /// `None` if nobody waits for it.
     reply: Option<oneshot::Sender<Result<Reply>>>,
+    /// Not its caller's: that ceases to be polled while its client does not read, and the lease would never expire.
+    _renewal: Option<Renewal>,
 }
 
 /// How far a sequencer has come.
@@ -171,14 +173,33 @@ impl Sequencer {
 
     /// Has a valid command evaluated and committed, for a caller that is confined to `prefix`.
     pub async fn submit(&self, command: Command, prefix: &Bytes) -> Result<Reply> {
+        self.submit_with(command, prefix, None).await
+    }
+
+    async fn submit_with(
+        &self,
+        command: Command,
+        prefix: &Bytes,
+        renewal: Option<Renewal>,
+    ) -> Result<Reply> {
         let (reply, replied) = oneshot::channel();
-        self.enqueue(Job { command, prefix: prefix.clone(), reply: Some(reply) })?;
+        self.enqueue(Job {
+            command,
+            prefix: prefix.clone(),
+            reply: Some(reply),
+            _renewal: renewal,
+        })?;
         replied.await.unwrap_or(Err(Error::LeaderFailed))
     }
 
     /// Queues a request before this returns, and waits for nothing.
     pub fn submit_detached(&self, request: Request) -> Result<()> {
-        self.enqueue(Job { command: Command::Kv(request), prefix: Bytes::new(), reply: None })
+        self.enqueue(Job {
+            command: Command::Kv(request),
+            prefix: Bytes::new(),
+            reply: None,
+            _renewal: None,
+        })
     }
 
     /// Serves a valid request of the service `KV`.
@@ -263,7 +284,7 @@ impl Sequencer {
     }
 
     pub async fn keep_alive(&self, id: i64, prefix: &Bytes) -> Result<LeaseKeepAliveResponse> {
-        let (renewed, revision, _waiting) = {
+        let (renewed, revision, renewal) = {
             let mut state = self.state.lock();
             let is_known = state.leases.get(id).is_some() || *self.phase.borrow() != Phase::Claimed;
             let renewed =
@@ -275,7 +296,7 @@ impl Sequencer {
         };
         let (ttl, revision) = match renewed {
             Some(ttl) => self.confirm().await.map(|()| (ttl, revision))?,
-            None => match self.submit(Command::Renew(id), prefix).await {
+            None => match self.submit_with(Command::Renew(id), prefix, renewal).await {
                 Ok(Reply { outcome: Outcome::Lease { ttl, .. }, revision, .. }) => (ttl, revision),
                 Ok(other) => unreachable!("{other:?} is no outcome of a renewal"),
                 Err(Error::LeaseNotFound) => (0, self.revision().await?),

@@ -146,6 +146,36 @@ async fn steady_renewals_commit_nothing() {
     assert_eq!(memory.lock().commits, commits);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_lease_expires_although_the_response_to_its_renewal_is_never_read() {
+    let leader = Leader::start(&Memory::new()).await;
+    leader.grant(1, 5).await;
+    leader.write(put("a", "", 1)).await;
+    let mut unread = renew(&leader, 1).boxed();
+    assert!((&mut unread).now_or_never().is_none(), "a first renewal waits for a batch");
+    pass(1).await;
+    // A sequencer that spins would keep a sleep from ending.
+    tokio::time::advance(Duration::from_secs(60)).await;
+    leader.write(put("b", "", 0)).await;
+    leader.write(put("b", "", 0)).await;
+    assert_eq!(leader.get("a").await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_candidate_whose_wait_fails_leaves_the_queue() {
+    let quotas = Quotas { watches: esker_rpc::quota::Quota::new(0), ..Quotas::new(0) };
+    let leader = Leader::start_with(&Memory::new(), TestTerm::default(), quotas).await;
+    let (caller, name) = (leader.caller(), Bytes::from("lock"));
+    for id in [1, 2] {
+        leader.grant(id, 60).await;
+    }
+    caller.campaign(&name, 1, None).await.unwrap();
+    assert!(caller.campaign(&name, 2, None).await.is_err());
+    pass(1).await;
+    assert!(leader.get("lock/1").await.is_some());
+    assert_eq!(leader.get("lock/2").await, None);
+}
+
 /// etcd#12528 and etcd#15247.
 #[tokio::test(start_paused = true)]
 async fn a_deposed_leader_revokes_no_lease_that_its_successor_renews() {
