@@ -13,7 +13,7 @@ use axum::response::Response;
 use bytes::{Buf as _, Bytes};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
-use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use serde_json::{Map, Value};
 use tonic::{Code, Status};
 
@@ -170,7 +170,11 @@ fn quote_fields(
                 let length = decode_varint(&mut bytes).ok()?.min(bytes.len() as u64);
                 (None, bytes.split_off(..length as usize)?)
             }
-            WireType::StartGroup | WireType::EndGroup => return None,
+            // As the call's decoder does, so that a group hides no later field.
+            WireType::StartGroup | WireType::EndGroup => {
+                skip_field(wire_type, number, &mut bytes, DecodeContext::default()).ok()?;
+                continue;
+            }
         };
         let Some(field) = message.field(number.into()) else { continue };
         let is_key = ["key", "keys", "_id"].iter().any(|ending| field.name.ends_with(ending));
@@ -184,7 +188,11 @@ fn quote_fields(
             (Kind::Bytes, None) if is_key => vec![display_key(content).into()],
             (Kind::Bytes, None) => continue,
             (Kind::Message(inner), None) => {
-                let mut fields = Map::new();
+                // A message that comes in several parts is merged.
+                let mut fields = match quoted.get_mut(field.name.as_str()) {
+                    Some(Value::Object(earlier)) => std::mem::take(earlier),
+                    _ => Map::new(),
+                };
                 quote_fields(inner, content, depth.checked_sub(1)?, &mut fields);
                 vec![fields.into()]
             }
@@ -265,7 +273,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::proto::{esker, meta_storagepb};
+    use crate::proto::{esker, meta_storagepb, metapb, pdpb};
 
     fn quote(path: &str, message: &[u8]) -> Value {
         let request = schema::method(path).unwrap().request;
@@ -281,6 +289,20 @@ mod tests {
         let put = meta_storagepb::PutRequest { key, value, ..Default::default() };
         let quoted = quote("/meta_storagepb.MetaStorage/Put", &put.encode_to_vec());
         assert_eq!(quoted, json!({ "key": "k\\x0A" }));
+    }
+
+    #[test]
+    fn an_unusual_encoding_is_quoted_as_it_is_decoded() {
+        const EMPTY_GROUP: [u8; 2] = [0x7B, 0x7C];
+        let part = |store| {
+            pdpb::PutStoreRequest { store: Some(store), ..Default::default() }.encode_to_vec()
+        };
+        let id = part(metapb::Store { id: 4, ..Default::default() });
+        let address = part(metapb::Store { address: "a:1".into(), ..Default::default() });
+        let message = [&EMPTY_GROUP[..], &id, &address].concat();
+        let decoded = pdpb::PutStoreRequest::decode(&message[..]).unwrap().store.unwrap();
+        let expected = json!({ "store": { "id": decoded.id, "address": decoded.address } });
+        assert_eq!(quote("/pdpb.PD/PutStore", &message), expected);
     }
 
     proptest! {
