@@ -224,11 +224,14 @@ fn earlier_ids(backups: &[Backup], header: &Header) -> Vec<String> {
 /// Writes the manifest, and returns the one that counts: another run of this backup may be first.
 async fn commit(location: &Location, manifest: Manifest) -> Result<Manifest> {
     let id = manifest.header.id.clone();
-    let listing = location.list(&id).await?;
-    if listing.size_of(MANIFEST).is_some() {
+    // In this order, because a run writes the manifest before it removes the plan.
+    let has_plan = location.list(&id).await?.size_of(PLAN).is_some();
+    if location.list(&id).await?.size_of(MANIFEST).is_some() {
         return Ok(read_manifest(location, &id).await?.0);
     }
-    if listing.size_of(PLAN).is_none() {
+    if !has_plan {
+        // What was written since would be an unreadable backup, which blocks increments and restores.
+        crate::prune::remove(location, &id).await?;
         let message = format!("the backup {id} was pruned while it ran: take it again");
         return Err(Error::new(ErrorKind::NotFound, message));
     }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use esker::ErrorKind;
 use esker::backup::object_store::{ObjectStore, ObjectStoreExt};
-use esker::backup::{KeyKind, Progress, Selection, State, abort_restore, list, verify};
+use esker::backup::{
+    KeyKind, Progress, PruneOptions, Selection, State, abort_restore, list, prune, verify,
+};
 use esker::client::bulk::BulkClient;
 use futures_util::TryStreamExt;
 
@@ -234,6 +236,25 @@ async fn a_destroyed_range_does_not_remove_a_backup_that_another_run_has_complet
     assert_eq!(slow.await.expect("it ends too").id, completed.id);
     target.restore_at(&location, None).await.unwrap();
     assert!(target.txn_pairs().await == before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_that_is_pruned_while_it_runs_leaves_nothing() {
+    let (source, location) = (Site::start(1).await, in_memory());
+    source.fill(numbered("k", 20, 5_000)).await;
+    let mut options = unlimited();
+    options.rate = RateLimit::new(64 << 10);
+    let mut slow = Box::pin(create(&source.txn, &location, &options));
+    while options.progress.status().step != "copying" {
+        assert!(stop_after(1, &mut slow).await.is_none(), "the rate limit did not hold it up");
+    }
+    let mut running = PruneOptions::default();
+    running.incomplete = true;
+    assert_eq!(prune(&location, &running).await.unwrap().removed.len(), 1);
+    let error = slow.await.expect_err("it was pruned");
+    assert!(error.to_string().contains("pruned while it ran"), "{error}");
+    assert_eq!(list(&location).await.unwrap().len(), 0);
+    source.back_up(&location, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
