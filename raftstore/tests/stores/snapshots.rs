@@ -160,16 +160,14 @@ fn a_replica_accepts_no_snapshot_while_it_applies_a_split() {
     cluster.run_until("the leader has forgotten what store 3 needs", |cluster| {
         cluster.status(1, 1).is_some_and(|leader| leader.first > behind.next())
     });
-    cluster.slow_snapshots.insert(RegionId(1));
+    let before = cluster.snapshots_carried;
     cluster.heal();
-    cluster.run_until("a snapshot is in flight", |cluster| {
-        cluster.machines[&StoreId(1)].sent.has_snapshot_of(1)
-    });
-    cluster.slow_snapshots.clear();
-    cluster.run(Duration::from_secs(1));
-    assert_eq!(cluster.status(3, 1).unwrap().last, behind);
+    cluster.run_until("a snapshot has come", |cluster| cluster.snapshots_carried > before);
+    cluster.settle();
+    let early = cluster.snapshots_carried;
     cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = false;
     cluster.await_agreement(&[1, 2, 3]);
+    assert!(cluster.snapshots_carried > early, "it has installed the early snapshot");
 }
 
 #[test]
