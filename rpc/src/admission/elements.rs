@@ -5,6 +5,8 @@
 //! the message's schema, counts those elements at every depth, and refuses the message at the first one
 //! too many. It allocates nothing for them, skips keys and values unread, and skips small messages whole.
 
+mod gzip;
+
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -16,6 +18,8 @@ use tonic::Status;
 
 use crate::limits::MAX_MESSAGE_BYTES;
 use crate::schema::{self, Kind, MessageType};
+
+use gzip::GzipCounter;
 
 /// Elements of one message. Eight bytes of packed numbers count as one.
 pub const MAX_ELEMENTS: u64 = 2 << 20;
@@ -60,6 +64,10 @@ pub(crate) struct Counter {
     /// The messages that have begun, outermost first, each with the position of its end.
     open: Vec<(MessageType, u64)>,
     elements: u64,
+    /// Whether compressed messages are counted, as gzip. Otherwise they are skipped.
+    counts_gzip: bool,
+    /// Takes the bytes to skip, if they are such a message.
+    gzip: Option<Box<GzipCounter>>,
 }
 
 fn malformed() -> Status {
@@ -82,15 +90,23 @@ impl Counter {
             position: 0,
             open: Vec::new(),
             elements: 0,
+            counts_gzip: false,
+            gzip: None,
         }
     }
 
-    /// Takes in the next bytes of the body. Compressed messages are not counted.
+    /// Takes in the next bytes of the body.
     pub fn feed(&mut self, mut bytes: &[u8]) -> Result<(), Status> {
         loop {
             let skipped = self.skip.min(bytes.len() as u64);
             self.skip -= skipped;
             self.position += skipped;
+            if let Some(gzip) = &mut self.gzip {
+                gzip.feed(&bytes[..skipped as usize])?;
+                if self.skip == 0 {
+                    self.gzip = None;
+                }
+            }
             let Some((&byte, later)) = bytes[skipped as usize..].split_first() else {
                 return Ok(());
             };
@@ -130,10 +146,17 @@ impl Counter {
         // The reader refuses a message that is too long, with its size.
         if is_compressed || length <= MAX_UNCOUNTED_BYTES || length > MAX_MESSAGE_BYTES as u64 {
             (self.next, self.skip) = (Next::Head(0), length);
+            if is_compressed && self.counts_gzip {
+                self.gzip = GzipCounter::new(self.request, length);
+            }
         } else {
-            self.open.push((self.request, length));
-            self.next = Next::Key;
+            self.begin_message(length);
         }
+    }
+
+    fn begin_message(&mut self, length: u64) {
+        self.open.push((self.request, length));
+        self.next = Next::Key;
     }
 
     fn on_varint(&mut self, varint: u64) -> Result<(), Status> {
@@ -185,10 +208,12 @@ impl Counter {
 
 /// Puts the body of a gRPC call under the bound. Any other request stays as it is.
 pub(crate) fn bounded(request: Request<Body>) -> Request<Body> {
-    match Counter::of_path(request.uri().path()) {
-        Some(counter) => request.map(|body| Body::new(Bounded { body, counter })),
-        None => request,
-    }
+    let path = request.uri().path();
+    let Some(mut counter) = Counter::of_path(path) else { return request };
+    // Request admission decompresses the messages to a store within its quota, and counts them then.
+    counter.counts_gzip = !path.starts_with("/tikvpb.Tikv/")
+        && request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip");
+    request.map(|body| Body::new(Bounded { body, counter }))
 }
 
 struct Bounded {
@@ -227,6 +252,10 @@ impl HttpBody for Bounded {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
+    use flate2::Compression;
+    use flate2::write::GzEncoder;
     use proptest::prelude::*;
     use prost::Message;
     use prost::encoding::bytes::encode as encode_bytes;
@@ -263,6 +292,32 @@ mod tests {
         for (method, message) in floods {
             let status = feed(method, &framed(&message)[..300_000], 4096).expect_err(method);
             assert_eq!(status.code(), Code::InvalidArgument, "{method}: {status}");
+        }
+    }
+
+    #[test]
+    fn the_content_of_each_gzip_message_is_counted_and_bounded() {
+        let compressed = |message: Vec<u8>| {
+            let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+            encoder.write_all(&message).unwrap();
+            let mut framed = framed(&encoder.finish().unwrap());
+            framed[0] = 1;
+            framed
+        };
+        let regions = |count| compressed(field(2, Vec::new()).repeat(count));
+        let padded = |bytes| compressed(field(99, vec![0; bytes]));
+        let bodies = [
+            ([regions(60_000), regions(60_000), padded(4_000_000)].concat(), None),
+            ([regions(60_000), regions(140_000)].concat(), Some(Code::InvalidArgument)),
+            (padded(5_000_000), Some(Code::ResourceExhausted)),
+        ];
+        for (body, refusal) in bodies {
+            for chunk in [1, 100, usize::MAX] {
+                let mut counter = Counter::of_path("/pdpb.PD/ReportBatchSplit").unwrap();
+                counter.counts_gzip = true;
+                let fed = body.chunks(chunk).try_for_each(|chunk| counter.feed(chunk));
+                assert_eq!(fed.err().map(|status| status.code()), refusal, "chunks of {chunk}");
+            }
         }
     }
 

@@ -34,6 +34,7 @@ async fn millions_of_empty_elements_are_refused_before_they_are_decoded() {
         ("/tikvpb.Tikv/RawBatchPut", empty(2, 1_000_000), true),
         ("/esker.Transport/Raft", empty(4, 20_000_000), false),
         ("/pdpb.PD/ReportBatchSplit", empty(2, 2_000_000), false),
+        ("/pdpb.PD/ReportBatchSplit", empty(2, 2_000_000), true),
     ];
     for (path, message, is_compressed) in floods {
         let mut client = tonic::client::Grpc::new(channel(&address));
