@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::io::Read;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -11,6 +12,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::{Buf as _, Bytes};
+use flate2::bufread::GzDecoder;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -95,9 +97,12 @@ impl Change {
         if !std::mem::take(&mut self.is_pending) || self.call.is_forwarded() {
             return None;
         }
-        let quoted = self.quoted.lock();
+        let mut quoted = self.quoted.lock();
+        let mut is_truncated = quoted.len() == MAX_QUOTED_BYTES;
         let parameters = match self.method {
             Some(method) => {
+                decompress(&mut quoted);
+                is_truncated |= quoted.len() == MAX_QUOTED_BYTES;
                 let mut fields = quote_message(method.request, &quoted);
                 fields.retain(|name, _| name != "header" && name != "context");
                 (!fields.is_empty()).then_some(Value::Object(fields))
@@ -105,7 +110,6 @@ impl Change {
             None => serde_json::from_slice(&quoted).ok(),
         };
         let mut entry = self.call.entry().with("outcome", outcome);
-        let is_truncated = quoted.len() == MAX_QUOTED_BYTES;
         match (self.audit, parameters) {
             // Padding must not hide a change.
             (Audit::WithParameters, None) if !is_truncated => return None,
@@ -143,10 +147,20 @@ fn error_in(response: &Map<String, Value>) -> Option<String> {
     Some(text.map_or_else(|| error.to_string(), str::to_owned))
 }
 
+/// Replaces the beginning of a gzip message with that of its content, up to [`MAX_QUOTED_BYTES`].
+fn decompress(body: &mut Vec<u8>) {
+    if let Some(([1, ..], compressed)) = body.split_first_chunk::<HEAD_BYTES>() {
+        let mut plain = vec![0; HEAD_BYTES];
+        // Its end may be missing. What comes before counts.
+        let mut content = GzDecoder::new(compressed).take((MAX_QUOTED_BYTES - HEAD_BYTES) as u64);
+        let _ = content.read_to_end(&mut plain);
+        *body = plain;
+    }
+}
+
 /// The fields of the first message of a gRPC body, as far as they are in `body`.
 fn quote_message(message: MessageType, body: &[u8]) -> Map<String, Value> {
     let mut fields = Map::new();
-    // A compressed message is not quoted.
     if let Some(([0, ..], bytes)) = body.split_first_chunk::<HEAD_BYTES>() {
         quote_fields(message, bytes, MAX_QUOTED_DEPTH, &mut fields);
     }
@@ -268,6 +282,8 @@ impl HttpBody for Replayed {
 
 #[cfg(test)]
 mod tests {
+    use flate2::Compression;
+    use flate2::bufread::GzEncoder;
     use proptest::prelude::*;
     use prost::Message;
     use serde_json::json;
@@ -303,6 +319,18 @@ mod tests {
         let decoded = pdpb::PutStoreRequest::decode(&message[..]).unwrap().store.unwrap();
         let expected = json!({ "store": { "id": decoded.id, "address": decoded.address } });
         assert_eq!(quote("/pdpb.PD/PutStore", &message), expected);
+    }
+
+    #[test]
+    fn a_compressed_request_is_quoted_up_to_the_bound() {
+        let (key, value) = (Bytes::from("k"), Bytes::from(vec![0; 100_000]));
+        let put = meta_storagepb::PutRequest { key, value, ..Default::default() }.encode_to_vec();
+        let mut body = vec![1, 0, 0, 0, 0];
+        GzEncoder::new(&put[..], Compression::fast()).read_to_end(&mut body).unwrap();
+        decompress(&mut body);
+        let request = schema::method("/meta_storagepb.MetaStorage/Put").unwrap().request;
+        assert_eq!(Value::from(quote_message(request, &body)), json!({ "key": "k" }));
+        assert_eq!(body.len(), MAX_QUOTED_BYTES);
     }
 
     proptest! {
