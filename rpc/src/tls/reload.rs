@@ -235,7 +235,8 @@ impl Shared {
         let (material, fault) = before.updated(&contents, &source.hosts, SystemTime::now());
         let certificate = material.pair.certificate().clone();
         // Every new material has all connections verified again, so a futile retry makes none.
-        if source.tried.is_none() || source.tried != fault.clone().map(Err) {
+        let is_renewed = certificate.serial != before.pair.certificate().serial;
+        if is_renewed || source.tried.is_none() || source.tried != fault.clone().map(Err) {
             self.material.store(Arc::new(material));
         }
         self.is_failing.store(fault.is_some(), Ordering::Relaxed);

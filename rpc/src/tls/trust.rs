@@ -22,6 +22,9 @@ use crate::auth::{Identity, RoleTable};
 pub(super) const VERSION_1: &str = "is an X.509 version 1 certificate; issue it again as version 3, \
                                     with extensions (`openssl x509 -req` needs `-extfile`)";
 
+/// Intermediate CAs of a bundle that are followed upwards. They may have signed each other.
+const MAX_CA_DEPTH: u32 = 6;
+
 /// The CAs of a bundle.
 #[derive(Debug)]
 pub(super) struct Authorities {
@@ -49,6 +52,17 @@ impl Authorities {
         let servers = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
         let servers = servers.build().map_err(|error| no_ca(&error))?;
         Ok(Authorities { name, all, clients, servers })
+    }
+
+    /// Whether a certificate is revoked, or an intermediate CA above it that is in the bundle. Verification ends at
+    /// such a CA, and the other side need not send it.
+    fn is_void(&self, link: &Parsed, is_revoked: &impl Fn(&Parsed) -> bool, depth: u32) -> bool {
+        let mut issuers = self.all.iter().filter(|ca| link.issuer.is_same(&ca.subject)).peekable();
+        let is_void = |ca: &Parsed| {
+            depth > 0 && !ca.issuer.is_same(&ca.subject) && self.is_void(ca, is_revoked, depth - 1)
+        };
+        // A CA that was renewed with its key may be in the bundle twice.
+        is_revoked(link) || issuers.peek().is_some() && issuers.all(is_void)
     }
 }
 
@@ -126,8 +140,10 @@ impl Trust {
         }
         for (file, lists) in &self.revocations {
             let is_revoked = |link: &Parsed| lists.iter().any(|list| list.revokes(link));
-            if let Some(link) = parsed.iter().position(is_revoked) {
-                let what = if link == 0 { "is revoked" } else { "is of a CA that is revoked" };
+            let is_void = |link| self.authorities.is_void(link, &is_revoked, MAX_CA_DEPTH);
+            if parsed.iter().any(is_void) {
+                let what =
+                    if is_revoked(leaf) { "is revoked" } else { "is of a CA that is revoked" };
                 let cause = about(&format!("{what} by {file}"));
                 return Err(invalid(CertificateError::Revoked.into(), "revoked", cause));
             }

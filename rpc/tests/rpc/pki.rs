@@ -14,6 +14,7 @@ use rcgen::{
 pub struct Ca {
     issuer: Issuer<'static, KeyPair>,
     pub pem: String,
+    serial: u64,
 }
 
 /// A certificate and its key, in PEM.
@@ -80,11 +81,14 @@ impl Ca {
     fn below(parent: Option<&Ca>, name: &str) -> Ca {
         let (mut params, key) = (params(name, &[]), KeyPair::generate().expect("a key"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let serial = rand::random::<u64>() | (1 << 63);
+        params.serial_number = Some(serial.into());
         let certificate = match parent {
             Some(parent) => params.signed_by(&key, &parent.issuer),
             None => params.self_signed(&key),
         };
-        Ca { pem: certificate.expect("it is signed").pem(), issuer: Issuer::new(params, key) }
+        let pem = certificate.expect("it is signed").pem();
+        Ca { pem, issuer: Issuer::new(params, key), serial }
     }
 
     /// For a node on loopback.
@@ -134,8 +138,20 @@ impl Ca {
 
     /// A revocation list.
     pub fn revoking(&self, revoked: &[&Issued]) -> rcgen::CertificateRevocationList {
-        let entry = |issued: &&Issued| RevokedCertParams {
-            serial_number: issued.serial.into(),
+        self.revoking_serials(revoked.iter().map(|issued| issued.serial))
+    }
+
+    /// One that revokes an intermediate CA.
+    pub fn revoking_ca(&self, revoked: &Ca) -> rcgen::CertificateRevocationList {
+        self.revoking_serials([revoked.serial].into_iter())
+    }
+
+    fn revoking_serials(
+        &self,
+        serials: impl Iterator<Item = u64>,
+    ) -> rcgen::CertificateRevocationList {
+        let entry = |serial: u64| RevokedCertParams {
+            serial_number: serial.into(),
             revocation_time: date_time_ymd(2020, 1, 1),
             reason_code: None,
             invalidity_date: None,
@@ -145,7 +161,7 @@ impl Ca {
             next_update: date_time_ymd(2020, 2, 1),
             crl_number: 1_u64.into(),
             issuing_distribution_point: None,
-            revoked_certs: revoked.iter().map(entry).collect(),
+            revoked_certs: serials.map(entry).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
         params.signed_by(&self.issuer).expect("it is signed")

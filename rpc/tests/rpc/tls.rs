@@ -193,6 +193,40 @@ async fn a_certificate_of_an_intermediate_ca_is_valid_with_its_chain() {
 }
 
 #[tokio::test]
+async fn a_revoked_intermediate_ca_is_not_trusted_although_it_is_in_the_bundle() {
+    let root = Ca::new("root");
+    let upper = root.intermediate("upper");
+    let ca = upper.intermediate("issuing");
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    write(folder.path(), "ca.crt", [&root, &upper, &ca].map(|ca| ca.pem.as_str()).concat());
+    root.node().write(folder.path(), "node");
+    let tls = Tls::load(Credentials::node(folder.path())).expect("the files are valid");
+    let server = serve(tls, TlsMode::Require).await;
+    let channel = connect(&server, &ca.admin("ops").tls(&root)).await.expect("its CA is known");
+    assert_eq!(get(&channel).await, Ok(()));
+    write(folder.path(), "root.crl", root.revoking_ca(&upper).der());
+    fails_with(&channel, "is revoked").await;
+    let other = connect(&server, &root.admin("ops").tls(&root)).await.expect("the root is trusted");
+    assert_eq!(get(&other).await, Ok(()));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_certificate_that_becomes_valid_is_used_although_another_file_is_faulty() {
+    let ca = Ca::new("ca");
+    let (server, tls, folder) = serve_folder(&ca, &ca.node()).await;
+    let new = ca.issue("node", "node", &["127.0.0.1"], |params| {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
+        params.not_before =
+            rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now.as_secs() + 5);
+    });
+    write(folder.path(), "broken.crl", "text");
+    new.write(folder.path(), "node");
+    until("the new certificate", async || has(&tls, &new)).await;
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn files_that_do_not_fit_together_leave_the_old_ones_in_use() {
     let ca = Ca::new("ca");
     let (old, new) = (ca.node(), ca.node());
