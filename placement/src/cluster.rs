@@ -241,7 +241,9 @@ impl Cluster {
         // It was to have its share of leaders, and has got slow or full since, or has stalled.
         let is_for_share = matches!(operator.kind, OperatorKind::Leader | OperatorKind::Hot);
         let transferee = operator.moves_leader_to().filter(|_| is_for_share);
-        let should_shed_leaders = |store: &StoreId| view.should_shed_leaders(*store);
+        let should_shed_leaders = |store: &StoreId| {
+            view.should_shed_leaders(*store) && !view.relieves_full_disk(report, *store)
+        };
         if let Some(store) = transferee.filter(should_shed_leaders) {
             return Some(format!("store {store} is to get no leaders now"));
         }
@@ -492,6 +494,24 @@ mod tests {
         let ended = cluster.operators.last_finished(RegionId(1)).unwrap();
         let why = "store 2 is to get no leaders now".to_owned();
         assert_eq!(ended.status, Status::Cancelled(why));
+    }
+
+    #[test]
+    fn a_leader_goes_on_from_a_full_disk_to_a_store_that_is_not_to_lead() {
+        let (mut cluster, now) = (cluster(3), Time::from_millis(1));
+        let region = report(1, "", "").voters(&[1, 2, 3]).build();
+        assert_eq!(cluster.heartbeat(region.clone(), now, &mut || None), Ok(None));
+        let full = StoreStats { capacity: 1_000, ..StoreStats::default() };
+        cluster.stores.heartbeat(StoreId(1), full, now, 1).unwrap();
+        let mut standby = cluster.config.tuning.store(StoreId(2));
+        standby.leader_weight = 0;
+        cluster.config.tuning.decide(StoreId(2), standby);
+        let step = Step::TransferLeader { from: StoreId(1), to: region.region.peers[1].into() };
+        let reason = "its disk is full".to_owned();
+        let planned = Operator::plan(&region, OperatorKind::Leader, reason, vec![step], now);
+        assert!(cluster.admit(planned, now).unwrap().is_some());
+        cluster.heartbeat(region, now, &mut || None).unwrap();
+        assert!(cluster.operators.get(RegionId(1)).is_some());
     }
 
     #[test]

@@ -260,6 +260,13 @@ impl View<'_> {
         policy.leads_nothing || policy.leader_weight == 0 || policy.is_slow || reports
     }
 
+    /// Whether a region's leader refuses writes because its disk is full, and one on `store` would take them.
+    pub(crate) fn relieves_full_disk(&self, report: &RegionReport, store: StoreId) -> bool {
+        self.is_full(report.leader.store)
+            && self.health(store) == StoreHealth::Good
+            && self.stores.get(store).is_some_and(|store| !store.stats.should_shed_leaders())
+    }
+
     /// Whether the disk of a store does not keep up, or did not lately.
     pub fn is_slow(&self, store: &Store) -> bool {
         store.stats.is_busy || self.config.tuning.store(store.descriptor.id).is_slow

@@ -6,8 +6,8 @@
 //!
 //! Such a store transfers all its leaders, each region to the one of its other voters whose store leads
 //! least for its share. What could not be transferred, because no other voter is ready, is tried again. The
-//! store gets no leaders from any scheduler. A witness leads nothing either: it has no data, and its store
-//! transfers leadership by itself if it was elected.
+//! store gets no leaders from any scheduler, unless they could otherwise only stay on a full disk. A witness leads
+//! nothing either: it has no data, and its store transfers leadership by itself if it was elected.
 
 use esker_model::StoreId;
 
@@ -86,6 +86,15 @@ mod tests {
         stats: StoreStats,
         regions: impl IntoIterator<Item = ReportBuilder>,
     ) -> Vec<String> {
+        evicted_with(&[policy], stats, regions)
+    }
+
+    /// The same with policies for stores 1, 2 and so on.
+    fn evicted_with(
+        policies: &[StorePolicy],
+        stats: StoreStats,
+        regions: impl IntoIterator<Item = ReportBuilder>,
+    ) -> Vec<String> {
         let mut stores: StoreMap = stores(3, NOW);
         stores.heartbeat(StoreId(1), stats, NOW, 0);
         let mut map = RegionMap::default();
@@ -94,7 +103,9 @@ mod tests {
         }
         let operators = OperatorSet::new(OperatorLimits::default());
         let mut config = ScheduleConfig::default();
-        config.tuning.decide(StoreId(1), policy);
+        for (store, policy) in (1..).map(StoreId).zip(policies) {
+            config.tuning.decide(store, *policy);
+        }
         let view = View {
             stores: &stores,
             regions: &map,
@@ -132,5 +143,19 @@ mod tests {
         // Nobody else can lead this one.
         let alone = [region(1).witness(2).pending(3)];
         assert_eq!(evicted(slow, StoreStats::default(), alone), nothing);
+    }
+
+    #[test]
+    fn a_leader_leaves_a_full_disk_although_no_other_store_is_to_lead() {
+        let region = || [report(1, "", "").voters(&[1, 2, 3])];
+        let usual = StorePolicy::default();
+        let asked = StorePolicy { leads_nothing: true, ..usual };
+        let standby = StorePolicy { leader_weight: 0, ..usual };
+        let full = StoreStats { capacity: 1_000, ..StoreStats::default() };
+        assert_eq!(
+            evicted_with(&[usual, asked, standby], full, region()),
+            ["region 1: store 1 has a full disk: move the leader from store 1 to 103 on store 3"]
+        );
+        assert!(evicted_with(&[asked, asked, standby], StoreStats::default(), region()).is_empty());
     }
 }

@@ -116,7 +116,7 @@ fn spread_reads(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> O
             round.transfer(best, OperatorKind::Hot, &why);
             continue;
         }
-        let (waits, targets) = (waits(round, &known), takers(&round.shares, from, goal));
+        let (waits, targets) = (waits(round, &known), takers(round, from, goal));
         let may_copy =
             moves < MAX_MOVES_PER_ROUND && round.shares.has(from, measure) >= busy(measure);
         if may_copy && !waits && relocate(round, from, &targets, known, true, goal, fresh) {
@@ -137,7 +137,7 @@ fn spread_writes(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> 
             return;
         }
         let Some(from) = too_busy(round, goal, &spent) else { return };
-        let targets = takers(&round.shares, from, goal);
+        let targets = takers(round, from, goal);
         if targets.is_empty() {
             return;
         }
@@ -179,10 +179,11 @@ fn relocate(
     goal: &Goal,
     fresh: &mut dyn FnMut() -> Option<PeerId>,
 ) -> bool {
-    let Some(to) = targets.first() else { return false };
-    let why = reason(&round.shares, from, *to, goal.measure);
-    let best = round.best_relocation(regions, from, targets, leads, goal);
-    best.is_some_and(|best| round.relocate(&best, OperatorKind::Hot, &why, fresh))
+    let Some(best) = round.best_relocation(regions, from, targets, leads, goal) else {
+        return false;
+    };
+    let why = reason(&round.shares, from, best.to, goal.measure);
+    round.relocate(&best, OperatorKind::Hot, &why, fresh)
 }
 
 /// Those of some regions that make a difference if they leave a store that is too busy.
@@ -254,6 +255,7 @@ mod tests {
     use crate::operator::{OperatorLimits, OperatorSet, Step};
     use crate::schedule::ScheduleConfig;
     use crate::schedule::round::SPLIT_RETRY_MS;
+    use crate::schedule::tuning::StorePolicy;
     use crate::testing::{ReportBuilder, report, stores};
 
     const START: Time = Time::from_millis(10_000_000);
@@ -264,6 +266,7 @@ mod tests {
         regions: RegionMap,
         flows: Flows,
         operators: OperatorSet,
+        config: ScheduleConfig,
         now: Time,
     }
 
@@ -275,6 +278,7 @@ mod tests {
                 regions: RegionMap::default(),
                 flows: Flows::default(),
                 operators: OperatorSet::new(OperatorLimits::default()),
+                config: ScheduleConfig::default(),
                 now: START,
             };
             let regions: Vec<_> = regions.into_iter().map(ReportBuilder::build).collect();
@@ -293,7 +297,7 @@ mod tests {
                 stores: &stores(self.count, self.now),
                 regions: &self.regions,
                 operators: &self.operators,
-                config: &ScheduleConfig::default(),
+                config: &self.config,
                 now: self.now,
             };
             balance(&view, &self.flows, &mut || Some(PeerId(7_777)))
@@ -391,6 +395,15 @@ mod tests {
         assert!(moved.contains("move the leader to 7777 on store 4"), "{moved}");
         // Ten of these are no reason to copy anything.
         assert_eq!(described(&on_three_of_five(400)), "");
+    }
+
+    #[test]
+    fn a_store_that_is_to_hold_no_data_gets_no_busy_region() {
+        let mut scene = on_three_of_five(2_000);
+        let policy = StorePolicy { data_weight: 0, ..StorePolicy::default() };
+        scene.config.tuning.decide(StoreId(4), policy);
+        let moved = described(&scene);
+        assert!(moved.contains("7777 on store 5") && !moved.contains("on store 4"), "{moved}");
     }
 
     #[test]

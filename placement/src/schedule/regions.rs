@@ -29,7 +29,7 @@ const MAX_STORES_PER_ROUND: usize = 128;
 const MAX_MOVES_PER_ROUND: usize = 64;
 /// Regions of one store that are examined for one move.
 const SAMPLED_REGIONS: usize = 16;
-/// Stores that could get a replica, of which each region is examined.
+/// The emptiest stores that each region is examined for, and as many others.
 const MAX_TARGET_STORES: usize = 8;
 /// A region is small that has less than this part of what one has on average.
 const SMALL_REGION_RATIO: f64 = 0.5;
@@ -100,9 +100,8 @@ fn even_out(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Optio
         if round.proposed.len() >= MAX_MOVES_PER_ROUND {
             return;
         }
-        let shares = &round.shares;
-        let Some(from) = shares.most(measure, |at| !spent[at]) else { return };
-        let targets = takers(shares, from, goal);
+        let Some(from) = round.shares.most(measure, |at| !spent[at]) else { return };
+        let targets = takers(round, from, goal);
         if targets.is_empty() {
             // All others have even less to give, or nobody has capacity.
             return;
@@ -116,7 +115,7 @@ fn even_out(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Optio
         let Some(best) = round.best_relocation(regions, from, &targets, false, goal) else {
             continue;
         };
-        let why = reason(&round.shares, from, targets[0], measure);
+        let why = reason(&round.shares, from, best.to, measure);
         if round.relocate(&best, OperatorKind::Region, &why, fresh) {
             spent[from] = false;
         }
@@ -130,12 +129,19 @@ fn is_small(round: &Round<'_>, region: RegionId) -> bool {
     (bytes as f64) < usual * SMALL_REGION_RATIO
 }
 
-/// The stores with least that could get a replica, and have so much less than another one.
-pub(super) fn takers(shares: &Shares, from: usize, goal: &Goal) -> Vec<usize> {
-    let measure = goal.measure;
+/// Stores that could get a replica, and have so much less than another one. The one with least comes first.
+pub(super) fn takers(round: &Round<'_>, from: usize, goal: &Goal) -> Vec<usize> {
+    let (shares, measure) = (&round.shares, goal.measure);
     let level = |at| shares.level(at, measure).unwrap_or(0.0);
-    let has_less = |at: usize| level(from) - level(at) > goal.gap;
-    shares.lowest(measure, MAX_TARGET_STORES, |at| shares.may_receive(at) && has_less(at))
+    let may_take = |at: usize| shares.may_receive(at) && level(from) - level(at) > goal.gap;
+    let mut takers = shares.lowest(measure, MAX_TARGET_STORES, may_take);
+    if takers.len() == MAX_TARGET_STORES {
+        // The emptiest stores may all be ruled out by their labels, so the others take turns after them.
+        let has_turn = |at| round.has_turn(at, MAX_TARGET_STORES) && !takers.contains(&at);
+        let others = shares.lowest(measure, MAX_TARGET_STORES, |at| may_take(at) && has_turn(at));
+        takers.extend(others);
+    }
+    takers
 }
 
 /// What two stores have, for a user.
@@ -166,13 +172,22 @@ mod tests {
     use crate::map::{RegionMap, StoreMap, StoreStats};
     use crate::operator::{OperatorLimits, OperatorSet};
     use crate::schedule::ScheduleConfig;
-    use crate::testing::{ReportBuilder, report, stores};
+    use crate::schedule::tuning::StorePolicy;
+    use crate::testing::{ReportBuilder, labelled, report, stores};
 
     const NOW: Time = Time::from_millis(10_000_000);
     const GIB: u64 = 1 << 30;
 
     /// What balance proposes for some regions on four stores, or "nothing".
     fn balanced(
+        adjust: impl FnOnce(&mut StoreMap, &mut ScheduleConfig),
+        regions: impl IntoIterator<Item = ReportBuilder>,
+    ) -> String {
+        balanced_at(NOW, adjust, regions)
+    }
+
+    fn balanced_at(
+        now: Time,
         adjust: impl FnOnce(&mut StoreMap, &mut ScheduleConfig),
         regions: impl IntoIterator<Item = ReportBuilder>,
     ) -> String {
@@ -186,13 +201,8 @@ mod tests {
             map.report(region).unwrap();
         }
         let operators = OperatorSet::new(OperatorLimits::default());
-        let view = View {
-            stores: &stores,
-            regions: &map,
-            operators: &operators,
-            config: &config,
-            now: NOW,
-        };
+        let view =
+            View { stores: &stores, regions: &map, operators: &operators, config: &config, now };
         let proposed = balance(&view, &flows, &mut || Some(PeerId(7_777)));
         let described: Vec<_> = proposed.iter().map(Operator::to_string).collect();
         if described.is_empty() { "nothing".to_owned() } else { described.join("; ") }
@@ -283,10 +293,38 @@ mod tests {
         assert!(described.contains("add learner 7777 on store 4"), "{described}");
         let heavier = |_: &mut StoreMap, config: &mut ScheduleConfig| {
             let policy = config.tuning.store(StoreId(2));
-            let policy = crate::schedule::tuning::StorePolicy { data_weight: 200, ..policy };
+            let policy = StorePolicy { data_weight: 200, ..policy };
             config.tuning.decide(StoreId(2), policy);
         };
         assert!(balanced(heavier, regions()).contains("add learner 7777 on store 2"));
+    }
+
+    #[test]
+    fn a_store_gets_replicas_although_many_emptier_ones_cannot_hold_them() {
+        // Each zone has one replica. Store 1 is in zone b, where store 14 is new.
+        let zones = |stores: &mut StoreMap, config: &mut ScheduleConfig| {
+            let all = [&["zone=b", "zone=c"][..], &["zone=a"; 11], &["zone=b"]].concat();
+            *stores = labelled(&all, NOW);
+            config.isolation = Some("zone".into());
+        };
+        let regions = || (1..=44).map(|id| region(id, 10).voters(&[3 + id % 11, 1, 2]));
+        let with_some =
+            || regions().chain((45..=50).map(|id| region(id, 10).voters(&[3 + id % 11, 14, 2])));
+        let rounds = (0..20).map(|at| balanced_at(NOW.plus_millis(at), zones, with_some()));
+        let why = "and store 14 has 56 %: add learner 7777 on store 14";
+        assert!(rounds.filter(|described| described.contains(why)).count() >= 3);
+    }
+
+    #[test]
+    fn an_empty_store_whose_share_is_less_than_a_region_keeps_none_from_the_others() {
+        let tiny = |stores: &mut StoreMap, config: &mut ScheduleConfig| {
+            *stores = crate::testing::stores(5, NOW);
+            config
+                .tuning
+                .decide(StoreId(4), StorePolicy { data_weight: 1, ..StorePolicy::default() });
+        };
+        let described = balanced(tiny, (1..=10).map(|id| region(id, 10)));
+        assert!(described.contains("store 5 has 0 %: add learner 7777 on store 5"), "{described}");
     }
 
     #[test]

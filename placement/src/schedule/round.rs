@@ -44,7 +44,7 @@ pub(super) struct Transfer<'a> {
 pub(super) struct Relocation<'a> {
     pub report: &'a RegionReport,
     from: usize,
-    to: usize,
+    pub to: usize,
     /// The new replica leads in the end.
     leads: bool,
     worth: f64,
@@ -79,10 +79,13 @@ impl<'a> Round<'a> {
     /// Which stores do not have their turns in this round, of which each can examine so many. Otherwise those for
     /// which nothing can be done would keep the others waiting for ever, where there are very many stores.
     pub fn skipped_stores(&self, budget: usize) -> Vec<bool> {
+        (0..self.shares.count()).map(|at| !self.has_turn(at, budget)).collect()
+    }
+
+    /// Whether the store at a place is not one of the [skipped](Self::skipped_stores).
+    pub fn has_turn(&self, at: usize, budget: usize) -> bool {
         let groups = self.shares.count().div_ceil(budget).max(1) as u64;
-        let number = |at: usize| self.view.now.0 ^ self.shares.store(at).0;
-        let is_selected = |at: usize| splitmix64(number(at)).is_multiple_of(groups);
-        (0..self.shares.count()).map(|at| !is_selected(at)).collect()
+        splitmix64(self.view.now.0 ^ self.shares.store(at).0).is_multiple_of(groups)
     }
 
     /// Whether balance may touch a region now, where the cooldown after a move is so long.
@@ -138,7 +141,8 @@ impl<'a> Round<'a> {
     }
 
     /// Of some regions, the best voter that could take over from the leader at once: that on the store that
-    /// leads least for its share. `None` if there is none.
+    /// leads least for its share. From a full disk, a store that is not to lead is the last resort. `None` if there
+    /// is none.
     pub fn successor(&self, region: RegionId) -> Option<Transfer<'a>> {
         let report: &'a RegionReport = self.view.regions.get(region)?;
         if self.taken.contains(&region) || self.view.operators.concerning(region).is_some() {
@@ -150,7 +154,24 @@ impl<'a> Round<'a> {
         });
         let best = able
             .min_by(|one, other| one.0.total_cmp(&other.0).then(one.1.store.cmp(&other.1.store)));
-        best.map(|(_, to)| Transfer { report, to, worth: 0.0 })
+        let to = best.map(|(_, to)| to).or_else(|| self.last_resort(report))?;
+        Some(Transfer { report, to, worth: 0.0 })
+    }
+
+    /// The best voter that [relieves](View::relieves_full_disk) the leader. If its store has too many transfers, the
+    /// region waits for it.
+    fn last_resort(&self, report: &RegionReport) -> Option<Peer> {
+        let stores = report.region.peers.iter().map(|peer| peer.store);
+        let stores = stores.filter(|store| self.view.relieves_full_disk(report, *store));
+        let best = stores.filter_map(|store| transferee_on(report, store)).min_by_key(|peer| {
+            let policy = self.view.config.tuning.store(peer.store);
+            let at = self.shares.place(peer.store);
+            let leaders = at.map(|at| self.shares.has(at, Measure::Leaders) as u64);
+            (policy.leads_nothing, policy.is_slow, policy.leader_weight == 0, leaders, peer.store)
+        });
+        best.filter(|peer| {
+            self.shares.place(peer.store).is_some_and(|at| self.shares.may_transfer(at))
+        })
     }
 
     /// Proposes to move a leader.
@@ -219,10 +240,14 @@ impl<'a> Round<'a> {
                 } else {
                     0.0
                 };
-                let worth = self.shares.worth_beside(from, to, &amounts, goal, upset);
-                let better = worth.filter(|worth| least.is_none_or(|l| (is_follower, *worth) > l));
+                // The region may be too large for this store's share, and not for the next one's.
+                let Some(worth) = self.shares.worth_beside(from, to, &amounts, goal, upset) else {
+                    continue;
+                };
                 // The next ones have more already.
-                let Some(worth) = better else { break };
+                if least.is_some_and(|least| (is_follower, worth) <= least) {
+                    break;
+                }
                 let target = self.shares.store(to);
                 let may_hold = view.may_hold(report, store, target);
                 if !may_hold || leads && rule_placement::keeps_leader(view, report, target) {

@@ -166,8 +166,8 @@ impl Row {
         };
         let data_weight = if is_good { f64::from(policy.data_weight) } else { 0.0 };
         let mut headroom = view.operators.headroom(id);
-        // A disk that does not keep up gets no more to do.
-        if !view.has_free_disk(store) || view.is_slow(store) {
+        // A disk that does not keep up gets no more to do. A store of weight 0 would give the replica away again.
+        if !view.has_free_disk(store) || view.is_slow(store) || view.has_no_data_weight(id) {
             headroom.incoming = 0;
         }
         headroom.incoming = headroom.incoming.min(view.pending_headroom(id));
