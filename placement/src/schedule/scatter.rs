@@ -12,7 +12,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use esker_model::{NewReplica, RegionId, RegionReport, ReplicaChanges, ReplicaKind, StoreId};
+use esker_model::{
+    DownPeer, NewReplica, RegionId, RegionReport, ReplicaChanges, ReplicaKind, StoreId,
+};
 use thiserror::Error;
 
 use super::fit::{self, Fit};
@@ -234,8 +236,13 @@ fn spread_leaders(view: &View<'_>, regions: &mut [Spread<'_>]) {
             let is_unwanted = |store: StoreId| {
                 view.stores.get(store).is_some_and(|store| !rule.leads_well(store))
             };
-            let able =
-                spread.voters.iter().copied().filter(|store| !view.should_shed_leaders(*store));
+            let is_down = |store: StoreId| {
+                let peer = spread.report.region.peer_on(store);
+                let is_its = |down: &DownPeer| peer.is_some_and(|peer| peer.id == down.peer);
+                !view.health(store).is_live() || spread.report.down.iter().any(is_its)
+            };
+            let able = spread.voters.iter().copied();
+            let able = able.filter(|store| !view.should_shed_leaders(*store) && !is_down(*store));
             let best = able.min_by_key(|store| (is_unwanted(*store), loads.of(*store), *store));
             let Some(to) = best.filter(|to| *to != spread.leader) else { continue };
             let is_gone = !spread.voters.contains(&spread.leader);
@@ -350,6 +357,19 @@ mod tests {
         let leader = changes.leader.unwrap_or(region.leader.store);
         assert!(at.len() == 3 && at.contains(&leader), "{id}: {changes:?}");
         (at, leader)
+    }
+
+    #[test]
+    fn a_store_that_does_not_respond_gets_no_leader() {
+        let (mut stores, later) = (stores(3, NOW), NOW.plus_millis(60_000));
+        for store in [1, 2] {
+            stores.heartbeat(StoreId(store), StoreStats::default(), later, 0);
+        }
+        let (scene, ids) = (scene(stores, (1..=6).map(region)), [1, 2, 3, 4, 5, 6].map(RegionId));
+        let plan = plan(&scene.view(later), &ids).unwrap();
+        let mut leaders = ids.map(|id| after(&scene, &plan, id).1.0);
+        leaders.sort_unstable();
+        assert_eq!(leaders, [1, 1, 1, 2, 2, 2]);
     }
 
     /// How many replicas and leaders each store has when the plan for some of the regions was carried
