@@ -44,7 +44,9 @@ pub fn judge(view: &View<'_>, suspicions: &Suspicions) -> (Vec<(StoreId, bool)>,
     let is_over = |latency: u64, (times, least): (u64, u64)| {
         latency >= least && latency >= usual.saturating_mul(times)
     };
-    let mut slow = heard.iter().filter(|store| is_slow(store)).count();
+    // One that restarts comes back with its mark.
+    let may_return = |store: &&Store| !view.health(store.descriptor.id).must_be_left();
+    let mut slow = view.stores.iter().filter(may_return).filter(|store| is_slow(store)).count();
     let (mut changed, mut after) = (Vec::new(), Suspicions::new());
     for store in &heard {
         let (id, stats, known) = (store.descriptor.id, &store.stats, is_slow(store));
@@ -148,5 +150,13 @@ mod tests {
         assert_eq!(scene.pass(120, &[2, 0, 2]), [2]);
         assert_eq!(scene.pass(120, &[2, 0, 300]), [2]);
         assert_eq!(scene.pass(700, &[2, 2, 300]), [3]);
+    }
+
+    #[test]
+    fn no_second_store_is_marked_while_the_slow_one_restarts() {
+        let mut scene = Scene::new(3);
+        assert_eq!(scene.pass(120, &[2, 2, 300]), [3]);
+        assert_eq!(scene.pass(120, &[2, 0, 300]), [3]);
+        assert_eq!(scene.pass(60, &[2, 0]), [3]);
     }
 }
