@@ -68,12 +68,14 @@ impl<R: LogReader> Group<R> {
     }
 
     fn campaign_or_wait(&mut self) {
+        // With a disk that hangs, each campaign would only raise the term, and disturb those of the others.
+        let is_writing_own_vote = self.vote == Some(self.me.peer) && !self.is_vote_durable();
         let deadline = if self.is_in_lease() {
             self.in_lease_until
-        } else if self.is_electable() {
+        } else if self.is_electable() && !is_writing_own_vote {
             return self.start_campaign();
         } else {
-            // A change of members or a snapshot is being applied: try again soon.
+            // A change of members or a snapshot is being applied, or the vote written: try again soon.
             self.now + self.config.heartbeat_interval
         };
         if let Role::Follower(follower) = &mut self.role {
