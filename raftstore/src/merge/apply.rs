@@ -176,6 +176,8 @@ impl Applier {
         region: RegionId,
         generation: u64,
     ) -> Result<(), StoreError> {
+        // A commit between the two reads would look like a refusal.
+        let _alone = self.merges.lock();
         if let Some(merge) = state::merge(&self.kv, region)? {
             let is_refused = merge.is_refused(&self.kv)?;
             self.notify(region, Event::MergeChecked { region, generation, is_refused });

@@ -13,6 +13,13 @@ use crate::worker::Worker;
 #[derive(Default)]
 pub struct MergedLogs(VecDeque<(u64, RegionId)>);
 
+impl MergedLogs {
+    /// Whether the log of this region is still to be dropped.
+    pub(crate) fn has(&self, region: RegionId) -> bool {
+        self.0.iter().any(|(_, kept)| *kept == region)
+    }
+}
+
 impl Worker {
     /// A neighbour has taken over these regions, with their data.
     pub(crate) fn notify_merged(&self, regions: &[RegionId]) {

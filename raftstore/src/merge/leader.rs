@@ -119,7 +119,9 @@ impl Peer {
         if !self.health.paused_followers().is_empty() {
             return false;
         }
-        let (first, last) = (self.group.first_index(), self.group.last_index());
+        // Other replicas may have carried out a truncation that waits here.
+        let agreed = self.log.pending_truncation().map_or(LogIndex(0), LogIndex::next);
+        let (first, last) = (self.group.first_index().max(agreed), self.group.last_index());
         self.group.progress().filter(|(peer, _)| *peer != self.me.id).all(|(_, progress)| {
             progress.recently_active
                 && progress.state != ProgressState::Snapshot
@@ -261,7 +263,10 @@ impl Peer {
             let peers = &self.descriptor.peers;
             let own = peers.iter().position(|peer| peer.id == self.me.id).unwrap_or(0);
             let mut others = peers.iter().cycle().skip(own + 1).take(peers.len());
-            let next = others.find(|peer| !peer.witness).map(|peer| peer.id);
+            let responds = |peer: PeerId| {
+                self.group.progress().any(|(known, it)| known == peer && it.recently_active)
+            };
+            let next = others.find(|peer| !peer.witness && responds(peer.id)).map(|peer| peer.id);
             if self.group.transfer_leader(now, next).is_err() {
                 let _ = self.group.transfer_leader(now, None);
             }

@@ -84,14 +84,19 @@ impl Peer {
             self.count_log();
             if self.leads() {
                 self.check_snapshot_targets(now, config);
-                self.propose_truncation(now, config);
-            } else if self.may_truncate_alone() {
-                self.log.enforce_quota(self.applied);
             }
-            if let Some((index, term)) =
-                self.log.truncate(watermarks, self.applied, &mut out.log.batch)
-            {
-                self.group.compacted(index, term);
+            // A region that waits to be merged sends no snapshot, so a replica can only catch up by the log.
+            if self.merging.is_none() {
+                if self.leads() {
+                    self.propose_truncation(now, config);
+                } else if self.may_truncate_alone() {
+                    self.log.enforce_quota(self.applied);
+                }
+                if let Some((index, term)) =
+                    self.log.truncate(watermarks, self.applied, &mut out.log.batch)
+                {
+                    self.group.compacted(index, term);
+                }
             }
         }
         let asks = self.group.is_quiescent() || self.is_learner();

@@ -325,6 +325,10 @@ impl Worker {
             // For a peer that a later one has followed here, which a restart emptied.
             return Ok(false);
         }
+        if self.merged_logs.has(region) {
+            // Only a part of it was merged. The new peer's log would be dropped with the old one's.
+            return Ok(false);
+        }
         // The count visits every peer. A split that is late here brings many messages that create none.
         let empty = || self.peers.values().filter(|peer| !peer.is_initialized()).count();
         if !self.shared.ranges.overlaps(range, region) && empty() >= MAX_EMPTY_PEERS {
@@ -418,6 +422,10 @@ impl Worker {
         if !is_me || !peer.is_initialized() || peer.is_installing() {
             return;
         }
+        // Also if its members have changed: a recovery removes some from a region that waits to be merged.
+        if self.is_needed_by_target(peer) {
+            return;
+        }
         if later {
             tracing::info!(%region, store = %self.shared.store, "was removed from the region while away");
             // In the membership that the response speaks of this store may have another peer
@@ -429,17 +437,23 @@ impl Worker {
         }
     }
 
-    /// Whether the region is over, as a store says that has seen it merged at this epoch, and nobody
-    /// here waits for its data. The replica of the target does as long as it has not passed the entry that
-    /// takes the region over.
+    /// Whether a peer waits to be merged into a replica here that has not passed the entry that would take it over.
+    fn is_needed_by_target(&self, peer: &Peer) -> bool {
+        peer.merge().is_some_and(|merge| {
+            let target = self.shared.delegates.get(merge.into);
+            target.is_some_and(|here| !is_later(here.descriptor().epoch, merge.epoch))
+        })
+    }
+
+    /// Whether the region is over, as a store says that has seen it merged at this epoch.
     fn was_merged(&self, peer: &Peer, epoch: Epoch) -> bool {
         let Some(merge) = peer.merge() else { return false };
-        let needs_it = match self.shared.delegates.get(merge.into) {
-            Some(here) => !is_later(here.descriptor().epoch, merge.epoch),
-            // It may be leaving, and come to that entry before it has left.
-            None => self.shared.ranges.has(merge.into),
+        let has_passed = match self.shared.delegates.get(merge.into) {
+            Some(here) => is_later(here.descriptor().epoch, merge.epoch),
+            // The target's replica may be leaving, and take this one over before it has left.
+            None => !self.shared.ranges.has(merge.into),
         };
-        epoch == peer.descriptor().epoch && !needs_it
+        epoch == peer.descriptor().epoch && has_passed
     }
 
     fn on_snapshot(

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use esker_model::{NewRegion, PeerChange, PeerId, PeerLocation, RegionId, StoreId};
+use esker_raft::MessageBody;
 use esker_raftstore::config::REPORT_ALL_WITHIN;
 use esker_raftstore::envelope::{Address, Content};
-use esker_raftstore::{Admin, RequestError};
+use esker_raftstore::{Admin, RequestError, StoreConfig, state};
 
-use crate::cluster::{Cluster, TICK, bytes, value};
+use crate::cluster::{Cluster, TICK, bytes, config, value};
 
 /// Two regions with a key each, both led by store 1: the source, below `m`, and the target.
 struct Pair {
@@ -18,7 +19,10 @@ struct Pair {
 
 impl Pair {
     fn new() -> Pair {
-        let mut cluster = Cluster::replicated();
+        Pair::on(Cluster::replicated())
+    }
+
+    fn on(mut cluster: Cluster) -> Pair {
         cluster.put("a", "1");
         cluster.put("z", "2");
         let parts = cluster.split(1, &["m"]);
@@ -456,6 +460,98 @@ fn a_replica_that_leaves_after_its_region_was_taken_over_leaves_the_data_there()
     pair.cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_installer = false;
     pair.cluster.await_agreement(&[1, 2, 3]);
     assert_eq!(pair.cluster.local(3, "a").as_deref(), Some("3"));
+}
+
+/// The merge was given up, and a part of the source was merged later. Store 3 cannot tell that from a merge of all of
+/// it, and keeps the source's log until the target's snapshot is durable.
+#[test]
+fn the_log_of_a_new_replica_is_not_dropped_with_that_of_a_merged_one() {
+    let flush_after = Duration::from_secs(20);
+    let config = StoreConfig { flush_after, flush_files_after: flush_after, ..config() };
+    let mut pair = Pair::on(Cluster::replicated_with(config));
+    // From right to left, because the right part of a split keeps the id.
+    (pair.source, pair.target) = (pair.target, pair.source);
+    let (source, target) = (pair.source, pair.target);
+    pair.cluster.broken_links.insert((StoreId(3), StoreId(1)));
+    pair.merge();
+    pair.cluster.isolate(3);
+    pair.cluster.put("z", "3");
+    for region in [source, target] {
+        let away = *pair.cluster.region_on(1, region).unwrap().peer_on(StoreId(3)).unwrap();
+        pair.cluster.admin(region, &Admin::ChangePeers(vec![PeerChange::Remove(away.into())]));
+    }
+    let part = pair.cluster.split(source, &["t"])[0].id.0;
+    pair.cluster.transfer(part, 1);
+    pair.cluster.admin(part, &Admin::Merge { into: RegionId(target) });
+    pair.cluster.run_until("it is merged", |cluster| cluster.region_on(2, part).is_none());
+
+    pair.cluster.heal();
+    pair.cluster.lose(move |message| {
+        let Address { region, to, .. } = message.address;
+        (region, to.store) == (RegionId(source), StoreId(3))
+    });
+    pair.cluster.add_replica(target, 3);
+    pair.cluster.run_until("it has ended", |cluster| cluster.region_on(3, source).is_none());
+    pair.cluster.heal();
+    pair.cluster.add_replica(source, 3);
+    pair.cluster.put("z", "4");
+    pair.cluster.run(3 * flush_after);
+    pair.cluster.put("z", "5");
+    pair.cluster.await_agreement(&[1, 2, 3]);
+    pair.cluster.crash(3);
+    let (_, log) = pair.cluster.engines(StoreId(3));
+    assert!(state::raft_state(&log, RegionId(source)).unwrap().is_some());
+}
+
+/// The target decides nothing for long, and the source's leaders change meanwhile. Found by the simulator's seed 469.
+#[test]
+fn a_replica_that_was_away_during_a_long_merge_catches_up_by_the_log() {
+    let config = StoreConfig { log_gc_threshold: 2, log_gc_max_lag: 2, ..config() };
+    let mut pair = Pair::on(Cluster::replicated_with(config));
+    let (source, target) = (pair.source, RegionId(pair.target));
+    pair.cluster.lose(move |message| {
+        message.address.region == target || matches!(message.content, Content::MergePrepared(_))
+    });
+    pair.merge();
+    pair.cluster.isolate(3);
+    pair.cluster.run(Duration::from_secs(60));
+    let last = |cluster: &mut Cluster, store| cluster.status(store, source).unwrap().last.0;
+    assert!(last(&mut pair.cluster, 2) > last(&mut pair.cluster, 3) + 2);
+    pair.cluster.crash(1);
+    pair.cluster.heal();
+    pair.cluster.put("a", "3");
+}
+
+/// Store 3 gets the target by a snapshot, and cannot tell what became of the merge. Store 1, which is next, is down.
+#[test]
+fn a_leader_that_missed_a_refusal_transfers_leadership_to_a_replica_that_responds() {
+    let mut pair = Pair::new();
+    let (source, target) = (RegionId(pair.source), RegionId(pair.target));
+    pair.cluster.lose(move |message| {
+        (message.address.region, message.address.to.store) == (target, StoreId(3))
+    });
+    pair.outrun_store_3();
+    let before = pair.cluster.region_on(2, target.0);
+    pair.merge();
+    let prepared = pair.cluster.region_on(2, source.0);
+    pair.cluster.run_until("it is refused", |cluster| cluster.region_on(2, target.0) != before);
+    pair.cluster.crash(1);
+    assert_eq!(pair.cluster.region_on(2, source.0), prepared, "it is not rolled back yet");
+
+    pair.cluster.lose(move |message| message.address.region == source);
+    pair.cluster.run_until("store 3 has the target", |cluster| {
+        cluster.region_on(3, target.0) == cluster.region_on(2, target.0)
+    });
+    pair.cluster.lose(move |message| {
+        let Content::Consensus(sent) = &message.content else { return false };
+        let Address { region, from, .. } = message.address;
+        (region, from.store) == (source, StoreId(2))
+            && matches!(sent.message.body, MessageBody::PreVote { .. })
+    });
+    pair.cluster.run_until("the merge is rolled back", |cluster| {
+        cluster.region_on(3, source.0) != prepared
+    });
+    pair.cluster.put("a", "3");
 }
 
 #[test]

@@ -429,3 +429,39 @@ fn a_witness_that_is_left_alone_makes_place_for_an_empty_region() {
     cluster.start(StoreId(3));
     assert_eq!(cluster.get("a").as_deref(), Some("2"));
 }
+
+/// Store 4 removes the lost members of the source, and then commits the merge. So it tells store 5 of later members.
+#[test]
+fn a_survivor_keeps_the_source_of_a_merge_that_a_recovery_commits() {
+    let mut cluster = Cluster::new(5);
+    cluster.await_leader(1);
+    for store in 2..=5 {
+        cluster.add_replica(1, store);
+    }
+    cluster.put("a", "1");
+    let parts = cluster.split(1, &["m"]);
+    let (source, target) = (parts[0].id, parts[1].id);
+    for region in [source, target] {
+        cluster.transfer(region.0, 1);
+    }
+    cluster.await_agreement(&[1, 2, 3, 4, 5]);
+    let last = cluster.status(4, target.0).unwrap().last;
+    cluster.lose(move |message| {
+        (message.address.region, message.address.to.store) == (target, StoreId(1))
+    });
+    cluster.admin(source.0, &Admin::Merge { into: target });
+    cluster.run_until("the commit is appended", |cluster| {
+        cluster.status(4, target.0).unwrap().last > last
+    });
+    lose(&mut cluster, &[1, 2, 3]);
+    cluster.lose(|message| {
+        message.address.to.store == StoreId(5) && !matches!(message.content, Content::Gone)
+    });
+    recover(&mut cluster, source.0, &[4, 5]);
+    assert!(recover(&mut cluster, target.0, &[4, 5]).contains(b"a"));
+    cluster.run(Duration::from_secs(10));
+    assert_eq!(cluster.local(5, "a").as_deref(), Some("1"));
+    cluster.heal();
+    cluster.put("a", "2");
+    cluster.await_agreement(&[4, 5]);
+}
