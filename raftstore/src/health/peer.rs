@@ -25,9 +25,8 @@ const MAX_LAG_ENTRIES: u64 = 128;
 /// So does a follower of a region to which nobody writes any more: then the region can quiesce.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 
-/// A follower that lacks more is needed only when others have been away for this long. It would
-/// have to get all that it lacks first, which its disk has no space for, and they may be back
-/// sooner.
+/// A follower that lacks more is needed only when others have been away, or nothing was committed, for this long. It
+/// would have to get all that it lacks first, which its disk has no space for, and they may be back sooner.
 const ABSENT_AFTER: Duration = Duration::from_secs(60);
 /// The same where it lacks little.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
@@ -51,6 +50,11 @@ pub struct PeerHealth {
     was_durable: LogIndex,
     /// Followers on full disks that get no entries from this leader.
     paused_followers: Box<[PeerId]>,
+    /// The commit index behind which entries have waited while a follower's disk was full, and since when. It outlasts
+    /// terms, because those of a witness are short.
+    stalled: Option<(LogIndex, Time)>,
+    /// After such a stall, the entry that a follower must have before data is taken for its sake.
+    awaited: LogIndex,
     /// When a client's write was last taken here.
     wrote_at: Time,
 }
@@ -129,6 +133,12 @@ impl Peer {
             return;
         }
         let (takes_data, commit) = (self.takes_data(&full), self.group.commit_index());
+        if takes_data {
+            self.health.awaited = LogIndex(0);
+        }
+        let stalled = self.health.stalled.filter(|(index, _)| *index == commit);
+        let stalled_since = stalled.map_or(now, |(_, since)| since);
+        self.health.stalled = (self.group.last_index() > commit).then_some((commit, stalled_since));
         let takes_data = takes_data && now - self.health.wrote_at < QUIET_AFTER;
         let lacks_much = |progress: &Progress| progress.match_index.0 + MAX_LAG_ENTRIES < commit.0;
         let mut followers: Vec<(LogIndex, PeerId)> = self
@@ -145,9 +155,13 @@ impl Peer {
             let silence =
                 if index.0 + MAX_LAG_ENTRIES < commit.0 { ABSENT_AFTER } else { SILENT_AFTER };
             paused_followers.push(peer);
-            if !self
-                .decides_without(&paused_followers, |progress| now - progress.last_ack < silence)
-            {
+            // A voter whose disk hangs still responds.
+            let is_stalled = now - stalled_since >= silence;
+            if is_stalled {
+                self.health.awaited = commit.next();
+            }
+            let responds = |progress: &Progress| now - progress.last_ack < silence;
+            if is_stalled || !self.decides_without(&paused_followers, responds) {
                 paused_followers.pop();
             }
         }
@@ -177,7 +191,9 @@ impl Peer {
     fn takes_data(&self, full: &[PeerMeta]) -> bool {
         let full: Vec<PeerId> = full.iter().map(|peer| peer.id).collect();
         !full.contains(&self.me.id)
-            && self.decides_without(&full, |progress| progress.recently_active)
+            && self.decides_without(&full, |progress| {
+                progress.recently_active && progress.match_index >= self.health.awaited
+            })
     }
 
     /// Whether this leader and the followers that respond are a majority without these peers.

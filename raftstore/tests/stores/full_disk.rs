@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use esker_engine::Cf;
 use esker_model::{PeerChange, PeerLocation, RegionId, StoreId};
-use esker_raftstore::{Admin, DiskSpace, Mutation, RequestError, WriteResult};
+use esker_raftstore::{Admin, DiskSpace, Mutation, RequestError, StoreConfig, WriteResult};
 
-use crate::cluster::{Cluster, bytes};
+use crate::cluster::{Cluster, bytes, config};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -129,4 +129,45 @@ fn a_replica_can_be_removed_from_a_full_store_which_gets_its_space_back() {
     cluster.run_until("store 2 holds nothing", |cluster| {
         cluster.region_on(2, 1).is_none() && cluster.contents(2).is_empty()
     });
+}
+
+/// Store 2 is full, and lacks more than it would get at once.
+fn outrun_full_store(cluster: &mut Cluster) {
+    cluster.transfer(1, 1);
+    fill(cluster, 2);
+    for n in 0..200 {
+        cluster.put(&format!("key-{n:03}"), "1");
+    }
+    assert_eq!(cluster.contents(2).len(), 0);
+}
+
+#[test]
+fn a_witness_brings_a_full_replica_up_to_date_when_the_other_stays_away() {
+    let mut cluster = Cluster::with(3, StoreConfig { log_gc_max_lag: 1_000, ..config() });
+    cluster.await_leader(1);
+    cluster.add_replica(1, 2);
+    cluster.add_witness(1, 3);
+    outrun_full_store(&mut cluster);
+    cluster.crash(1);
+    cluster.run(30 * SECOND);
+    assert_eq!(cluster.contents(2).len(), 0, "store 1 may be back soon");
+    cluster.run(60 * SECOND);
+    assert_eq!(cluster.get("key-199").as_deref(), Some("1"));
+}
+
+#[test]
+fn a_full_replica_is_brought_up_to_date_when_the_disk_of_another_hangs() {
+    let mut cluster = Cluster::replicated_with(StoreConfig { log_gc_max_lag: 1_000, ..config() });
+    outrun_full_store(&mut cluster);
+    cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_disk = true;
+    let region = cluster.region_on(1, 1).unwrap();
+    let delete = Mutation::Delete { cf: Cf::Default, key: bytes("key-000") };
+    let handle = cluster.store(1).handle.clone();
+    let _response = handle.write(region.id, Cluster::context(&region), vec![delete]).start();
+    cluster.run(90 * SECOND);
+    assert_eq!(cluster.local(1, "key-000"), None);
+    assert_eq!(try_put(&mut cluster, "a", "1").expect_err("it would take the reserve"), full(&[2]));
+    cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_disk = false;
+    cluster.run(SECOND);
+    try_put(&mut cluster, "a", "1").expect("two of three have space");
 }
