@@ -53,6 +53,13 @@ impl Peer {
         Err(RequestError::ServerIsBusy { reason: format!("region {}: {why}", self.id) })
     }
 
+    /// Whether a check waits for checksums, or for a corrupt replica to leave.
+    pub(crate) fn is_being_checked(&self) -> bool {
+        let is_member = |peer: &PeerMeta| self.descriptor.peer(peer.id).is_some();
+        let check = self.check.as_ref();
+        check.is_some_and(|check| check.is_awaited() || check.corrupt().iter().any(is_member))
+    }
+
     /// This peer no longer leads. It still waits for the checksums in flight: the next leader acts on
     /// them, and a second check would not name a replica that is removed by then. It does not wait
     /// long, because its entry may be lost and it cannot tell which replicas respond.

@@ -45,6 +45,11 @@ impl Peer {
         if self.group.configuration().is_joint() {
             return Err(refused("its members are being changed; try again"));
         }
+        // The check would replace only this part's replica, and the corruption may lie in another part.
+        if self.is_being_checked() {
+            let reason = format!("region {}: its replicas are being compared", self.id);
+            return Err(RequestError::ServerIsBusy { reason });
+        }
         if !self.may_be_split() {
             return Err(refused("a replica is far behind, and has to catch up first; try again"));
         }

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use esker_engine::{Cf, KvBatch};
-use esker_model::{Clock, LogIndex, PeerChange, PeerId, PeerLocation, RegionId, StoreId};
+use esker_model::{
+    Clock, LogIndex, NewRegion, PeerChange, PeerId, PeerLocation, RegionId, StoreId,
+};
 use esker_raftstore::Finding::{Corrupt, Differs, Missing, Same};
 use esker_raftstore::envelope::Content;
 use esker_raftstore::{
@@ -89,6 +91,28 @@ fn a_replica_whose_data_was_altered_is_named_serves_nobody_and_is_replaced() {
     cluster.add_replica(1, 3);
     cluster.await_agreement(&[1, 2, 3]);
     assert_eq!(check(&mut cluster, 1), [(1, Same), (2, Same), (3, Same)]);
+}
+
+#[test]
+fn a_split_waits_for_a_check_so_that_no_part_keeps_the_corrupt_replica() {
+    let mut cluster = quiet();
+    alter(&cluster, 3, "key-01");
+    let released = cluster.clock.now() + Duration::from_secs(1);
+    let clock = cluster.clock.clone();
+    cluster.lose(move |message| {
+        matches!(message.content, Content::Checksum(_)) && clock.now() < released
+    });
+    let _check = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
+    cluster.settle();
+    let peers = (0..3).map(|_| PeerId(cluster.allocate())).collect();
+    let new = NewRegion { id: RegionId(cluster.allocate()), peers };
+    let split = Admin::Split { keys: vec!["key-05".into()], regions: vec![new] };
+    let epoch = cluster.region_on(1, 1).unwrap().epoch;
+    let mut response = cluster.store(1).handle.admin(RegionId(1), epoch, split).start().unwrap();
+    cluster.settle();
+    assert!(matches!(response.try_recv(), Ok(Err(RequestError::ServerIsBusy { .. }))));
+    cluster.run_until("the altered value is gone", |cluster| cluster.local(3, "key-01").is_none());
+    assert_eq!(cluster.split(1, &["key-05"]).len(), 2);
 }
 
 #[test]
