@@ -256,7 +256,7 @@ impl Peer {
     }
 
     /// Checks that each majority of the new voters could go on alone, if there is a witness among them, and that
-    /// no second one comes.
+    /// no second one comes, nor one that replaces a replica with data on its store, or the reverse.
     ///
     /// # Errors
     /// Which replica is to catch up first, or which store has to wait.
@@ -273,6 +273,12 @@ impl Peer {
         };
         if among_voters(&members) > among_voters(before).max(1) {
             return Err(ChangeError::SecondWitness(region));
+        }
+        // After a crash in that change, the new peer would start with what the old one holds.
+        let changes_kind =
+            |old: &&PeerMeta| next.peer_on(old.store).is_some_and(|new| new.witness != old.witness);
+        if let Some(old) = self.descriptor.peers.iter().find(changes_kind) {
+            return Err(ChangeError::StoreTaken { region, store: old.store, peer: old.id });
         }
         let is_concerned =
             *voters != before.voters && voters.iter().any(|peer| witnesses.contains(peer));

@@ -702,3 +702,17 @@ fn a_region_with_a_witness_quiesces_and_wakes_when_its_leader_is_lost() {
     cluster.put("a", "2");
     assert_eq!(cluster.leader(1), Some(2));
 }
+
+#[test]
+fn a_witness_is_not_replaced_by_a_replica_with_data_on_its_store_in_one_change() {
+    let mut cluster = with_witness(3);
+    let region = cluster.region_on(1, 1).unwrap();
+    let old = *region.peer_on(StoreId(3)).unwrap();
+    let new = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
+    let both =
+        Admin::ChangePeers(vec![PeerChange::Remove(old.into()), PeerChange::AddLearner(new)]);
+    let mut response = cluster.store(1).handle.admin(REGION, region.epoch, both).start().unwrap();
+    cluster.settle();
+    let refusal = response.try_recv().unwrap().unwrap_err().to_string();
+    assert!(refusal.contains("already has peer"), "{refusal}");
+}
