@@ -64,7 +64,7 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(20);
 
 /// How long one attempt may take before the client rediscovers the leader again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How much longer it may take for each MiB of a batch. A MiB takes four round trips to the leader, and four more
+/// How much longer it may take for each MiB that it carries. A MiB takes four round trips to the leader, and four more
 /// from there.
 const SEND_TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 
@@ -211,6 +211,11 @@ impl KvClient {
     }
 }
 
+/// How long an attempt may take that carries so many bytes.
+pub(crate) fn attempt_timeout(bytes: usize) -> Duration {
+    ATTEMPT_TIMEOUT + SEND_TIMEOUT_PER_MIB * u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
+}
+
 /// The attempts of one operation: when to stop, and how long to wait between two.
 struct Attempts {
     call: &'static str,
@@ -243,10 +248,9 @@ impl Attempts {
         self.timeout_for(0)
     }
 
-    /// The same for an attempt that sends so many bytes.
+    /// The same for an attempt that carries so many bytes.
     fn timeout_for(&self, bytes: usize) -> Duration {
-        let sending = SEND_TIMEOUT_PER_MIB * u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
-        (ATTEMPT_TIMEOUT + sending).min(self.deadline.saturating_sub(self.started.elapsed()))
+        attempt_timeout(bytes).min(self.deadline.saturating_sub(self.started.elapsed()))
     }
 
     /// Waits for the lookup of a region until the operation's deadline. The failure of a lookup

@@ -20,9 +20,9 @@ use tokio::time::{Instant, sleep};
 use super::{BulkClient, BulkError, Entry, Family, Renewal, bounds, inner_bound};
 use crate::KvClient;
 use crate::error::{ClientError, waited_since};
-use crate::kv::{At, NoResponse, RegionRequest, Route};
+use crate::kv::{At, NoResponse, RegionRequest, Route, attempt_timeout};
 
-/// How long a store may take to respond.
+/// How long a store may take for a step of a cut.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same while other stores are paused. A pause ends by itself after 800 ms.
 const PAUSE_TIMEOUT: Duration = Duration::from_millis(400);
@@ -303,10 +303,11 @@ impl RawView {
             from_key,
             max_bytes: self.client.chunk_bytes,
         };
+        let timeout = attempt_timeout(RawExportRequest::RESPONSE_BYTES);
         let (started, mut backoff) =
             (Instant::now(), Backoff::new(CHUNK_BACKOFF.0, CHUNK_BACKOFF.1));
         loop {
-            let mut response = match kv.call_store(store, request.clone(), STORE_TIMEOUT).await {
+            let mut response = match kv.call_store(store, request.clone(), timeout).await {
                 Ok(response) => response,
                 Err(NoResponse::Refused(reason)) => return Err(BulkError::Declined { reason }),
                 Err(NoResponse::Unreachable(reason)) => {

@@ -93,9 +93,9 @@ impl KvClient {
             // Boxed, because a rare lookup would make every request's future as large.
             None => Box::pin(attempts.with_lookup_deadline(self.look_up(at, routing_key))).await?,
         };
-        let timeout = attempts.timeout();
-        let response =
-            self.attempt(&route, key, Box::new(make(&route)), timeout, write_state).await?;
+        let request = Box::new(make(&route));
+        let timeout = attempts.timeout_for(request.encoded_len() + R::RESPONSE_BYTES);
+        let response = self.attempt(&route, key, request, timeout, write_state).await?;
         Ok((route, response))
     }
 

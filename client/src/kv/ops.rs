@@ -367,8 +367,14 @@ impl KvClient {
         let call = SplitRegionRequest::CALL;
         let mut attempts = Attempts::new(call, first, self.deadline);
         let mut write_state = WriteState::default();
-        let mut begun = false;
+        let (mut begun, mut is_retry) = (false, false);
         while let Some(key) = left.first().cloned() {
+            // No store is asked about a key that begins a region, and none would say that it was merged since.
+            let cached = self.cached_route(At::Key, &key);
+            if let Some(route) = cached.filter(|it| !is_retry && *it.region.range.start() == key) {
+                self.shared.cache.remove(&route);
+            }
+            is_retry = true;
             let asked = async {
                 let route = attempts.with_lookup_deadline(self.route(&key)).await?;
                 let inside = left.iter().take_while(|key| route.contains(key)).count();
@@ -398,7 +404,7 @@ impl KvClient {
                     regions.extend(made);
                     let next = left.first().cloned().unwrap_or_default();
                     attempts = Attempts::new(call, next, self.deadline);
-                    write_state = WriteState::default();
+                    (write_state, is_retry) = (WriteState::default(), false);
                     continue;
                 }
                 Err(Failure::Final(error)) => error,

@@ -17,6 +17,9 @@ use prost::Message;
 /// The keys and values of one ingest. A log entry may have a transactional key twice, and still holds these.
 pub(crate) const MAX_INGEST_BYTES: usize = 3 << 20;
 
+/// The chunks of a backup that share one link.
+const EXPORT_BYTES_IN_FLIGHT: usize = 4 << 20;
+
 /// What a request does to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
@@ -43,6 +46,9 @@ pub(crate) trait RegionRequest: Procedure + Message + Clone {
 
     /// The keys and values of one request of a batch, so that it fits in a log entry.
     const MAX_BYTES: usize = 256 << 10;
+
+    /// For how many bytes of a response an attempt is given time.
+    const RESPONSE_BYTES: usize = 0;
 
     /// The form of a key that is compared with the bounds of regions.
     fn routing_key(key: &Bytes) -> Cow<'_, Bytes> {
@@ -75,11 +81,13 @@ macro_rules! region_request {
     (
         $request:ident -> $response:ident, $call:literal, $effect:ident, $error_message:expr
         $(, applied $applied:expr)? $(; routing_key $routing_key:path)? $(=> max_bytes $max:expr)?
+        $(=> response_bytes $response_bytes:expr)?
     ) => {
         impl RegionRequest for $request {
             const CALL: &'static str = $call;
             const EFFECT: Effect = Effect::$effect;
             $(const MAX_BYTES: usize = $max;)?
+            $(const RESPONSE_BYTES: usize = $response_bytes;)?
 
             $(fn routing_key(key: &Bytes) -> Cow<'_, Bytes> {
                 Cow::Owned($routing_key(key))
@@ -130,7 +138,10 @@ region_request!(
     RawIngestRequest -> RawIngestResponse, "ingest", Write, |r| r.error.clone(),
     applied |r| r.applied_index => max_bytes MAX_INGEST_BYTES
 );
-region_request!(RawExportRequest -> RawExportResponse, "export", Read, |r| r.error.clone());
+region_request!(
+    RawExportRequest -> RawExportResponse, "export", Read, |r| r.error.clone()
+    => response_bytes EXPORT_BYTES_IN_FLIGHT
+);
 region_request!(RawCasRequest -> RawCasResponse, "compare and swap", Swap, |r| r.error.clone());
 // Splitting again at a key that is a boundary already changes nothing.
 region_request!(SplitRegionRequest -> SplitRegionResponse, "split", Idempotent, |r| {
@@ -163,7 +174,10 @@ transactional!(TxnHeartBeatRequest -> TxnHeartBeatResponse, "heartbeat", Step);
 transactional!(CheckTxnStatusRequest -> CheckTxnStatusResponse, "status check", Step);
 transactional!(CheckSecondaryLocksRequest -> CheckSecondaryLocksResponse, "lock check", Step);
 transactional!(ResolveLockRequest -> ResolveLockResponse, "lock resolution", Step);
-transactional!(ExportRequest -> ExportResponse, "export", Read, |r| r.error.clone());
+region_request!(
+    ExportRequest -> ExportResponse, "export", Read, |r| r.error.clone();
+    routing_key memcomparable::encode => response_bytes EXPORT_BYTES_IN_FLIGHT
+);
 region_request!(
     IngestRequest -> IngestResponse, "ingest", Step, |r| r.error.clone();
     routing_key memcomparable::encode => max_bytes MAX_INGEST_BYTES

@@ -172,6 +172,23 @@ async fn regions_are_split_at_the_keys_given_and_at_none_twice() {
     cluster.client.batch_put(six()).await.expect("written in the new regions");
 }
 
+#[tokio::test]
+async fn a_region_is_split_again_where_it_was_merged() {
+    let cluster = Cluster::start().await;
+    cluster.client.get("u").await.expect("read");
+    cluster.world.merge("t");
+    let regions = cluster.client.split_region(vec!["t".into()]).await.expect("split");
+    assert_eq!(regions.last().map(|region| region.range.start().clone()), Some("t".into()));
+}
+
+#[tokio::test]
+async fn a_large_put_on_a_slow_link_is_sent_once() {
+    let cluster = Cluster::start().await;
+    cluster.world.set_latency(Duration::from_millis(2_500));
+    cluster.client.put("a", vec![0; 4 << 20]).await.expect("written");
+    assert_eq!(cluster.world.take_tags().len(), 1);
+}
+
 /// The lookups that a client begins before it waits for their results.
 const LOOKUP_PERMITS: usize = 64;
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::StoreId;
@@ -55,6 +56,8 @@ struct State {
     /// Writes up to this index are forgotten.
     forgotten: u64,
     ignores_tags: bool,
+    /// How long a response takes.
+    latency: Duration,
     /// The tags of the writes, in the order in which they came.
     tags: Vec<Option<WriteTag>>,
     /// Whether the current request is to be carried out: it is not the repetition of a deduplicated
@@ -165,6 +168,10 @@ impl World {
     }
 
     /// From now on the stores ignore tags, as other makers' stores do.
+    pub fn set_latency(&self, latency: Duration) {
+        self.state.lock().latency = latency;
+    }
+
     pub fn disable_dedup(&self) {
         self.state.lock().ignores_tags = true;
     }
@@ -320,12 +327,17 @@ macro_rules! served {
 
 impl FakeStore {
     /// Responds, unless the world is mute.
-    fn respond(&self, response: Reply) -> ResponseFuture {
+    fn respond(&self, response: Reply, latency: Duration) -> ResponseFuture {
         self.world.acted.send_modify(|acted| *acted += 1);
         if *self.world.mute.borrow() {
             return Box::pin(std::future::pending());
         }
-        Box::pin(std::future::ready(Ok(response.into())))
+        Box::pin(async move {
+            if !latency.is_zero() {
+                tokio::time::sleep(latency).await;
+            }
+            Ok(response.into())
+        })
     }
 }
 
@@ -342,6 +354,7 @@ impl StoreService for FakeStore {
         let store = self.id;
         let mut guard = self.world.state.lock();
         let state = &mut *guard;
+        let latency = state.latency;
         let reply = match request {
             Request::RawGet(r) => Reply::RawGet(served!(
                 state,
@@ -546,6 +559,6 @@ impl StoreService for FakeStore {
             other => return unimplemented(other.name()),
         };
         drop(guard);
-        self.respond(reply)
+        self.respond(reply, latency)
     }
 }
