@@ -367,16 +367,15 @@ impl StartingMember {
                 name: name.clone(),
                 members: group.clone(),
                 declared_lost: member.declared_lost(),
+                newest_member: member.newest_member(),
             });
             // There is no placement driver to be found without the members that this one waits for.
             let is_other = |known: &GroupMember| known.id != identity.me.0 && known.name != name;
             let others: Vec<GroupMember> = group.into_iter().filter(is_other).collect();
             if !others.is_empty() {
                 let needed = member.others_needed(&members)?;
-                let is_last = || shared_slot.is_last();
-                let dialer = &starting.dialer;
-                stale_dir::check(dialer, &name, &others, &durable_state, &folder, needed, is_last)
-                    .await?;
+                let addresses = members.addresses_with(others);
+                stale_dir::check(&shared_slot, addresses, &durable_state, &folder, needed).await?;
             }
             return open(member, &members, &identity);
         }

@@ -20,13 +20,14 @@ use tokio::sync::watch;
 
 use super::bootstrap::GroupRecord;
 use super::members::Members;
+use super::registry::{is_newer_member, newest_member};
 use super::stale_dir::SeenStamps;
 use super::state::MemberState;
 use crate::Error;
 
 /// The state of this node's member, which may not be open yet.
 pub struct MemberSlot {
-    members: Members,
+    pub(super) members: Members,
     pub(super) dialer: Dialer,
     nonce: AtomicU64,
     /// Whether this node's store is in use, and so has belonged to a group.
@@ -51,6 +52,8 @@ pub struct Known {
     pub members: Vec<GroupMember>,
     /// The members that this one has declared lost.
     pub declared_lost: Vec<u64>,
+    /// See [`newest_member`].
+    pub newest_member: u64,
 }
 
 impl MemberSlot {
@@ -101,6 +104,18 @@ impl MemberSlot {
             (None, Some(known)) => known.members.clone(),
             (None, None) => self.members.group(),
         }
+    }
+
+    /// Whether a response is of another member that this one knows, or whose arrival it has missed.
+    pub fn is_other_member(&self, response: &MemberStage) -> bool {
+        let newest = match (self.state.get(), self.known.get()) {
+            (Some(state), _) => newest_member(state.store().engine()),
+            (None, known) => known.map_or(0, |known| known.newest_member),
+        };
+        let is_known = || self.known_members().iter().any(|known| known.name == response.name);
+        response.name != self.name()
+            && response.group.as_ref().is_some_and(|group| Some(group.id) == self.group())
+            && (is_newer_member(response, newest) || is_known())
     }
 
     /// The member's state, when its store is open.

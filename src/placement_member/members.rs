@@ -1,5 +1,7 @@
 //! The member list of this node's configuration, from `--join` or from a playground.
 
+use std::collections::BTreeSet;
+
 use esker_placement::{MemberId, MemberInfo};
 use esker_rpc::proto::esker::GroupMember;
 
@@ -32,6 +34,12 @@ impl Members {
     /// All but this node.
     pub fn others(&self) -> Vec<MemberInfo> {
         self.all.iter().filter(|member| member.id != self.me).cloned().collect()
+    }
+
+    /// Where other members may be: where these are, and what is listed. The group may have changed since they were known.
+    pub fn addresses_with(&self, known: Vec<GroupMember>) -> BTreeSet<String> {
+        let listed = self.others().into_iter().map(|member| member.address);
+        known.into_iter().map(|member| member.address).chain(listed).collect()
     }
 
     /// The group that they are, if nothing else is known of it.

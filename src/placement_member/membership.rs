@@ -101,6 +101,10 @@ pub async fn add(
         return Err(refused(format!("there are {MAX_MEMBERS} members already: remove one first")));
     }
     let stage = stage(state, dialer, name, &address).await?;
+    // One of several starts only at its recorded address.
+    if let Some(me) = registry.moved_self() {
+        write(state, &status, vec![record_member(&me)]).await?;
+    }
     let added = match (&stage.group, known) {
         // An earlier call has come so far.
         (Some(_), Some(known)) => known.clone(),

@@ -15,7 +15,7 @@ use esker_model::{Region, Role, StoreId};
 use esker_placement::{MemberId, MemberInfo, Pairs, StateError, StateWrite};
 use esker_raftstore::StoreHandle;
 use esker_raftstore::state::{RegionState, region_state};
-use esker_rpc::proto::esker::GroupMember;
+use esker_rpc::proto::esker::{GroupMember, MemberStage};
 use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -90,11 +90,33 @@ pub struct MemberRegistry {
     store: ArcSwapOption<StoreHandle>,
     /// The members when this one was last one of them. Clients that still ask it find the others by this.
     last: Mutex<Vec<GroupMember>>,
+    /// The members as others named them last. This one may have missed their records, and needs them to catch up.
+    reported: Mutex<Vec<GroupMember>>,
 }
 
 impl MemberRegistry {
     pub fn new(members: Members, record: GroupRecord) -> Self {
-        MemberRegistry { members, record, store: ArcSwapOption::empty(), last: Mutex::default() }
+        let (last, reported) = Default::default();
+        MemberRegistry { members, record, store: ArcSwapOption::empty(), last, reported }
+    }
+
+    /// The members of this node's configuration.
+    pub fn listed(&self) -> &Members {
+        &self.members
+    }
+
+    pub fn set_reported(&self, members: Vec<GroupMember>) {
+        *self.reported.lock() = members;
+    }
+
+    /// This member, if it has moved since it was recorded, as a sole member may.
+    pub fn moved_self(&self) -> Option<GroupMember> {
+        self.with_sources(|known| {
+            let recorded = known.recorded(known.me)?;
+            let has_moved =
+                !recorded.address.is_empty() && recorded.address != self.members.own_address();
+            has_moved.then(|| known.located(recorded))
+        })
     }
 
     /// The member's store runs.
@@ -220,7 +242,9 @@ impl MemberRegistry {
 
     /// The address of a member's store.
     pub fn address_of_store(&self, store: StoreId) -> Option<String> {
-        let member = self.with_sources(|known| known.member(member_of(store)))?;
+        let id = member_of(store);
+        let reported = || self.reported.lock().iter().find(|member| member.id == id.0).cloned();
+        let member = self.with_sources(|known| known.member(id)).or_else(reported)?;
         Some(member.address).filter(|address| !address.is_empty())
     }
 }
@@ -256,6 +280,21 @@ pub fn declared_lost(kv: &KvEngine) -> Vec<u64> {
     let pairs = with_prefix(&kv.snapshot(), DECLARED_LOST).unwrap_or_default();
     let id = |key: &[u8]| key.last_chunk().map(|id| u64::from_be_bytes(*id));
     pairs.iter().filter_map(|(key, _)| id(key)).collect()
+}
+
+/// The highest id that a directory knows to be or to have been a member's. Zero before it has the group's data.
+pub fn newest_member(kv: &KvEngine) -> u64 {
+    let Ok(Some(RegionState::Normal(region))) = region_state(kv, REGION) else { return 0 };
+    let records = with_prefix(&kv.snapshot(), LATER_MEMBERS).unwrap_or_default();
+    let recorded = records.iter().filter_map(|(_, stored)| read_member(stored));
+    let removed = recorded.filter(|member| member.nonce == 0).map(|member| member.id);
+    region.peers.iter().map(|peer| peer.id.0).chain(removed).max().unwrap_or(0)
+}
+
+/// Whether a response is of a member that came after the [`newest_member`] of a directory, and not of a former one.
+pub fn is_newer_member(response: &MemberStage, newest: u64) -> bool {
+    let mut members = response.group.iter().flat_map(|group| &group.members);
+    members.any(|member| member.name == response.name && member.id > newest)
 }
 
 fn read_member(stored: &[u8]) -> Option<GroupMember> {

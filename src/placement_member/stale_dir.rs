@@ -12,6 +12,7 @@
 //! are down. Raft's own checks may notice it later. A member that hears that it was declared lost
 //! records that in the file `LOST`, and never starts again.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::bootstrap::{PROBE_BACKOFF, probe};
+use super::join::MemberSlot;
 use super::registry::MemberRegistry;
 use crate::Error;
 
@@ -156,37 +158,43 @@ impl SeenStamps {
     }
 }
 
+/// The responses of the other members of the group at these addresses, one for each. `name` is this member's.
 async fn report_to(
     dialer: &Dialer,
-    others: &[GroupMember],
+    name: &str,
+    addresses: &BTreeSet<String>,
     durable_state: &MemberMemory,
-) -> Vec<(String, MemberStage)> {
-    let responses = others.iter().map(|other| async {
-        let response = probe(dialer, &other.address, Some(*durable_state)).await?;
-        // A member that is not in the group, or not yet, has seen nothing.
-        let is_of_group =
-            response.group.as_ref().is_some_and(|group| group.id == durable_state.group);
-        (response.name == other.name && is_of_group).then(|| (other.name.clone(), response))
-    });
-    join_all(responses).await.into_iter().flatten().collect()
+) -> BTreeMap<String, MemberStage> {
+    let responses = addresses.iter().map(|address| probe(dialer, address, Some(*durable_state)));
+    // A member that is not in the group, or not yet, has seen nothing.
+    let is_other = |response: &MemberStage| {
+        response.name != name
+            && response.group.as_ref().is_some_and(|group| group.id == durable_state.group)
+    };
+    let responses = join_all(responses).await.into_iter().flatten().filter(is_other);
+    responses.map(|response| (response.name.clone(), response)).collect()
 }
 
-/// Returns when `needed` of the `others` have responded that they have not seen a later durable
-/// state of the member `name` than `durable_state`, or when `is_last` says that no more will
-/// respond.
+/// The members that responses name.
+fn named_in(responses: BTreeMap<String, MemberStage>) -> impl Iterator<Item = GroupMember> {
+    responses.into_values().filter_map(|response| response.group).flat_map(|group| group.members)
+}
+
+/// Returns when `needed` other members have responded that they have not seen a later durable
+/// state of this member than `durable_state`, or when an operator says that no more will
+/// respond. It asks at `addresses`, and then also the members that the responses name.
 ///
 /// # Errors
 /// When a member has seen a later one, because the directory is then an older copy, or when the
 /// group has gone on without this member. The directory remembers the second.
 pub async fn check(
-    dialer: &Dialer,
-    name: &str,
-    others: &[GroupMember],
+    member: &MemberSlot,
+    mut addresses: BTreeSet<String>,
     durable_state: &MemberMemory,
     directory: &Path,
     needed: usize,
-    is_last: impl Fn() -> bool,
 ) -> Result<(), Error> {
+    let (dialer, name) = (&member.dialer, &member.name());
     let given_up = |told_by: &str| Error::MemberGivenUp {
         path: directory.to_owned(),
         name: name.to_owned(),
@@ -201,7 +209,7 @@ pub async fn check(
     let mut waiting = Repeated::new();
     let mut backoff = PROBE_BACKOFF;
     loop {
-        let responses = report_to(dialer, others, durable_state).await;
+        let responses = report_to(dialer, name, &addresses, durable_state).await;
         for (told_by, response) in &responses {
             if response.given_up {
                 if let Err(error) = replace_file(directory, LOST_FILE, told_by.as_bytes()) {
@@ -217,7 +225,9 @@ pub async fn check(
                 });
             }
         }
-        if responses.len() >= needed || is_last() {
+        // A former member that still runs has seen nothing lately.
+        let confirmed = responses.values().filter(|it| member.is_other_member(it)).count();
+        if confirmed >= needed || member.is_last() {
             return Ok(());
         }
         // The first rounds are not logged, because the others are starting, too.
@@ -227,16 +237,18 @@ pub async fn check(
             tracing::warn!(
                 times,
                 "this placement member waits for {needed} others to confirm that its directory is \
-                 no older copy; {} have responded; if most members are permanently lost, see `esker \
-                 placement recover --help`",
-                responses.len()
+                 no older copy; {confirmed} have responded; if the members have changed, name the present ones \
+                 in --join; if most are permanently lost, see `esker placement recover --help`"
             );
         }
+        let named = named_in(responses).filter(|it| it.name != *name && !it.address.is_empty());
+        addresses.extend(named.map(|member| member.address));
         tokio::time::sleep(backoff.step_exact()).await;
     }
 }
 
-/// Reports to the others how far the durable state has come, until `durable_state` returns `None`.
+/// Reports to the others how far the durable state has come, until `durable_state` returns `None`. Their
+/// responses tell a member that has missed changes where the present members are.
 pub async fn report_periodically(
     dialer: Dialer,
     registry: Arc<MemberRegistry>,
@@ -246,7 +258,9 @@ pub async fn report_periodically(
     loop {
         ticks.tick().await;
         let Some(durable_state) = durable_state() else { return };
-        report_to(&dialer, &registry.others(), &durable_state).await;
+        let addresses = registry.listed().addresses_with(registry.others());
+        let responses = report_to(&dialer, &registry.me().1, &addresses, &durable_state).await;
+        registry.set_reported(named_in(responses).collect());
     }
 }
 

@@ -29,7 +29,9 @@ use tokio::task::JoinSet;
 use super::bootstrap::{GroupRecord, MEMBERS, MemberIdentity};
 use super::ids::{REGION, member_of, store_of};
 use super::members::Members;
-use super::registry::{MemberRegistry, Sources, declared_lost, info, log_fault, with_prefix};
+use super::registry::{
+    MemberRegistry, Sources, declared_lost, info, log_fault, newest_member, with_prefix,
+};
 use super::stale_dir;
 use crate::Error;
 use crate::node::descriptors::Share;
@@ -173,6 +175,11 @@ impl MemberDirectory {
     /// The ids of the members without which the group has gone on.
     pub fn declared_lost(&self) -> Vec<u64> {
         declared_lost(&self.engines.kv)
+    }
+
+    /// See [`newest_member`].
+    pub fn newest_member(&self) -> u64 {
+        newest_member(&self.engines.kv)
     }
 
     /// How many others are a majority together with this member, as far as it knows.

@@ -85,6 +85,16 @@ pub async fn recover(
             living.join(", ")
         ));
     }
+    // This member may have missed changes, so that the group lives on in others.
+    let listed = member.members.others();
+    let stages = listed.iter().map(|other| bootstrap::probe(&member.dialer, &other.address, None));
+    let mut stages = join_all(stages).await.into_iter().flatten();
+    if let Some(other) = stages.find(|stage| member.is_other_member(stage)) {
+        return Err(format!(
+            "{} responds, and {name} has missed that it became a member: ask that one, or stop its node",
+            other.name
+        ));
+    }
     if carry_out {
         silent.sort();
         lost.sort();

@@ -412,6 +412,54 @@ async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() 
     assert!(longest < MAX_LATENCY, "a timestamp took {longest:?}");
 }
 
+/// Repeats a change of the members until it is done.
+async fn change_members(words: &str, placement: &str) {
+    eventually(words, MAX_WAIT, async || command(words, placement).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_was_down_while_all_others_changed_finds_them_by_its_list() {
+    let mut nodes = Nodes::new(5, 3);
+    let addresses = nodes.addresses();
+    for node in &mut nodes[..] {
+        node.start_with(&["--roles", "placement"]);
+    }
+    let members = async || command("members", &addresses[0]).await;
+    let members = eventually("the members", MAX_WAIT, members).await;
+    let [first, second, absent] = [0, 1, 2].map(|at| name_of(&members, &addresses[at]));
+    change_members(&format!("transfer-leader {absent}"), &addresses[0]).await;
+    nodes[2].terminate().await;
+    change_members(&format!("add fourth {}", addresses[3]), &addresses[1]).await;
+    change_members(&format!("remove {first}"), &addresses[1]).await;
+    change_members(&format!("add fifth {}", addresses[4]), &addresses[3]).await;
+    change_members(&format!("remove {second}"), &addresses[3]).await;
+    nodes[0].kill().await;
+    nodes[1].kill().await;
+
+    nodes[2].join = addresses[2..].to_vec();
+    nodes[2].start_with(&["--roles", "placement"]);
+    change_members(&format!("transfer-leader {absent}"), &addresses[3]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sole_member_that_has_moved_starts_again_after_another_was_added() {
+    let mut nodes = Nodes::new(2, 1);
+    nodes[0].start_with(&["--roles", "placement"]);
+    change_members("members", &nodes[0].address).await;
+    nodes[0].terminate().await;
+    let moved = process::free_address();
+    nodes[0].address = moved.clone();
+    for node in &mut nodes[..] {
+        node.join = vec![moved.clone()];
+        node.start_with(&["--roles", "placement"]);
+    }
+    change_members(&format!("add second {}", nodes[1].address), &moved).await;
+    nodes[0].terminate().await;
+    nodes[0].start_with(&["--roles", "placement"]);
+    change_members("members", &moved).await;
+    nodes[0].assert_running();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_etcd_finds_all_members_and_reads_at_each_what_it_put_before_the_leader_died() {
     const KEY: &str = "/tidb/store/gcworker/saved_safe_point";
