@@ -147,6 +147,21 @@ async fn revocations_add_up_across_a_rotation_of_the_ca() {
 }
 
 #[tokio::test]
+async fn a_key_from_before_a_rotation_neither_signs_nor_drops_the_new_ca() {
+    let certs = Certs::new().await;
+    let old = certs.dir().join("elsewhere");
+    fs::rename(certs.dir().join("ca.key"), &old).expect("it exists");
+    certs.run(&["create-ca", "--rotate"]).await;
+    let old = ["--ca-key", old.to_str().expect("the path is UTF-8")];
+    for words in [&["create-node", "127.0.0.1", "--overwrite"][..], &["drop-old-ca"]] {
+        let finished = certs.try_run(&[words, &old].concat()).await;
+        assert_refused(&finished, 1, "lacks the key of the newest CA");
+    }
+    let revoked = certs.try_run(&["revoke", "--serial", "1f"]).await;
+    assert!(revoked.status.success() && revoked.errors.contains("it stays valid"), "{revoked:?}");
+}
+
+#[tokio::test]
 async fn the_list_shows_files_that_do_not_fit() {
     let certs = Certs::new().await;
     let file = |name| certs.dir().join(name);

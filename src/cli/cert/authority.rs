@@ -66,12 +66,15 @@ impl Signer {
     }
 }
 
+/// How the names of the CAs begin that are made here.
+const CA_NAME: &str = "Esker CA";
+
 /// The CAs of a folder, which is locked meanwhile.
 pub(super) struct Authority {
     pub folder: Folder,
     key_path: PathBuf,
     trusted: Vec<Block>,
-    /// The first signs new certificates.
+    /// Those whose keys are at hand.
     pub signers: Vec<Signer>,
     _lock: File,
 }
@@ -103,7 +106,7 @@ impl Authority {
             )));
         }
         // Verifiers look for an issuer by its name, so each CA has its own.
-        let mut params = parameters(&format!("Esker CA {:08x}", rand::random::<u32>()));
+        let mut params = parameters(&format!("{CA_NAME} {:08x}", rand::random::<u32>()));
         params.not_after = OffsetDateTime::now_utc() + lifetime.unwrap_or(CA_LIFETIME);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -150,9 +153,32 @@ impl Authority {
         Ok(Authority { folder, key_path, trusted, signers, _lock: lock })
     }
 
+    /// The CA that signs new certificates. A key file from before a rotation must not bring the old one back.
+    fn newest(&self) -> Result<&Signer, CliError> {
+        let first = &self.trusted[0];
+        let name = first.certificate().subject().to_string();
+        match self.signers.iter().find(|signer| signer.certificate.der == first.der) {
+            Some(signer) => Ok(signer),
+            None if name.contains(CA_NAME) => Err(failure(format!(
+                "{} lacks the key of the newest CA, `{name}`: name the file that `create-ca --rotate` \
+                 wrote with --ca-key",
+                self.key_path.display()
+            ))),
+            // The order of another issuer's bundle says nothing.
+            None => Ok(&self.signers[0]),
+        }
+    }
+
+    /// The names of the trusted CAs whose keys are not at hand.
+    pub fn without_key(&self) -> impl Iterator<Item = String> {
+        let has_key = |ca: &Block| self.signers.iter().any(|it| it.certificate.der == ca.der);
+        let others = self.trusted.iter().filter(move |ca| !has_key(ca));
+        others.map(|ca| ca.certificate().subject().to_string())
+    }
+
     /// Signs a certificate for a new key. It does not outlive the CA.
     pub fn issue(&self, subject: &Subject, lifetime: Option<Duration>) -> Result<Issued, CliError> {
-        let (signer, now) = (&self.signers[0], OffsetDateTime::now_utc());
+        let (signer, now) = (self.newest()?, OffsetDateTime::now_utc());
         let wanted = now + lifetime.unwrap_or(LIFETIME);
         let (expiry, date) = (signer.expiry(), list::time_text(signer.expiry()));
         let rotate = "make a new CA with `esker cert create-ca --rotate`";
@@ -211,7 +237,7 @@ impl Authority {
 
     /// Removes every CA but the one that signs, with its key and its revocation list.
     pub fn drop_old(&self, force: bool) -> Result<(), CliError> {
-        let signer = &self.signers[0];
+        let signer = self.newest()?;
         let mut dependent = Vec::new();
         for stem in self.folder.stems(".crt")?.into_iter().filter(|stem| stem != folder::CA) {
             let is_usable = list::of(&self.folder, &stem).is_ok_and(|views| views[0].is_usable());

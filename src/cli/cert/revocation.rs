@@ -56,6 +56,12 @@ pub(super) fn execute(
         None => {
             let digits = serial.unwrap_or_default();
             let serial = BigUint::parse_bytes(digits.as_bytes(), 16).expect("clap has checked it");
+            for name in authority.without_key() {
+                note(&format!(
+                    "If `{}` has signed it, it stays valid: that CA's key is not here.",
+                    name.escape_debug()
+                ));
+            }
             (serial, authority.signers.iter().collect())
         }
     };
