@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{Arg, ArgGroup, Args, Command, Subcommand};
 use esker_client::kv::KeyTtl;
 use esker_model::limits::MAX_KEY_BYTES;
 use esker_rpc::display_key;
@@ -183,6 +183,19 @@ impl KeyArguments {
         }
         Ok((from, to))
     }
+
+    /// A flag of `delete-range` that stands where a key should, as after a shell variable that is not set.
+    fn taken_flag(&self) -> Option<String> {
+        let command = ClusterArguments::augment_args(Self::augment_args(Command::new("")));
+        let flags = command.get_arguments().filter_map(Arg::get_long).chain(["unbounded", "help"]);
+        let keys = [Some(&self.from), Some(&self.to), self.prefix.as_ref()];
+        let is_taken = |flag: &String| {
+            let mut names =
+                keys.iter().flatten().map(|key| key.0.split(|byte| *byte == b'=').next());
+            names.any(|name| name == Some(flag.as_bytes()))
+        };
+        flags.map(|flag| format!("--{flag}")).find(is_taken)
+    }
 }
 
 /// The first key after all that begin with `prefix`; empty if there is none.
@@ -284,6 +297,12 @@ impl KvArguments {
                     let why = "the range has no start or no end: give --prefix, or --from and --to, \
                                or add --unbounded";
                     return Err(CliError::Usage(why.to_owned()));
+                }
+                if let Some(flag) = keys.taken_flag().filter(|_| !unbounded) {
+                    return Err(CliError::Usage(format!(
+                        "{flag} was taken for a key, so a value is missing before it: give that, or \
+                         add --unbounded if the key is meant"
+                    )));
                 }
                 cluster.kv().await?.delete_range(from, to).await?;
                 print_done(json)

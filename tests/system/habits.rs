@@ -87,6 +87,7 @@ async fn ranges_swaps_and_reads_in_the_past() {
     for unbounded in ["kv delete-range", "kv delete-range --prefix=", "kv delete-range --from b"] {
         assert_eq!(shell.run(unbounded).await.status.code(), Some(2), "{unbounded}");
     }
+    assert_eq!(shell.run("kv delete-range --to z --from --json").await.status.code(), Some(2));
     shell.text("kv delete-range --prefix b/").await;
     assert_eq!(shell.keys("kv scan").await, ["a", "b0"]);
 
