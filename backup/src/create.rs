@@ -8,6 +8,7 @@ mod copy;
 mod hold;
 mod plan;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,6 +118,8 @@ pub async fn create(
     loop {
         session.progress.begin("planning", None);
         let backups = list(location).await?;
+        // A restore may end during the copy, or begin.
+        let mut restores = session.client.status().await?.restores;
         let prepared = Box::pin(plan::prepare(&session, location, options, &backups)).await?;
         let (plan, is_resumed) = (Arc::new(prepared.plan), prepared.is_resumed);
         let hold = Hold::new(&session, &plan.header, options.resume_within);
@@ -136,9 +139,10 @@ pub async fn create(
         }
         notes.extend(prepared.note);
         notes.extend(gaps.iter().map(|gap| format!("{gap}, and may be missing from it")));
-        let restores = session.client.status().await?.restores;
-        notes.extend(restores.iter().map(|restore| {
-            format!("the restore {} is unfinished, so the cluster's data is partial", restore.id)
+        restores.extend(session.client.status().await?.restores);
+        let restores: BTreeSet<&str> = restores.iter().map(|restore| restore.id.as_str()).collect();
+        notes.extend(restores.iter().map(|id| {
+            format!("the restore {id} was unfinished while it ran, so its data is partial")
         }));
         let manifest = commit(location, manifest).await?;
 

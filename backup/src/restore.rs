@@ -90,17 +90,25 @@ pub async fn restore(
     session.progress.begin("checking", None);
     let (target, mut notes) = Box::pin(choose::choose(&session, location, options)).await?;
     notes.extend(check_gaps(&target, options.allow_gaps)?);
-    let (mark, is_resumed) = (target.mark(), is_marked(&session, &target).await?);
-    if !is_resumed {
-        check_empty(&session, &target.scope).await?;
-    }
     let pieces = split::pieces(&target).await?;
     let mut metadata = target.newest().read_metadata(location).await?;
     metadata.retain_keyspaces(|keyspace| target.scope.overlaps_keyspace(keyspace.id()));
 
+    // After the slow reads, during which another restore may have run.
+    let (mark, is_resumed) = (target.mark(), is_marked(&session, &target).await?);
+    if !is_resumed {
+        check_first(&session, &mark).await?;
+        check_empty(&session, &target.scope).await?;
+    }
     let client = &session.client;
     client.restore_keyspaces(&metadata).await?;
     client.begin_restore(&mark, &location.to_string()).await?;
+    if !is_resumed && let Err(error) = check_first(&session, &mark).await {
+        if error.kind() == ErrorKind::InUse {
+            client.end_restore(&mark).await?;
+        }
+        return Err(error);
+    }
     // Applications may have stored timestamps in their values.
     client.advance_clock(target.newest().header.timestamp).await?;
     if target.scope.is_everything() && !options.skip_settings {
@@ -227,10 +235,11 @@ fn check_gaps(target: &Target, are_allowed: bool) -> Result<Vec<String>> {
     }
 }
 
-/// Refuses a cluster that holds a selected key, or that another restore has marked. That one may cover
-/// the same keys, and aborting it later would delete this one's.
-async fn check_empty(session: &Session, scope: &Scope) -> Result<()> {
-    if let Some(other) = session.client.status().await?.restores.first() {
+/// Refuses a cluster that another restore has marked before this one. That one may cover the same keys, and aborting
+/// it later would delete this one's.
+async fn check_first(session: &Session, mark: &str) -> Result<()> {
+    if let Some(other) = session.client.status().await?.restores.first().filter(|it| it.id != mark)
+    {
         let at = other.id.rsplit_once('@').map(|(_, at)| format!(" with --at {at}"));
         let at = at.unwrap_or_default();
         let message = format!(
@@ -240,6 +249,11 @@ async fn check_empty(session: &Session, scope: &Scope) -> Result<()> {
         );
         return Err(Error::new(ErrorKind::InUse, message));
     }
+    Ok(())
+}
+
+/// Refuses a cluster that holds a selected key.
+async fn check_empty(session: &Session, scope: &Scope) -> Result<()> {
     for (kind, range) in scope.ranges() {
         for &space in kind.spaces() {
             let Some(key) = session.client.first_key(space, range.clone()).await? else { continue };

@@ -137,6 +137,48 @@ async fn a_resumed_restore_overwrites_nothing_and_can_be_aborted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_yields_to_another_that_is_marked_first_at_any_step() {
+    let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
+    source.fill(numbered("k", 2, 1)).await;
+    source.back_up(&location, false).await;
+    let (other, options) = (BulkClient::new(target.txn.clone()), RestoreOptions::default());
+    for steps in 0.. {
+        let mut work = pin!(restore(&target.txn, &location, &options));
+        assert!(stop_after(steps, work.as_mut()).await.is_none());
+        other.begin_restore("other", "elsewhere").await.unwrap();
+        if other.status().await.unwrap().restores[0].id != "other" {
+            assert!(steps >= 3, "it was marked after {steps} steps");
+            return;
+        }
+        assert_eq!(work.await.unwrap_err().kind(), ErrorKind::InUse, "after {steps} steps");
+        assert_eq!(marks(&target).await, 1, "after {steps} steps");
+        other.end_restore("other").await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_warns_of_a_restore_that_ends_while_it_copies() {
+    let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
+    source.fill(numbered("k", 500, 9_000)).await;
+    source.back_up(&location, false).await;
+    let mut options = RestoreOptions::default();
+    (options.selection.kind, options.rate) = (Some(KeyKind::Txn), RateLimit::new(2 << 20));
+    stop_in(&options.progress, "writing", restore(&target.txn, &location, &options)).await;
+
+    let (second, copy) = (in_memory(), unlimited());
+    let mut backup = pin!(create(&target.txn, &second, &copy));
+    std::future::poll_fn(|context| {
+        assert!(backup.as_mut().poll(context).is_pending());
+        if copy.progress.status().step == "copying" { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    options.rate = RateLimit::unlimited();
+    restore(&target.txn, &location, &options).await.unwrap();
+    let notes = backup.await.unwrap().notes;
+    assert!(notes.len() == 1 && notes[0].contains("data is partial"), "{notes:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_unfinished_restore_names_its_timestamp() {
     let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
     source.fill(numbered("k", 500, 9_000)).await;
