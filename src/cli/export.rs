@@ -109,7 +109,15 @@ impl ExportArguments {
         let existing = path.metadata().ok();
         if existing.as_ref().is_some_and(|found| !found.is_file()) {
             let pipe = File::options().write(true).open(path).map_err(failed)?;
-            return self.export_to_stream(client, pipe, options).await;
+            // Only the reader of standard output may stop early, as `head` does.
+            return self.export_to_stream(client, pipe, options).await.map_err(
+                |error| match error {
+                    CliError::Output(error) if path != Path::new("/dev/stdout") => {
+                        failed(error).into()
+                    }
+                    other => other,
+                },
+            );
         }
         // A symbolic link stays, and its target is replaced.
         let target = path.canonicalize().or_else(|_| std::path::absolute(path)).map_err(failed)?;

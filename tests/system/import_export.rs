@@ -3,10 +3,12 @@
 
 use std::io::Cursor;
 use std::path::Path;
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker::backup::text::{self, ExportOptions, ImportOptions, Input};
+use esker::backup::text::{self, ExportOptions, ImportOptions, Input, TikvOptions};
 use esker::client::ClientError;
 use esker::client::kv::KeyTtl;
 use esker::{Cluster, ClusterOptions, KvClient, TxnClient};
@@ -217,6 +219,54 @@ async fn a_cluster_is_copied_by_tikvs_protocol_with_its_expiry_or_at_one_timesta
 
     let error = source.error(&copy).await;
     assert!(error.contains("the source is the target"), "{error}");
+    tokio::join!(source.cluster.stop(), target.cluster.stop());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_to_a_named_pipe_fails_if_its_reader_stops() {
+    let site = Site::start().await;
+    site.kv.put("large", vec![b'x'; 1 << 20]).await.expect("a put");
+    let (pipe, from) = (site.path("pipe"), site.address());
+    let script = format!(
+        "mkfifo '{pipe}'; head -c1 '{pipe}' & '{ESKER}' export '{pipe}' --placement {from}"
+    );
+    let finished = run_binary(Path::new("sh"), &["-c", &script], &[]).await;
+    assert!(!finished.status.success() && finished.errors.contains(&pipe), "{finished:?}");
+    site.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_fails_if_the_source_collects_garbage_past_its_timestamp() {
+    let (source, target) = tokio::join!(Site::start(), Site::start());
+    source.txn.put("a", "old").await.expect("a commit");
+    let mut options = TikvOptions::default();
+    options.txn = true;
+    let placement = source.kv.placement();
+    let mut copy = pin!(text::import_from_tikv(&target.kv, placement.clone(), &options));
+    // It is suspended as it begins to copy, for longer than its safe point lasts.
+    std::future::poll_fn(|context| {
+        assert!(copy.as_mut().poll(context).is_pending());
+        if options.progress.status().step == "copying" { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    let barriers = placement.gc_state().await.expect("the state of collection").gc_barriers;
+    placement.delete_gc_barrier(&barriers[0].barrier_id).await.expect("it is removed");
+    source.txn.gc(source.txn.timestamp().await.expect("a timestamp")).await.expect("collected");
+    let error = copy.await.expect_err("it was overtaken").to_string();
+    assert!(error.contains("keeps no versions before") && !error.contains("--at"), "{error}");
+    tokio::join!(source.cluster.stop(), target.cluster.stop());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_longest_key_of_a_keyspace_survives_an_export_of_all_raw_keys() {
+    let (source, target) = tokio::join!(Site::start(), Site::start());
+    let (writer, reader) = tokio::join!(source.keyspace_client(), target.keyspace_client());
+    let key = "k".repeat(8_188);
+    writer.put(key.clone(), "1").await.expect("a put");
+    let file = source.file("all.jsonl", "");
+    source.json(&["export", &file]).await;
+    target.json(&["import", &file]).await;
+    assert_eq!(reader.get(key).await.expect("a get"), Some(b"1".to_vec()));
     tokio::join!(source.cluster.stop(), target.cluster.stop());
 }
 

@@ -9,6 +9,7 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use esker_model::limits::{MAX_COMMAND_BYTES, MAX_KEY_BYTES};
+use esker_model::memcomparable;
 
 use super::charset::{Charset, to_utf8};
 use super::field::{Encoding, Role, normal, parse_expiry, parse_ttl};
@@ -278,7 +279,9 @@ fn row(fields: Fields<'_>, options: &ReadOptions, rules: Rules) -> Result<Row, S
     if rules.is_txn && !rules.has_keyspace && key.starts_with(ETCD_PREFIX) {
         return Err("the key lies in the range that is reserved for etcd's API".into());
     }
-    if key.len() > most {
+    // An export of all raw keys has those of keyspaces in their stored form, which is longer.
+    let is_stored = || memcomparable::decode(&key).is_some_and(|plain| plain.len() <= most);
+    if key.len() > most && (rules.is_txn || rules.has_keyspace || !is_stored()) {
         return Err(format!("the key has {} bytes, and a key has at most {most}", key.len()));
     }
     let ttl = ttl.map_or(Ok(None), |field| parse_ttl(&field.text))?;

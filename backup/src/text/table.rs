@@ -259,7 +259,9 @@ fn with_header(
     let mut columns = [None; 4];
     for role in Role::ALL {
         if let Some(Column::Position(number)) = options.column(role) {
-            columns[role as usize] = Some((number.get() - 1, None));
+            let index = number.get() - 1;
+            let encoding = names.get(index).and_then(|name| Role::of(name)?.1);
+            columns[role as usize] = Some((index, encoding));
         }
     }
     for (index, name) in names.iter().enumerate() {

@@ -152,6 +152,8 @@ fn options_settle_what_a_file_leaves_open() {
     assert_eq!(read_with("{\"id\":1,\"first_name\":\"ann\"}", &named), pair);
     let numbered = ReadOptions { key_column: position(3), value_column: position(1), ..default() };
     assert_eq!(read_with("ann,x,1,y", &numbered), pair);
+    let with_header = ReadOptions { header: Some(true), ..numbered };
+    assert_eq!(read_with("value_hex,note,id\n616e6e,x,1", &with_header), pair);
     let hex =
         ReadOptions { key_encoding: Encoding::Hex, value_encoding: Encoding::Base64, ..default() };
     assert_eq!(read_with("0x31,YW5u", &hex), pair);

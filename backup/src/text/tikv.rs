@@ -2,7 +2,6 @@
 //! are written as they come. It is asked nothing that only Esker serves.
 
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -80,13 +79,17 @@ pub async fn import_from_tikv(
     let source = Source::open(source, client, target, options).await.map_err(untouched)?;
     let mut ingester = Ingester::new(client, target, &options.rate_limit, &options.progress);
     let mut left_out = BTreeMap::new();
-    let copied = tokio::select! {
-        copied = source.copy(&mut ingester, &mut left_out, options) => copied,
-        never = source.renew_safe_point() => match never {},
+    let (copied, held) = tokio::select! {
+        // TiKV serves reads below its safe point, and leaves out what it has collected.
+        copied = source.copy(&mut ingester, &mut left_out, options) => (copied, source.hold().await),
+        lost = source.renew_until_lost() => (Ok(()), Err(lost)),
     };
+    let is_lost = held.as_ref().is_err_and(is_lost);
+    let copied = if is_lost { held } else { copied.and(held) };
     let advice = |written_up_to: Option<&Bytes>| {
         let at = source.at.map(|at| format!(" --at {}", at.0)).unwrap_or_default();
         match written_up_to {
+            _ if is_lost => "keys may be missing, so repeat the whole import".to_owned(),
             Some(key) => {
                 let key = Printable(key).to_string().replace('\'', "\\x27");
                 format!("continue with --from '{key}\\x00'{at}")
@@ -169,14 +172,8 @@ impl Source {
             if at > now {
                 return Err(Error::invalid(format!("the timestamp {} is in the future", at.0)));
             }
-            let oldest = source.set_safe_point(at, SAFE_POINT_LIFETIME).await?;
-            if oldest > at {
-                let (at, oldest) = (at.0, oldest.0);
-                let why =
-                    format!("the source keeps no versions before {oldest}, and {at} is older");
-                return Err(Error::new(ErrorKind::Refused, why));
-            }
             source.at = Some(at);
+            source.hold().await?;
         } else if options.at.is_some() {
             return Err(Error::invalid(
                 "raw keys have no versions, and cannot be read at a timestamp",
@@ -284,15 +281,35 @@ impl Source {
         rows.try_collect().await.map_err(|error| self.failed(&error))
     }
 
-    async fn renew_safe_point(&self) -> Infallible {
+    async fn renew_until_lost(&self) -> Error {
         loop {
             tokio::time::sleep(SAFE_POINT_RENEWAL_INTERVAL).await;
-            if let Some(at) = self.at
-                && let Err(error) = self.set_safe_point(at, SAFE_POINT_LIFETIME).await
-            {
-                tracing::warn!(%error, "the source's safe point was not renewed");
+            match self.hold().await {
+                Err(error) if is_lost(&error) => return error,
+                Err(error) => tracing::warn!(%error, "the source's safe point was not renewed"),
+                Ok(()) => {}
             }
         }
+    }
+
+    /// Sets or renews the service safe point of a transactional copy, and checks that it has [not come too
+    /// late](is_lost).
+    async fn hold(&self) -> Result<()> {
+        let Some(at) = self.at else { return Ok(()) };
+        let oldest = self.set_safe_point(at, SAFE_POINT_LIFETIME).await?.0;
+        // A client may collect garbage without regard to service safe points.
+        let collected = self.placement.gc_safe_point().await.map_err(|error| {
+            Error::new(
+                ErrorKind::Unavailable,
+                format!("cannot read the source's safe point: {error}"),
+            )
+        })?;
+        let (oldest, at) = (oldest.max(collected), at.0);
+        if oldest > at {
+            let why = format!("the source keeps no versions before {oldest}, and {at} is older");
+            return Err(Error::new(ErrorKind::Refused, why));
+        }
+        Ok(())
     }
 
     /// Keeps the versions at `at` for `lifetime`, or no longer if that is zero. Returns the oldest
@@ -335,6 +352,11 @@ impl Source {
             format!("cannot read from the source at {address}: {text}{advice}"),
         )
     }
+}
+
+/// Whether an error of [`Source::hold`] says that the source's garbage collection has passed the copy.
+fn is_lost(error: &Error) -> bool {
+    error.kind() == ErrorKind::Refused
 }
 
 fn size(pairs: &[(Bytes, Bytes)]) -> u64 {
