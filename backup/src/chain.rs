@@ -15,7 +15,7 @@ pub(crate) use merge::Merged;
 use merge::Source;
 
 use crate::format::{Destroyed, MANIFEST, Manifest, Parent, Section, is_id, read_document};
-use crate::scope::subtract;
+use crate::scope::{describe, subtract};
 use crate::tasks::WORKERS;
 use crate::{Error, Location, Result};
 
@@ -134,6 +134,30 @@ impl Manifest {
                     .any(|earlier| earlier.ended <= at && earlier.range().overlaps(later.range()))
         };
         self.destroyed.iter().filter(|later| later.ended > at && !is_harmless(later)).collect()
+    }
+
+    /// A line for each range that the backup may lack at its own timestamp.
+    pub fn lost_ranges(&self) -> impl Iterator<Item = String> {
+        let gaps = self.gaps(self.header.timestamp).into_iter();
+        gaps.map(|gap| format!("the keys {} were deleted while it ran", describe(gap.range())))
+    }
+
+    /// A line for each restore of which the backup may hold only a part.
+    pub fn unfinished_restores(&self) -> impl Iterator<Item = String> {
+        let line =
+            |id| format!("the restore {id} was unfinished while it ran, so its data is partial");
+        self.restores.iter().map(line)
+    }
+
+    /// Checks that the backup holds all of the cluster's data. The next increment makes up for what it lacks.
+    pub fn check_whole(&self) -> Result<()> {
+        let Some(why) = self.lost_ranges().chain(self.unfinished_restores()).next() else {
+            return Ok(());
+        };
+        Err(Error::new(
+            ErrorKind::DataLoss,
+            format!("the backup {} is not whole: {why}", self.header.id),
+        ))
     }
 
     /// The keyspaces, rules and settings.

@@ -23,7 +23,6 @@ use crate::format::{
     DATA, Destroyed, Header, MANIFEST, Manifest, MetadataFile, PLAN, Plan, Span, encode_document,
 };
 use crate::scan::Session;
-use crate::scope::describe;
 use crate::{
     Backup, Error, KeyKind, Location, Progress, RateLimit, Result, Scope, Selection, Totals,
 };
@@ -123,9 +122,10 @@ pub async fn create(
         let prepared = Box::pin(plan::prepare(&session, location, options, &backups)).await?;
         let (plan, is_resumed) = (Arc::new(prepared.plan), prepared.is_resumed);
         let hold = Hold::new(&session, &plan.header, options.resume_within);
-        let manifest = hold.during(Box::pin(run(&session, location, &plan, is_resumed))).await?;
+        let mut manifest =
+            hold.during(Box::pin(run(&session, location, &plan, is_resumed))).await?;
 
-        let mut gaps: Vec<String> = lost_ranges(&manifest);
+        let mut gaps: Vec<String> = manifest.lost_ranges().collect();
         // Another run may have completed this backup before the deletion. Then it must stay.
         if !gaps.is_empty() && location.list(&plan.header.id).await?.size_of(MANIFEST).is_some() {
             gaps.clear();
@@ -140,10 +140,12 @@ pub async fn create(
         notes.extend(prepared.note);
         notes.extend(gaps.iter().map(|gap| format!("{gap}, and may be missing from it")));
         restores.extend(session.client.status().await?.restores);
-        let restores: BTreeSet<&str> = restores.iter().map(|restore| restore.id.as_str()).collect();
-        notes.extend(restores.iter().map(|id| {
-            format!("the restore {id} was unfinished while it ran, so its data is partial")
-        }));
+        manifest.restores = restores.into_iter().map(|restore| restore.id).collect();
+        notes.extend(manifest.unfinished_restores());
+        // A restore's mark does not name its keys, so a selection may have none of them.
+        if !manifest.header.scope.is_everything() {
+            manifest.restores.clear();
+        }
         let manifest = commit(location, manifest).await?;
 
         // The backup is complete, whatever fails from here on.
@@ -190,7 +192,7 @@ async fn run(
     let metadata = MetadataFile::write(location, &header, metadata.encode()).await?;
     let since = header.since().unwrap_or(header.timestamp);
     let destroyed = destroyed_since(session, &header.scope, since).await?;
-    Ok(Manifest { header, destroyed, metadata, parts })
+    Ok(Manifest { header, destroyed, restores: BTreeSet::new(), metadata, parts })
 }
 
 /// The deletions of ranges within a scope that may have happened after a timestamp.
@@ -210,13 +212,6 @@ async fn destroyed_since(
         })
     });
     Ok(within.collect())
-}
-
-/// A line for each range that the backup may lack at its own timestamp.
-fn lost_ranges(manifest: &Manifest) -> Vec<String> {
-    let line =
-        |gap: &Destroyed| format!("the keys {} were deleted while it ran", describe(gap.range()));
-    manifest.gaps(manifest.header.timestamp).into_iter().map(line).collect()
 }
 
 fn earlier_ids(backups: &[Backup], header: &Header) -> Vec<String> {

@@ -8,6 +8,8 @@
 
 pub(crate) mod data;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use esker_client::ErrorKind;
 use esker_client::bulk::{Family, Space};
@@ -116,6 +118,9 @@ pub(crate) struct Manifest {
     /// The deletions of ranges that may have happened between the parent's timestamp, or else the
     /// backup's own, and the end of the copy.
     pub destroyed: Vec<Destroyed>,
+    /// The restores into the cluster that were unfinished during the copy.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub restores: BTreeSet<String>,
     /// The keyspaces, rules and settings.
     pub metadata: MetadataFile,
     /// The slices that have records. Those of one kind ascend.

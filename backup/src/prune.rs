@@ -50,8 +50,8 @@ pub struct Pruned {
 ///
 /// # Errors
 /// Nothing is removed if a backup named by its id is needed, or if one that stays is unreadable and
-/// so may need any earlier one. Nor if a file is missing or truncated in the newest backup, which would
-/// take the place of those that go.
+/// so may need any earlier one. Nor if the newest backup, which would take the place of those that go,
+/// lacks a file or a part of the cluster's data.
 pub async fn prune(location: &Location, options: &PruneOptions) -> Result<Pruned> {
     let backups = list(location).await?;
     let mut unwanted = BTreeSet::new();
@@ -83,15 +83,15 @@ pub async fn prune(location: &Location, options: &PruneOptions) -> Result<Pruned
     Ok(Pruned { removed, kept: kept.iter().map(|kept| kept.id().to_owned()).collect(), needed })
 }
 
-/// Checks that the newest backup has all its files, in each series that loses a complete one.
+/// Checks that the newest backup can be restored, in each series that loses a complete one.
 async fn check_successors(location: &Location, removed: &[Backup], kept: &[Backup]) -> Result<()> {
     let mut ids = BTreeSet::new();
     for gone in complete(removed) {
         ids.extend(complete(kept).rfind(|it| it.is_same_series(gone)).map(|it| it.id.as_str()));
     }
     for id in ids {
-        match check_files(location, id).await {
-            Err(error) if error.is_about_a_file() => {
+        match check_restorable(location, id).await {
+            Err(error) if error.is_about_a_file() || error.kind() == ErrorKind::DataLoss => {
                 let message = format!(
                     "nothing was removed, because the newest backup, {id}, cannot be restored: \
                      {error}; take a full backup first"
@@ -104,9 +104,13 @@ async fn check_successors(location: &Location, removed: &[Backup], kept: &[Backu
     Ok(())
 }
 
-/// Compares the sizes of a chain's files with its indexes. It reads no data.
-async fn check_files(location: &Location, id: &str) -> Result<()> {
-    for layer in Chain::load(location, id).await?.layers {
+/// Checks that a backup is whole, and compares the sizes of its chain's files with the indexes. It reads no data.
+async fn check_restorable(location: &Location, id: &str) -> Result<()> {
+    let layers = Chain::load(location, id).await?.layers;
+    let newest = layers.last().expect("a loaded chain has a backup");
+    newest.check_whole()?;
+    newest.read_metadata(location).await?;
+    for layer in layers {
         for part in &layer.parts {
             let files = part.index(location, &layer.header).await?.files;
             if let Some((_, fault)) = part.check_sizes(location, &layer.header, &files).await?.pop()

@@ -5,7 +5,7 @@ mod history;
 mod pruning;
 mod s3;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -40,6 +40,7 @@ struct Layer {
     /// Sorted within each section.
     records: Vec<(Section, Entry)>,
     destroyed: Vec<Destroyed>,
+    restores: BTreeSet<String>,
 }
 
 /// A location in memory.
@@ -90,7 +91,8 @@ impl Bucket {
         }
         let metadata = MetadataFile::write(location, &header, Metadata::default().encode());
         let (metadata, id) = (metadata.await.expect("memory takes it"), header.id.clone());
-        let manifest = Manifest { header, destroyed: layer.destroyed, metadata, parts };
+        let Layer { destroyed, restores, .. } = layer;
+        let manifest = Manifest { header, destroyed, restores, metadata, parts };
         self.replace(&format!("{id}/{MANIFEST}"), encode_document(&manifest)).await;
         id
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::catalog::{find, list, none_complete};
 use crate::chain::read_manifest;
 use crate::format::data::read_blocks;
-use crate::format::{DataFile, Manifest};
+use crate::format::{DataFile, Header, Manifest};
 use crate::scan::bytes_of;
 use crate::tasks::{WORKERS, run_all};
 use crate::{Backup, Error, Location, Progress, Result, State, Totals};
@@ -85,6 +85,14 @@ pub async fn verify(
         }
         let manifest = Arc::new(read_manifest(location, backup.id()).await?.0);
         faults.note(manifest.read_metadata(location).await)?;
+        let is_successor = |other: &Header| {
+            other.is_same_series(&manifest.header) && other.id > manifest.header.id
+        };
+        if !chosen.iter().flat_map(|other| &other.header).any(is_successor)
+            && let Err(fault) = manifest.check_whole()
+        {
+            faults.push(fault);
+        }
         let task = |part: usize| {
             verify_part(location.clone(), Arc::clone(&manifest), part, progress.clone())
         };

@@ -57,9 +57,14 @@ pub(super) async fn choose(
     if headers.is_empty() {
         return Err(none_complete(location, &backups));
     }
+    let marks = session.client.status().await?.restores;
+    let is_marked = |header: &Header| marks.iter().any(|mark| mark.id.starts_with(&header.id));
     let selected = match &options.selection.keyspace {
         Some(name) => {
-            let (cluster_id, id) = find_keyspace(location, &headers, name).await?;
+            // Several clusters may have a keyspace of this name.
+            let mut ranked = headers.clone();
+            ranked.sort_by_key(|it| (options.at.is_some_and(|at| reaches(it, at)), is_marked(it)));
+            let (cluster_id, id) = find_keyspace(location, &ranked, name).await?;
             headers.retain(|header| header.cluster_id == cluster_id);
             options.selection.resolve(Some(id))?
         }
@@ -68,9 +73,8 @@ pub(super) async fn choose(
     let fitting = fitting(location, &headers, &selected, options.at)?;
 
     // A newer backup may have appeared since a restore was interrupted.
-    let marks = session.client.status().await?.restores;
     for (header, scope) in fitting.iter().rev() {
-        if marks.iter().any(|mark| mark.id.starts_with(&header.id)) {
+        if is_marked(header) {
             let target = load(location, header, scope, options).await?;
             if marks.iter().any(|mark| mark.id == target.mark()) {
                 let newest = fitting.last().map(|(it, _)| &it.id).filter(|id| **id != header.id);
@@ -123,7 +127,7 @@ async fn load(
     Ok(Target { chain, at: options.at.unwrap_or(header.timestamp), scope: scope.clone() })
 }
 
-/// The cluster and the id of a keyspace, from the newest backup that has it.
+/// The cluster and the id of a keyspace, from the last of these backups that has it.
 async fn find_keyspace(location: &Location, headers: &[&Header], name: &str) -> Result<(u64, u32)> {
     for header in headers.iter().rev() {
         let (manifest, _) = read_manifest(location, &header.id).await?;
@@ -151,9 +155,7 @@ fn fitting<'a>(
     }
     let Some(at) = at else { return Ok(fitting) };
     let spans = restorable(&fitting);
-    fitting.retain(|(header, _)| {
-        (header.since().map_or(header.timestamp, Timestamp::next)..=header.timestamp).contains(&at)
-    });
+    fitting.retain(|(header, _)| reaches(header, at));
     if fitting.is_empty() {
         // Times are shown in whole seconds, so the one of a backup is a little before it.
         let is_same_second =
@@ -172,6 +174,11 @@ fn fitting<'a>(
         ));
     }
     Ok(fitting)
+}
+
+/// Whether a restore to `at` ends with this backup.
+fn reaches(header: &Header, at: Timestamp) -> bool {
+    (header.since().map_or(header.timestamp, Timestamp::next)..=header.timestamp).contains(&at)
 }
 
 /// The timestamps that the newest few chains restore to, in words.

@@ -73,7 +73,13 @@ async fn every_timestamp_of_a_chain_is_exact_or_reported_as_a_gap() {
             let (since, parent) = backups.last().cloned().unzip();
             destroyed.retain(|gone| gone.ended.0 > since.unwrap_or(timestamp));
             let records = export(&versions, since, &destroyed, timestamp);
-            let layer = Layer { timestamp, parent, records, destroyed: destroyed.clone() };
+            let layer = Layer {
+                timestamp,
+                parent,
+                records,
+                destroyed: destroyed.clone(),
+                ..Layer::default()
+            };
             backups.push((timestamp, bucket.write(layer).await));
         }
         for at in backups[0].0..now {

@@ -104,6 +104,39 @@ async fn earlier_backups_stay_while_the_newest_chain_lacks_a_file() {
 }
 
 #[tokio::test]
+async fn earlier_backups_stay_while_the_newest_lacks_its_metadata() {
+    let bucket = Bucket::new();
+    bucket.add(1, None).await;
+    let newest = bucket.add(2, None).await;
+    let is_metadata = |file: &String| file.starts_with(&newest) && file.ends_with(".pb");
+    let lost = bucket.files().await.into_iter().find(is_metadata).expect("it has metadata");
+    bucket.location.remove(&lost).await.expect("it goes");
+    assert_eq!(removed(&bucket, keep(1)).await.expect_err("it refuses").kind(), ErrorKind::Refused);
+}
+
+#[tokio::test]
+async fn a_backup_that_lacks_data_replaces_none_and_fails_verification_until_an_increment_follows()
+{
+    let (began, ended, newest_lost) = (Timestamp(3), Timestamp(3), Timestamp(1));
+    let destroyed = vec![Destroyed { range: Span(range("a", "b")), began, ended, newest_lost }];
+    for (layer, why) in [
+        (Layer { destroyed, ..Layer::default() }, "were deleted while it ran"),
+        (Layer { restores: ["r".to_owned()].into(), ..Layer::default() }, "r was unfinished"),
+    ] {
+        let bucket = Bucket::new();
+        let whole = bucket.add(1, None).await;
+        let partial = bucket.write(Layer { timestamp: 2, ..layer }).await;
+        let refused = removed(&bucket, keep(1)).await.expect_err("it refuses");
+        for error in [refused, bucket.verify_error().await] {
+            assert!(error.to_string().contains(why), "{error}");
+        }
+        bucket.add(4, Some(&partial)).await;
+        verify(&bucket.location, None, &Progress::new()).await.expect("the chain is whole");
+        assert_eq!(removed(&bucket, keep(1)).await.expect("it prunes"), [whole]);
+    }
+}
+
+#[tokio::test]
 async fn an_interrupted_removal_is_incomplete_and_the_next_prune_ends_it() {
     let bucket = Bucket::new();
     let id = bucket.add(1, None).await;

@@ -105,6 +105,22 @@ async fn a_keyspace_or_a_range_is_restored_beside_other_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_of_two_clusters_is_restored_from_the_one_that_has_the_timestamp() {
+    let (old, new, target) = tokio::join!(Site::start(1), Site::start(1), Site::start(1));
+    let folder = tempfile::tempdir().unwrap();
+    let url = folder.path().display();
+    let mut timestamps = Vec::new();
+    for (site, value) in [(&old, "old"), (&new, "new")] {
+        create_keyspace(site.address(), "shop").await;
+        site.put_in("shop", "apple", value).await;
+        let created = site.json(&format!("backup create {url}")).await;
+        timestamps.push(created["timestamp"].to_string().replace('"', ""));
+    }
+    target.json(&format!("backup restore {url} --keyspace shop --at {}", timestamps[0])).await;
+    assert_eq!(target.get_in("shop", "apple").await.as_deref(), Some("old"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_faulty_file_stops_a_restore_which_is_marked_only_once_it_has_begun() {
     let (source, target) = tokio::join!(Site::start(1), Site::start(1));
     let folder = tempfile::tempdir().unwrap();

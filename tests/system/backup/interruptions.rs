@@ -125,7 +125,14 @@ async fn a_resumed_restore_overwrites_nothing_and_can_be_aborted() {
     assert!(marks(&target).await == 1 && !target.txn_pairs().await.is_empty());
     let other = target.restore_at(&location, None).await.unwrap_err().to_string();
     assert!(other.contains("is unfinished"), "{other}");
-    assert!(target.back_up(&in_memory(), false).await.notes[0].contains("data is partial"));
+    let partial = in_memory();
+    assert!(target.back_up(&partial, false).await.notes[0].contains("data is partial"));
+    let error = verify(&partial, None, &Progress::new()).await.unwrap_err().to_string();
+    assert!(error.contains("data is partial"), "{error}");
+    let (unrelated, mut selected) = (in_memory(), unlimited());
+    selected.selection = Selection::range(prefixed("other/"));
+    create(&target.txn, &unrelated, &selected).await.unwrap();
+    verify(&unrelated, None, &Progress::new()).await.expect("the restore may be of other keys");
 
     options.rate = RateLimit::unlimited();
     target.txn.put("k0001", "a client's").await.unwrap();
