@@ -53,9 +53,14 @@ pub struct ExportArguments {
     cluster: ClusterArguments,
 }
 
+/// Whether a path names standard output. A file behind it must not be replaced: the shell may append to it.
+fn is_standard_output(path: &Path) -> bool {
+    ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"].iter().any(|name| path == Path::new(name))
+}
+
 impl ExportArguments {
     pub async fn execute(self) -> Result<(), CliError> {
-        let file = self.file.as_deref().filter(|path| *path != Path::new("-"));
+        let file = self.file.as_deref().filter(|path| !is_standard_output(path));
         let mut options = self.options(file)?;
         let client = self.cluster.kv().await?;
         options.at = match self.at {
@@ -112,9 +117,7 @@ impl ExportArguments {
             // Only the reader of standard output may stop early, as `head` does.
             return self.export_to_stream(client, pipe, options).await.map_err(
                 |error| match error {
-                    CliError::Output(error) if path != Path::new("/dev/stdout") => {
-                        failed(error).into()
-                    }
+                    CliError::Output(error) => failed(error).into(),
                     other => other,
                 },
             );

@@ -236,6 +236,20 @@ async fn an_export_to_a_named_pipe_fails_if_its_reader_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_export_to_standard_output_by_its_path_appends_where_the_shell_does() {
+    let site = Site::start().await;
+    site.kv.put("key", "value").await.expect("a put");
+    let (file, from) = (site.path("all.jsonl"), site.address());
+    let script = format!(
+        "echo earlier > '{file}'; '{ESKER}' export /dev/stdout --placement {from} >> '{file}'"
+    );
+    let finished = run_binary(Path::new("sh"), &["-c", &script], &[]).await;
+    let text = std::fs::read_to_string(&file).expect("the file");
+    assert!(text.starts_with("earlier\n") && text.contains("value"), "{text}: {finished:?}");
+    site.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_copy_fails_if_the_source_collects_garbage_past_its_timestamp() {
     let (source, target) = tokio::join!(Site::start(), Site::start());
     source.txn.put("a", "old").await.expect("a commit");
