@@ -73,6 +73,21 @@ async fn a_long_list_of_regions_comes_whole() {
 }
 
 #[tokio::test]
+async fn a_range_is_not_replicated_while_a_part_of_it_has_not_reported() {
+    let (_, _, mut pd) = bootstrapped().await;
+    pd.alloc(100).await;
+    let one = json!({ "max-replicas": 1 });
+    assert_eq!(pd.send("POST", "/pd/api/v1/config/replicate", one).await.0, 200);
+    let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &[Bytes::from("m")], 10);
+    let (reports, _commands) = report(&mut pd, &parts[0]).await;
+    let up_to = |end: &str| format!("/pd/api/v1/regions/replicated?startKey=&endKey={end}");
+    while pd.json(&up_to("6D")).await != "REPLICATED" {}
+    assert_eq!(pd.json(&up_to("")).await, "PENDING");
+    reports.send(heartbeat(&pd, &parts[1], 0)).await.unwrap();
+    while pd.json(&up_to("")).await != "REPLICATED" {}
+}
+
+#[tokio::test]
 async fn tools_have_a_store_lead_nothing_while_they_restart_it() {
     let (group, _, mut first, second) = pair().await;
     assert_eq!(first.alloc(3).await, 3);

@@ -144,8 +144,11 @@ fn given_twice(name: &str) -> String {
 }
 
 /// Whether `sent` is `name` in any case, with or without its dashes and underscores. PD's own structs
-/// call a key `StartKeyHex`.
+/// call a key `StartKeyHex`. A leading underscore comments a name out.
 pub fn is_spelling(sent: &str, name: &str) -> bool {
+    if sent.trim_start().starts_with('_') {
+        return false;
+    }
     let letters = |text: &str| text.trim().replace(['-', '_'], "").to_ascii_lowercase();
     let (sent, name) = (letters(sent), letters(name));
     sent == name || name.ends_with("key") && sent.strip_suffix("hex") == Some(name.as_str())
@@ -286,6 +289,12 @@ mod tests {
         let parts = json!([{ "on": true, "values": ["a", "b"] }]);
         let meant = json!({ "start_key": "6\u{A0}", "count": 3, "delay": 60, "parts": parts });
         assert_eq!(read(sent), Ok(meant));
+    }
+
+    #[test]
+    fn a_field_that_is_commented_out_has_no_effect() {
+        assert_eq!(read(r#"{"_count": 5}"#), Ok(json!({})));
+        assert_eq!(read(r#"{"count": 3, "_count": 5}"#), Ok(json!({ "count": 3 })));
     }
 
     #[test]

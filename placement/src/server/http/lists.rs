@@ -196,14 +196,17 @@ async fn replicated(Extension(leader_state): LeaderExtension, query: Query) -> J
     query.only(&["startKey", "endKey"])?;
     let range = range(query.hex_key("startKey")?, query.hex_key("endKey")?)?;
     let (mut is_known, mut is_done) = (false, true);
-    let mut walk = RegionScan::new(&leader_state, range);
+    // The scan passes over regions that have not reported, which may be those without a quorum.
+    let has_hole = || leader_state.cluster.read().regions.holes().any(|hole| hole.overlaps(&range));
+    let had_hole = has_hole();
+    let mut walk = RegionScan::new(&leader_state, range.clone());
     while let Some(part) = walk.next().await {
         let cluster = leader_state.cluster.read();
         let view = cluster.view(leader_state.clock.awake());
         is_known = true;
         is_done &= part.iter().all(|report| is_replicated(&view, report));
     }
-    Ok(Json(Value::from(match (is_known, is_done) {
+    Ok(Json(Value::from(match (is_known && !had_hole && !has_hole(), is_done) {
         (false, _) => "PENDING",
         (true, false) => "INPROGRESS",
         (true, true) => "REPLICATED",
