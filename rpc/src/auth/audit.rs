@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -189,8 +189,20 @@ fn write_lines(path: &Path, queued: &Receiver<Line>, refusals: &Mutex<Refusals>)
     }
 }
 
+/// Whether a full disk or a crash has left a part of a line, which must not take the next one with it.
+fn ends_within_a_line(path: &Path) -> bool {
+    let length = fs::metadata(path).ok().filter(|found| found.is_file()).map(|found| found.len());
+    let Some(offset) = length.and_then(|length| length.checked_sub(1)) else { return false };
+    let mut last = [0];
+    File::open(path).and_then(|file| file.read_exact_at(&mut last, offset)).is_ok()
+        && last != *b"\n"
+}
+
 fn append(path: &Path, line: &str, max_bytes: u64) -> io::Result<()> {
     let mut file = open(path)?;
+    if ends_within_a_line(path) {
+        file.write_all(b"\n")?;
+    }
     file.write_all(line.as_bytes())?;
     let written = file.metadata()?;
     // A link such as `/dev/stdout` is not Esker's to rename.
@@ -232,6 +244,15 @@ mod tests {
         assert_eq!(read("audit.log.1"), "10\n11\n");
         assert_eq!(read("audit.log.4"), "04\n05\n");
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 5);
+    }
+
+    #[test]
+    fn a_torn_line_does_not_take_the_next_one_with_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit.log");
+        fs::write(&path, "{\"act").unwrap();
+        append(&path, "{}\n", MAX_FILE_BYTES).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "{\"act\n{}\n");
     }
 
     #[tokio::test]

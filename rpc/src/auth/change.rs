@@ -16,14 +16,14 @@ use flate2::bufread::GzDecoder;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tonic::{Code, Status};
 
 use super::access::Call;
 use super::guard::Next;
 use super::table::Audit;
 use crate::schema::{self, Kind, MessageType};
-use crate::text::display_key;
+use crate::text::{display_key, to_utf8};
 
 /// How much of a request, and of a response, is read for the log.
 const MAX_QUOTED_BYTES: usize = 4 << 10;
@@ -107,7 +107,7 @@ impl Change {
                 fields.retain(|name, _| name != "header" && name != "context");
                 (!fields.is_empty()).then_some(Value::Object(fields))
             }
-            None => serde_json::from_slice(&quoted).ok(),
+            None => quote_json(&quoted, error.is_none()),
         };
         let mut entry = self.call.entry().with("outcome", outcome);
         match (self.audit, parameters) {
@@ -130,6 +130,16 @@ impl Drop for Change {
     fn drop(&mut self) {
         drop(self.finish("unknown", None));
     }
+}
+
+/// The parameters in an HTTP body. The handlers read more than strict JSON, and a truncated body is none,
+/// so a body that may have changed something is otherwise quoted as text.
+fn quote_json(body: &[u8], may_have_effect: bool) -> Option<Value> {
+    let body = to_utf8(body);
+    let as_text = || json!({ "body": String::from_utf8_lossy(&body) });
+    serde_json::from_slice(&body)
+        .ok()
+        .or_else(|| (may_have_effect && !body.is_empty()).then(as_text))
 }
 
 fn http_error(status: StatusCode, body: &[u8]) -> Option<String> {
@@ -286,7 +296,6 @@ mod tests {
     use flate2::bufread::GzEncoder;
     use proptest::prelude::*;
     use prost::Message;
-    use serde_json::json;
 
     use super::*;
     use crate::proto::{esker, meta_storagepb, metapb, pdpb};
@@ -331,6 +340,20 @@ mod tests {
         let request = schema::method("/meta_storagepb.MetaStorage/Put").unwrap().request;
         assert_eq!(Value::from(quote_message(request, &body)), json!({ "key": "k" }));
         assert_eq!(body.len(), MAX_QUOTED_BYTES);
+    }
+
+    #[test]
+    fn a_body_that_is_not_strict_json_is_quoted_if_it_may_have_had_an_effect() {
+        let sent = "\u{FEFF}{\"max-replicas\":1}";
+        let utf16: Vec<u8> = sent.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for body in [sent.as_bytes(), &utf16] {
+            assert_eq!(quote_json(body, true), Some(json!({ "max-replicas": 1 })));
+        }
+        for body in ["{\"max-replicas\":\u{A0}1}", "[{\"id\":\"trunc"] {
+            assert_eq!(quote_json(body.as_bytes(), true), Some(json!({ "body": body })));
+            assert_eq!(quote_json(body.as_bytes(), false), None);
+        }
+        assert_eq!(quote_json(b"", true), None);
     }
 
     proptest! {
