@@ -33,6 +33,7 @@ mod tests;
 
 use std::collections::VecDeque;
 use std::future::Future;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -148,9 +149,9 @@ pub struct AdmissionBody<B> {
     /// Bytes of a refused message that are still to come.
     refused: usize,
     waiting: Option<(Instant, Waiting)>,
-    /// How long earlier messages have waited, and where the bytes end that the client could send
+    /// When earlier messages have waited, and where the bytes end that the client could send
     /// meanwhile. Those that still matter, which are few: only large messages wait.
-    waited: VecDeque<(u64, Duration)>,
+    waited: VecDeque<(u64, Range<Instant>)>,
     collected: Option<Collected>,
     decompressing: Option<JoinHandle<Decompressed>>,
     /// Runs out when nothing has come for too long, while a message holds a permit.
@@ -222,8 +223,10 @@ impl<B> AdmissionBody<B> {
     ) -> Poll<Option<RequestPermit>> {
         if self.waiting.is_none() {
             let begins_at = self.received - (self.buffered.len() + collected) as u64;
-            while self.waited.pop_front_if(|(sent, _)| *sent <= begins_at).is_some() {}
-            let waited = self.waited.iter().map(|(_, waited)| *waited).sum();
+            // On a quiet stream the window lasts long. Whatever was queued then has timed out.
+            self.waited
+                .retain(|(sent, wait)| *sent > begins_at && wait.end.elapsed() < RESPONSE_TIMEOUT);
+            let waited = self.waited.iter().map(|(_, wait)| wait.end - wait.start).sum();
             let is_compressed = collected == 0 && self.is_gzip(0);
             let Call { quota, connection, max_wait, .. } = &self.call;
             match quota.acquire(connection, length, is_compressed, max_wait.saturating_sub(waited))
@@ -237,7 +240,8 @@ impl<B> AdmissionBody<B> {
         }
         let Some((since, waiting)) = &mut self.waiting else { return Poll::Ready(None) };
         let permit = ready!(Pin::new(&mut waiting.0).poll(context));
-        self.waited.push_back((self.received + u64::from(STREAM_WINDOW_BYTES), since.elapsed()));
+        self.waited
+            .push_back((self.received + u64::from(STREAM_WINDOW_BYTES), *since..Instant::now()));
         self.waiting = None;
         Poll::Ready(permit.ok().flatten())
     }

@@ -389,6 +389,24 @@ async fn messages_queued_behind_a_waiting_one_share_its_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wait_of_long_ago_does_not_shorten_the_next_one() {
+    const PART: usize = 16 << 10;
+    let quota = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
+    let (mut call, mut holder) = (Client::call(&quota, true), Client::call(&quota, true));
+    for _ in 0..2 {
+        holder.send(message(MIN_REQUEST_QUOTA_BYTES));
+        holder.passed();
+        call.send(message(PART));
+        assert!(call.passed().is_empty());
+        sleep(UNARY_ADMISSION_TIMEOUT * 3 / 4).await;
+        holder.admitted.clear();
+        call.next().await.expect("a message").expect("the quota suffices");
+        call.admitted.clear();
+        sleep(RESPONSE_TIMEOUT).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_sends_half_of_a_message_holds_its_permit_for_a_bounded_time() {
     let quota = RequestQuota::default();
     let mut call = Client::call(&quota, true);
