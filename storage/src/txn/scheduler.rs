@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::Transactions;
 use super::changes::Changes;
 use super::key::Key;
-use super::latches::{self, Latches};
+use super::latches::{self, Held, Latches};
 use super::reader::Reader;
 use super::recent_writes::Recent;
 use super::straddling::fence_rollbacks;
@@ -29,6 +29,10 @@ use crate::{Storage, StorageError};
 /// Bytes of the commands that are in flight, and what each counts for at least.
 const MAX_IN_FLIGHT_BYTES: usize = 128 << 20;
 const COMMAND_OVERHEAD_BYTES: usize = 4 << 10;
+
+/// Bytes of those that wait for a latch. Otherwise the retries on one key whose write hangs would take the whole
+/// quota from all other regions.
+const MAX_WAITING_BYTES: usize = MAX_IN_FLIGHT_BYTES / 2;
 
 /// What each key of a command counts for at least. So a command has at most 32,768 keys.
 const MIN_KEY_BYTES: usize = 256;
@@ -42,11 +46,29 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Scheduler {
     pub latches: Latches,
     in_flight: AsyncQuota,
+    waiting: AsyncQuota,
 }
 
 impl Default for Scheduler {
     fn default() -> Self {
-        Scheduler { latches: Latches::default(), in_flight: AsyncQuota::new(MAX_IN_FLIGHT_BYTES) }
+        Scheduler {
+            latches: Latches::default(),
+            in_flight: AsyncQuota::new(MAX_IN_FLIGHT_BYTES),
+            waiting: AsyncQuota::new(MAX_WAITING_BYTES),
+        }
+    }
+}
+
+impl Scheduler {
+    /// Acquires the latches of a command of so many bytes, unless too many wait already. Must be run to its end.
+    async fn latch(&self, hashes: Vec<u64>, bytes: usize) -> Result<Held<'_>, RequestError> {
+        let busy = || RequestError::ServerIsBusy {
+            reason: "too many commands of transactions wait for their keys".into(),
+        };
+        let must_wait = hashes.iter().any(|hash| self.latches.is_held(*hash));
+        let _waiting =
+            must_wait.then(|| self.waiting.try_acquire(bytes).ok_or_else(busy)).transpose()?;
+        Ok(self.latches.acquire(hashes).await)
     }
 }
 
@@ -105,7 +127,8 @@ impl Storage {
         // neither go nor stay with it.
         let (mut done, output) = oneshot::channel();
         tokio::spawn(metrics::scoped(async move {
-            let outcome = storage.under_latches(target, keys, needs, decide, &mut done).await;
+            let outcome =
+                storage.under_latches(target, keys, permit.bytes(), needs, decide, &mut done).await;
             drop((permit, storage));
             let _ = done.send(outcome);
         }));
@@ -135,13 +158,14 @@ impl Storage {
         &self,
         target: Target,
         keys: Arc<[Key]>,
+        bytes: usize,
         needs: Needs,
         decide: impl Decide<A>,
         caller: &mut oneshot::Sender<Result<A, StorageError>>,
     ) -> Result<A, StorageError> {
         let region = target.region;
         let hashes = keys.iter().map(|key| latches::hash(&key.stored)).collect();
-        let latches = self.txn().scheduler.latches.acquire(hashes).await;
+        let latches = self.txn().scheduler.latch(hashes, bytes).await?;
         if caller.is_closed() {
             return Err(RequestError::StaleCommand(region).into());
         }

@@ -1,4 +1,4 @@
-//! Read errors of a store, which are reported where every client looks.
+//! Faults of a store: read errors, which are reported where every client looks, and writes that hang.
 
 use esker_model::memcomparable;
 use esker_rpc::service::{Caller, Procedure, StoreService};
@@ -40,4 +40,22 @@ fn a_checksum_over_an_unreadable_value_is_a_final_region_error() {
     let response = RawChecksumRequest::response(handled.unwrap().reply).unwrap();
     let error = response.region_error.expect("client-go reads nothing else");
     assert!(error.raft_entry_too_large.is_some() && error.message == response.error, "{error:?}");
+}
+
+#[test]
+fn retries_on_a_key_whose_write_hangs_leave_quota_for_other_keys() {
+    let (c, s) = Stores::three();
+    c.env.hold(1);
+    let first = s.propose(c.begin("k").one_phase(&[put("k", "1")]));
+    let value = "v".repeat(4 << 20);
+    let retries: Vec<_> =
+        (0..32).map(|_| s.start(c.begin("k").prewrite(&[put("k", &value)]))).collect();
+    c.until("half of them are refused", || {
+        retries.iter().filter(|it| it.is_finished()).count() >= 16
+    });
+    let other = s.propose(c.begin("other").one_phase(&[put("other", &value)]));
+    retries.into_iter().for_each(|retry| retry.cancel());
+    c.env.release();
+    first.ok();
+    other.ok();
 }
