@@ -213,8 +213,10 @@ impl SlowDiskDetector {
         let (takes, last) = (state.takes.as_secs_f64(), took.as_secs_f64());
         let weight = if last > takes { weight(took) } else { weight(elapsed) };
         state.takes = Duration::from_secs_f64(takes + (last - takes) * weight);
-        if took >= HEALTHY_DISK_LATENCY && state.takes >= HEALTHY_DISK_LATENCY && !state.was_paused
-        {
+        let is_overdue = state.shed_at.is_some_and(|at| now >= at + MAX_HYSTERESIS_TIME);
+        let healthy =
+            if is_overdue { HEALTHY_DISK_LATENCY.max(self.slow) } else { HEALTHY_DISK_LATENCY };
+        if took >= healthy && state.takes >= healthy && !state.was_paused {
             state.healthy_since = now;
         }
     }
@@ -326,6 +328,10 @@ impl SlowDiskDetector {
         self.changed.notify_one();
     }
 }
+
+/// After shedding leaders for so long, a disk need only be too fast to make the store shed them. All disks of the
+/// cluster may take longer than [`HEALTHY_DISK_LATENCY`], and a store that leads nothing cannot compare.
+const MAX_HYSTERESIS_TIME: Duration = Duration::from_secs(600);
 
 /// After so long without, the store sheds its leaders for as short as the first time.
 const BACKOFF_RESET_TIME: Duration = Duration::from_secs(3_600);
@@ -472,6 +478,18 @@ mod tests {
             bench.write(80, 0);
             assert!(bench.now < began + 20_000);
         }
+    }
+
+    #[test]
+    fn a_store_leads_again_in_the_end_where_no_disk_is_fast() {
+        let mut bench = Bench::new();
+        bench.until_it_sheds(300, 220).expect("it is slow");
+        let began = bench.now;
+        while bench.disk.is_shedding_leaders() {
+            bench.write(80, 0);
+            assert!(bench.now < began + 620_000);
+        }
+        assert!(bench.now >= began + 600_000);
     }
 
     #[test]
