@@ -27,7 +27,7 @@
 use esker_model::{PeerId, RegionId};
 
 use super::View;
-use super::regions::{reason, takers};
+use super::regions::{reason, target_stores};
 use super::round::Round;
 use super::shares::{Goal, Measure, busy, of_leader, of_replica};
 use crate::map::Flows;
@@ -116,7 +116,7 @@ fn spread_reads(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> O
             round.transfer(best, OperatorKind::Hot, &why);
             continue;
         }
-        let (waits, targets) = (waits(round, &known), takers(round, from, goal));
+        let (waits, targets) = (waits(round, &known), target_stores(round, from, goal));
         let may_copy =
             moves < MAX_MOVES_PER_ROUND && round.shares.has(from, measure) >= busy(measure);
         if may_copy && !waits && relocate(round, from, &targets, known, true, goal, fresh) {
@@ -137,7 +137,7 @@ fn spread_writes(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> 
             return;
         }
         let Some(from) = too_busy(round, goal, &spent) else { return };
-        let targets = takers(round, from, goal);
+        let targets = target_stores(round, from, goal);
         if targets.is_empty() {
             return;
         }

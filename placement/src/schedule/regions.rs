@@ -101,7 +101,7 @@ fn even_out(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Optio
             return;
         }
         let Some(from) = round.shares.most(measure, |at| !spent[at]) else { return };
-        let targets = takers(round, from, goal);
+        let targets = target_stores(round, from, goal);
         if targets.is_empty() {
             // All others have even less to give, or nobody has capacity.
             return;
@@ -130,18 +130,18 @@ fn is_small(round: &Round<'_>, region: RegionId) -> bool {
 }
 
 /// Stores that could get a replica, and have so much less than another one. The one with least comes first.
-pub(super) fn takers(round: &Round<'_>, from: usize, goal: &Goal) -> Vec<usize> {
+pub(super) fn target_stores(round: &Round<'_>, from: usize, goal: &Goal) -> Vec<usize> {
     let (shares, measure) = (&round.shares, goal.measure);
     let level = |at| shares.level(at, measure).unwrap_or(0.0);
     let may_take = |at: usize| shares.may_receive(at) && level(from) - level(at) > goal.gap;
-    let mut takers = shares.lowest(measure, MAX_TARGET_STORES, may_take);
-    if takers.len() == MAX_TARGET_STORES {
+    let mut targets = shares.lowest(measure, MAX_TARGET_STORES, may_take);
+    if targets.len() == MAX_TARGET_STORES {
         // The emptiest stores may all be ruled out by their labels, so the others take turns after them.
-        let has_turn = |at| round.has_turn(at, MAX_TARGET_STORES) && !takers.contains(&at);
+        let has_turn = |at| round.has_turn(at, MAX_TARGET_STORES) && !targets.contains(&at);
         let others = shares.lowest(measure, MAX_TARGET_STORES, |at| may_take(at) && has_turn(at));
-        takers.extend(others);
+        targets.extend(others);
     }
-    takers
+    targets
 }
 
 /// What two stores have, for a user.

@@ -7,8 +7,8 @@
 //! - the leaders on this store take no writes that add data, and refuse them with `DiskFull`;
 //! - the other stores hear of it, in a [heartbeat](crate::quiesce::liveness) each second. Their
 //!   leaders send this store no entries as long as the others are a majority without it. Where they
-//!   are none, the leaders take no data either, so that the little that is left to commit still
-//!   reaches a majority.
+//!   are none, or commit nothing, the leaders take no data either, so that the little that is left to
+//!   commit still reaches a majority.
 //!
 //! In: how much is free, as the node sees it, and what other stores say. Out: the responses to the
 //! peers' questions. A disk that another program fills to the last byte is dealt with in the

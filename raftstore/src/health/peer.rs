@@ -54,7 +54,7 @@ pub struct PeerHealth {
     /// terms, because those of a witness are short.
     stalled: Option<(LogIndex, Time)>,
     /// After such a stall, the entry that a follower must have before data is taken for its sake.
-    awaited: LogIndex,
+    required_match_index: LogIndex,
     /// When a client's write was last taken here.
     wrote_at: Time,
 }
@@ -134,7 +134,7 @@ impl Peer {
         }
         let (takes_data, commit) = (self.takes_data(&full), self.group.commit_index());
         if takes_data {
-            self.health.awaited = LogIndex(0);
+            self.health.required_match_index = LogIndex(0);
         }
         let stalled = self.health.stalled.filter(|(index, _)| *index == commit);
         let stalled_since = stalled.map_or(now, |(_, since)| since);
@@ -158,7 +158,7 @@ impl Peer {
             // A voter whose disk hangs still responds.
             let is_stalled = now - stalled_since >= silence;
             if is_stalled {
-                self.health.awaited = commit.next();
+                self.health.required_match_index = commit.next();
             }
             let responds = |progress: &Progress| now - progress.last_ack < silence;
             if is_stalled || !self.decides_without(&paused_followers, responds) {
@@ -192,7 +192,7 @@ impl Peer {
         let full: Vec<PeerId> = full.iter().map(|peer| peer.id).collect();
         !full.contains(&self.me.id)
             && self.decides_without(&full, |progress| {
-                progress.recently_active && progress.match_index >= self.health.awaited
+                progress.recently_active && progress.match_index >= self.health.required_match_index
             })
     }
 

@@ -56,13 +56,20 @@ impl Authorities {
 
     /// Whether a certificate is revoked, or an intermediate CA above it that is in the bundle. Verification ends at
     /// such a CA, and the other side need not send it.
-    fn is_void(&self, link: &Parsed, is_revoked: &impl Fn(&Parsed) -> bool, depth: u32) -> bool {
+    fn is_revoked_above(
+        &self,
+        link: &Parsed,
+        is_revoked: &impl Fn(&Parsed) -> bool,
+        depth: u32,
+    ) -> bool {
         let mut issuers = self.all.iter().filter(|ca| link.issuer.is_same(&ca.subject)).peekable();
-        let is_void = |ca: &Parsed| {
-            depth > 0 && !ca.issuer.is_same(&ca.subject) && self.is_void(ca, is_revoked, depth - 1)
+        let is_revoked_above = |ca: &Parsed| {
+            depth > 0
+                && !ca.issuer.is_same(&ca.subject)
+                && self.is_revoked_above(ca, is_revoked, depth - 1)
         };
         // A CA that was renewed with its key may be in the bundle twice.
-        is_revoked(link) || issuers.peek().is_some() && issuers.all(is_void)
+        is_revoked(link) || issuers.peek().is_some() && issuers.all(is_revoked_above)
     }
 }
 
@@ -140,8 +147,9 @@ impl Trust {
         }
         for (file, lists) in &self.revocations {
             let is_revoked = |link: &Parsed| lists.iter().any(|list| list.revokes(link));
-            let is_void = |link| self.authorities.is_void(link, &is_revoked, MAX_CA_DEPTH);
-            if parsed.iter().any(is_void) {
+            let is_revoked_above =
+                |link| self.authorities.is_revoked_above(link, &is_revoked, MAX_CA_DEPTH);
+            if parsed.iter().any(is_revoked_above) {
                 let what =
                     if is_revoked(leaf) { "is revoked" } else { "is of a CA that is revoked" };
                 let cause = about(&format!("{what} by {file}"));
