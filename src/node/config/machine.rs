@@ -107,7 +107,13 @@ fn cgroup_limit_mib(read: Reader<'_>) -> Option<u64> {
         // A container may see only its own part of the hierarchy.
         let folders = group.strip_prefix(root).ok()?.ancestors().map(|folder| point.join(folder));
         let paths = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));
-        paths.filter_map(|path| read(&path)?.trim().parse::<u64>().ok()).min()
+        let limits = paths.filter_map(|path| read(&path)?.trim().parse::<u64>().ok());
+        // Version 1 also states the lowest limit of the ancestors that are hidden.
+        let stat = read(&point.join("memory.stat")).unwrap_or_default();
+        let hidden = stat
+            .lines()
+            .find_map(|line| line.strip_prefix("hierarchical_memory_limit ")?.parse().ok());
+        limits.chain(hidden).min()
     };
     let mounts = read(Path::new("/proc/self/mountinfo"))?;
     mounts.lines().filter_map(limit_in).min().map(|bytes| bytes >> 20)
@@ -206,6 +212,9 @@ mod tests {
         let file = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "2147483648");
         assert_eq!(limit(groups, mounts, &[file]), Some(2_048));
         assert_eq!(limit("", "", &[file]), None);
+        let of_parent =
+            ("/sys/fs/cgroup/memory/memory.stat", "rss 7\nhierarchical_memory_limit 1073741824");
+        assert_eq!(limit(groups, mounts, &[file, of_parent]), Some(1_024));
     }
 
     #[test]
