@@ -209,7 +209,7 @@ impl Cluster {
             me: MemberId(number as u64 + 1),
             all: all.clone(),
             // The members find each other again even if their ports change.
-            tag: tag_of(&format!("playground of {placements}")),
+            tag: tag_of(format!("playground of {placements}")),
             may_move: true,
         };
         // All nodes at once, so that a refusal or a full disk changes none of them.

@@ -573,10 +573,10 @@ impl NodeBuilder {
 }
 
 /// A number that distinguishes sets of members: FNV-1a, which is the same in every build.
-pub(crate) fn tag_of(text: &str) -> u64 {
+pub(crate) fn tag_of(text: impl AsRef<[u8]>) -> u64 {
     // Not `Hash`, which would append a terminator to the text.
     let mut hasher = FnvHasher::default();
-    hasher.write(text.as_bytes());
+    hasher.write(text.as_ref());
     hasher.finish()
 }
 

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::api::ViewResult;
 use super::regions::{MAX_LISTED_KEY_BYTES, key_text};
 use super::{Console, Leader, peers, printable, status};
+use crate::node::tag_of;
 
 /// Locks and barriers that are listed.
 const MAX_LISTED: usize = 50;
@@ -21,7 +22,11 @@ const MAX_GC_DELAY_MS: u64 = 60 * 60_000;
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 struct Lock {
     start_ts: u64,
+    /// Shortened, so that long keys may look the same.
     key: String,
+    /// Of the whole key.
+    #[serde(default)]
+    key_checksum: u64,
     primary: String,
     ttl_ms: u64,
 }
@@ -50,6 +55,7 @@ pub(super) async fn of_node(console: &Console) -> ViewResult {
     let locks = locks.into_iter().map(|lock| Lock {
         start_ts: lock.start_ts.0,
         key: key_text(&lock.key, MAX_LISTED_KEY_BYTES),
+        key_checksum: tag_of(&lock.key),
         primary: key_text(&lock.primary, MAX_LISTED_KEY_BYTES),
         ttl_ms: lock.ttl_ms,
     });
@@ -75,7 +81,7 @@ pub(super) async fn view(leader: &Leader) -> Value {
     let mut locks: Vec<Lock> = responses.into_iter().flat_map(|((), locks)| locks).collect();
     // Each replica has the lock.
     locks.sort_unstable();
-    locks.dedup_by(|one, other| one.start_ts == other.start_ts && one.key == other.key);
+    locks.dedup_by_key(|lock| (lock.start_ts, lock.key.clone(), lock.key_checksum));
     locks.truncate(MAX_LISTED);
 
     let (gc, now_ms) = (gc_report(&leader.state).await, leader.state.time_ms());

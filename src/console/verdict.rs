@@ -289,6 +289,12 @@ fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], 
     let kind = (Severity::Warning, "under_replicated");
     if !lost.is_empty() {
         found.add(kind, what, "Bring the stores back, or watch the repair:", "operator list");
+    } else if let Some(group) = Group::of(stores, |it| context.reported_down.contains(&it.id)) {
+        let cause = group.says("does not respond to leaders", "do not respond to leaders");
+        let addresses = named(group.0.iter().map(|store| store.address.clone()));
+        let todo = format!("Check the node at {addresses}, and that the other stores reach it:");
+        let command = format!("store show {}", group.0[0].id);
+        found.add(kind, format!("{what}, and {cause}"), &todo, &command);
     } else if context.stores_ever < context.max_replicas {
         // It never had more stores, so nothing has failed.
         let (stores, wanted) = (context.stores_ever, context.max_replicas);
@@ -297,12 +303,6 @@ fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], 
         let todo = "Start more stores to survive a failure, or accept fewer replicas:";
         let command = format!("config set max-replicas {stores}");
         found.add((Severity::Notice, "few_stores"), what, todo, &command);
-    } else if let Some(group) = Group::of(stores, |it| context.reported_down.contains(&it.id)) {
-        let cause = group.says("does not respond to leaders", "do not respond to leaders");
-        let addresses = named(group.0.iter().map(|store| store.address.clone()));
-        let todo = format!("Check the node at {addresses}, and that the other stores reach it:");
-        let command = format!("store show {}", group.0[0].id);
-        found.add(kind, format!("{what}, and {cause}"), &todo, &command);
     } else if context.is_repairing {
         found.add(kind, what, "Placement is adding replicas. Watch it:", "operator list");
     } else {
@@ -472,7 +472,8 @@ mod tests {
         assert!(problem(&context).remedy.starts_with("No repair runs."));
         context.is_repairing = true;
         assert!(problem(&context).remedy.starts_with("Placement is adding replicas."));
-        context.reported_down = vec![3];
+        // Too few stores do not excuse it.
+        (context.reported_down, context.max_replicas) = (vec![3], 5);
         let silent = problem(&context);
         assert_eq!(
             silent.message,

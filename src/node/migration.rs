@@ -239,7 +239,7 @@ fn as_typed(now: &Members, join: &[String]) -> Members {
     let me = all.iter().find(|member| member.address == now.own_address());
     Members {
         me: me.map_or(MemberId(0), |me| me.id),
-        tag: tag_of(&Vec::from_iter(typed).join(",")),
+        tag: tag_of(Vec::from_iter(typed).join(",")),
         all,
         may_move: false,
     }
