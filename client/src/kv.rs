@@ -32,12 +32,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::StoreId;
+use esker_model::{RegionId, StoreId};
 use esker_rpc::backoff::Backoff;
 use esker_rpc::display_key;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::service::StoreService;
-use fnv::FnvHashMap;
+use fnv::{FnvHashMap, FnvHashSet};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -159,6 +160,8 @@ struct Shared {
     cache: cache::RegionCache,
     /// The permits of lookups at placement.
     lookups: Semaphore,
+    /// The regions that are being looked up in the background.
+    refreshing: Mutex<FnvHashSet<RegionId>>,
     tags: dedup::TagSource,
     /// Stores in this process, by id.
     local: FnvHashMap<StoreId, Arc<dyn StoreService>>,
@@ -180,6 +183,7 @@ impl KvClient {
                 placement,
                 cache,
                 lookups: Semaphore::new(lookup::LOOKUP_PERMITS),
+                refreshing: Mutex::default(),
                 tags: dedup::TagSource::default(),
                 local,
                 remote,

@@ -11,6 +11,7 @@ mod calls;
 mod heartbeat;
 mod leader;
 mod route;
+mod store_cache;
 mod timestamps;
 
 use std::future::Future;
@@ -29,6 +30,8 @@ use tonic::{Code, Response, Status};
 use crate::error::{ClientError, waited_since};
 
 pub use calls::{ClusterVersionStatus, GcStatus, RegionInfo};
+#[doc(hidden)]
+pub use store_cache::LocatedStore;
 pub use timestamps::{LocalOracle, MAX_TIMESTAMPS_PER_REQUEST};
 
 /// How long one call may take, retries included.
@@ -88,6 +91,7 @@ struct Shared {
     cluster_id: u64,
     leader: Arc<leader::Leader>,
     timestamps: timestamps::Oracle,
+    stores: store_cache::StoreCache,
 }
 
 impl PlacementClient {
@@ -144,6 +148,7 @@ impl PlacementClient {
             cluster_id: leader.cluster_id(),
             leader: Arc::new(leader),
             timestamps: timestamps::Oracle::new(shared.clone()),
+            stores: Default::default(),
         });
         tokio::spawn(leader::Leader::refresh_members_loop(Arc::downgrade(&shared.leader)));
         Ok(PlacementClient { shared, local: Arc::default() })

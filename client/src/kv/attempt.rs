@@ -287,7 +287,9 @@ impl KvClient {
     /// The failure of a request to a store that could not be asked. The leader has probably moved,
     /// and the region's peers know that before placement does.
     fn retry_on_next_peer(&self, route: &Arc<Route>, reason: String) -> Failure {
-        self.shared.cache.try_next_peer(route, |store| self.poll_unreachable(store));
+        if self.shared.cache.try_next_peer(route, |store| self.poll_unreachable(store)) {
+            self.refresh_route(route);
+        }
         Failure::Again(Retry { wait: Wait::Search, reason })
     }
 
@@ -343,7 +345,11 @@ impl KvClient {
                     again(Wait::None, reason)
                 }
                 _ => {
-                    cache.await_leader(route, Instant::now(), |store| self.poll_unreachable(store));
+                    if cache
+                        .await_leader(route, Instant::now(), |store| self.poll_unreachable(store))
+                    {
+                        self.refresh_route(route);
+                    }
                     again(Wait::Search, lost.unwrap_or_else(|| "it has no leader".into()))
                 }
             };
@@ -360,7 +366,7 @@ impl KvClient {
                 let ahead = current.id != route.region.id || is_newer(&current, &route.region);
                 if let Some(leader) = leader.filter(|_| ahead) {
                     newer = true;
-                    cache.insert(Route::new(current, leader));
+                    self.insert_route(Route::new(current, leader));
                 }
             }
             let wait = if newer { Wait::None } else { Wait::Backoff };

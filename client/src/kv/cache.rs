@@ -31,6 +31,11 @@ impl Route {
         Route { region, leader, failures: 0, leaderless: None }
     }
 
+    /// Whether the leader is among the region's peers. One that another peer has named may be newer than these.
+    fn names_own_peer(&self) -> bool {
+        self.region.peer(self.leader.id).is_some()
+    }
+
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.region.contains(key)
     }
@@ -109,38 +114,46 @@ impl RegionCache {
         self.replace(route, Route::new(route.region.clone(), leader));
     }
 
-    /// Goes on to the next of a region's peers when a peer cannot be reached. Forgets the route
-    /// after all peers have been tried.
-    pub(super) fn try_next_peer(&self, route: &Arc<Route>, unreachable: impl Fn(StoreId) -> bool) {
-        match next_peer(route, unreachable) {
-            Some(next) if route.failures + 1 < route.region.peers.len() => {
-                let failures = route.failures + 1;
-                self.replace(route, Route { leader: next, failures, ..Route::clone(route) });
-            }
-            _ => self.remove(route),
-        }
+    /// Goes on to the next of a region's peers when a peer cannot be reached. Returns whether all peers
+    /// have been tried, so that placement is to be asked.
+    #[must_use]
+    pub(super) fn try_next_peer(
+        &self,
+        route: &Arc<Route>,
+        unreachable: impl Fn(StoreId) -> bool,
+    ) -> bool {
+        let failures = (route.failures + 1) % route.region.peers.len().max(1);
+        let leader = next_peer(route, unreachable);
+        self.replace(route, Route { leader, failures, ..Route::clone(route) });
+        failures == 0 || !route.names_own_peer()
     }
 
     /// Goes on to the next of a region's peers when a peer knows no leader that can be reached: the peers
-    /// know how an election ends before placement does, and placement may have one of its own. Forgets the
-    /// route when it takes longer than an election.
+    /// know how an election ends before placement does, and placement may have one of its own. Returns whether
+    /// it takes longer than an election, so that placement is to be asked.
+    #[must_use]
     pub(super) fn await_leader(
         &self,
         route: &Arc<Route>,
         now: Instant,
         unreachable: impl Fn(StoreId) -> bool,
-    ) {
+    ) -> bool {
         let since = match route.leaderless {
             Some((since, last)) if now < last + MAX_ELECTION_TIME => since,
             _ => now,
         };
-        match next_peer(route, unreachable) {
-            Some(next) if now < since + MAX_ELECTION_TIME => {
-                let leaderless = Some((since, now));
-                let next = Route { leader: next, failures: 0, leaderless, ..Route::clone(route) };
-                self.replace(route, next);
-            }
-            _ => self.remove(route),
+        let is_overdue = now >= since + MAX_ELECTION_TIME || !route.names_own_peer();
+        let (leader, leaderless) =
+            (next_peer(route, unreachable), (!is_overdue).then_some((since, now)));
+        self.replace(route, Route { leader, failures: 0, leaderless, ..Route::clone(route) });
+        is_overdue
+    }
+
+    /// Forgets the route of a region, whichever peer it names, unless the region has changed meanwhile.
+    pub(super) fn remove_region(&self, region: &Region) {
+        let mut routes = self.routes.write();
+        if routes.get(region.range.start()).is_some_and(|known| known.region == *region) {
+            routes.remove(region.range.start());
         }
     }
 
@@ -158,12 +171,12 @@ impl RegionCache {
 
 /// The peer that comes after the one that was asked, and that is not on a lost store if there is such a
 /// peer.
-fn next_peer(route: &Route, unreachable: impl Fn(StoreId) -> bool) -> Option<Peer> {
+fn next_peer(route: &Route, unreachable: impl Fn(StoreId) -> bool) -> Peer {
     let peers = &route.region.peers;
-    let asked = peers.iter().position(|peer| peer.id == route.leader.id)?;
-    let after = |steps: usize| peers[(asked + steps) % peers.len()];
-    let reachable = (1..=peers.len()).map(after).find(|peer| !unreachable(peer.store));
-    reachable.or_else(|| Some(after(1)))
+    let next =
+        peers.iter().position(|peer| peer.id == route.leader.id).map_or(0, |asked| asked + 1);
+    let in_turn = || peers.iter().cycle().skip(next).take(peers.len()).copied();
+    in_turn().find(|peer| !unreachable(peer.store)).or(in_turn().next()).unwrap_or(route.leader)
 }
 
 /// The start keys of all known regions that overlap this range.
@@ -270,21 +283,22 @@ mod tests {
         let lost = |store: StoreId| store == StoreId(1);
         let asked = || cache.get(b"a").map(|route| route.leader.store.0);
         let mut now = Instant::now();
-        cache.try_next_peer(&cache.get(b"a").expect("known"), lost);
+        assert!(!cache.try_next_peer(&cache.get(b"a").expect("known"), lost));
         for expected in [2, 3, 2, 3, 2, 3] {
             assert_eq!(asked(), Some(expected));
-            cache.await_leader(&cache.get(b"a").expect("known"), now, lost);
+            assert!(!cache.await_leader(&cache.get(b"a").expect("known"), now, lost));
             now += MAX_ELECTION_TIME / 10;
         }
         // Much later there is another election.
         now += MAX_ELECTION_TIME;
-        cache.await_leader(&cache.get(b"a").expect("known"), now, lost);
+        assert!(!cache.await_leader(&cache.get(b"a").expect("known"), now, lost));
         assert_eq!(asked(), Some(3));
         // It does not end.
-        for _ in 0..10 {
+        for turn in 1..=10 {
             now += MAX_ELECTION_TIME / 10;
-            cache.await_leader(&cache.get(b"a").expect("still known"), now, lost);
+            let is_overdue = cache.await_leader(&cache.get(b"a").expect("still known"), now, lost);
+            assert_eq!(is_overdue, turn == 10, "placement may know of other peers");
         }
-        assert_eq!(asked(), None, "placement may know of other peers");
+        assert!(asked().is_some(), "placement may be down");
     }
 }

@@ -18,6 +18,8 @@ use crate::placement::RegionInfo;
 
 /// Shared by a client and its clones. Enough for the lookups of different regions to overlap.
 pub(super) const LOOKUP_PERMITS: usize = 64;
+/// Regions that are looked up in the background at a time. Others are when their peers fail again.
+const MAX_REFRESHES: usize = 256;
 /// Longer than placement usually takes. A permit is held for much longer if placement does not know the
 /// region, or if the caller has stopped polling its request.
 const MAX_PERMIT_WAIT: Duration = Duration::from_millis(100);
@@ -91,7 +93,36 @@ impl KvClient {
         let Some(leader) = found.leader.or_else(|| found.region.peers.first().cloned()) else {
             return Err(again(format!("region {} has no peers yet", found.region.id)));
         };
-        Ok(self.shared.cache.insert(Route::new(found.region, leader)))
+        Ok(self.insert_route(Route::new(found.region, leader)))
+    }
+
+    /// Caches a route, and the addresses of its stores.
+    pub(super) fn insert_route(&self, route: Route) -> Arc<Route> {
+        let stores = route.region.peers.iter().map(|peer| peer.store);
+        self.shared
+            .placement
+            .prefetch_stores(stores.filter(|id| !self.shared.local.contains_key(id)));
+        self.shared.cache.insert(route)
+    }
+
+    /// Looks up a region whose peers have named no leader, in the background. The route stays in use until placement
+    /// responds, because the peers may be back before it is.
+    pub(super) fn refresh_route(&self, route: &Arc<Route>) {
+        let mut refreshing = self.shared.refreshing.lock();
+        if refreshing.len() == MAX_REFRESHES || !refreshing.insert(route.region.id) {
+            return;
+        }
+        let (client, route) = (self.clone(), Arc::clone(route));
+        tokio::spawn(metrics::scoped(async move {
+            let key = route.region.range.start();
+            let found = client.shared.placement.region_by_key(key.clone()).await;
+            if !matches!(found, Err(ClientError::PlacementUnreachable { .. })) {
+                // First, because a region that was recovered may have an older epoch.
+                client.shared.cache.remove_region(&route.region);
+                let _ = found.map(|found| client.cache_route(found, key));
+            }
+            client.shared.refreshing.lock().remove(&route.region.id);
+        }));
     }
 }
 

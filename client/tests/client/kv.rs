@@ -310,6 +310,63 @@ async fn while_a_region_elects_its_leader_its_peers_are_asked_and_not_placement(
     assert_eq!(asked, [1, 2, 3, 1, 2, 3, 1, 2, 3, 1], "the last one named the leader");
 }
 
+/// Waits until the client has prefetched the three stores, and located the first for its connection.
+async fn prefetched(cluster: &Cluster) {
+    soon("the stores are prefetched", async {
+        while cluster.placement.stores_asked() < 4 {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+    // It takes its turn behind them on the same connection.
+    cluster.client.placement().region_by_key("a".into()).await.expect("placement responds");
+}
+
+#[tokio::test]
+async fn a_leader_that_was_never_dialled_is_reached_while_placement_is_frozen() {
+    let mut cluster = Cluster::start().await;
+    cluster.client.put("a", "1").await.expect("written");
+    prefetched(&cluster).await;
+    cluster.placement.freeze(0);
+    cluster.stores.remove(0).stop().await;
+    cluster.world.lead("a", 3);
+    let client = cluster.client.clone().with_deadline(Duration::from_secs(5));
+    assert_eq!(client.get("a").await.expect("read").as_deref(), Some(&b"1"[..]));
+}
+
+#[tokio::test]
+async fn a_route_outlives_a_long_election_while_placement_is_frozen() {
+    let cluster = Cluster::start().await;
+    cluster.client.batch_put(six()).await.expect("written");
+    cluster.placement.freeze(0);
+    for _ in 0..10_000 {
+        let not_leader = Some(NotLeader { region_id: 1, leader: None });
+        cluster.world.fail_next(errorpb::Error { not_leader, ..Default::default() });
+    }
+    let client = cluster.client.clone().with_deadline(Duration::from_secs(4));
+    client.get("a").await.expect_err("the region has no leader");
+    cluster.world.stop_failing();
+    assert_eq!(client.get("a").await.expect("read").as_deref(), Some(&b"1"[..]));
+}
+
+#[tokio::test]
+async fn a_connection_to_a_cached_address_is_dropped_when_placement_names_another() {
+    let cluster = Cluster::start().await;
+    let [second, third] = [2, 3].map(|store| cluster.world.address(store).expect("it has one"));
+    // Store 3 has taken the address that the client knows of store 2.
+    cluster.world.set_address(2, third);
+    cluster.client.put("a", "1").await.expect("written");
+    prefetched(&cluster).await;
+    cluster.placement.freeze(0);
+    cluster.world.set_address(2, second);
+    cluster.world.lead("a", 2);
+    let hurried = cluster.client.clone().with_deadline(Duration::from_secs(1));
+    hurried.get("a").await.expect_err("store 2 is not there");
+    cluster.placement.thaw(0);
+    let value = soon("store 2 is found", cluster.client.get("a")).await.expect("read");
+    assert_eq!(value.as_deref(), Some(&b"1"[..]));
+}
+
 #[tokio::test]
 async fn a_store_that_comes_back_elsewhere_is_found_again() {
     let mut cluster = Cluster::start().await;

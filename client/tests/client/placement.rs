@@ -68,6 +68,7 @@ pub struct Members {
     tso_requests: Mutex<usize>,
     heartbeats: mpsc::UnboundedSender<(usize, u64)>,
     regions_asked: Mutex<usize>,
+    stores_asked: Mutex<usize>,
 }
 
 /// One member.
@@ -165,6 +166,7 @@ impl Pd for FakeMember {
         self.lead(request.header.as_ref())?;
         let id = request.store_id;
         let store = self.members.world.address(id);
+        *self.members.stores_asked.lock() += 1;
         let store = store.map(|address| Store { id, address, ..Default::default() });
         Ok(Response::new(GetStoreResponse { header: self.header(), store, ..Default::default() }))
     }
@@ -326,6 +328,7 @@ impl Placement {
             tso_requests: Mutex::default(),
             heartbeats,
             regions_asked: Mutex::default(),
+            stores_asked: Mutex::default(),
         });
         let mut servers = Vec::new();
         for index in 0..count {
@@ -356,7 +359,7 @@ impl Placement {
         });
     }
 
-    fn thaw(&self, index: usize) {
+    pub fn thaw(&self, index: usize) {
         self.members.frozen.send_modify(|frozen| {
             frozen.remove(&index);
         });
@@ -364,6 +367,10 @@ impl Placement {
 
     pub fn regions_asked(&self) -> usize {
         *self.members.regions_asked.lock()
+    }
+
+    pub fn stores_asked(&self) -> usize {
+        *self.members.stores_asked.lock()
     }
 }
 

@@ -1,0 +1,98 @@
+//! The stores as placement last described them, so that connections can be opened while it is down.
+//!
+//! A store may move, so every connection attempt asks placement first. The cache has one entry for each store that
+//! was asked for.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use esker_model::StoreId;
+use esker_rpc::proto::metapb::Store;
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::PlacementClient;
+use crate::error::ClientError;
+
+/// How long a connection attempt waits for placement, if the store is in the cache.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+
+pub(super) type StoreCache = Mutex<HashMap<StoreId, Cached>>;
+
+#[derive(Default)]
+pub(super) struct Cached {
+    store: Option<Store>,
+    /// Whether a task asks placement for it.
+    is_fetching: bool,
+}
+
+/// A store's descriptor, for a connection to it.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct LocatedStore {
+    pub store: Store,
+    /// Whether placement has not confirmed it. Another store may have the address by now.
+    pub is_cached: bool,
+}
+
+impl PlacementClient {
+    /// A store as placement describes it, or as it last did if it does not respond soon.
+    ///
+    /// # Errors
+    /// Those of [`get_store`](Self::get_store).
+    #[doc(hidden)]
+    pub async fn locate_store(&self, id: StoreId) -> Result<LocatedStore, ClientError> {
+        let confirmed = |store| LocatedStore { store, is_cached: false };
+        let cached =
+            self.shared.stores.lock().get_mut(&id).and_then(|cached| {
+                Some((cached.store.clone()?, self.fetch_in_background(id, cached)))
+            });
+        let Some((store, fetch)) = cached else { return self.fetch_store(id).await.map(confirmed) };
+        // The task goes on, so that the next attempt has the response of a slow placement.
+        if let Some(fetch) = fetch
+            && let Ok(Ok(fetched)) = timeout(LOOKUP_TIMEOUT, fetch).await
+            && !matches!(fetched, Err(ClientError::PlacementUnreachable { .. }))
+        {
+            return fetched.map(confirmed);
+        }
+        Ok(LocatedStore { store, is_cached: true })
+    }
+
+    /// Fetches those of these stores that are not in the cache, in the background. A leader may fail over to one
+    /// of them while placement is down.
+    #[doc(hidden)]
+    pub fn prefetch_stores(&self, ids: impl IntoIterator<Item = StoreId>) {
+        let mut stores = self.shared.stores.lock();
+        for id in ids {
+            let cached = stores.entry(id).or_default();
+            if cached.store.is_none() {
+                self.fetch_in_background(id, cached);
+            }
+        }
+    }
+
+    /// Starts a task that fetches a store, unless one runs.
+    fn fetch_in_background(
+        &self,
+        id: StoreId,
+        cached: &mut Cached,
+    ) -> Option<JoinHandle<Result<Store, ClientError>>> {
+        if std::mem::replace(&mut cached.is_fetching, true) {
+            return None;
+        }
+        let client = self.clone();
+        Some(tokio::spawn(metrics::scoped(async move {
+            let fetched = client.fetch_store(id).await;
+            client.shared.stores.lock().entry(id).or_default().is_fetching = false;
+            fetched
+        })))
+    }
+
+    /// Asks placement for a store, and caches the response.
+    pub(crate) async fn fetch_store(&self, id: StoreId) -> Result<Store, ClientError> {
+        let (store, _) = self.get_store(id).await?;
+        self.shared.stores.lock().entry(id).or_default().store = Some(store.clone());
+        Ok(store)
+    }
+}
