@@ -255,6 +255,31 @@ impl StoreHandle {
         living: &[StoreId],
         writes: &[Mutation],
     ) -> Result<Region, RecoverError> {
+        self.run_recovery(id, survivors, living, Some(writes)).await
+    }
+
+    /// The first step of [`recover_region`](Self::recover_region): has the replica here apply its whole log. For a
+    /// caller whose `writes` depend on the region's data.
+    ///
+    /// # Errors
+    /// See [`RecoverError`].
+    pub async fn apply_whole_log(
+        &self,
+        id: RegionId,
+        survivors: &[StoreId],
+        living: &[StoreId],
+    ) -> Result<(), RecoverError> {
+        self.run_recovery(id, survivors, living, None).await.map(drop)
+    }
+
+    /// Without `writes`, stops before the lost peers are removed.
+    async fn run_recovery(
+        &self,
+        id: RegionId,
+        survivors: &[StoreId],
+        living: &[StoreId],
+        writes: Option<&[Mutation]>,
+    ) -> Result<Region, RecoverError> {
         let _alone = REGION_LOCKS[id.0 as usize % REGION_LOCKS.len()].lock().await;
         let began = Instant::now();
         let mut told = Term(0);
@@ -263,7 +288,11 @@ impl StoreHandle {
             // Nothing is said twice. The same entries at another index would contradict the first.
             if status.term >= told && status.applied >= status.commit {
                 let end = self.log_end(&status)?;
-                let Some(message) = recovery_message(&status, end, survivors, writes)? else {
+                let message =
+                    recovery_message(&status, end, survivors, writes.unwrap_or_default())?;
+                let Some(message) =
+                    message.filter(|_| writes.is_some() || end.index > status.commit)
+                else {
                     return Ok(status.region);
                 };
                 if let Some(store) = living_leader(&status, living) {

@@ -143,6 +143,8 @@ async fn force_single_member(state: &MemberState) -> Result<(), String> {
     if group.is_empty() {
         return Err("this member never got the group's data; ask another".to_owned());
     }
+    // The log may end with higher bounds than the member has applied, which the writes must not lower.
+    store.apply_whole_log(REGION, &[me], &[me]).await.map_err(|error| error.to_string())?;
     let known = state.scan_stale(PREFIX.to_vec()).await.map_err(|error| error.to_string())?;
     let windows = skip_lost_windows(known, store.clock().wall_ms());
     let windows = windows.map_err(|error| error.to_string())?;
