@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::{
-    Action, Clock, FeatureGate, PeerId, RegionReport, SchedulingCommand, StoreId, Timestamp,
+    Action, Clock, FeatureGate, PeerId, RegionReport, SchedulingCommand, StoreId, Time, Timestamp,
 };
 use esker_rpc::proto::pdpb;
 use metrics::Counter;
@@ -88,6 +88,9 @@ enum AllocFailure {
     Never(LeaderError),
 }
 
+/// Stores without a record whose heartbeats are noted: more than a cluster has.
+const MAX_MISSED_STORES: usize = 4_096;
+
 /// The two sequences. They share a lock, because both only count.
 pub(crate) struct Counters {
     pub(crate) timestamps: TimestampOracle,
@@ -123,6 +126,10 @@ pub struct LeaderState {
     pub cluster_id: u64,
     state: Arc<dyn ReplicatedState>,
     pub clock: Arc<dyn Clock>,
+    /// When this leader began to listen for stores.
+    began: Time,
+    /// When stores without a record last sent a heartbeat. At most [`MAX_MISSED_STORES`].
+    missed_stores: Mutex<HashMap<StoreId, Time>>,
     pub(crate) counters: Mutex<Counters>,
     /// Counts the windows that became durable.
     pub(crate) windows: watch::Sender<u64>,
@@ -283,6 +290,26 @@ impl LeaderState {
         self.counters.lock().ids.may_have_allocated(id)
     }
 
+    /// Whether a store with this id may exist without a record: the id may have been given, and ids were skipped, as
+    /// a member does that goes on alone.
+    pub(crate) fn may_have_missed(&self, store: StoreId) -> bool {
+        self.may_have_allocated(store.0) && self.may_have_allocated(crate::state::LOST_WINDOW_IDS)
+    }
+
+    /// Notes a heartbeat of a store that has no record.
+    pub(crate) fn heard_of_unknown(&self, store: StoreId, now: Time) {
+        let may_exist = self.may_have_missed(store);
+        let mut missed = self.missed_stores.lock();
+        if may_exist && (missed.len() < MAX_MISSED_STORES || missed.contains_key(&store)) {
+            missed.insert(store, now);
+        }
+    }
+
+    /// For how many milliseconds a store that has no record has been silent.
+    pub(crate) fn silence_of_unknown(&self, store: StoreId, now: Time) -> u64 {
+        now.millis_since(self.missed_stores.lock().get(&store).copied().unwrap_or(self.began))
+    }
+
     /// Whether the first store and region exist.
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrapped.load(Ordering::Acquire)
@@ -402,7 +429,7 @@ impl LeaderState {
 
 #[cfg(test)]
 mod tests {
-    use esker_model::{KeyRange, MemberId, ReplicaCounts, ReplicaKind, SystemClock, Time};
+    use esker_model::{KeyRange, MemberId, ReplicaCounts, ReplicaKind, SystemClock};
     use esker_rpc::proto::esker as wire;
     use futures_util::future::BoxFuture;
 
@@ -493,6 +520,8 @@ mod tests {
             term: TERM,
             cluster_id: 7,
             state,
+            began: clock.awake(),
+            missed_stores: Mutex::default(),
             clock,
             counters: Mutex::new(Counters { timestamps, clock_guard, ids }),
             windows: watch::Sender::new(0),

@@ -417,7 +417,7 @@ impl DurableState {
 
 /// Ids that are skipped by [`skip_lost_windows`]: far more than a cluster uses while one of its
 /// placement members is away.
-const LOST_WINDOW_IDS: u64 = 1_000_000_000;
+pub(crate) const LOST_WINDOW_IDS: u64 = 1_000_000_000;
 /// The same for timestamps, in milliseconds: more than the clocks of two machines differ.
 const LOST_WINDOW_MS: u64 = 60_000;
 

@@ -9,7 +9,7 @@
 mod source;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -116,8 +116,8 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`ClientError::StoreLives`] for a lost store that was heard of within the last 10 s,
-    /// [`ClientError::NoStore`] for one that does not exist, and [`ClientError::NoAnswer`] if one
-    /// of the other stores does not respond.
+    /// [`ClientError::NoStore`] for one that does not exist, or for another store that has peers and that placement
+    /// does not know, and [`ClientError::NoAnswer`] if one of the other stores does not respond.
     pub async fn plan_unsafe_recovery(
         &self,
         lost: &[StoreId],
@@ -144,18 +144,43 @@ impl AdminClient {
                 (false, true) => {}
             }
         }
-        let is_known = |id: &&StoreId| {
-            states.iter().any(|state| state.store.as_ref().is_some_and(|store| store.id == id.0))
-        };
-        if let Some(&store) = lost.iter().find(|id| !is_known(id)) {
-            return Err(ClientError::NoStore { store });
-        }
         let replicas = try_join_all(left.iter().map(|store| self.replicas(store))).await?;
         let replicas: Vec<Replica> = replicas.into_iter().flatten().collect();
+        let listed = states.iter().flat_map(|state| &state.store).map(|store| StoreId(store.id));
+        self.check_unlisted(&listed.collect(), lost, &replicas).await?;
         let stores = left.iter().map(|store| StoreId(store.id)).collect();
         let mut plan = UnsafeRecoveryPlan { stores, ..plan_recovery(replicas.clone()) };
         self.verify_sources(&mut plan.regions, &replicas).await?;
         Ok((plan, replicas))
+    }
+
+    /// Checks the stores that placement does not list. After its own recovery it may have missed some that have
+    /// replicas. They may live, so they count as lost only if the operator says so.
+    async fn check_unlisted(
+        &self,
+        listed: &BTreeSet<StoreId>,
+        lost: &[StoreId],
+        replicas: &[Replica],
+    ) -> Result<(), ClientError> {
+        let peers = replicas.iter().flat_map(|replica| &replica.region.peers);
+        let with_peers: BTreeSet<StoreId> = peers.map(|peer| peer.store).collect();
+        if let Some(&store) =
+            lost.iter().find(|id| !listed.contains(id) && !with_peers.contains(id))
+        {
+            return Err(ClientError::NoStore { store });
+        }
+        for &store in with_peers.difference(listed).filter(|id| !lost.contains(id)) {
+            match self.placement.get_store(store).await {
+                // It was pruned from the list.
+                Ok((found, _)) if found.state() == StoreState::Tombstone => {}
+                Ok(_)
+                | Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) => {
+                    return Err(ClientError::NoStore { store });
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Corrects the plan where the ends of the logs do not tell enough.

@@ -211,6 +211,8 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
         cluster_id,
         state: Arc::clone(&shared.state),
         clock: Arc::clone(&shared.clock),
+        began: now,
+        missed_stores: Mutex::default(),
         counters: Mutex::new(counters),
         windows: watch::Sender::new(0),
         window_wanted: Notify::new(),

@@ -152,13 +152,22 @@ impl Store {
     /// # Errors
     /// When the store was heard of less than 10 s ago.
     pub fn to_tombstone(&self, now: Time) -> Result<StoreDescriptor, PutStoreError> {
-        let silent_ms = now.millis_since(self.last_seen);
         // A leader that has just begun has not heard of any store yet.
+        self.descriptor.clone().into_tombstone(now.millis_since(self.last_seen))
+    }
+}
+
+impl StoreDescriptor {
+    /// The descriptor of this store as permanently removed, if it has been silent for long enough.
+    pub(crate) fn into_tombstone(self, silent_ms: u64) -> Result<Self, PutStoreError> {
         if silent_ms < REPLACED_AFTER_MS {
-            let (address, holder) = (self.descriptor.address.clone(), self.descriptor.id);
-            return Err(PutStoreError::StillAlive { address, holder, silent_ms });
+            return Err(PutStoreError::StillAlive {
+                address: self.address,
+                holder: self.id,
+                silent_ms,
+            });
         }
-        Ok(StoreDescriptor { state: StoreState::Tombstone, ..self.descriptor.clone() })
+        Ok(StoreDescriptor { state: StoreState::Tombstone, ..self })
     }
 }
 

@@ -184,17 +184,24 @@ pub async fn remove_stores(
     let removed = {
         let cluster = leader_state.cluster.read();
         let is_in_use = |store: &&Store| store.descriptor.state != StoreState::Tombstone;
-        let mut removed = Vec::new();
+        let (mut removed, mut missed) = (Vec::new(), Vec::new());
         for id in ids.into_iter().map(StoreId) {
-            let store = cluster.stores.get(id).ok_or_else(|| unknown_store(id))?;
-            if is_in_use(&store) {
-                removed.push(store.to_tombstone(now)?);
+            match cluster.stores.get(id) {
+                Some(store) if is_in_use(&store) => removed.push(store.to_tombstone(now)?),
+                Some(_) => {}
+                // Regions that have a peer there are refused until it has a record.
+                None if leader_state.may_have_missed(id) => {
+                    let store =
+                        StoreDescriptor { id, address: "unknown".to_owned(), ..Default::default() };
+                    missed.push(store.into_tombstone(leader_state.silence_of_unknown(id, now))?);
+                }
+                None => return Err(unknown_store(id)),
             }
         }
         if removed.len() == cluster.stores.iter().filter(is_in_use).count() {
             return Err(Refusal::invalid("no store would be left in the cluster"));
         }
-        removed
+        [removed, missed].concat()
     };
     if removed.is_empty() {
         return Ok(wire::RemoveStoresResponse::default());
@@ -282,6 +289,7 @@ pub async fn store_heartbeat(
             validation::log_foreign_caller(&format_args!(
                 "a heartbeat came from store {id}, which is not known"
             ));
+            leader_state.heard_of_unknown(id, now);
             return Err(unknown_store(id));
         };
         if store.descriptor.state == StoreState::Tombstone {

@@ -189,6 +189,25 @@ async fn only_a_lost_store_that_is_not_the_last_is_removed_permanently() {
 }
 
 #[tokio::test]
+async fn a_store_without_a_record_is_removed_only_after_ids_were_skipped_and_if_it_is_silent() {
+    let (_, clock, mut pd) = bootstrapped().await;
+    let missed = pd.alloc(1).await;
+    clock.advance_moment(10_000);
+    let refusal = async |pd: &mut Served| remove_stores(pd, &[missed]).await.map(|(kind, _)| kind);
+    assert_eq!(refusal(&mut pd).await, Some(pdpb::ErrorType::EntryNotFound));
+    let skip = serde_json::json!({ "id": "1000000001" });
+    assert_eq!(pd.send("POST", "/pd/api/v1/admin/base-alloc-id", skip).await.0, 200);
+    let stats = Some(pdpb::StoreStats { store_id: missed, ..Default::default() });
+    let heartbeat = pdpb::StoreHeartbeatRequest { header: pd.header(), stats };
+    pd.client.store_heartbeat(heartbeat).await.expect("a response");
+    assert_eq!(refusal(&mut pd).await, Some(pdpb::ErrorType::DuplicatedEntry), "it lives");
+    clock.advance_moment(10_000);
+    assert_eq!(refusal(&mut pd).await, None);
+    let (kind, _) = pd.put_store(store_message(missed)).await.expect("it was removed");
+    assert_eq!(kind, pdpb::ErrorType::StoreTombstone);
+}
+
+#[tokio::test]
 async fn a_request_for_another_cluster_is_an_error_on_a_connection_that_stays() {
     let (_, _, mut pd) = bootstrapped().await;
     let wrong = Some(pdpb::RequestHeader {

@@ -74,6 +74,9 @@ impl RecoverArguments {
         let recovery = if self.yes && !is_whole {
             self.recover(admin, found).await?
         } else {
+            if self.yes {
+                self.remove_unknown_stores(admin).await?;
+            }
             Recovery::new(false, &found.regions, &found.keys)
         };
         if json {
@@ -82,6 +85,18 @@ impl RecoverArguments {
             print(&recovery.text())?;
         }
         note(&recovery.advice());
+        Ok(())
+    }
+
+    /// Removes the lost stores that placement has missed. It replaces their replicas only then.
+    async fn remove_unknown_stores(&self, admin: &AdminClient) -> Result<(), CliError> {
+        let known = admin.placement().get_stores(false).await?;
+        let mut unknown = self.lost_stores.clone();
+        unknown.retain(|id| known.iter().all(|store| store.id != id.0));
+        if !unknown.is_empty() {
+            admin.remove_failed_stores(&unknown).await?;
+            note("The lost stores that placement did not know were removed.");
+        }
         Ok(())
     }
 
