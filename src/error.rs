@@ -136,14 +136,15 @@ pub enum Error {
     /// cluster show that there was one.
     #[error(
         "the directory {} of this node's placement member is empty, although cluster {cluster} is \
-         asked for at its address; put the directory back (is a disk not mounted?); if that \
-         cluster is abandoned, stop its stores and clients, remove {}, and start again",
+         asked for at its address; put the directory back (is a disk not mounted?); if other \
+         members run, list them in --join; if that cluster is abandoned, stop its stores and \
+         clients, remove {}, and start again",
         path.display(), path.display()
     )]
     ClusterLost {
         /// The member's empty directory.
         path: PathBuf,
-        /// The id of the cluster that is asked for.
+        /// The id of the cluster that is asked for, or of its placement group if another member asks.
         cluster: u64,
     },
     /// The placement member's directory was restored from a backup, or copied, and the member has

@@ -4,6 +4,7 @@
 //! Everything here connects the sockets of `esker-rpc` with the regions of `esker-raftstore`. It
 //! decides nothing about regions.
 
+pub mod addresses;
 pub mod admin;
 pub mod assembly;
 pub mod bootstrap;

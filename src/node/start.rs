@@ -48,18 +48,20 @@ use crate::error::{Cause, ErrorKind};
 use crate::monitoring::Monitor;
 use crate::node::health::{Health, Part};
 use crate::placement_member::bootstrap::{self as member_bootstrap, MemberIdentity, PendingMember};
+use crate::placement_member::ids::is_member_store;
 use crate::placement_member::join::{Known, MemberSlot};
 use crate::placement_member::lock_resolver::ClientResolver;
 use crate::placement_member::members::Members;
 use crate::placement_member::service::MembershipService;
 use crate::placement_member::stale_dir::{self, SeenStamps};
 use crate::placement_member::state::{MemberDirectory, MemberStore};
+use crate::store::addresses::PlacementAddresses;
 use crate::store::admin::AdminService;
 use crate::store::assembly::{OpenStore, StoreOptions};
 use crate::store::bootstrap::RegisteredStore;
 use crate::store::known_stores::KnownStores;
 use crate::store::link::ClusterLink;
-use crate::store::outbox::{MAX_WAITING_REPORTS, PlacementAddresses, ReportSink};
+use crate::store::outbox::{MAX_WAITING_REPORTS, ReportSink};
 use crate::store::raft_ingress::RaftIngress;
 use crate::store::split_checker::SplitChecker;
 use crate::store::store_slot::StoreSlot;
@@ -382,6 +384,13 @@ impl StartingMember {
         let (nonce, lost) = member_bootstrap::nonce(member.data())?;
         shared_slot.mark_empty(lost, is_used);
         let listen_until = if is_findable {
+            // A group that has grown from this member works without it, so no store asks here. But its leader does.
+            let slot = Arc::downgrade(&shared_slot);
+            starting.ingress.observe_unknown_stores(move |group, store| {
+                if let Some(slot) = slot.upgrade().filter(|_| is_member_store(store)) {
+                    slot.heard_of_cluster(group);
+                }
+            });
             tokio::time::Instant::now() + member_bootstrap::BOOTSTRAP_LISTEN_TIME
         } else {
             tokio::time::Instant::now()
@@ -594,7 +603,7 @@ async fn open_store(
         labels: &builder.labels,
         replace: builder.replace,
     };
-    let RegisteredStore { ident, engines, durable_state } =
+    let RegisteredStore { ident, engines, descriptor } =
         rejoin::register_or_rejoin(&mut data, &placement, &options, registration).await?;
     let (reports, waiting_reports) = mpsc::channel(MAX_WAITING_REPORTS);
     let (id, folder) = (StoreId(ident.store_id), data.path().to_owned());
@@ -648,7 +657,7 @@ async fn open_store(
         placement,
         waiting_reports,
         free,
-        durable_state,
+        descriptor,
         split_checker,
     );
     let reports =

@@ -15,7 +15,8 @@
 //! - A member that has lost its durable state bootstraps nothing, and the others bootstrap nothing
 //!   with it. The member knows of the loss by the store beside it, which is in use. Or it receives
 //!   a request for a cluster at this address within the first [`BOOTSTRAP_LISTEN_TIME`], because
-//!   the stores of a cluster whose placement members are gone ask for them every half second. It
+//!   the stores of a cluster whose placement members are gone ask for them every half second, and
+//!   the leader of a group that has grown beyond the member's list connects every second. It
 //!   does not announce itself to the others before it has listened for so long, and `FOUNDING`
 //!   keeps what it heard for later starts.
 //! - A member that hears of a group without its nonce is a joining member. It waits until an
@@ -207,7 +208,7 @@ pub fn initial_group(members: &Members, nonces: &BTreeMap<String, u64>) -> Group
         .collect();
     GroupRecord {
         format: FORMAT,
-        group: crate::node::tag_of(&text.join(",")).max(1),
+        group: crate::node::tag_of(text.join(",")).max(1),
         join: members.tag,
         initial_members,
         later: Vec::new(),

@@ -35,10 +35,11 @@ use super::registry::{
 use super::stale_dir;
 use crate::Error;
 use crate::node::descriptors::Share;
+use crate::store::addresses::MemberAddresses;
 use crate::store::assembly::{OpenStore, StoreOptions};
 use crate::store::divergence;
 use crate::store::local_transport::LocalTransport;
-use crate::store::outbox::{MemberAddresses, RegionLeader, ReportSink};
+use crate::store::outbox::{RegionLeader, ReportSink};
 use crate::store::raft_ingress::RaftIngress;
 
 /// Half of a data store's, because no region can be found while the placement driver has no leader.

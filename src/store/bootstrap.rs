@@ -43,7 +43,8 @@ pub struct Registration<'a> {
 pub struct RegisteredStore {
     pub ident: Ident,
     pub engines: Engines,
-    pub durable_state: metapb::StoreMemory,
+    /// What it has registered.
+    pub descriptor: Store,
 }
 
 /// Finds out the identity of the store in `data`, makes the cluster's first regions if this store
@@ -104,8 +105,8 @@ pub async fn register(
     let descriptor = describe(durable_state);
     first_regions(data, placement, &descriptor, &engines).await?;
     // Placement learns of the store before the store sends messages, so that the others find it.
-    placement.put_store(descriptor).await?;
-    Ok(RegisteredStore { ident, engines, durable_state })
+    placement.put_store(descriptor.clone()).await?;
+    Ok(RegisteredStore { ident, engines, descriptor })
 }
 
 /// The identity of a store, and whether the store is new.

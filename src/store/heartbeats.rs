@@ -8,7 +8,7 @@ use bytes::Bytes;
 use esker_client::{ClientError, PlacementClient};
 use esker_model::{Action, Epoch, PeerChange, Region, RegionId, SchedulingCommand};
 use esker_raftstore::{Admin, RequestError, StoreHandle};
-use esker_rpc::proto::metapb::StoreMemory;
+use esker_rpc::proto::metapb::Store;
 use esker_rpc::proto::pdpb::SplitReason;
 use esker_rpc::proto::pdpb::{ErrorType, StoreStats, TimeInterval};
 use esker_rpc::repeat::Repeated;
@@ -43,7 +43,7 @@ struct Failures {
 }
 
 /// Carries reports and scheduling commands until the store stops, or has left the cluster, or the
-/// task is aborted. `space` returns how full the store's disk is. `durable_state` is the one with
+/// task is aborted. `space` returns how full the store's disk is. `descriptor` is the one with
 /// which the store registered with placement. `split_checker` splits the regions that are too large
 /// or have too many requests.
 pub async fn run(
@@ -51,14 +51,15 @@ pub async fn run(
     placement: PlacementClient,
     mut reports: mpsc::Receiver<Report>,
     space: impl Fn() -> DiskSpace + Send,
-    durable_state: StoreMemory,
+    descriptor: Store,
     split_checker: SplitChecker,
 ) -> Ended {
     let (outgoing, stream) = mpsc::channel(MAX_WAITING_REPORTS);
     let reporter = store.clone();
     // A new leader of placement knows no regions.
     let mut commands = placement.region_heartbeats(stream, move || reporter.report_all());
-    let started = store.clock().wall_s();
+    let (started, durable_state) =
+        (store.clock().wall_s(), descriptor.esker_memory.unwrap_or_default());
     let failures = Arc::new(Failures::default());
     let mut alive = tokio::time::interval(STORE_HEARTBEAT_INTERVAL);
     // These tasks end with this one, because no one needs reports of a store that has ended.
@@ -121,9 +122,14 @@ pub async fn run(
                     esker_generation: durable_state.generation,
                     ..statistics(&store, space(), started)
                 };
+                // Followers have never called each other, and may have to elect a leader while placement is down.
+                let regions = store.delegates().descriptors();
+                let peers = regions.iter().flat_map(|region| &region.peers);
+                placement.prefetch_stores(peers.map(|peer| peer.store));
                 while tasks.try_join_next().is_some() {}
                 let (failures, left) = (Arc::clone(&failures), Arc::clone(&left));
-                tasks.spawn(send_store_heartbeat(placement.clone(), stats, failures, left));
+                let descriptor = descriptor.clone();
+                tasks.spawn(send_store_heartbeat(placement.clone(), descriptor, stats, failures, left));
             }
         }
     }
@@ -131,15 +137,25 @@ pub async fn run(
 
 async fn send_store_heartbeat(
     placement: PlacementClient,
+    descriptor: Store,
     stats: StoreStats,
     failures: Arc<Failures>,
     left: Arc<Notify>,
 ) {
     let is_empty = stats.region_count == 0;
-    let response = placement.store_heartbeat(stats).await;
+    let mut response = placement.store_heartbeat(stats).await.map(drop);
+    // Placement has gone on from a member that was away when this store was added.
+    if let Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) = response {
+        tracing::warn!("placement does not know this store, which registers again");
+        match placement.put_store(descriptor).await {
+            Ok(()) => response = Ok(()),
+            // Such as by the store that it has replaced, which an operator must remove again.
+            Err(error) => tracing::warn!(%error, "placement has refused the store"),
+        }
+    }
     let (mut heartbeats, now) = (failures.heartbeats.lock(), Instant::now());
     match response {
-        Ok(_) => {
+        Ok(()) => {
             if let Some(over) = heartbeats.recovered(now) {
                 tracing::warn!(
                     times = over.times,

@@ -6,19 +6,16 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use esker_model::{Peer, PeerId, Region, RegionId, RegionReport, StoreId, Term};
 use esker_raftstore::{Envelope, HotRegion, Outbox, RegionSnapshotSource, StoreHandle};
-use esker_rpc::channel::Dialer;
 use esker_rpc::transport::{
     RaftTransport, SentSnapshot, SnapshotError, SnapshotOutcome, SnapshotPart, SnapshotSource,
     TransportEvents,
 };
-use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use super::divergence;
 use super::known_stores::KnownStores;
 use super::local_transport::LocalTransport;
 use super::split_checker::SplitCause;
-use crate::placement_member::registry::MemberRegistry;
 
 /// Reports that may wait for placement. A report that does not fit is made again later.
 pub const MAX_WAITING_REPORTS: usize = 16 << 10;
@@ -225,38 +222,5 @@ impl TransportEvents for Events {
             let delivered = outcome == SnapshotOutcome::Delivered;
             handle.snapshot_sent(RegionId(snapshot.region), PeerId(snapshot.to_peer), delivered);
         }
-    }
-}
-
-/// The addresses of stores, as placement knows them.
-pub struct PlacementAddresses(pub esker_client::PlacementClient);
-
-impl esker_rpc::transport::AddressResolver for PlacementAddresses {
-    fn dialer(&self) -> Dialer {
-        self.0.dialer().clone()
-    }
-
-    fn address(&self, store: u64) -> BoxFuture<'_, Result<String, String>> {
-        Box::pin(async move {
-            let (store, _) =
-                self.0.get_store(StoreId(store)).await.map_err(|error| error.to_string())?;
-            Ok(store.address)
-        })
-    }
-}
-
-/// The addresses of the members of the placement driver.
-pub struct MemberAddresses(pub Arc<MemberRegistry>, pub Dialer);
-
-impl esker_rpc::transport::AddressResolver for MemberAddresses {
-    fn dialer(&self) -> Dialer {
-        self.1.clone()
-    }
-
-    fn address(&self, store: u64) -> BoxFuture<'_, Result<String, String>> {
-        let found = self.0.address_of_store(StoreId(store));
-        Box::pin(
-            async move { found.ok_or_else(|| format!("no placement member has store {store}")) },
-        )
     }
 }

@@ -6,8 +6,8 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use esker_engine::Cf;
@@ -34,6 +34,7 @@ struct Destination {
 pub struct RaftIngress {
     stores: RwLock<HashMap<u64, Arc<Destination>>>,
     received: AtomicU64,
+    on_unknown_store: OnceLock<Box<dyn Fn(u64, StoreId) + Send + Sync>>,
 }
 
 impl RaftIngress {
@@ -51,6 +52,11 @@ impl RaftIngress {
         self.stores
             .write()
             .insert(id, Arc::new(Destination { cluster, handle, streams, transport, snapshots }));
+    }
+
+    /// Tells `observer` the cluster and the store of each stream for a store that is not here.
+    pub fn observe_unknown_stores(&self, observer: impl Fn(u64, StoreId) + Send + Sync + 'static) {
+        let _ = self.on_unknown_store.set(Box::new(observer));
     }
 
     /// Stops accepting messages for this store.
@@ -71,6 +77,12 @@ impl RaftIngress {
 impl RaftHandler for RaftIngress {
     fn cluster_id(&self, store: u64) -> Option<u64> {
         self.store(store).map(|local| local.cluster)
+    }
+
+    fn on_unknown_store(&self, cluster_id: u64, to_store: u64) {
+        if let Some(observer) = self.on_unknown_store.get() {
+            observer(cluster_id, StoreId(to_store));
+        }
     }
 
     fn on_stream(&self, from_store: u64, to_store: u64) {

@@ -442,6 +442,79 @@ async fn a_member_that_was_down_while_all_others_changed_finds_them_by_its_list(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_first_member_that_lost_its_disk_and_lists_only_itself_bootstraps_no_second_cluster() {
+    let mut nodes = Nodes::new(3, 1);
+    let addresses = nodes.addresses();
+    for node in &mut nodes[..] {
+        node.add_args(&["--roles", "placement"]);
+        node.start();
+    }
+    change_members(&format!("add second {}", addresses[1]), &addresses[0]).await;
+    change_members(&format!("add third {}", addresses[2]), &addresses[0]).await;
+    change_members("transfer-leader second", &addresses[0]).await;
+    let members = command("members", &addresses[1]).await.expect("the members");
+    nodes[0].kill().await;
+    std::fs::remove_dir_all(&nodes[0].data_dir).expect("a folder");
+    let (status, log) = nodes[0].spawn(&[]).ended().await;
+    assert!(status.code() == Some(1) && log.contains("list them in --join"), "{status}: {log}");
+
+    nodes[0].join = addresses.clone();
+    nodes[0].start();
+    change_members(&format!("replace {}", name_of(&members, &addresses[0])), &addresses[1]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stores_reconnect_to_each_other_while_placement_is_down() {
+    let mut cluster = Cluster::of(dedicated(1)).await;
+    let (_, leader) = cluster.region_of("key").await;
+    let mut stores: Vec<usize> = (1..=STORES).collect();
+    let address = cluster.operator.address(leader).await.expect("its address");
+    stores.sort_by_key(|node| cluster.nodes[*node].address != address);
+    cluster.operator.kv().put("key", "value").await.expect("a write");
+    cluster.nodes[0].kill().await;
+    let logs = async |what: &str| {
+        eventually(what, MAX_WAIT, async || {
+            let log = cluster.nodes[stores[0]].process().log();
+            log.contains(what).then_some(()).ok_or(log)
+        })
+        .await;
+    };
+    cluster.nodes[stores[1]].process().freeze().await;
+    logs("the stream to a store broke").await;
+    cluster.nodes[stores[1]].process().thaw().await;
+    logs("the stream to a store is back").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_region_fails_over_and_serves_its_client_while_placement_is_down() {
+    let mut cluster = Cluster::of(dedicated(1)).await;
+    cluster.operator.kv().put("key", "1").await.expect("a write");
+    // A store fetches the addresses of its peers with its next heartbeat.
+    let heartbeats = async || {
+        let stores = cluster.operator.placement().get_stores(true).await.expect("the stores");
+        stores.iter().map(|store| store.last_heartbeat).collect::<Vec<_>>()
+    };
+    for _ in 0..2 {
+        let before = heartbeats().await;
+        eventually("every store has sent a heartbeat", MAX_WAIT, async || {
+            let now = heartbeats().await;
+            now.iter()
+                .zip(&before)
+                .all(|(now, before)| now > before)
+                .then_some(())
+                .ok_or(format!("{now:?}"))
+        })
+        .await;
+    }
+    let (_, leader) = cluster.region_of("key").await;
+    let address = cluster.operator.address(leader).await.expect("its address");
+    let leader = cluster.nodes.iter().position(|node| node.address == address).expect("a node");
+    cluster.nodes[0].kill().await;
+    cluster.nodes[leader].kill().await;
+    cluster.operator.kv().put("key", "2").await.expect("a write without placement");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_sole_member_that_has_moved_starts_again_after_another_was_added() {
     let mut nodes = Nodes::new(2, 1);
     nodes[0].start_with(&["--roles", "placement"]);

@@ -5,9 +5,11 @@ use std::fs;
 
 use crate::common::cluster::{Cluster, Node, Nodes, words};
 use crate::common::eventually;
+use crate::common::http::post;
 use crate::common::load::{Load, split_keys};
 use crate::common::operator::Operator;
-use crate::common::process::MAX_WAIT;
+use crate::common::process::{MAX_WAIT, run};
+use esker_model::Timestamp;
 use esker_rpc::proto::esker::LogTermRequest;
 use esker_rpc::proto::esker::admin_client::AdminClient;
 use serde_json::Value;
@@ -97,6 +99,88 @@ async fn one_of_three_machines_is_left_and_goes_on_with_every_write_that_it_had(
     nodes[1].kill().await;
     let (status, log) = nodes[2].spawn(&[]).ended().await;
     assert!(status.code() == Some(1) && log.contains("was declared lost"), "{status}: {log}");
+}
+
+/// Has the member at this address go on alone.
+async fn recover_placement(address: &str) {
+    let recover = async |flags: &str| {
+        let line = words(format!("placement recover --json --placement {address}{flags}"));
+        eventually("placement is recovered", MAX_WAIT, async || {
+            let finished = run(&line.iter().map(String::as_str).collect::<Vec<_>>()).await;
+            if finished.status.success() {
+                Ok(json(&finished.output))
+            } else {
+                Err(finished.errors)
+            }
+        })
+        .await
+    };
+    let lost: Vec<String> =
+        serde_json::from_value(recover("").await["lost"].take()).expect("names");
+    recover(&format!(" --lost {} --yes", lost.join(","))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_goes_on_alone_keeps_a_timestamp_bound_that_it_had_not_applied() {
+    let mut cluster = Cluster::of(Nodes::new(3, 3)).await;
+    let leader = cluster.placement_leader();
+    let survivor = (leader + 1) % 3;
+    // The survivor is part of every quorum from now on.
+    cluster.nodes[(leader + 2) % 3].kill().await;
+    let now = cluster.operator.placement().tso(1).await.expect("a timestamp");
+    let ahead = Timestamp::new(now.physical() + 3_600_000, 0);
+    let body = format!(r#"{{"tso": "{}"}}"#, ahead.0);
+    post(&cluster.nodes[leader].address, "/pd/api/v1/admin/reset-ts", &body).await;
+    cluster.nodes[leader].kill().await;
+    cluster.nodes[survivor].kill().await;
+    cluster.nodes[survivor].start();
+    let address = cluster.nodes[survivor].address.clone();
+    recover_placement(&address).await;
+    let next = Operator::connect(&[address]).await.placement().tso(1).await.expect("a timestamp");
+    assert!(next > ahead, "timestamps went back from {ahead:?} to {next:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stores_that_the_surviving_member_has_missed_register_again_or_are_declared_lost() {
+    let mut nodes = Nodes::new(6, 3);
+    for (number, node) in nodes.iter_mut().enumerate() {
+        node.add_args(&["--roles", if number < 3 { "placement" } else { "store" }]);
+    }
+    nodes[..3].iter_mut().for_each(Node::start);
+    nodes[2].ready().await;
+    // The first member is part of every quorum while the first store is added.
+    nodes[2].kill().await;
+    nodes[3].start();
+    nodes[3].ready().await;
+    let members = nodes.addresses()[..3].to_vec();
+    let operator = Operator::connect(&members).await;
+    nodes[2].start();
+    nodes[2].ready().await;
+    nodes[0].kill().await;
+    nodes[4..].iter_mut().for_each(Node::start);
+    operator.whole(3, MAX_WAIT).await;
+    operator.kv().put("key", "kept").await.expect("a write");
+    let lost = operator.store_at(&nodes[5].address).await;
+    for node in [1, 2, 5] {
+        nodes[node].kill().await;
+    }
+
+    nodes[0].start();
+    recover_placement(&members[0]).await;
+    eventually("the plan names the store that is missing", MAX_WAIT, async || {
+        let errors = nodes.run(&words("region recover".to_owned())).await.errors;
+        errors.contains(&format!("store {lost} is not known")).then_some(()).ok_or(errors)
+    })
+    .await;
+    succeeds(&nodes, &format!("region recover --lost-stores {lost} --yes")).await;
+    let operator = Operator::connect(&members[..1]).await;
+    operator.store_at(&nodes[4].address).await;
+    eventually("the region is found", MAX_WAIT, async || {
+        let found = operator.kv().get("key").await.map_err(|error| error.to_string())?;
+        assert_eq!(found.as_deref(), Some(&b"kept"[..]));
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,6 +24,9 @@ pub trait RaftHandler: Send + Sync + 'static {
     /// The cluster of a store that runs here; `None` if the store does not run here.
     fn cluster_id(&self, store: u64) -> Option<u64>;
 
+    /// A sender of this cluster means a store that does not run here. Must not block.
+    fn on_unknown_store(&self, _cluster_id: u64, _to_store: u64) {}
+
     /// Another store has opened a stream. Called before its first messages, and must not block.
     fn on_stream(&self, _from_store: u64, _to_store: u64) {}
 
@@ -87,7 +90,10 @@ pub(super) fn check_receiver(
         Some(ours) => {
             Err(format!("store {to_store} belongs to cluster {ours}, not to {cluster_id}"))
         }
-        None => Err(format!("store {to_store} is not here")),
+        None => {
+            handler.on_unknown_store(cluster_id, to_store);
+            Err(format!("store {to_store} is not here"))
+        }
     }
 }
 

@@ -390,7 +390,7 @@ impl Machine {
 
     fn open(&mut self, env: &Environment, started: Started) -> Result<(), StoreError> {
         let Started { data, introduced, placement, versions } = started;
-        let RegisteredStore { ident, engines, durable_state } = introduced;
+        let RegisteredStore { ident, engines, descriptor } = introduced;
         self.replaces = false;
         let (reports, waiting) = mpsc::channel(MAX_WAITING_REPORTS);
         let report_sink = ReportSink::Placement(reports, KnownStores::of(placement.clone()));
@@ -438,7 +438,7 @@ impl Machine {
         self.tasks.spawn(parts::space::watch(handle.clone(), space.clone()));
         let split_checker = SplitChecker::new(storage, placement.clone()).on_one_thread();
         let reporting =
-            heartbeats::run(handle, placement, waiting, space, durable_state, split_checker);
+            heartbeats::run(handle, placement, waiting, space, descriptor, split_checker);
         self.tasks.spawn(async move {
             let _ = reporting.await;
         });

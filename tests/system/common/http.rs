@@ -14,9 +14,12 @@ pub async fn try_fetch(address: &str, path: &str) -> Result<String> {
 }
 
 pub async fn create_keyspace(address: &str, name: &str) {
-    let body = format!(r#"{{"name": "{name}"}}"#);
-    let response =
-        exchange(address, "POST /pd/api/v2/keyspaces", &body).await.expect("it responds");
+    post(address, "/pd/api/v2/keyspaces", &format!(r#"{{"name": "{name}"}}"#)).await;
+}
+
+/// Sends a change that must succeed.
+pub async fn post(address: &str, path: &str, body: &str) {
+    let response = exchange(address, &format!("POST {path}"), body).await.expect("it responds");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
