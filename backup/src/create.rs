@@ -117,8 +117,6 @@ pub async fn create(
     loop {
         session.progress.begin("planning", None);
         let backups = list(location).await?;
-        // A restore may end during the copy, or begin.
-        let mut restores = session.client.status().await?.restores;
         let prepared = Box::pin(plan::prepare(&session, location, options, &backups)).await?;
         let (plan, is_resumed) = (Arc::new(prepared.plan), prepared.is_resumed);
         let hold = Hold::new(&session, &plan.header, options.resume_within);
@@ -139,8 +137,8 @@ pub async fn create(
         }
         notes.extend(prepared.note);
         notes.extend(gaps.iter().map(|gap| format!("{gap}, and may be missing from it")));
-        restores.extend(session.client.status().await?.restores);
-        manifest.restores = restores.into_iter().map(|restore| restore.id).collect();
+        // A restore may have begun during the copy.
+        manifest.restores.extend(running_restores(&session).await?);
         notes.extend(manifest.unfinished_restores());
         // A restore's mark does not name its keys, so a selection may have none of them.
         if !manifest.header.scope.is_everything() {
@@ -192,7 +190,12 @@ async fn run(
     let metadata = MetadataFile::write(location, &header, metadata.encode()).await?;
     let since = header.since().unwrap_or(header.timestamp);
     let destroyed = destroyed_since(session, &header.scope, since).await?;
-    Ok(Manifest { header, destroyed, restores: BTreeSet::new(), metadata, parts })
+    Ok(Manifest { header, destroyed, restores: plan.restores.clone(), metadata, parts })
+}
+
+/// The ids of the unfinished restores into the cluster.
+async fn running_restores(session: &Session) -> Result<BTreeSet<String>> {
+    Ok(session.client.status().await?.restores.into_iter().map(|restore| restore.id).collect())
 }
 
 /// The deletions of ranges within a scope that may have happened after a timestamp.

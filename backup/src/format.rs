@@ -102,6 +102,9 @@ pub(crate) struct Plan {
     #[serde(flatten)]
     pub header: Header,
     pub slices: Vec<Slice>,
+    /// The restores that were unfinished at its timestamp. They may have ended when it resumes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub restores: BTreeSet<String>,
 }
 
 /// One unit of work: the keys of one kind in some neighbouring regions.

@@ -107,7 +107,8 @@ impl Bucket {
     /// A backup that has only its plan.
     async fn begin(&self, timestamp: u64, parent: Option<&str>) -> String {
         let layer = Layer { timestamp, parent: parent.map(str::to_owned), ..Layer::default() };
-        let plan = Plan { header: self.header(&layer).await, slices: Vec::new() };
+        let header = self.header(&layer).await;
+        let plan = Plan { header, slices: Vec::new(), restores: layer.restores };
         self.replace(&format!("{}/{PLAN}", plan.header.id), encode_document(&plan)).await;
         plan.header.id
     }

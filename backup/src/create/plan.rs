@@ -1,12 +1,14 @@
 //! Decides what a backup is: the interrupted one, an increment or a full one. Then takes its barrier,
 //! and divides its keys into slices.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use esker_client::ErrorKind;
 use esker_model::{KeyRange, Timestamp};
 
 use super::hold::{Hold, live};
-use super::{CreateOptions, destroyed_since};
+use super::{CreateOptions, destroyed_since, running_restores};
 use crate::chain::MAX_CHAIN_LENGTH;
 use crate::format::{
     Header, PLAN, Parent, Plan, Slice, Span, encode_document, id_of, read_document,
@@ -33,6 +35,8 @@ pub(super) async fn prepare(
     options: &CreateOptions,
     backups: &[Backup],
 ) -> Result<Prepared> {
+    // Before the timestamp, so that none ends unseen in between.
+    let restores = running_restores(session).await?;
     let (scope, timestamp) = (resolve(session, options).await?, session.now().await?);
     let mut header = Header {
         id: id_of(timestamp),
@@ -63,8 +67,9 @@ pub(super) async fn prepare(
         }
     }
     if !options.restart
-        && let Some(plan) = resume(session, location, options, later, &header).await?
+        && let Some(mut plan) = resume(session, location, options, later, &header).await?
     {
+        plan.restores.extend(restores);
         let note = note.filter(|_| plan.header.parent.is_none()).map(full_because);
         return Ok(Prepared { plan, is_resumed: true, note });
     }
@@ -76,7 +81,7 @@ pub(super) async fn prepare(
         note = Some(format!("garbage collection has passed the backup {}", parent.id));
     }
     let hold = Hold::new(session, &header, options.resume_within);
-    match hold.during(write_plan(session, location, header.clone())).await {
+    match hold.during(write_plan(session, location, header.clone(), restores)).await {
         Ok(plan) => Ok(Prepared { plan, is_resumed: false, note: note.map(full_because) }),
         Err(error) => {
             // Nothing can resume. If this fails too, the barrier expires.
@@ -152,7 +157,12 @@ async fn resume(
     Ok(is_held.then_some(plan))
 }
 
-async fn write_plan(session: &Session, location: &Location, mut header: Header) -> Result<Plan> {
+async fn write_plan(
+    session: &Session,
+    location: &Location,
+    mut header: Header,
+    restores: BTreeSet<String>,
+) -> Result<Plan> {
     let rebased: Vec<KeyRange> = match header.since() {
         Some(since) => {
             let destroyed = destroyed_since(session, &header.scope, since).await?;
@@ -168,7 +178,8 @@ async fn write_plan(session: &Session, location: &Location, mut header: Header) 
     }
     // The kinds alternate, so that progress is even if one of them is empty.
     slices.sort_by_key(|(number, _)| *number);
-    let plan = Plan { header, slices: slices.into_iter().map(|(_, slice)| slice).collect() };
+    let slices = slices.into_iter().map(|(_, slice)| slice).collect();
+    let plan = Plan { header, slices, restores };
     location.write_new(&format!("{}/{PLAN}", plan.header.id), encode_document(&plan)).await?;
     Ok(plan)
 }

@@ -144,6 +144,25 @@ async fn a_resumed_restore_overwrites_nothing_and_can_be_aborted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_resumed_backup_names_a_restore_that_has_ended_since_its_timestamp() {
+    let source = Site::start(1).await;
+    source.fill(numbered("k", 2, 1)).await;
+    let (other, options) = (BulkClient::new(source.txn.clone()), unlimited());
+    other.begin_restore("other", "elsewhere").await.unwrap();
+    for steps in 0.. {
+        let location = in_memory();
+        assert!(stop_after(steps, create(&source.txn, &location, &options)).await.is_none());
+        if !list(&location).await.unwrap().is_empty() {
+            other.end_restore("other").await.unwrap();
+            assert!(source.back_up(&location, false).await.is_resumed);
+            let error = verify(&location, None, &Progress::new()).await.unwrap_err().to_string();
+            assert!(error.contains("other was unfinished"), "{error}");
+            return;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_yields_to_another_that_is_marked_first_at_any_step() {
     let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
     source.fill(numbered("k", 2, 1)).await;
