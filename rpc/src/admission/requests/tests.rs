@@ -401,7 +401,7 @@ async fn a_wait_of_long_ago_does_not_shorten_the_next_one() {
         sleep(UNARY_ADMISSION_TIMEOUT * 3 / 4).await;
         holder.admitted.clear();
         call.next().await.expect("a message").expect("the quota suffices");
-        call.admitted.clear();
+        drop(call.slot.take());
         sleep(RESPONSE_TIMEOUT).await;
     }
 }
