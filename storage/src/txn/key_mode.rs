@@ -150,7 +150,9 @@ impl Storage {
         // stay with it.
         tokio::spawn(metrics::scoped(async move {
             let hashes = keys.iter().map(|key| latches::hash(&key.stored)).collect();
-            let _held = transactions.scheduler.latches.acquire(hashes).await;
+            let Ok(_held) = transactions.scheduler.latch(hashes, permit.bytes()).await else {
+                return;
+            };
             let write = transactions.raw_writes.register(keys.iter().map(|key| &key.plain));
             let _ = registered.send(write);
             drop(permit);

@@ -61,7 +61,7 @@ impl Default for Scheduler {
 
 impl Scheduler {
     /// Acquires the latches of a command of so many bytes, unless too many wait already. Must be run to its end.
-    async fn latch(&self, hashes: Vec<u64>, bytes: usize) -> Result<Held<'_>, RequestError> {
+    pub async fn latch(&self, hashes: Vec<u64>, bytes: usize) -> Result<Held<'_>, RequestError> {
         let busy = || RequestError::ServerIsBusy {
             reason: "too many commands of transactions wait for their keys".into(),
         };
