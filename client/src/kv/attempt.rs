@@ -372,6 +372,13 @@ impl KvClient {
             let wait = if newer { Wait::None } else { Wait::Backoff };
             return again(wait, "it was split, merged or moved".into());
         }
+        if let Some(mismatch) = error.store_not_match {
+            // The address is wrong, and the route may be right.
+            let (store, actual) = (route.leader.store, mismatch.actual_store_id);
+            let reason = format!("store {actual} is at the address of store {store}");
+            self.shared.remote.disconnect(store, reason.clone());
+            return self.retry_on_next_peer(route, reason);
+        }
         if let Some(busy) = error.server_is_busy {
             let asked = Duration::from_millis(busy.backoff_ms);
             let reason = format!("store {} is busy: {}", route.leader.store, busy.reason);
@@ -384,7 +391,7 @@ impl KvClient {
             || error.disk_full.is_some()
             || error.undetermined_result.is_some();
         if !stays {
-            // Not found, another store, a key outside, another peer: the route is wrong.
+            // Not found, a key outside, another peer: the route is wrong.
             cache.remove(route);
         }
         let reason = if error.message.is_empty() { "not served now".into() } else { error.message };

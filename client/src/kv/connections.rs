@@ -215,6 +215,15 @@ impl ConnectionPool {
         self.connections.read().get(&store).filter(|known| !known.batch.has_ended()).cloned()
     }
 
+    /// Drops the connection to a store, which counts as unreachable until there is a new one.
+    pub(super) fn disconnect(&self, store: StoreId, reason: String) {
+        let mut lost = self.lost.lock();
+        if self.connections.write().remove(&store).is_some() {
+            let retry_at = Some(Instant::now() + RECONNECT_INTERVAL);
+            lost.insert(store, Unreachable { reason, retry_at });
+        }
+    }
+
     /// Why a store cannot be reached that was reached before, or tried. Starts a reconnect in the
     /// background when one is due.
     pub(super) fn poll_unreachable(self: &Arc<Self>, store: StoreId) -> Option<String> {

@@ -368,6 +368,27 @@ async fn a_connection_to_a_cached_address_is_dropped_when_placement_names_anothe
 }
 
 #[tokio::test]
+async fn a_store_at_the_address_of_another_costs_neither_the_route_nor_the_new_address() {
+    let cluster = Cluster::start().await;
+    let [second, third] = [2, 3].map(|store| cluster.world.address(store).expect("it has one"));
+    cluster.world.set_address(2, third);
+    cluster.client.put("a", "1").await.expect("written");
+    prefetched(&cluster).await;
+    cluster.world.lead("a", 2);
+    let hurried = cluster.client.clone().with_deadline(Duration::from_secs(1));
+    hurried.get("a").await.expect_err("store 2 is not there");
+
+    cluster.placement.freeze(0);
+    cluster.world.lead("a", 1);
+    soon("the route is kept", cluster.client.get("a")).await.expect("read");
+
+    cluster.placement.thaw(0);
+    cluster.world.set_address(2, second);
+    cluster.world.lead("a", 2);
+    soon("store 2 is found", cluster.client.get("a")).await.expect("read");
+}
+
+#[tokio::test]
 async fn a_store_that_comes_back_elsewhere_is_found_again() {
     let mut cluster = Cluster::start().await;
     cluster.client.put("e", "1").await.expect("written");
