@@ -17,7 +17,7 @@ use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::repeat::Repeated;
 use futures_util::StreamExt;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -33,6 +33,10 @@ const LEADER_SUSPECT_TIMEOUT: Duration = Duration::from_millis(900);
 /// fine, so the connection is not.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long after a refused heartbeat all regions are reported again. Placement may know their stores by then, and
+/// an idle region would report by itself only after minutes.
+const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(20);
+
 /// Steps that may wait for the region logic; beyond this the stream is not read.
 const MAX_WAITING_STEPS: usize = 1024;
 
@@ -44,9 +48,9 @@ impl PlacementClient {
     /// that come back. Headers are filled in here. While no leader is reachable, heartbeats wait in
     /// the caller's channel. A heartbeat that was on its way when a connection broke is lost,
     /// because the next one contains more. `opened` is called for each new stream. The leader at
-    /// its other end may know nothing, so every region led here is to be reported. A stream whose
-    /// leader falls silent is left as soon as another member leads. Ends when either channel is
-    /// closed.
+    /// its other end may know nothing, so every region led here is to be reported. It is called
+    /// again some time after a heartbeat was refused. A stream whose leader falls silent is left as
+    /// soon as another member leads. Ends when either channel is closed.
     pub fn region_heartbeats(
         &self,
         outgoing: mpsc::Receiver<RegionReport>,
@@ -195,6 +199,14 @@ async fn run_stream(
         }
         End::Done
     };
+    let refused = Notify::new();
+    let repeating = async {
+        loop {
+            refused.notified().await;
+            tokio::time::sleep(REFUSAL_RETRY_DELAY).await;
+            opened();
+        }
+    };
     let receiving = async {
         loop {
             let response = match responses.next().await {
@@ -207,6 +219,7 @@ async fn run_stream(
                 Err(AttemptError::Again(reason)) => return End::Broken(reason),
                 Err(AttemptError::Final(error)) => {
                     on_response(Err((response.region_id, error)));
+                    refused.notify_one();
                     continue;
                 }
             }
@@ -225,6 +238,7 @@ async fn run_stream(
     tokio::select! {
         end = sending => end,
         end = receiving => end,
+        end = repeating => end,
         () = steps.closed() => End::Done,
     }
 }
