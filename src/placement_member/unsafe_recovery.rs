@@ -139,8 +139,7 @@ async fn opened(member: &MemberSlot) -> Option<Arc<MemberState>> {
 
 async fn force_single_member(state: &MemberState) -> Result<(), String> {
     let (store, me) = (state.store(), state.store().store_id());
-    let group = state.registry().group();
-    if group.is_empty() {
+    if state.registry().group().is_empty() {
         return Err("this member never got the group's data; ask another".to_owned());
     }
     // The log may end with higher bounds than the member has applied, which the writes must not lower.
@@ -148,6 +147,8 @@ async fn force_single_member(state: &MemberState) -> Result<(), String> {
     let known = state.scan_stale(PREFIX.to_vec()).await.map_err(|error| error.to_string())?;
     let windows = skip_lost_windows(known, store.clock().wall_ms());
     let windows = windows.map_err(|error| error.to_string())?;
+    // The log may also have added members.
+    let group = state.registry().group();
     let lost = group.into_iter().filter(|member| store_of(MemberId(member.id)) != me);
     let declared_lost = lost.map(|member| declare_lost(member.id));
     let writes: Vec<Mutation> = windows.into_iter().chain(declared_lost).map(mutation).collect();

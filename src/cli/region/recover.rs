@@ -68,8 +68,10 @@ struct LostRange {
 
 impl RecoverArguments {
     pub async fn execute(self, admin: &AdminClient, json: bool) -> Result<(), CliError> {
-        let found =
-            admin.plan_unsafe_recovery(&self.lost_stores).await.map_err(unreachable_store)?;
+        let found = admin
+            .plan_unsafe_recovery(&self.lost_stores)
+            .await
+            .map_err(|error| unreachable_store(error, &self.lost_stores))?;
         let is_whole = found.regions.is_empty() && found.keys.is_empty();
         let recovery = if self.yes && !is_whole {
             self.recover(admin, found).await?
@@ -106,7 +108,8 @@ impl RecoverArguments {
         before: UnsafeRecoveryPlan,
     ) -> Result<Recovery, CliError> {
         let recovered = admin.recover_regions(&self.lost_stores, &before).await;
-        let Recovered { regions, left, refusal } = recovered.map_err(unreachable_store)?;
+        let Recovered { regions, left, refusal } =
+            recovered.map_err(|error| unreachable_store(error, &self.lost_stores))?;
         if !left.regions.is_empty() {
             let regions = left.regions.len();
             return Err(CliError::NotRecovered { regions, reason: refusal });
@@ -128,9 +131,12 @@ impl RecoverArguments {
 }
 
 /// Every store that is left must respond, or else it is to be named among the lost ones.
-fn unreachable_store(error: ClientError) -> CliError {
+fn unreachable_store(error: ClientError, lost: &[StoreId]) -> CliError {
     match error {
-        error @ ClientError::NoAnswer { .. } => CliError::StoreUnreachable { error },
+        ClientError::NoAnswer { .. } => CliError::StoreUnreachable { error },
+        ClientError::NoStore { store } if !lost.contains(&store) => {
+            CliError::StoreUnreachable { error }
+        }
         error => error.into(),
     }
 }
