@@ -121,7 +121,7 @@ pub(crate) struct Manifest {
     /// The deletions of ranges that may have happened between the parent's timestamp, or else the
     /// backup's own, and the end of the copy.
     pub destroyed: Vec<Destroyed>,
-    /// The restores into the cluster that were unfinished during the copy.
+    /// The restores into the cluster that were unfinished when it was planned, last resumed or finished.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub restores: BTreeSet<String>,
     /// The keyspaces, rules and settings.
