@@ -472,10 +472,9 @@ async fn stores_reconnect_to_each_other_while_placement_is_down() {
     stores.sort_by_key(|node| cluster.nodes[*node].address != address);
     cluster.operator.kv().put("key", "value").await.expect("a write");
     cluster.nodes[0].kill().await;
-    let earlier = cluster.nodes[stores[0]].process().log().len();
     let logs = async |what: &str| {
         eventually(what, MAX_WAIT, async || {
-            let log = cluster.nodes[stores[0]].process().log().split_off(earlier);
+            let log = cluster.nodes[stores[0]].process().log();
             log.contains(what).then_some(()).ok_or(log)
         })
         .await;

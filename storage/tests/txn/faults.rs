@@ -45,24 +45,28 @@ fn a_checksum_over_an_unreadable_value_is_a_final_region_error() {
 #[test]
 fn retries_on_a_key_whose_write_hangs_leave_quota_for_other_keys() {
     let value = "v".repeat(4 << 20);
-    check_quota_beside(|c| c.begin("k").prewrite(&[put("k", &value)]));
+    check_quota_beside(32, |c| c.begin("k").prewrite(&[put("k", &value)]));
 }
 
 #[test]
 fn raw_writes_of_a_key_whose_write_hangs_leave_quota_for_other_keys() {
-    let mut keys: Vec<Bytes> = (0..1_000).map(|number| format!("{number:04000}").into()).collect();
-    keys.push(bytes("k"));
-    check_quota_beside(|_| RawBatchDeleteRequest { keys: keys.clone(), ..Default::default() });
+    let keys = (0..15).map(|number| format!("{number:08000}").into()).chain([bytes("k")]);
+    let pair = |key: Bytes| KvPair { key, value: bytes("raw"), ..Default::default() };
+    let request = RawBatchPutRequest { pairs: keys.map(pair).collect(), ..Default::default() };
+    check_quota_beside(1_100, |_| request.clone());
 }
 
-/// Another key can be written while a write of `k` hangs and 32 requests of some 4 MiB retry on it.
-fn check_quota_beside<P: Procedure>(retry: impl Fn(&Stores) -> P) {
+/// Another key can be written while a write of `k` hangs and requests retry on it that would fill the quota.
+fn check_quota_beside<P: Procedure<Response: HasErrors>>(
+    count: usize,
+    retry: impl Fn(&Stores) -> P,
+) {
     let (c, s) = Stores::three();
     c.env.hold(1);
     let first = s.propose(c.begin("k").one_phase(&[put("k", "1")]));
-    let retries: Vec<_> = (0..32).map(|_| s.start(retry(&c))).collect();
+    let retries: Vec<_> = (0..count).map(|_| s.start(retry(&c))).collect();
     c.until("half of them are refused", || {
-        retries.iter().filter(|it| it.is_finished()).count() >= 16
+        retries.iter().filter(|it| it.is_finished()).count() >= count / 2
     });
     let other = s.propose(c.begin("other").one_phase(&[put("other", &"v".repeat(5 << 20))]));
     retries.into_iter().filter(|retry| !retry.is_finished()).for_each(|retry| retry.cancel());
