@@ -184,6 +184,18 @@ async fn stores_that_the_surviving_member_has_missed_register_again_or_are_decla
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_store_at_the_address_of_another_does_not_count_as_that_one() {
+    let cluster = Cluster::of(Nodes::new(3, 3)).await;
+    let placement = cluster.operator.placement();
+    let id = placement.alloc_id(1).await.expect("an id").start;
+    let address = cluster.nodes[0].address.replace("127.0.0.1", "localhost");
+    let store = esker_rpc::proto::metapb::Store { id, address, ..Default::default() };
+    placement.put_store(store).await.expect("placement compares addresses as text");
+    let errors = cluster.nodes.run(&words("region recover".to_owned())).await.errors;
+    assert!(errors.contains("this is store") && errors.contains("--lost-stores"), "{errors}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_store_tells_the_terms_of_the_entries_that_it_has() {
     let Cluster { nodes, operator, stores } = Cluster::of(Nodes::new(3, 3)).await;
     operator.kv().put("a", "1").await.expect("a write");

@@ -54,6 +54,19 @@ impl StoreAdmin {
         }
     }
 
+    /// Fails if the address leads to another store.
+    pub(super) async fn check_identity(mut self, cluster_id: u64) -> Result<Self, ClientError> {
+        let response = self.client.store_detail(wire::StoreDetailRequest::default()).await;
+        let reason = match response.map(tonic::Response::into_inner) {
+            Ok(detail) => match (detail.store.map_or(0, |store| store.id), detail.cluster_id) {
+                found if found == (self.store.0, cluster_id) => return Ok(self),
+                (store, cluster) => format!("this is store {store} of cluster {cluster}"),
+            },
+            Err(status) => status.message().to_owned(),
+        };
+        Err(ClientError::NoAnswer { store: self.store, address: self.address, reason })
+    }
+
     /// Splits a region that the store leads, once.
     pub async fn split_region(
         mut self,

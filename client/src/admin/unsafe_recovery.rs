@@ -210,6 +210,8 @@ impl AdminClient {
         loop {
             let dialer = self.placement.dialer();
             let asked = StoreAdmin::connect(dialer, id, address.clone(), RESPONSE_TIMEOUT).await?;
+            // With another store's list, a region that has its quorum would seem to have lost it.
+            let asked = asked.check_identity(self.placement.cluster_id()).await?;
             let page = asked.replicas(wire::ReplicasRequest { after_region }).await?;
             for replica in page.replicas {
                 let region =
