@@ -30,8 +30,6 @@ use tonic::{Code, Response, Status};
 use crate::error::{ClientError, waited_since};
 
 pub use calls::{ClusterVersionStatus, GcStatus, RegionInfo};
-#[doc(hidden)]
-pub use store_cache::LocatedStore;
 pub use timestamps::{LocalOracle, MAX_TIMESTAMPS_PER_REQUEST};
 
 /// How long one call may take, retries included.

@@ -113,6 +113,10 @@ impl<S: StoreService> StoreService for Metered<S> {
         self.store.store_id()
     }
 
+    fn cluster_id(&self) -> u64 {
+        self.store.cluster_id()
+    }
+
     fn remembers_writes(&self) -> bool {
         self.store.remembers_writes()
     }

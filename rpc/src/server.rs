@@ -23,6 +23,7 @@ mod peer_stream;
 mod preface;
 mod read_ahead;
 mod read_budget;
+mod recipient;
 mod refusal;
 mod repoll;
 mod socket;
@@ -61,6 +62,8 @@ pub use connections::{
 pub use dispatch::Dispatch;
 pub use feed::FeedService;
 pub use inline::InlineService;
+#[doc(hidden)]
+pub use recipient::set_recipient;
 pub use socket::{LISTEN_BACKLOG, listen};
 pub use tikv::{TikvService, is_tikv_client};
 

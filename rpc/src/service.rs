@@ -76,6 +76,11 @@ pub trait StoreService: Send + Sync + 'static {
     /// The id of the store.
     fn store_id(&self) -> StoreId;
 
+    /// The id of the store's cluster; 0 if it serves callers of any.
+    fn cluster_id(&self) -> u64 {
+        0
+    }
+
     /// Whether the store's regions deduplicate tagged writes (`kvrpcpb.WriteTag`), so that a write
     /// which is sent twice takes effect once. Clients in the same process call this, others send
     /// the command `Empty`.

@@ -49,6 +49,10 @@ impl StoreService for StoreSlot {
         self.service.load().as_ref().map_or(StoreId(0), |service| service.store_id())
     }
 
+    fn cluster_id(&self) -> u64 {
+        self.service.load().as_ref().map_or(0, |service| service.cluster_id())
+    }
+
     fn remembers_writes(&self) -> bool {
         true
     }

@@ -319,6 +319,10 @@ impl StoreService for Storage {
         self.shared.store.store_id()
     }
 
+    fn cluster_id(&self) -> u64 {
+        self.shared.cluster_id
+    }
+
     fn feed(&self, request: FeedRequest, caller: Caller) -> FeedFuture {
         self.serve_feed(request, caller)
     }

@@ -21,6 +21,7 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::yield_now;
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
 use super::send_error::SendError;
@@ -80,11 +81,11 @@ struct Caller {
 }
 
 impl BatchStream {
-    pub(super) fn open(address: String, channel: Channel) -> Self {
+    pub(super) fn open(address: String, channel: Channel, metadata: MetadataMap) -> Self {
         let pending = Arc::new(Pending::new());
         // If the runtime ends first, the stream has ended, too.
         let reason = format!("{address}: the stream's runtime has ended");
-        tokio::spawn(End { pending: Arc::clone(&pending), reason }.run(address, channel));
+        tokio::spawn(End { pending: Arc::clone(&pending), reason }.run(address, channel, metadata));
         BatchStream(pending)
     }
 
@@ -153,8 +154,8 @@ struct End {
 }
 
 impl End {
-    async fn run(mut self, address: String, channel: Channel) {
-        let reason = run_stream(channel, &self.pending).await;
+    async fn run(mut self, address: String, channel: Channel, metadata: MetadataMap) {
+        let reason = run_stream(channel, metadata, &self.pending).await;
         self.reason = format!("{address}: {reason}");
         drop(self);
     }
@@ -182,12 +183,15 @@ impl Drop for End {
 }
 
 /// Sends and receives until the stream breaks or is no longer held. Returns why it ended.
-async fn run_stream(channel: Channel, pending: &Arc<Pending>) -> String {
+async fn run_stream(channel: Channel, metadata: MetadataMap, pending: &Arc<Pending>) -> String {
     let mut client = TikvClient::new(channel)
         .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let queue = Arc::clone(pending);
-    let opening = client.batch_commands(stream::poll_fn(move |context| queue.poll_batch(context)));
+    let mut request =
+        tonic::Request::new(stream::poll_fn(move |context| queue.poll_batch(context)));
+    *request.metadata_mut() = metadata;
+    let opening = client.batch_commands(request);
     let mut responses = match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
         Ok(Ok(responses)) => responses.into_inner(),
         Ok(Err(status)) => return channel::describe(&status),

@@ -6,8 +6,8 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use esker_model::StoreId;
@@ -18,17 +18,18 @@ use esker_rpc::proto::metapb::StoreState;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::proto::tikvpb::BatchCommandsEmptyRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
-use esker_rpc::server::MAX_MESSAGE_BYTES;
+use esker_rpc::server::{MAX_MESSAGE_BYTES, set_recipient};
 use esker_rpc::service::{Reply, Request};
 use fnv::FnvHashMap;
 use parking_lot::{Mutex, RwLock};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
 use super::batch::BatchStream;
 use super::send_error::SendError;
 use crate::error::ClientError;
-use crate::placement::{LocatedStore, PlacementClient};
+use crate::placement::PlacementClient;
 
 /// How soon after a store could not be reached it is tried again, if somebody asks for it.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
@@ -39,8 +40,6 @@ pub(super) struct Connection {
     channel: Channel,
     batch: BatchStream,
     deduplicates_writes: bool,
-    /// It was opened while placement did not respond.
-    is_at_cached_address: bool,
 }
 
 impl Connection {
@@ -152,10 +151,6 @@ impl ConnectionPool {
         match &connected {
             Ok(connection) => {
                 self.connections.write().insert(store, connection.clone());
-                if connection.is_at_cached_address {
-                    let connection = Arc::downgrade(connection);
-                    tokio::spawn(confirm_address(Arc::downgrade(self), store, connection));
-                }
                 lost.remove(&store);
             }
             // Nothing says that the store is unreachable. The next request may try again.
@@ -170,20 +165,17 @@ impl ConnectionPool {
 
     async fn try_to_connect(&self, store: StoreId) -> Result<Arc<Connection>, SendError> {
         // Asked again each time, because a store may have moved.
-        let LocatedStore { store: described, is_cached } =
-            match self.placement.locate_store(store).await {
-                Ok(found) => found,
-                // A region's peers may name a store before placement knows it.
-                Err(
-                    error @ (ClientError::NoStore { .. }
-                    | ClientError::PlacementRefused {
-                        kind: ErrorType::EntryNotFound, ..
-                    }),
-                ) => {
-                    return Err(SendError::NotSent(error.to_string()));
-                }
-                Err(error) => return Err(SendError::Final(error)),
-            };
+        let described = match self.placement.locate_store(store).await {
+            Ok(found) => found,
+            // A region's peers may name a store before placement knows it.
+            Err(
+                error @ (ClientError::NoStore { .. }
+                | ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }),
+            ) => {
+                return Err(SendError::NotSent(error.to_string()));
+            }
+            Err(error) => return Err(SendError::Final(error)),
+        };
         if described.state() == StoreState::Tombstone {
             return Err(SendError::NotSent(format!("store {store} has left the cluster")));
         }
@@ -191,7 +183,9 @@ impl ConnectionPool {
         let dialled = self.placement.dialer().connect(&address).await;
         let channel =
             dialled.map_err(|reason| SendError::NotSent(format!("store {store} at {reason}")))?;
-        let batch = BatchStream::open(address.clone(), channel.clone());
+        let mut metadata = MetadataMap::new();
+        set_recipient(&mut metadata, self.placement.cluster_id(), store);
+        let batch = BatchStream::open(address.clone(), channel.clone(), metadata);
         let deduplicates_writes = deduplicates_writes(&batch).await.map_err(|reason| {
             let reason = format!("store {store} at {address}: {reason}");
             if Denied::is_in(&reason) {
@@ -200,13 +194,7 @@ impl ConnectionPool {
                 SendError::NotSent(reason)
             }
         })?;
-        Ok(Arc::new(Connection {
-            address,
-            channel,
-            batch,
-            deduplicates_writes,
-            is_at_cached_address: is_cached,
-        }))
+        Ok(Arc::new(Connection { address, channel, batch, deduplicates_writes }))
     }
 
     /// The connection to a store, if there is one that works.
@@ -248,27 +236,6 @@ impl ConnectionPool {
             });
         }
         Some(known.reason.clone())
-    }
-}
-
-/// Waits for placement, and drops the connection if its store has moved. It would stay open to whatever store has
-/// the address now, which refuses every request.
-async fn confirm_address(pool: Weak<ConnectionPool>, store: StoreId, connection: Weak<Connection>) {
-    let in_use = || connection.upgrade().filter(|connection| !connection.batch.has_ended());
-    while let Some(address) = in_use().map(|connection| connection.address.clone())
-        && let Some(placement) = pool.upgrade().map(|pool| pool.placement.clone())
-    {
-        match placement.fetch_store(store).await {
-            Err(ClientError::PlacementUnreachable { .. }) => sleep(RECONNECT_INTERVAL).await,
-            Ok(found) if found.address == address && found.state() != StoreState::Tombstone => {
-                return;
-            }
-            _ => {
-                let Some(pool) = pool.upgrade() else { return };
-                pool.connections.write().retain(|_, open| Arc::as_ptr(open) != connection.as_ptr());
-                return;
-            }
-        }
     }
 }
 

@@ -27,36 +27,27 @@ pub(super) struct Cached {
     is_fetching: bool,
 }
 
-/// A store's descriptor, for a connection to it.
-#[doc(hidden)]
-#[derive(Debug)]
-pub struct LocatedStore {
-    pub store: Store,
-    /// Whether placement has not confirmed it. Another store may have the address by now.
-    pub is_cached: bool,
-}
-
 impl PlacementClient {
-    /// A store as placement describes it, or as it last did if it does not respond soon.
+    /// A store as placement describes it, or as it last did if it does not respond soon. Another store may have the
+    /// address by now.
     ///
     /// # Errors
     /// Those of [`get_store`](Self::get_store).
     #[doc(hidden)]
-    pub async fn locate_store(&self, id: StoreId) -> Result<LocatedStore, ClientError> {
-        let confirmed = |store| LocatedStore { store, is_cached: false };
+    pub async fn locate_store(&self, id: StoreId) -> Result<Store, ClientError> {
         let cached =
             self.shared.stores.lock().get_mut(&id).and_then(|cached| {
                 Some((cached.store.clone()?, self.fetch_in_background(id, cached)))
             });
-        let Some((store, fetch)) = cached else { return self.fetch_store(id).await.map(confirmed) };
+        let Some((store, fetch)) = cached else { return self.fetch_store(id).await };
         // The task goes on, so that the next attempt has the response of a slow placement.
         if let Some(fetch) = fetch
             && let Ok(Ok(fetched)) = timeout(LOOKUP_TIMEOUT, fetch).await
             && !matches!(fetched, Err(ClientError::PlacementUnreachable { .. }))
         {
-            return fetched.map(confirmed);
+            return fetched;
         }
-        Ok(LocatedStore { store, is_cached: true })
+        Ok(store)
     }
 
     /// Fetches those of these stores that are not in the cache, in the background. A leader may fail over to one
@@ -90,7 +81,7 @@ impl PlacementClient {
     }
 
     /// Asks placement for a store, and caches the response.
-    pub(crate) async fn fetch_store(&self, id: StoreId) -> Result<Store, ClientError> {
+    async fn fetch_store(&self, id: StoreId) -> Result<Store, ClientError> {
         let (store, _) = self.get_store(id).await?;
         self.shared.stores.lock().entry(id).or_default().store = Some(store.clone());
         Ok(store)

@@ -350,7 +350,7 @@ async fn a_route_outlives_a_long_election_while_placement_is_frozen() {
 }
 
 #[tokio::test]
-async fn a_connection_to_a_cached_address_is_dropped_when_placement_names_another() {
+async fn a_cached_address_is_given_up_when_placement_names_another() {
     let cluster = Cluster::start().await;
     let [second, third] = [2, 3].map(|store| cluster.world.address(store).expect("it has one"));
     // Store 3 has taken the address that the client knows of store 2.
@@ -368,24 +368,25 @@ async fn a_connection_to_a_cached_address_is_dropped_when_placement_names_anothe
 }
 
 #[tokio::test]
-async fn a_store_at_the_address_of_another_costs_neither_the_route_nor_the_new_address() {
+async fn a_request_that_names_no_store_does_not_reach_another_at_its_address() {
     let cluster = Cluster::start().await;
-    let [second, third] = [2, 3].map(|store| cluster.world.address(store).expect("it has one"));
-    cluster.world.set_address(2, third);
+    cluster.world.set_address(2, cluster.world.address(3).expect("it has one"));
+    let request = esker_rpc::proto::kvrpcpb::RawGetRequest::default();
+    let sent = cluster.client.send_to_store(esker_model::StoreId(2), request.into()).await;
+    let reason = sent.expect_err("store 3 refuses the connection");
+    assert!(reason.contains("this is store 3, not 2"), "{reason}");
+}
+
+#[tokio::test]
+async fn a_route_outlives_a_store_mismatch_while_placement_is_frozen() {
+    let cluster = Cluster::start().await;
     cluster.client.put("a", "1").await.expect("written");
     prefetched(&cluster).await;
-    cluster.world.lead("a", 2);
-    let hurried = cluster.client.clone().with_deadline(Duration::from_secs(1));
-    hurried.get("a").await.expect_err("store 2 is not there");
-
     cluster.placement.freeze(0);
-    cluster.world.lead("a", 1);
-    soon("the route is kept", cluster.client.get("a")).await.expect("read");
-
-    cluster.placement.thaw(0);
-    cluster.world.set_address(2, second);
-    cluster.world.lead("a", 2);
-    soon("store 2 is found", cluster.client.get("a")).await.expect("read");
+    let store_not_match = Some(errorpb::StoreNotMatch { request_store_id: 1, actual_store_id: 9 });
+    cluster.world.fail_next(errorpb::Error { store_not_match, ..Default::default() });
+    let client = cluster.client.clone().with_deadline(Duration::from_secs(5));
+    assert_eq!(client.get("a").await.expect("read").as_deref(), Some(&b"1"[..]));
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::StoreId;
 use esker_rpc::proto::errorpb::{
-    self, EpochNotMatch, Forgotten, KeyNotInRegion, NotLeader, RegionNotFound, StoreNotMatch,
+    self, EpochNotMatch, Forgotten, KeyNotInRegion, NotLeader, RegionNotFound,
 };
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::proto::metapb::{Peer, Region, RegionEpoch};
@@ -244,11 +244,6 @@ impl State {
             return Err(Box::new(error));
         }
         let context = context.cloned().unwrap_or_default();
-        if let Some(peer) = context.peer.filter(|peer| peer.store_id != store) {
-            let store_not_match =
-                Some(StoreNotMatch { request_store_id: peer.store_id, actual_store_id: store });
-            return Err(Box::new(errorpb::Error { store_not_match, ..Default::default() }));
-        }
         let region_id = context.region_id;
         let Some((region, leader)) =
             self.regions.values().find(|(region, _)| region.id == region_id).cloned()

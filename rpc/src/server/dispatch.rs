@@ -22,7 +22,7 @@ use super::batch::Responses;
 use super::chunked::{Chunked, respond};
 use super::tikv::{TikvService, connection_quota};
 use super::unserved::{Batch, Refusal, Unserved};
-use super::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES};
+use super::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES, recipient};
 use crate::admission::requests::AdmissionSlot;
 use crate::auth::Access;
 use crate::proto::tikvpb::tikv_server::{SERVICE_NAME, TikvServer};
@@ -99,6 +99,9 @@ where
             return Box::pin(ready(Ok(status.into_http())));
         }
         if call.uri().path() == BATCH_COMMANDS_PATH {
+            if let Err(status) = recipient::check(call.headers(), &*self.store) {
+                return Box::pin(ready(Ok(status.into_http())));
+            }
             let store = Arc::clone(&self.store);
             let open = service_fn(move |request: Request<Streaming<Batch>>| {
                 let connection = connection_quota(request.extensions());
