@@ -63,7 +63,7 @@ pub use dispatch::Dispatch;
 pub use feed::FeedService;
 pub use inline::InlineService;
 #[doc(hidden)]
-pub use recipient::set_recipient;
+pub use recipient::{OTHER_CLUSTER_ADVICE, set_recipient};
 pub use socket::{LISTEN_BACKLOG, listen};
 pub use tikv::{TikvService, is_tikv_client};
 

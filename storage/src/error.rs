@@ -27,6 +27,7 @@ use esker_rpc::proto::bulkpb::{
 };
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::*;
+use esker_rpc::server::OTHER_CLUSTER_ADVICE;
 use esker_rpc::service::ScanQuirk;
 use tonic::Status;
 
@@ -127,7 +128,7 @@ impl Refusal {
             StorageError::OtherCluster { asked, here } => {
                 Refusal::Status(Status::failed_precondition(format!(
                     "the request is for cluster {asked}, this store belongs to cluster {here}: \
-                     check the client's placement addresses"
+                     {OTHER_CLUSTER_ADVICE}"
                 )))
             }
             // Clients repeat the request a little later.

@@ -18,7 +18,7 @@ use esker_rpc::proto::metapb::StoreState;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::proto::tikvpb::BatchCommandsEmptyRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
-use esker_rpc::server::{MAX_MESSAGE_BYTES, set_recipient};
+use esker_rpc::server::{MAX_MESSAGE_BYTES, OTHER_CLUSTER_ADVICE, set_recipient};
 use esker_rpc::service::{Reply, Request};
 use fnv::FnvHashMap;
 use parking_lot::{Mutex, RwLock};
@@ -188,7 +188,7 @@ impl ConnectionPool {
         let batch = BatchStream::open(address.clone(), channel.clone(), metadata);
         let deduplicates_writes = deduplicates_writes(&batch).await.map_err(|reason| {
             let reason = format!("store {store} at {address}: {reason}");
-            if Denied::is_in(&reason) {
+            if Denied::is_in(&reason) || reason.contains(OTHER_CLUSTER_ADVICE) {
                 SendError::Refused(reason)
             } else {
                 SendError::NotSent(reason)

@@ -11,6 +11,10 @@ use crate::service::StoreService;
 const STORE_HEADER: &str = "esker-store-id";
 const CLUSTER_HEADER: &str = "esker-cluster-id";
 
+/// How the refusal of a call for another cluster ends.
+#[doc(hidden)]
+pub const OTHER_CLUSTER_ADVICE: &str = "check the client's placement addresses";
+
 /// Names the only store that may serve a call. Stores of release 0.1.0 ignore it.
 #[doc(hidden)]
 pub fn set_recipient(metadata: &mut MetadataMap, cluster_id: u64, store: StoreId) {
@@ -26,7 +30,7 @@ pub(super) fn check(headers: &HeaderMap, service: &impl StoreService) -> Result<
     let reason = match named(CLUSTER_HEADER) {
         _ if store == 0 => "the store of this node is not open yet; try again".to_owned(),
         Some(other) if cluster != 0 && other != cluster => {
-            format!("this store belongs to cluster {cluster}, not {other}")
+            format!("this store belongs to cluster {cluster}, not {other}: {OTHER_CLUSTER_ADVICE}")
         }
         _ if asked != store => format!("this is store {store}, not {asked}"),
         _ => return Ok(()),
