@@ -133,8 +133,8 @@ mod tests {
     use esker_model::Role;
     use futures_util::FutureExt;
 
-    use super::super::plan_recovery;
-    use super::super::tests::{region, replica};
+    use super::super::plan::plan_recovery;
+    use super::super::plan::tests::{region, replica};
     use super::*;
 
     /// The terms of a log's entries, and how many of them are applied.
