@@ -133,7 +133,7 @@ impl Store {
         let (journal, records_left) = Journal::open(log.clone())?;
         let journal = Arc::new(journal);
         let watermarks = Arc::new(Watermarks::open(&kv)?);
-        let delegates = Arc::new(ReadDelegates::default());
+        let delegates = Arc::new(ReadDelegates::new(state::safe_point(&kv)?));
         let disk = Arc::new(SlowDiskDetector::new(config.slow_disk, config.stalled_disk));
         // A store without a mark, as tests make it, is told apart by the time of its start.
         let start = log.stamp()?.map_or(clock.now().0, |stamp| stamp.generation);

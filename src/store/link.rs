@@ -57,6 +57,12 @@ impl Cluster for ClusterLink {
         request_future(async { self.0.placement().gc_safe_point().await.map(Timestamp) })
     }
 
+    fn request_safe_point(&self, safe_point: Timestamp) -> ClusterFuture<'_, ()> {
+        request_future(async move {
+            self.0.placement().update_gc_safe_point(safe_point.0).await.map(drop)
+        })
+    }
+
     fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>> {
         request_future(async {
             let stores = self.0.placement().get_stores(true).await;

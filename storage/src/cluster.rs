@@ -35,6 +35,9 @@ pub trait Cluster: Send + Sync + 'static {
     /// The safe point of garbage collection, no older than it was at this call.
     fn safe_point(&self) -> ClusterFuture<'_, Timestamp>;
 
+    /// Asks placement to move the safe point forward to this one.
+    fn request_safe_point(&self, safe_point: Timestamp) -> ClusterFuture<'_, ()>;
+
     /// The stores that have not left the cluster.
     fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>>;
 

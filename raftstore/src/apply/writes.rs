@@ -11,7 +11,7 @@ use crate::command::{CompareAndSwap, MutationRef, Swap, TaggedCommand};
 use crate::error::{RequestError, StoreError};
 use crate::message::{ApplyResult, SwapResult, Waiter, Waiters, WriteResult};
 use crate::raw_value::RawValue;
-use crate::state::{Applied, bounds};
+use crate::state::{Applied, bounds, put_safe_point};
 
 /// The writes of one entry, which are read once and in order.
 pub(super) struct WriteReader<M, T> {
@@ -128,6 +128,7 @@ impl Applier {
                 }
                 MutationRef::Collected { safe_point } => {
                     self.delegates.collects(safe_point);
+                    put_safe_point(&mut self.batch, self.number, self.delegates.collected());
                     continue;
                 }
                 MutationRef::CompareAndSwap(swap) => {

@@ -52,6 +52,11 @@ impl Default for ReadDelegates {
 }
 
 impl ReadDelegates {
+    /// For a store whose data lacks versions up to the safe point `collected`.
+    pub(crate) fn new(collected: Timestamp) -> Self {
+        ReadDelegates { collected: AtomicU64::new(collected.0), ..Self::default() }
+    }
+
     fn shard(&self, region: RegionId) -> &RwLock<HashMap<RegionId, Arc<ReadDelegate>>> {
         &self.shards[(self.hasher.hash_one(region) as usize) % SHARDS]
     }
@@ -70,8 +75,8 @@ impl ReadDelegates {
         self.shard(region).read().get(&region).cloned()
     }
 
-    /// The highest safe point for which this store has removed versions by its log since it started. To
-    /// be asked after a view was taken.
+    /// The highest safe point for which this store has removed versions by its log. To be asked after a
+    /// view was taken.
     pub fn collected(&self) -> Timestamp {
         Timestamp(self.collected.load(Ordering::SeqCst))
     }

@@ -9,6 +9,7 @@
 //! 'm' region  → format, see below              into which region it is to be merged
 //! 'w' region  → format, index                  of which entry a witness has the region's shape
 //! 'c'         → format, peer                   up to which peer tombstones were collected
+//! 'g' applier → format, timestamp              up to which GC safe point versions were removed
 //! ```
 //!
 //! In the `log` engine, one record a group beside its entries: whose it is, term, vote, an index that
@@ -26,7 +27,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use esker_engine::{Cf, KvBatch, KvEngine, KvSnapshot, LogBatch, LogEngine};
-use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId};
+use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId, Timestamp};
 use esker_raft::{Entry, HardState, LogIndex, Payload, PeerId, Term};
 use esker_rpc::proto::metapb;
 use prost::Message as _;
@@ -46,6 +47,7 @@ const APPLY_PREFIX: u8 = b'a';
 const INSTALLED_PREFIX: u8 = b'i';
 const MERGE_PREFIX: u8 = b'm';
 const DESCRIPTOR_INDEX_PREFIX: u8 = b'w';
+const SAFE_POINT_PREFIX: u8 = b'g';
 const COLLECTED_KEY: &[u8] = b"c";
 const KEY_BYTES: usize = 9;
 
@@ -294,11 +296,29 @@ pub fn put_collected(batch: &mut KvBatch, peer: PeerId) {
 /// The highest id of a peer whose tombstone was collected; zero where there is none.
 pub fn collected(kv: &KvEngine) -> Result<PeerId, StoreError> {
     let Some(stored) = kv.get(Cf::Meta, COLLECTED_KEY)? else { return Ok(PeerId(0)) };
-    let peer = stored.strip_prefix(&[FORMAT]).and_then(|peer| peer.try_into().ok());
-    peer.map(|peer| PeerId(u64::from_be_bytes(peer))).ok_or_else(|| StoreError::Corrupt {
-        what: "the record of collected tombstones".into(),
-        why: "it is malformed".into(),
+    decode_number("the record of collected tombstones", &stored).map(PeerId)
+}
+
+/// Versions up to `safe_point` are removed with this batch. Each applier has its own record, because the
+/// batches of two are written in any order.
+pub(crate) fn put_safe_point(batch: &mut KvBatch, applier: usize, safe_point: Timestamp) {
+    let mut stored = vec![FORMAT];
+    stored.put_u64(safe_point.0);
+    batch.put(Cf::Meta, &key(SAFE_POINT_PREFIX, RegionId(applier as u64)), &stored);
+}
+
+/// The highest safe point for which versions were removed; zero where there is none.
+pub(crate) fn safe_point(kv: &KvEngine) -> Result<Timestamp, StoreError> {
+    records(kv, SAFE_POINT_PREFIX)?.iter().try_fold(Timestamp::ZERO, |highest, (_, stored)| {
+        Ok(highest.max(Timestamp(decode_number("the record of the GC safe point", stored)?)))
     })
+}
+
+fn decode_number(what: &str, stored: &[u8]) -> Result<u64, StoreError> {
+    let number = stored.strip_prefix(&[FORMAT]).and_then(|number| number.try_into().ok());
+    number
+        .map(u64::from_be_bytes)
+        .ok_or_else(|| StoreError::Corrupt { what: what.into(), why: "it is malformed".into() })
 }
 
 pub fn region_state(kv: &KvEngine, id: RegionId) -> Result<Option<RegionState>, StoreError> {

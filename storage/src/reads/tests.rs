@@ -80,6 +80,10 @@ impl Cluster for NoCluster {
         unavailable()
     }
 
+    fn request_safe_point(&self, _: esker_model::Timestamp) -> ClusterFuture<'_, ()> {
+        unavailable()
+    }
+
     fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>> {
         unavailable()
     }

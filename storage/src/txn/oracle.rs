@@ -90,7 +90,18 @@ impl Storage {
             let learnt = Box::pin(timeout(RETRY_TIMEOUT, learn)).await;
             learnt.map_err(|_| RequestError::ReadIndexNotReady(region))??;
         }
-        let by_log = delegates.collected();
-        Ok(Timestamp(oracle.safe_point.load(SeqCst)).max(by_log))
+        Ok(self.known_safe_point())
+    }
+
+    /// The highest safe point that placement or the log has named.
+    pub(super) fn known_safe_point(&self) -> Timestamp {
+        let by_log = self.store().delegates().collected();
+        Timestamp(self.txn().oracle.safe_point.load(SeqCst)).max(by_log)
+    }
+
+    /// Tells placement of a safe point that it has lost in an unsafe recovery. A store that gets collected data
+    /// by a snapshot learns the point only from there. Returns whether placement took the request.
+    pub(super) async fn report_safe_point(&self, known: Timestamp) -> bool {
+        with_placement_timeout(self.shared.cluster.request_safe_point(known)).await.is_some()
     }
 }

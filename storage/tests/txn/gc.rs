@@ -82,6 +82,21 @@ fn a_follower_that_has_not_heard_of_the_safe_point_refuses_what_its_log_has_coll
 }
 
 #[test]
+fn a_restarted_store_keeps_the_safe_point_that_placement_has_lost_and_reports_it() {
+    let (c, _) = Stores::one();
+    let (old, new) = (c.put("k", "old"), c.put("k", "new"));
+    c.collect("k", new);
+    c.storage(1).store().engine().persist().unwrap();
+    c.kill(1);
+    c.env.set_safe_point(0);
+    c.restart(1);
+    c.elect();
+    c.at("k").aborts(get("k", old), "too old");
+    c.start_background_tasks();
+    c.until("placement has it again", || c.env.safe_point() == new);
+}
+
+#[test]
 fn gc_times_out_on_a_region_without_a_quorum() {
     let (c, s) = Stores::three();
     c.put("k", "old");

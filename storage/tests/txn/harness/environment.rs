@@ -99,6 +99,10 @@ impl Environment {
         self.passed.fetch_add(Timestamp::new(ms, 0).0, SeqCst);
     }
 
+    pub fn safe_point(&self) -> u64 {
+        self.safe_point.load(SeqCst)
+    }
+
     pub fn set_safe_point(&self, ts: u64) {
         self.safe_point.store(ts, SeqCst);
     }
@@ -282,6 +286,13 @@ impl Cluster for Link {
     fn safe_point(&self) -> ClusterFuture<'_, Timestamp> {
         let safe_point = Timestamp(self.env.safe_point.load(SeqCst));
         Box::pin(ready(self.env.placement().map(|()| safe_point)))
+    }
+
+    fn request_safe_point(&self, safe_point: Timestamp) -> ClusterFuture<'_, ()> {
+        let raise = |()| {
+            self.env.safe_point.fetch_max(safe_point.0, SeqCst);
+        };
+        Box::pin(ready(self.env.placement().map(raise)))
     }
 
     fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>> {
