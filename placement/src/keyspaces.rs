@@ -4,8 +4,8 @@
 //! that first, and then [`Keyspaces::put`] shows it. There is no I/O, and the time is an argument.
 //!
 //! A key space is never forgotten, because its data stays where its id says. So the next id is the
-//! highest one plus one, and none is used twice. `DEFAULT`, with id 0, always exists and is always
-//! enabled.
+//! highest one plus one, and none is used twice. An unsafe recovery skips the ids that lost members
+//! may have given. `DEFAULT`, with id 0, always exists and is always enabled.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -40,6 +40,12 @@ pub enum KeyspaceError {
     Unknown { what: String },
     #[error("key space {name} exists already, with id {id}")]
     Exists { name: String, id: u32 },
+    #[error("key space {name} has the id {id} already")]
+    IdTaken { name: String, id: u32 },
+    #[error(
+        "id {id} cannot be chosen, because no recovery of placement has skipped it: leave `id` out"
+    )]
+    IdNotSkipped { id: u64 },
     #[error("`{name}` is no name: it has 1 to {MAX_NAME_CHARS} letters, digits, `-` and `_`")]
     BadName { name: String },
     #[error("there are {MAX_KEYSPACES} key spaces already, which is the limit")]
@@ -69,6 +75,8 @@ pub type Settings = BTreeMap<String, Option<String>>;
 pub struct Keyspaces {
     by_id: BTreeMap<u32, Known>,
     by_name: HashMap<String, u32>,
+    /// Free ids below it are given only on request.
+    min_id: u32,
     /// Of all of them.
     bytes: usize,
     /// Counts what was put.
@@ -132,7 +140,7 @@ impl Keyspaces {
     /// The key spaces that are durable, and the one that always exists.
     pub fn resume(stored: Vec<KeyspaceMeta>) -> Self {
         let (by_id, by_name) = (BTreeMap::new(), HashMap::new());
-        let mut keyspaces = Self { by_id, by_name, bytes: 0, changes: 0 };
+        let mut keyspaces = Self { by_id, by_name, min_id: 0, bytes: 0, changes: 0 };
         let default = KeyspaceMeta {
             id: Some(DEFAULT_ID),
             name: DEFAULT_NAME.to_owned(),
@@ -143,6 +151,17 @@ impl Keyspaces {
             keyspaces.put(keyspace);
         }
         keyspaces
+    }
+
+    /// The same, after a recovery that has skipped the ids below `min_id`.
+    #[must_use]
+    pub fn with_min_id(self, min_id: u32) -> Self {
+        Self { min_id, ..self }
+    }
+
+    /// The id of the next new key space.
+    pub fn next_id(&self) -> u32 {
+        self.by_id.last_key_value().map_or(DEFAULT_ID, |(id, _)| id + 1).max(self.min_id)
     }
 
     /// The key space with this id.
@@ -195,10 +214,22 @@ impl Keyspaces {
         if grows > 0 && self.bytes + grows > MAX_BYTES { Err(KeyspaceError::Full) } else { Ok(new) }
     }
 
-    /// A new key space, as it is to be stored.
+    /// Checks that an id was skipped, and is still free.
+    fn check_skipped(&self, id: u64) -> Result<u32, KeyspaceError> {
+        let skipped = u32::try_from(id).ok().filter(|id| *id < self.min_id.min(RESERVED_ID));
+        let id = skipped.ok_or(KeyspaceError::IdNotSkipped { id })?;
+        match self.get(id) {
+            Some(known) => Err(KeyspaceError::IdTaken { name: known.name.clone(), id }),
+            None => Ok(id),
+        }
+    }
+
+    /// A new key space, as it is to be stored. With `id`, it is one that a recovery has lost, and gets its
+    /// data back.
     pub fn check_create(
         &self,
         name: &str,
+        id: Option<u64>,
         config: HashMap<String, String>,
         now_s: i64,
     ) -> Result<KeyspaceMeta, KeyspaceError> {
@@ -207,7 +238,7 @@ impl Keyspaces {
             return Err(KeyspaceError::Exists { name: name.to_owned(), id: *id });
         }
         check_settings(&config)?;
-        let id = self.by_id.last_key_value().map_or(DEFAULT_ID, |(id, _)| id + 1);
+        let id = id.map_or(Ok(self.next_id()), |id| self.check_skipped(id))?;
         if self.by_id.len() >= MAX_KEYSPACES || id >= RESERVED_ID {
             return Err(KeyspaceError::TooMany);
         }
@@ -335,7 +366,7 @@ mod tests {
     fn with(names: &[&str]) -> Keyspaces {
         let mut keyspaces = Keyspaces::default();
         for name in names {
-            let new = keyspaces.check_create(name, HashMap::new(), 7).unwrap();
+            let new = keyspaces.check_create(name, None, HashMap::new(), 7).unwrap();
             keyspaces.put(new);
         }
         keyspaces
@@ -363,7 +394,7 @@ mod tests {
         assert_eq!(keyspaces.get(2).map(|two| two.name.as_str()), Some("two"));
         let stored: Vec<_> = keyspaces.from(1).cloned().collect();
         let (again, long) = (Keyspaces::resume(stored), "x".repeat(MAX_NAME_CHARS + 1));
-        assert_eq!(again.check_create("three", HashMap::new(), 8).unwrap().id, Some(3));
+        assert_eq!(again.check_create("three", None, HashMap::new(), 8).unwrap().id, Some(3));
         for (name, why) in [
             ("two", "exists already, with id 2"),
             (DEFAULT_NAME, "exists already, with id 0"),
@@ -372,8 +403,20 @@ mod tests {
             ("käse", "is no name"),
             (long.as_str(), "is no name"),
         ] {
-            let refused = again.check_create(name, HashMap::new(), 8).unwrap_err().to_string();
+            let refused =
+                again.check_create(name, None, HashMap::new(), 8).unwrap_err().to_string();
             assert!(refused.contains(why), "{refused}");
+        }
+    }
+
+    #[test]
+    fn an_id_that_a_recovery_has_skipped_is_given_only_on_request() {
+        let keyspaces = with(&["one"]).with_min_id(100);
+        let create = |id| keyspaces.check_create("new", id, HashMap::new(), 8).map(|new| new.id);
+        assert_eq!((create(None), create(Some(2))), (Ok(Some(100)), Ok(Some(2))));
+        assert_eq!(create(Some(1)), Err(KeyspaceError::IdTaken { name: "one".into(), id: 1 }));
+        for id in [100, (1 << 32) + 2] {
+            assert_eq!(create(Some(id)), Err(KeyspaceError::IdNotSkipped { id }));
         }
     }
 
@@ -446,7 +489,7 @@ mod tests {
         };
         let (refused, made) = (0..)
             .find_map(|number| {
-                match keyspaces.check_create(&format!("k{number}"), large(MAX_SETTINGS), 7) {
+                match keyspaces.check_create(&format!("k{number}"), None, large(MAX_SETTINGS), 7) {
                     Ok(new) => keyspaces.put(new),
                     Err(refused) => return Some((refused, number)),
                 }
@@ -459,7 +502,7 @@ mod tests {
         let fewer = large(MAX_SETTINGS).into_keys().map(|name| (name, None)).collect();
         let changed = keyspaces.check_settings("k0", fewer, &Settings::new()).unwrap();
         keyspaces.put(changed);
-        assert!(keyspaces.check_create("new", large(MAX_SETTINGS - 1), 7).is_ok());
+        assert!(keyspaces.check_create("new", None, large(MAX_SETTINGS - 1), 7).is_ok());
 
         let (mut seen, mut batch) = (0, Vec::new());
         loop {

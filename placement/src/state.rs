@@ -19,6 +19,8 @@ use prost::Message;
 use thiserror::Error;
 use tokio::sync::watch;
 
+use crate::keyspaces::{Keyspaces, MAX_KEYSPACES};
+
 /// One change of the replicated key space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StateWrite {
@@ -141,6 +143,8 @@ const STORE_SETTINGS: &[u8] = b"pd/store_settings/";
 const RULES: &[u8] = b"pd/rules";
 const EXTERNAL_TIMESTAMP: &[u8] = b"pd/external_timestamp";
 const KEYSPACE: &[u8] = b"pd/keyspace/";
+/// Lower ids may belong to key spaces that only lost members knew.
+const MIN_KEYSPACE_ID: &[u8] = b"pd/min_keyspace_id";
 const CONFIG_REVISION: &[u8] = b"pd/global_config/revision";
 const CONFIG_ITEM: &[u8] = b"pd/global_config/item/";
 const ETCD_PAIR: &[u8] = b"pd/etcd/";
@@ -230,6 +234,7 @@ pub struct DurableState {
     pub rules: wire::PlacementRules,
     pub external_timestamp: u64,
     pub keyspaces: Vec<keyspacepb::KeyspaceMeta>,
+    pub min_keyspace_id: u32,
     /// The settings that clients share, and the number of their last change.
     pub global_config: Vec<(String, Bytes)>,
     pub config_revision: u64,
@@ -260,6 +265,7 @@ pub enum Fact {
     Rules(wire::PlacementRules),
     ExternalTimestamp(u64),
     Keyspace(keyspacepb::KeyspaceMeta),
+    MinKeyspaceId(u32),
     ConfigRevision(u64),
     /// `None` for a setting that is gone.
     ConfigItem(String, Option<Bytes>),
@@ -307,6 +313,7 @@ impl Fact {
                 let id = keyspace.id.unwrap_or_default().to_be_bytes();
                 put(&[KEYSPACE, &id].concat(), &keyspace.encode_to_vec())
             }
+            Self::MinKeyspaceId(id) => put(MIN_KEYSPACE_ID, &u64::from(id).to_be_bytes()),
             Self::ConfigRevision(revision) => put(CONFIG_REVISION, &revision.to_be_bytes()),
             Self::EtcdPair(pair) => put(&[ETCD_PAIR, &pair.key].concat(), &pair.encode_to_vec()),
             Self::Backup(state) => put(BACKUP, &state.encode_to_vec()),
@@ -377,6 +384,10 @@ impl DurableState {
                     .map_err(|error| error.to_string())?;
             }
             EXTERNAL_TIMESTAMP => self.external_timestamp = number(payload)?,
+            MIN_KEYSPACE_ID => {
+                self.min_keyspace_id =
+                    u32::try_from(number(payload)?).map_err(|error| error.to_string())?;
+            }
             CONFIG_REVISION => self.config_revision = number(payload)?,
             _ => {
                 if let Some(id) = key.strip_prefix(GC_SERVICE) {
@@ -423,13 +434,16 @@ const LOST_WINDOW_MS: u64 = 60_000;
 
 /// What a member must write before it goes on alone, because the majority of its group is
 /// permanently lost. `pairs` is its state under [`PREFIX`]. It may lack the newest windows of ids
-/// and timestamps, and nothing of them may be handed out again.
+/// and timestamps, and the newest key spaces. Nothing of them may be handed out again.
 pub fn skip_lost_windows(pairs: Pairs, wall_ms: u64) -> Result<Vec<StateWrite>, CorruptState> {
     let known = DurableState::decode(pairs)?;
 
     let ids = known.id_bound.unwrap_or(1).saturating_add(LOST_WINDOW_IDS);
     let timestamps = known.timestamp_bound.unwrap_or(0).max(wall_ms).saturating_add(LOST_WINDOW_MS);
-    let facts = [Fact::IdBound(ids), Fact::TimestampBound(timestamps)];
+    let keyspaces = Keyspaces::resume(known.keyspaces).with_min_id(known.min_keyspace_id);
+    let keyspace = keyspaces.next_id().saturating_add(MAX_KEYSPACES as u32);
+    let facts =
+        [Fact::IdBound(ids), Fact::TimestampBound(timestamps), Fact::MinKeyspaceId(keyspace)];
     Ok(facts.into_iter().map(Fact::into_write).collect())
 }
 
@@ -477,6 +491,7 @@ mod tests {
             Fact::Rules(rules.clone()),
             Fact::ExternalTimestamp(77),
             Fact::Keyspace(keyspace.clone()),
+            Fact::MinKeyspaceId(9),
             Fact::ConfigRevision(12),
             Fact::ConfigItem(setting.clone(), Some(value.clone())),
             Fact::EtcdPair(pair.clone()),
@@ -506,6 +521,7 @@ mod tests {
             rules,
             external_timestamp: 77,
             keyspaces: vec![keyspace],
+            min_keyspace_id: 9,
             global_config: vec![(setting, value)],
             config_revision: 12,
             etcd: vec![pair],
@@ -527,6 +543,7 @@ mod tests {
         let next = DurableState::decode(written.into_iter().map(pair).collect()).unwrap();
         assert!(next.id_bound > Some(ids + 1_000_000), "{next:?}");
         assert!(next.timestamp_bound > Some(ms + 30_000), "{next:?}");
+        assert!(next.min_keyspace_id as usize >= MAX_KEYSPACES, "{next:?}");
     }
 
     #[test]

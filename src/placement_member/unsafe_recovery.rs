@@ -7,7 +7,7 @@
 //! 2. A member that was started after the loss waits for others to confirm that its directory is no
 //!    older copy. It waits no longer.
 //! 3. What it is to write first is in its log before the lost members are removed from the group:
-//!    windows of ids and timestamps behind all that they may have given, and that they were
+//!    ids, key space ids and timestamps behind all that they may have given, and that they were
 //!    declared lost. A lost member that comes back after all is notified of that, and does not
 //!    start.
 //!

@@ -5,10 +5,11 @@ use std::fs;
 
 use crate::common::cluster::{Cluster, Node, Nodes, words};
 use crate::common::eventually;
-use crate::common::http::post;
+use crate::common::http::{create_keyspace, metric, post};
 use crate::common::load::{Load, split_keys};
 use crate::common::operator::Operator;
 use crate::common::process::{MAX_WAIT, run};
+use esker_client::TxnClient;
 use esker_model::Timestamp;
 use esker_rpc::proto::esker::LogTermRequest;
 use esker_rpc::proto::esker::admin_client::AdminClient;
@@ -138,6 +139,50 @@ async fn a_member_that_goes_on_alone_keeps_a_timestamp_bound_that_it_had_not_app
     recover_placement(&address).await;
     let next = Operator::connect(&[address]).await.placement().tso(1).await.expect("a timestamp");
     assert!(next > ahead, "timestamps went back from {ahead:?} to {next:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_id_and_a_safe_point_that_the_surviving_member_has_missed_stay_in_force() {
+    let mut nodes = Nodes::new(4, 3);
+    for (number, node) in nodes.iter_mut().enumerate() {
+        node.add_args(&["--roles", if number < 3 { "placement" } else { "store" }]);
+    }
+    nodes.start_all();
+    nodes[3].ready().await;
+    nodes[0].ready().await;
+    nodes[0].kill().await;
+    let members = nodes.addresses()[..3].to_vec();
+    let operator = Operator::connect(&members[1..]).await;
+    let client = TxnClient::new(operator.kv().clone());
+    client.put("key", "old").await.expect("a write");
+    client.put("key", "new").await.expect("a write");
+    create_keyspace(&members[1], "shop").await;
+    let point = client.timestamp().await.expect("a timestamp").0;
+    operator.placement().update_gc_safe_point(point).await.expect("a request");
+    eventually("the old version is removed", MAX_WAIT, async || {
+        let removed = metric(&nodes[3].address, "esker_txn_collected_records_total").await;
+        if removed > Some(0.0) { Ok(()) } else { Err(format!("{removed:?}")) }
+    })
+    .await;
+    for node in [1, 2, 3] {
+        nodes[node].kill().await;
+    }
+
+    nodes[0].start();
+    recover_placement(&members[0]).await;
+    nodes[3].start();
+    nodes[3].ready().await;
+    let operator = Operator::connect(&members[..1]).await;
+    let placement = operator.placement();
+    eventually("the safe point is back", MAX_WAIT, async || {
+        let now = placement.gc_safe_point().await.map_err(|error| error.to_string())?;
+        if now >= point { Ok(()) } else { Err(format!("{now} is before {point}")) }
+    })
+    .await;
+    create_keyspace(&members[0], "bank").await;
+    post(&members[0], "/pd/api/v2/keyspaces", r#"{"name": "shop", "id": 1}"#).await;
+    let id = async |name| placement.load_keyspace(name).await.expect("a response")?.id;
+    assert_eq!((id("shop").await, id("bank").await), (Some(1), Some(16_385)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

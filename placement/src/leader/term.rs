@@ -227,7 +227,7 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
             tuning,
             layers,
             external_timestamp: durable.external_timestamp,
-            keyspaces: Keyspaces::resume(durable.keyspaces),
+            keyspaces: Keyspaces::resume(durable.keyspaces).with_min_id(durable.min_keyspace_id),
             global_config: GlobalConfig::resume(durable.global_config, durable.config_revision),
             backup: BackupState::resume(durable.backup),
             changes: watch::Sender::new(0),

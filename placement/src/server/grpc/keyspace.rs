@@ -39,10 +39,11 @@ impl From<KeyspaceError> for Refusal {
     fn from(error: KeyspaceError) -> Self {
         let kind = match error {
             KeyspaceError::Unknown { .. } => pdpb::ErrorType::EntryNotFound,
-            KeyspaceError::Exists { .. } | KeyspaceError::Precondition { .. } => {
-                pdpb::ErrorType::DuplicatedEntry
-            }
+            KeyspaceError::Exists { .. }
+            | KeyspaceError::IdTaken { .. }
+            | KeyspaceError::Precondition { .. } => pdpb::ErrorType::DuplicatedEntry,
             KeyspaceError::BadName { .. }
+            | KeyspaceError::IdNotSkipped { .. }
             | KeyspaceError::TooMany
             | KeyspaceError::Full
             | KeyspaceError::Default
@@ -147,10 +148,11 @@ async fn put(guard: WriteGuard, keyspace: KeyspaceMeta) -> Result<KeyspaceMeta, 
 pub(in crate::server) async fn create(
     leader_state: &LeaderState,
     name: &str,
+    id: Option<u64>,
     config: HashMap<String, String>,
 ) -> Result<KeyspaceMeta, Refusal> {
     let facts = leader_state.lock_facts().await;
-    let keyspace = facts.keyspaces.check_create(name, config, leader_state.time_s())?;
+    let keyspace = facts.keyspaces.check_create(name, id, config, leader_state.time_s())?;
     Ok(put(facts, keyspace).await?)
 }
 

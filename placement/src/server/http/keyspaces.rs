@@ -8,7 +8,7 @@ use axum::{Extension, Json, Router};
 use esker_rpc::proto::keyspacepb::KeyspaceState;
 use serde_json::{Value, json};
 
-use super::body::{Kind, scalar};
+use super::body::{Kind, NUMBER, scalar};
 use super::error::ApiError;
 use super::input::{InPath, JsonObject, MAX_LIMIT, NoQuery, Query};
 use super::json::keyspace_json;
@@ -50,10 +50,11 @@ async fn create(
     Extension(leader_state): LeaderExtension,
     sent: JsonObject,
 ) -> JsonResult {
-    let sent = sent.only(&[("name", Kind::Text), ("config", Kind::Any)])?;
+    let sent = sent.only(&[("name", Kind::Text), ("id", NUMBER), ("config", Kind::Any)])?;
+    let id = sent.0.contains_key("id").then(|| sent.number("id")).transpose()?;
     let config = settings(&sent, "config")?.into_iter();
     let config: HashMap<_, _> = config.filter_map(|(name, value)| Some((name, value?))).collect();
-    let keyspace = keyspace::create(&leader_state, sent.text("name")?, config).await?;
+    let keyspace = keyspace::create(&leader_state, sent.text("name")?, id, config).await?;
     Ok(Json(keyspace_json(&keyspace)))
 }
 
