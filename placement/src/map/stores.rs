@@ -187,8 +187,9 @@ pub enum PutStoreError {
     Tombstone { id: StoreId },
     #[error(
         "address {address} belongs to store {holder}, which store {id} cannot take; \
-         use the data directory of store {holder}, or, if that is permanently lost, empty this \
-         store's and start with --replace"
+         use the data directory of store {holder}, or another address. If store {holder} is \
+         permanently lost and store {id} never had replicas, empty this store's directory and \
+         start with --replace"
     )]
     DuplicateAddress { id: StoreId, address: String, holder: StoreId },
     #[error(
