@@ -5,7 +5,7 @@ use std::fs;
 
 use crate::common::cluster::{Cluster, Node, Nodes, words};
 use crate::common::eventually;
-use crate::common::http::{create_keyspace, metric, post};
+use crate::common::http::{create_keyspace, post};
 use crate::common::load::{Load, split_keys};
 use crate::common::operator::Operator;
 use crate::common::process::{MAX_WAIT, run};
@@ -147,9 +147,14 @@ async fn a_keyspace_id_and_a_safe_point_that_the_surviving_member_has_missed_sta
     for (number, node) in nodes.iter_mut().enumerate() {
         node.add_args(&["--roles", if number < 3 { "placement" } else { "store" }]);
     }
-    nodes.start_all();
+    nodes[..3].iter_mut().for_each(Node::start);
+    nodes[2].ready().await;
+    // The first member is part of every quorum while the store is added.
+    nodes[2].kill().await;
+    nodes[3].start();
     nodes[3].ready().await;
-    nodes[0].ready().await;
+    nodes[2].start();
+    nodes[2].ready().await;
     nodes[0].kill().await;
     let members = nodes.addresses()[..3].to_vec();
     let operator = Operator::connect(&members[1..]).await;
@@ -160,8 +165,8 @@ async fn a_keyspace_id_and_a_safe_point_that_the_surviving_member_has_missed_sta
     let point = client.timestamp().await.expect("a timestamp").0;
     operator.placement().update_gc_safe_point(point).await.expect("a request");
     eventually("the old version is removed", MAX_WAIT, async || {
-        let removed = metric(&nodes[3].address, "esker_txn_collected_records_total").await;
-        if removed > Some(0.0) { Ok(()) } else { Err(format!("{removed:?}")) }
+        let versions = client.history("key").await.map_err(|error| error.to_string())?.versions;
+        if versions.len() == 1 { Ok(()) } else { Err(format!("{versions:?}")) }
     })
     .await;
     for node in [1, 2, 3] {

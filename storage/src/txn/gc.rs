@@ -85,7 +85,7 @@ impl Storage {
     /// Follows placement's safe point, for ever.
     pub(crate) async fn collect_garbage(&self) {
         let (mut known, mut last) = (HashMap::<RegionId, Collected>::new(), Timestamp::ZERO);
-        let (mut paused_until, mut is_reported) = (0, false);
+        let (mut paused_until, mut next_report) = (0, 0);
         for round in 0u64.. {
             sleep(ROUND_INTERVAL).await;
             if !self.txn().is_used() {
@@ -93,8 +93,11 @@ impl Storage {
             }
             let before = self.known_safe_point();
             let Some(safe_point) = self.fetch_safe_point().await else { continue };
-            is_reported =
-                safe_point < before && (is_reported || self.report_safe_point(before).await);
+            if safe_point < before && round >= next_report {
+                // A barrier may hold the request back, so it is repeated.
+                next_report = round + ROUNDS_BETWEEN_CHECKS;
+                self.report_safe_point(before).await;
+            }
             if safe_point == Timestamp::ZERO
                 || round < paused_until
                 || safe_point == last && round % ROUNDS_BETWEEN_CHECKS != 0

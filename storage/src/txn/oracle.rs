@@ -100,8 +100,8 @@ impl Storage {
     }
 
     /// Tells placement of a safe point that it has lost in an unsafe recovery. A store that gets collected data
-    /// by a snapshot learns the point only from there. Returns whether placement took the request.
-    pub(super) async fn report_safe_point(&self, known: Timestamp) -> bool {
-        with_placement_timeout(self.shared.cluster.request_safe_point(known)).await.is_some()
+    /// by a snapshot learns the point only from there.
+    pub(super) async fn report_safe_point(&self, known: Timestamp) {
+        with_placement_timeout(self.shared.cluster.request_safe_point(known)).await;
     }
 }
