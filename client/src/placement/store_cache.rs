@@ -9,7 +9,7 @@ use std::time::Duration;
 use esker_model::StoreId;
 use esker_rpc::proto::metapb::Store;
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::timeout;
 
 use super::PlacementClient;
@@ -23,8 +23,8 @@ pub(super) type StoreCache = Mutex<HashMap<StoreId, Cached>>;
 #[derive(Default)]
 pub(super) struct Cached {
     store: Option<Store>,
-    /// Whether a task asks placement for it.
-    is_fetching: bool,
+    /// The last task that asked placement for it. It also ends with its runtime.
+    fetch: Option<AbortHandle>,
 }
 
 impl PlacementClient {
@@ -69,15 +69,13 @@ impl PlacementClient {
         id: StoreId,
         cached: &mut Cached,
     ) -> Option<JoinHandle<Result<Store, ClientError>>> {
-        if std::mem::replace(&mut cached.is_fetching, true) {
+        if cached.fetch.as_ref().is_some_and(|fetch| !fetch.is_finished()) {
             return None;
         }
         let client = self.clone();
-        Some(tokio::spawn(metrics::scoped(async move {
-            let fetched = client.fetch_store(id).await;
-            client.shared.stores.lock().entry(id).or_default().is_fetching = false;
-            fetched
-        })))
+        let fetch = tokio::spawn(metrics::scoped(async move { client.fetch_store(id).await }));
+        cached.fetch = Some(fetch.abort_handle());
+        Some(fetch)
     }
 
     /// Asks placement for a store, and caches the response.

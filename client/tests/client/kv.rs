@@ -7,12 +7,13 @@ use bytes::Bytes;
 use esker_client::kv::{KeyTtl, Pair, Swap};
 use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
 use esker_model::limits::MAX_COMMAND_BYTES;
-use esker_model::{RegionId, Timestamp};
+use esker_model::{RegionId, StoreId, Timestamp};
 use esker_rpc::proto::errorpb::{
     self, NotLeader, RaftEntryTooLarge, RegionNotFound, ServerIsBusy, UndeterminedResult,
 };
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 use esker_rpc::service::StoreService;
+use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 
 use crate::placement::Placement;
@@ -365,6 +366,27 @@ async fn a_cached_address_is_given_up_when_placement_names_another() {
     cluster.placement.thaw(0);
     let value = soon("store 2 is found", cluster.client.get("a")).await.expect("read");
     assert_eq!(value.as_deref(), Some(&b"1"[..]));
+}
+
+#[tokio::test]
+async fn an_address_is_fetched_again_after_a_runtime_has_ended_during_its_fetch() {
+    let cluster = Cluster::start().await;
+    let (placement, store) = (cluster.client.placement(), StoreId(2));
+    placement.locate_store(store).await.expect("the store");
+    let ended = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    {
+        let _entered = ended.enter();
+        assert!(placement.locate_store(store).now_or_never().is_none(), "the fetch has begun");
+    }
+    ended.shutdown_background();
+    let moved = closed_address().await;
+    cluster.world.set_address(2, moved.clone());
+    soon("the new address is found", async {
+        while placement.locate_store(store).await.expect("the store").address != moved {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
