@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, Nodes};
+use crate::common::http::metric;
 use crate::common::load;
 use crate::common::process::{self, MAX_WAIT};
 use crate::common::{eventually, undisturbed};
@@ -472,17 +473,17 @@ async fn stores_reconnect_to_each_other_while_placement_is_down() {
     stores.sort_by_key(|node| cluster.nodes[*node].address != address);
     cluster.operator.kv().put("key", "value").await.expect("a write");
     cluster.nodes[0].kill().await;
-    let logs = async |what: &str| {
-        eventually(what, MAX_WAIT, async || {
-            let log = cluster.nodes[stores[0]].process().log();
-            log.contains(what).then_some(()).ok_or(log)
-        })
-        .await;
-    };
+    let breaks = async || metric(&address, "esker_transport_breaks_total").await;
+    let before = breaks().await;
     cluster.nodes[stores[1]].process().freeze().await;
-    logs("the stream to a store broke").await;
+    eventually("the leader's stream breaks", MAX_WAIT, async || {
+        let now = breaks().await;
+        (now > before).then_some(()).ok_or(format!("{now:?}"))
+    })
+    .await;
     cluster.nodes[stores[1]].process().thaw().await;
-    logs("the stream to a store is back").await;
+    cluster.nodes[stores[2]].kill().await;
+    cluster.operator.kv().put("key", "again").await.expect("a write over the new stream");
 }
 
 #[tokio::test(flavor = "multi_thread")]
