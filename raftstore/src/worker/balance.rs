@@ -70,9 +70,10 @@ pub struct Balancer {
     moved: IdMap<RegionId, usize>,
     /// Regions that go to another worker as soon as nothing of them is being applied, and which.
     leaving: Vec<(RegionId, usize)>,
-    /// Regions that had something to do since the last check of the workers' loads, and the time of
-    /// the next.
+    /// Regions that had something to do since the last check of the workers' loads.
     worked: Vec<RegionId>,
+    /// The times of that check and of the next.
+    checked_at: Time,
     balance_at: Time,
     /// For a while after regions have left: their syncs may still be reported here.
     awaits_sync: Option<AwaitsSync>,
@@ -122,10 +123,13 @@ impl Worker {
             // It did not finish applying.
             self.keep(now, region);
         }
+        // Checks are not evenly spaced, so a load is the work of one interval.
+        let elapsed = now - std::mem::replace(&mut self.balancer.checked_at, now);
+        let intervals = elapsed.div_duration_f64(BALANCE_INTERVAL).max(1.0);
         let mut loads: Vec<(usize, RegionId)> = Vec::with_capacity(self.balancer.worked.len());
         for region in self.balancer.worked.drain(..) {
             if let Some(peer) = self.peers.get_mut(&region) {
-                loads.push((peer.load.take(), region));
+                loads.push(((peer.load.take() as f64 / intervals).round() as usize, region));
             }
         }
         let own: usize = loads.iter().map(|(load, _)| load).sum();
@@ -151,6 +155,10 @@ impl Worker {
             }
         }
         if !self.balancer.leaving.is_empty() {
+            // At once, or all busy workers would choose the same one.
+            let given = excess / 2 - left;
+            routing.count(self.number, own - given, now);
+            routing.count(idlest, least + given, now);
             // The other worker has to count first what it has now.
             self.balancer.balance_at = now + 2 * BALANCE_INTERVAL;
         }

@@ -11,6 +11,24 @@ use crate::cluster::{self, Cluster};
 const KEYS: [&str; 16] =
     ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p"];
 
+/// A region for each key, all led by store 1.
+fn split_at_keys(config: StoreConfig) -> Cluster {
+    let mut cluster = Cluster::replicated_with(config);
+    cluster.split(1, &KEYS[1..]);
+    for key in KEYS {
+        let region = cluster.region_of(key.as_bytes()).id.0;
+        cluster.await_leader(region);
+        cluster.transfer(region, 1);
+    }
+    cluster
+}
+
+/// The worker of store 1 that has this key.
+fn place(cluster: &Cluster, key: &str) -> usize {
+    let region = cluster.region_of(key.as_bytes()).id;
+    cluster.store(1).handle.worker_of(region)
+}
+
 /// Writes to these keys for eight seconds. All of it is done in the end.
 fn write_to(cluster: &mut Cluster, keys: &[&str], with_stalls: bool) {
     let mut writing = Vec::new();
@@ -34,18 +52,8 @@ fn write_to(cluster: &mut Cluster, keys: &[&str], with_stalls: bool) {
 #[test]
 fn regions_leave_a_worker_that_has_too_much_to_do_and_nothing_is_lost() {
     let config = StoreConfig { worker_excess: 10, ..cluster::config() };
-    let mut cluster = Cluster::replicated_with(config);
-    cluster.split(1, &KEYS[1..]);
-    for key in KEYS {
-        let region = cluster.region_of(key.as_bytes()).id.0;
-        cluster.await_leader(region);
-        cluster.transfer(region, 1);
-    }
+    let mut cluster = split_at_keys(config);
     // Some of the regions that have the same worker.
-    let place = |cluster: &Cluster, key: &str| {
-        let region = cluster.region_of(key.as_bytes()).id;
-        cluster.store(1).handle.worker_of(region)
-    };
     let busy_worker = usize::from(KEYS.iter().filter(|key| place(&cluster, key) == 1).count() >= 8);
     let busy: Vec<&str> =
         KEYS.into_iter().filter(|key| place(&cluster, key) == busy_worker).collect();
@@ -68,4 +76,30 @@ fn regions_leave_a_worker_that_has_too_much_to_do_and_nothing_is_lost() {
         assert!(cluster.store(1).handle.holds_lease(RegionId(region.0)));
     }
     cluster.await_agreement(&[1, 2, 3]);
+}
+
+#[test]
+fn regions_stop_moving_under_a_steady_load() {
+    let config = StoreConfig { workers: 4, worker_excess: 10, ..cluster::config() };
+    let mut cluster = split_at_keys(config);
+    let places = |cluster: &Cluster| KEYS.map(|key| place(cluster, key));
+    // Only the first two workers have anything to do at first.
+    let busy: Vec<&str> = KEYS.into_iter().filter(|key| place(&cluster, key) < 2).collect();
+    let first = places(&cluster);
+    write_to(&mut cluster, &busy, false);
+    assert_ne!(places(&cluster), first);
+
+    let mut seen = Vec::new();
+    for round in 0..1_500 {
+        for key in KEYS {
+            let region = cluster.region_of(key.as_bytes());
+            drop(cluster.start_put(1, &region, key, "steady").unwrap());
+        }
+        cluster.run(Duration::from_millis(20));
+        if round >= 1_000 {
+            seen.push(places(&cluster));
+        }
+    }
+    seen.dedup();
+    assert_eq!(seen.len(), 1, "moves in the last 10 of 30 s: {seen:?}");
 }
