@@ -187,7 +187,7 @@ impl Peer {
         });
         let has_capacity = |peer: &Peer, proposed: usize| {
             peer.log.has_capacity_for(proposed, &shared.config)
-                && shared.logs.backlog().has_capacity_for(beside + proposed)
+                && shared.logs.backlog().has_share_for(beside + proposed)
         };
         if self.writes.slowed_until().is_some() || !has_capacity(self, 0) {
             return;

@@ -41,7 +41,12 @@ impl Backlog {
         self.is_below(self.quota.limit() - self.reserve, more)
     }
 
-    /// The same for what cannot be held back.
+    /// The same for bytes that a worker collects in its turn. Each other worker may be collecting as many.
+    pub fn has_share_for(&self, more: usize) -> bool {
+        self.has_capacity_for(more.saturating_mul(self.waiting.len()))
+    }
+
+    /// As [`has_capacity_for`](Self::has_capacity_for), for what cannot be held back.
     pub fn has_reserve_for(&self, more: usize) -> bool {
         self.is_below(self.quota.limit(), more)
     }
@@ -94,6 +99,16 @@ mod tests {
         let mut woken = 0;
         backlog.done(1, |_| woken += 1);
         assert_eq!(woken, 1);
+    }
+
+    #[test]
+    fn workers_whose_turns_overlap_leave_the_reserve_alone() {
+        let backlog = Backlog::new(128, 4).with_reserve(32);
+        backlog.add(80);
+        let collected =
+            [(); 4].map(|()| (0..).take_while(|so_far| backlog.has_share_for(*so_far)).count());
+        collected.into_iter().for_each(|bytes| backlog.add(bytes));
+        assert_eq!(backlog.bytes(), 96);
     }
 
     #[test]
