@@ -242,9 +242,11 @@ impl Worker {
                 // A region that somebody asks for goes first.
                 peer.check_support(now);
             }
+            let waiting = peer.writes.waiting_bytes();
             if proposes || !peer.leads() {
                 peer.propose_waiting(now, &self.shared, &mut self.out);
             }
+            let has_proposed = peer.writes.waiting_bytes() < waiting;
             peer.collect(now, &self.shared, self.number, &mut self.out)?;
             self.balancer.count_turn(region, &mut peer.load);
             let mut held = peer.held(&self.shared.config);
@@ -252,7 +254,7 @@ impl Worker {
                 self.rounds.gather(region);
                 held.for_log = false;
             }
-            self.backpressure.record(region, held);
+            self.backpressure.record(region, held, has_proposed);
             self.deadlines.schedule(peer);
         }
         self.touched.clear();

@@ -23,8 +23,8 @@ pub struct Held {
 pub struct Backpressure {
     /// Regions that keep something until there is capacity for it.
     held: BTreeMap<RegionId, Held>,
-    /// The region that comes first when there is capacity: the first that found none for its
-    /// writes.
+    /// The region that comes first when there is capacity: the first that found none for any of
+    /// its writes.
     begin_with: Option<RegionId>,
     /// Bytes of other stores' entries that were taken in this turn.
     appended: usize,
@@ -42,14 +42,14 @@ impl Backpressure {
         first
     }
 
-    /// Records what a region holds back after its turn.
-    pub fn record(&mut self, region: RegionId, held: Held) {
+    /// Records what a region holds back after its turn. One that `has_proposed` lets the others go first.
+    pub fn record(&mut self, region: RegionId, held: Held, has_proposed: bool) {
         if held == Held::default() {
             self.release(region);
             return;
         }
         self.held.insert(region, held);
-        if held.for_log {
+        if held.for_log && !has_proposed {
             self.begin_with.get_or_insert(region);
         }
     }

@@ -147,6 +147,28 @@ fn waiting_writes_leave_capacity_for_the_entries_of_other_stores() {
 }
 
 #[test]
+fn a_region_that_fills_the_log_backlog_takes_turns_with_another() {
+    let limits = StoreConfig { log_backlog: 4 * VALUE, region_log_backlog: 64 * VALUE, ..config() };
+    let mut cluster = Cluster::replicated_with(StoreConfig { workers: 1, ..limits });
+    for part in cluster.split(1, &["m"]) {
+        cluster.await_leader(part.id.0);
+        cluster.transfer(part.id.0, 1);
+    }
+    cluster.run(Duration::from_secs(1));
+    stick_disk(&mut cluster, 1, true);
+    let _large = write_large(&mut cluster, 40);
+    let other = cluster.region_of(b"z");
+    let mut small = cluster.start_put(1, &other, "z", "small").unwrap();
+    cluster.settle();
+    stick_disk(&mut cluster, 1, false);
+    // The large writes fill the backlog for more turns than these.
+    for _ in 0..10 {
+        cluster.step();
+    }
+    small.try_recv().expect("it has had its turn").expect("it is written");
+}
+
+#[test]
 fn writes_beyond_the_quota_are_refused_until_others_complete() {
     let quota = 8 * VALUE;
     let mut cluster = Cluster::replicated_with(StoreConfig { write_quota: quota, ..config() });
