@@ -14,6 +14,9 @@ pub struct Outputs {
     /// The appends of all regions: one task for the log writer.
     pub log: LogTask,
     pub apply: Vec<ApplyTask>,
+    /// The region that has waited longest for an apply backlog which had capacity when the turn began. It hands
+    /// over some entries even if other regions have filled that since.
+    pub first_to_apply: Option<RegionId>,
     /// May leave at once, beside the log write.
     pub messages: Vec<Envelope>,
     /// Where this worker's regions won or lost their leadership.

@@ -41,9 +41,12 @@ impl Peer {
         self.drive_merge(now, &shared.delegates, out);
         // What was read back for it is applied now, or it would have to be read again.
         let mut has_arrived = self.group.reader().has_arrived();
+        let mut is_first = out.first_to_apply.take_if(|first| *first == self.id).is_some();
         let mut ready = std::mem::take(&mut out.ready);
         loop {
-            let has_capacity = backlog.has_capacity_for(0) || std::mem::take(&mut has_arrived);
+            let has_capacity = std::mem::take(&mut is_first)
+                || backlog.has_capacity_for(0)
+                || std::mem::take(&mut has_arrived);
             let defers = self.defer_apply(now, shared.config.heartbeat_interval);
             self.group.hold_committed(!has_capacity || self.load.is_moving() || defers);
             if self.group.ready_into(&mut ready) {

@@ -21,8 +21,10 @@ pub struct Held {
 
 #[derive(Default)]
 pub struct Backpressure {
-    /// Regions that keep something until there is capacity for it.
-    held: BTreeMap<RegionId, Held>,
+    /// Regions that keep something until there is capacity for it, and their places in the line for apply.
+    held: BTreeMap<RegionId, (Held, u64)>,
+    /// The last place that was given.
+    last_place: u64,
     /// The region that comes first when there is capacity: the first that found none for any of
     /// its writes.
     begin_with: Option<RegionId>,
@@ -48,7 +50,9 @@ impl Backpressure {
             self.release(region);
             return;
         }
-        self.held.insert(region, held);
+        self.last_place += 1;
+        let waited = self.held.get(&region).filter(|(before, _)| before.for_apply);
+        self.held.insert(region, (held, waited.map_or(self.last_place, |(_, place)| *place)));
         if held.for_log && !has_proposed {
             self.begin_with.get_or_insert(region);
         }
@@ -77,14 +81,23 @@ impl Backpressure {
 impl Worker {
     /// Lets regions go on that had to keep something for which there is capacity now.
     pub(crate) fn take_up_held(&mut self) {
-        for (&region, held) in &self.backpressure.held {
+        let mut first: Option<(RegionId, &mut Held, u64)> = None;
+        for (&region, (held, place)) in &mut self.backpressure.held {
             let has_capacity = |backlog: &Backlog| backlog.has_capacity_for(0);
-            if held.for_log && has_capacity(self.shared.logs.backlog())
-                || held.for_apply && has_capacity(self.shared.apply_backlog(self.number, region))
-            {
+            let may_apply =
+                held.for_apply && has_capacity(self.shared.apply_backlog(self.number, region));
+            if may_apply || held.for_log && has_capacity(self.shared.logs.backlog()) {
                 self.touched.insert(region);
             }
+            if may_apply && first.as_ref().is_none_or(|(.., other)| *place < *other) {
+                first = Some((region, held, *place));
+            }
         }
+        self.out.first_to_apply = first.map(|(region, held, _)| {
+            // With what it holds afterwards, it goes to the end of the line.
+            held.for_apply = false;
+            region
+        });
     }
 
     /// Asks to be woken when there is capacity for what is held. Returns whether there is already.
@@ -92,12 +105,12 @@ impl Worker {
         // A region that is gone holds nothing.
         self.backpressure.held.retain(|region, _| self.peers.contains_key(region));
         let mut has_capacity = false;
-        if self.backpressure.held.values().any(|held| held.for_log) {
+        if self.backpressure.held.values().any(|(held, _)| held.for_log) {
             has_capacity |= self.shared.logs.backlog().wait(self.number);
         }
         for (number, backlog) in self.shared.apply.backlogs().iter().enumerate() {
             let applier = |region| self.shared.routing.applier_of(self.number, region);
-            let mut held = self.backpressure.held.iter().filter(|(_, held)| held.for_apply);
+            let mut held = self.backpressure.held.iter().filter(|(_, (held, _))| held.for_apply);
             if held.any(|(region, _)| applier(*region) == number) {
                 has_capacity |= backlog.wait(self.number);
             }

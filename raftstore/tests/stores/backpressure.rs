@@ -293,6 +293,32 @@ fn entries_beyond_the_apply_backlog_stay_in_the_log() {
 }
 
 #[test]
+fn a_region_that_fills_the_apply_backlog_takes_turns_with_another() {
+    let limits = StoreConfig { apply_backlog: 2 * VALUE, workers: 1, apply_workers: 1, ..config() };
+    let mut cluster = Cluster::replicated_with(limits);
+    for part in cluster.split(1, &["a"]) {
+        cluster.await_leader(part.id.0);
+        cluster.transfer(part.id.0, 1);
+    }
+    cluster.run(Duration::from_secs(1));
+    let other = cluster.region_of(b"0");
+    assert!(cluster.region_of(b"a").id < other.id, "the busy region is collected first");
+    stick_apply(&mut cluster, 1, true);
+    // Few enough to stay in memory: a region that waits for a fetch lets the others go anyway.
+    let mut large = write_large(&mut cluster, 5);
+    let mut small = cluster.start_put(1, &other, "0", "small").unwrap();
+    cluster.settle();
+    for _ in 0..6 {
+        // Apply empties the backlog once, and as many new writes come.
+        let store = cluster.machines.get_mut(&StoreId(1)).unwrap().store.as_mut().unwrap();
+        store.appliers[0].turn().unwrap();
+        cluster.settle();
+        large.extend(write_large(&mut cluster, 2));
+    }
+    small.try_recv().expect("it has had its turn").expect("it is written");
+}
+
+#[test]
 fn regions_keep_little_of_their_logs_in_memory_when_they_are_many() {
     const LIMIT: usize = 2 << 20;
     const PART: usize = 100 << 10;
