@@ -43,7 +43,8 @@ pub enum KeyspaceError {
     #[error("key space {name} has the id {id} already")]
     IdTaken { name: String, id: u32 },
     #[error(
-        "id {id} cannot be chosen, because no recovery of placement has skipped it: leave `id` out"
+        "id {id} cannot be chosen, because no recovery of placement has skipped it: check the old \
+         id, without which the key space begins empty"
     )]
     IdNotSkipped { id: u64 },
     #[error("`{name}` is no name: it has 1 to {MAX_NAME_CHARS} letters, digits, `-` and `_`")]

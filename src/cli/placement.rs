@@ -140,7 +140,9 @@ async fn recover(cluster: &ClusterArguments, lost: &[String], yes: bool) -> Resu
     }
     note(&if yes {
         "Never start the lost members with their old directories. With an empty one, `esker \
-         placement replace NAME` lets each join again. Now run `esker region recover`."
+         placement replace NAME` lets each join again. Keyspaces, settings and addresses that the \
+         survivor missed are lost: repeat them as the manual's page on unsafe recovery says. \
+         Then run `esker region recover`."
             .to_owned()
     } else {
         format!(
