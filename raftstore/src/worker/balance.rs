@@ -40,6 +40,8 @@ pub struct PeerLoad {
     work: usize,
     /// Requests and messages since then.
     arrived: usize,
+    /// Its work in one interval, when it was last chosen to move.
+    rate: f64,
 }
 
 impl PeerLoad {
@@ -87,6 +89,10 @@ impl Balancer {
         }
         load.work += 1 + std::mem::take(&mut load.arrived);
     }
+
+    fn intervals_since_check(&self, now: Time) -> f64 {
+        (now - self.checked_at).div_duration_f64(BALANCE_INTERVAL)
+    }
 }
 
 impl Peer {
@@ -124,39 +130,42 @@ impl Worker {
             self.keep(now, region);
         }
         // Checks are not evenly spaced, so a load is the work of one interval.
-        let elapsed = now - std::mem::replace(&mut self.balancer.checked_at, now);
-        let intervals = elapsed.div_duration_f64(BALANCE_INTERVAL).max(1.0);
-        let mut loads: Vec<(usize, RegionId)> = Vec::with_capacity(self.balancer.worked.len());
+        let intervals = self.balancer.intervals_since_check(now).max(1.0);
+        let load_of = |work: usize| (work as f64 / intervals) as usize;
+        self.balancer.checked_at = now;
+        let mut works: Vec<(usize, RegionId)> = Vec::with_capacity(self.balancer.worked.len());
         for region in self.balancer.worked.drain(..) {
             if let Some(peer) = self.peers.get_mut(&region) {
-                loads.push(((peer.load.take() as f64 / intervals).round() as usize, region));
+                works.push((peer.load.take(), region));
             }
         }
-        let own: usize = loads.iter().map(|(load, _)| load).sum();
+        let own = load_of(works.iter().map(|(work, _)| work).sum());
         let routing = &self.shared.routing;
         routing.count(self.number, own, now);
         let (idlest, least) = routing.idlest(Time(now.0.saturating_sub(LOAD_TTL_NANOS)));
         let excess = own.saturating_sub(least);
-        if excess < self.shared.config.worker_excess.max(own / 4) {
+        if idlest == self.number || excess < self.shared.config.worker_excess.max(own / 4) {
             return;
         }
         // Half of it, or the other worker would have more in the end.
-        let mut left = excess / 2;
-        loads.sort_unstable_by(|one, other| other.cmp(one));
-        for (load, region) in loads {
-            if load <= left
+        let half = (excess as f64 * intervals / 2.0) as usize;
+        let mut left = half;
+        works.sort_unstable_by(|one, other| other.cmp(one));
+        for (work, region) in works {
+            if work <= left
                 && self.balancer.leaving.len() < MAX_MOVED_REGIONS
                 && let Some(peer) = self.peers.get_mut(&region)
                 && peer.may_move()
             {
                 peer.load.set_moving(true);
+                peer.load.rate = work as f64 / intervals;
                 self.balancer.leaving.push((region, idlest));
-                left -= load;
+                left -= work;
             }
         }
         if !self.balancer.leaving.is_empty() {
             // At once, or all busy workers would choose the same one.
-            let given = excess / 2 - left;
+            let given = load_of(half - left);
             routing.count(self.number, own - given, now);
             routing.count(idlest, least + given, now);
             // The other worker has to count first what it has now.
@@ -227,8 +236,11 @@ impl Worker {
         self.balancer.moved.remove(&region);
         self.shared.routing.put(region, self.number);
         peer.load.set_moving(false);
-        // What it had to do elsewhere; its next turn here is its first.
-        peer.load.take();
+        // As if it had been here since the last check, or the next one would understate the load.
+        peer.load.work = (peer.load.rate * self.balancer.intervals_since_check(now)) as usize;
+        if peer.load.work > 0 {
+            self.balancer.worked.push(region);
+        }
         if self.is_corrupt {
             peer.mark_corrupt(now);
         } else {

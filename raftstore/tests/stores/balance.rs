@@ -103,3 +103,30 @@ fn regions_stop_moving_under_a_steady_load() {
     seen.dedup();
     assert_eq!(seen.len(), 1, "moves in the last 10 of 30 s: {seen:?}");
 }
+
+#[test]
+fn two_busy_workers_do_not_choose_the_same_idle_one() {
+    let config = StoreConfig { workers: 4, worker_excess: 10, ..cluster::config() };
+    let mut cluster = split_at_keys(config);
+    cluster.run(Duration::from_secs(5));
+    // The idle workers have their turns between those of the busy ones.
+    let busy: Vec<&str> =
+        KEYS.into_iter().filter(|key| [0, 3].contains(&place(&cluster, key))).collect();
+    let count = |cluster: &Cluster| {
+        [0, 1, 2, 3].map(|worker| busy.iter().filter(|key| place(cluster, key) == worker).count())
+    };
+    let before = count(&cluster);
+    for _ in 0..150 {
+        for key in &busy {
+            let region = cluster.region_of(key.as_bytes());
+            drop(cluster.start_put(1, &region, key, "value").unwrap());
+        }
+        cluster.run(Duration::from_millis(20));
+        let after = count(&cluster);
+        if after[0] < before[0] && after[3] < before[3] {
+            assert!(after[1] > 0 && after[2] > 0, "from {before:?} to {after:?}");
+            return;
+        }
+    }
+    panic!("not both workers gave regions away: from {before:?} to {:?}", count(&cluster));
+}
