@@ -234,7 +234,8 @@ impl Worker {
     /// Collects each touched region once. Unless it `proposes`, its writes wait for the next round.
     fn collect_touched(&mut self, now: Time, proposes: bool) -> Result<(), StoreError> {
         let touched = self.touched.sorted();
-        let first = if proposes { self.backpressure.first_in_line(touched) } else { RegionId(0) };
+        let first = if proposes { self.backpressure.first_in_line(touched) } else { None };
+        let first = first.or(self.out.first_to_apply).unwrap_or(RegionId(0));
         let (later, sooner) = touched.split_at(touched.partition_point(|region| *region < first));
         for &region in sooner.iter().chain(later) {
             let Some(peer) = self.peers.get_mut(&region) else { continue };

@@ -34,14 +34,14 @@ pub struct Backpressure {
 
 impl Backpressure {
     /// Begins to collect the `touched` regions, which are sorted. Returns the id from which they take
-    /// their turns.
-    pub fn first_in_line(&mut self, touched: &[RegionId]) -> RegionId {
-        let Some(first) = self.begin_with else { return RegionId(u64::MIN) };
+    /// their turns, if one waits for the log.
+    pub fn first_in_line(&mut self, touched: &[RegionId]) -> Option<RegionId> {
+        let first = self.begin_with?;
         // A turn without capacity does not touch the region, and does not cost it its priority.
         if touched.binary_search(&first).is_ok() || !self.held.contains_key(&first) {
             self.begin_with = None;
         }
-        first
+        Some(first)
     }
 
     /// Records what a region holds back after its turn. One that `has_proposed` lets the others go first.

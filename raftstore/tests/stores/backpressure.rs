@@ -293,20 +293,22 @@ fn entries_beyond_the_apply_backlog_stay_in_the_log() {
 }
 
 #[test]
-fn a_region_that_fills_the_apply_backlog_takes_turns_with_another() {
+fn a_region_that_fills_the_apply_backlog_takes_turns_with_all_others() {
+    const OTHERS: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
     let limits = StoreConfig { apply_backlog: 2 * VALUE, workers: 1, apply_workers: 1, ..config() };
     let mut cluster = Cluster::replicated_with(limits);
-    for part in cluster.split(1, &["a"]) {
+    for part in cluster.split(1, &[&OTHERS[1..], &["a"]].concat()) {
         cluster.await_leader(part.id.0);
         cluster.transfer(part.id.0, 1);
     }
     cluster.run(Duration::from_secs(1));
-    let other = cluster.region_of(b"0");
-    assert!(cluster.region_of(b"a").id < other.id, "the busy region is collected first");
+    let others = OTHERS.map(|key| (key, cluster.region_of(key.as_bytes())));
+    let busy = cluster.region_of(b"a").id;
+    assert!(others.iter().all(|(_, other)| busy < other.id), "the busy region is collected first");
     stick_apply(&mut cluster, 1, true);
     // Few enough to stay in memory: a region that waits for a fetch lets the others go anyway.
     let mut large = write_large(&mut cluster, 5);
-    let mut small = cluster.start_put(1, &other, "0", "small").unwrap();
+    let small = others.map(|(key, other)| cluster.start_put(1, &other, key, "small").unwrap());
     cluster.settle();
     for _ in 0..6 {
         // Apply empties the backlog once, and as many new writes come.
@@ -315,7 +317,9 @@ fn a_region_that_fills_the_apply_backlog_takes_turns_with_another() {
         cluster.settle();
         large.extend(write_large(&mut cluster, 2));
     }
-    small.try_recv().expect("it has had its turn").expect("it is written");
+    for mut write in small {
+        write.try_recv().expect("it has had its turn").expect("it is written");
+    }
 }
 
 #[test]
