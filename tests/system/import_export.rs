@@ -249,7 +249,8 @@ async fn an_export_to_standard_output_by_its_path_appends_where_the_shell_does()
     site.cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// On one thread, so that no response arrives within a poll.
+#[tokio::test]
 async fn a_copy_fails_if_the_source_collects_garbage_past_its_timestamp() {
     let (source, target) = tokio::join!(Site::start(), Site::start());
     source.txn.put("a", "old").await.expect("a commit");

@@ -11,13 +11,18 @@ use esker::backup::{
 };
 use esker::client::bulk::BulkClient;
 use futures_util::TryStreamExt;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::*;
 use crate::common::eventually;
 use crate::common::process::{MAX_WAIT, Process};
 
 /// Drops `work` when it has waited `steps` times, for a response or for a task.
+///
+/// The runtime must have one thread. With more, a response can arrive before `work` waits for it,
+/// and one poll can pass any number of requests.
 async fn stop_after<T>(steps: usize, work: impl Future<Output = T>) -> Option<T> {
+    assert_eq!(Handle::current().runtime_flavor(), RuntimeFlavor::CurrentThread);
     let (mut work, mut left) = (pin!(work), steps);
     std::future::poll_fn(|context| match work.as_mut().poll(context) {
         Poll::Ready(done) => Poll::Ready(Some(done)),
@@ -57,7 +62,7 @@ async fn marks(site: &Site) -> usize {
     BulkClient::new(site.txn.clone()).status().await.unwrap().restores.len()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_backup_that_is_stopped_at_any_step_resumes_to_the_same_files() {
     let source = Site::start(1).await;
     source.json("config set merge-below-mib 0").await;
@@ -86,7 +91,7 @@ async fn a_backup_that_is_stopped_at_any_step_resumes_to_the_same_files() {
     assert!(resumed >= 3, "only {resumed} runs resumed");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_restore_that_is_stopped_at_any_step_is_marked_and_resumes() {
     const MAX_STEPS: usize = 200;
     let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
@@ -143,26 +148,25 @@ async fn a_resumed_restore_overwrites_nothing_and_can_be_aborted() {
     assert!(marks(&target).await == 0 && target.txn_pairs().await.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_resumed_backup_names_a_restore_that_has_ended_since_its_timestamp() {
     let source = Site::start(1).await;
     source.fill(numbered("k", 2, 1)).await;
     let (other, options) = (BulkClient::new(source.txn.clone()), unlimited());
     other.begin_restore("other", "elsewhere").await.unwrap();
-    for steps in 0.. {
-        let location = in_memory();
-        assert!(stop_after(steps, create(&source.txn, &location, &options)).await.is_none());
-        if !list(&location).await.unwrap().is_empty() {
-            other.end_restore("other").await.unwrap();
-            assert!(source.back_up(&location, false).await.is_resumed);
-            let error = verify(&location, None, &Progress::new()).await.unwrap_err().to_string();
-            assert!(error.contains("other was unfinished"), "{error}");
-            return;
-        }
+    let location = in_memory();
+    let mut backup = Box::pin(create(&source.txn, &location, &options));
+    while list(&location).await.unwrap().is_empty() {
+        assert!(stop_after(1, &mut backup).await.is_none());
     }
+    drop(backup);
+    other.end_restore("other").await.unwrap();
+    assert!(source.back_up(&location, false).await.is_resumed);
+    let error = verify(&location, None, &Progress::new()).await.unwrap_err().to_string();
+    assert!(error.contains("other was unfinished"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_restore_yields_to_another_that_is_marked_first_at_any_step() {
     let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
     source.fill(numbered("k", 2, 1)).await;
@@ -182,7 +186,7 @@ async fn a_restore_yields_to_another_that_is_marked_first_at_any_step() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_backup_warns_of_a_restore_that_ends_while_it_copies() {
     let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
     source.fill(numbered("k", 500, 9_000)).await;
@@ -193,11 +197,9 @@ async fn a_backup_warns_of_a_restore_that_ends_while_it_copies() {
 
     let (second, copy) = (in_memory(), unlimited());
     let mut backup = pin!(create(&target.txn, &second, &copy));
-    std::future::poll_fn(|context| {
-        assert!(backup.as_mut().poll(context).is_pending());
-        if copy.progress.status().step == "copying" { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
+    while copy.progress.status().step != "copying" {
+        assert!(stop_after(1, &mut backup).await.is_none());
+    }
     options.rate = RateLimit::unlimited();
     restore(&target.txn, &location, &options).await.unwrap();
     let notes = backup.await.unwrap().notes;
@@ -287,7 +289,7 @@ async fn a_backup_begins_again_if_a_range_is_destroyed_under_it() {
     assert!(target.txn_pairs().await == source.txn_pairs().await);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_destroyed_range_does_not_remove_a_backup_that_another_run_has_completed() {
     let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
     source.fill(numbered("k", 20, 5_000)).await;
@@ -306,7 +308,7 @@ async fn a_destroyed_range_does_not_remove_a_backup_that_another_run_has_complet
     assert!(target.txn_pairs().await == before);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_backup_that_is_pruned_while_it_runs_leaves_nothing() {
     let (source, location) = (Site::start(1).await, in_memory());
     source.fill(numbered("k", 20, 5_000)).await;
