@@ -198,6 +198,9 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
 
   using FSWritableFileOwnerWrapper::PositionedAppend;
 
+  // A compaction asks for its largest file, but a region's boundary may end this one after a 30th of that.
+  void SetPreallocationBlockSize(size_t) override {}
+
   // With direct I/O.
   IOStatus PositionedAppend(const Slice& data, uint64_t offset, const IOOptions& options,
                             IODebugContext* debug) override {

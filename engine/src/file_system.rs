@@ -13,7 +13,8 @@
 //!
 //! A sync also waits for whatever else the disk was given. So an SST file has one small write in flight,
 //! and pauses between its writes while it outruns the WALs. Most flushes and compactions also wait for the
-//! [pacer](crate::pacer), and the [deleter] frees the space of large files.
+//! [pacer](crate::pacer), and the [deleter] frees the space of large files. An SST file preallocates nothing,
+//! because the disk may have to discard what it leaves unused.
 
 use std::ffi::c_int;
 use std::fs::File;
@@ -49,14 +50,44 @@ pub(crate) fn install(database: &mut Options, direct_wal: bool) {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
+    use std::sync::mpsc;
     use std::time::{Duration, Instant};
 
-    use rocksdb::DB;
+    use rocksdb::compaction_filter::Decision;
+    use rocksdb::{DB, DBCompressionType};
 
     use super::*;
 
     /// `kMinFreeBytes` in `file_system.cc`.
     const MIN_FREE_BYTES: u64 = 8 << 30;
+
+    #[test]
+    fn a_compaction_takes_no_space_before_it_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, (sender, unused)) = (dir.path().to_owned(), mpsc::channel());
+        let mut options = Options::default();
+        options.create_if_missing(true);
+        install(&mut options, false);
+        options.set_compaction_filter("observer", move |_, key: &[u8], _: &[u8]| {
+            if key == [3] {
+                let paths = path.read_dir().unwrap().map(|entry| entry.unwrap().path());
+                let files = paths.filter(|path| path.extension().is_some_and(|it| it == "sst"));
+                let output = files.max().unwrap().metadata().unwrap();
+                sender.send((output.blocks() * 512).saturating_sub(output.len())).unwrap();
+            }
+            Decision::Keep
+        });
+        options.set_compression_type(DBCompressionType::None);
+        let db = DB::open(&options, dir.path()).unwrap();
+        for _ in 0..2 {
+            (0..16).for_each(|key| db.put([key], vec![7; 256 << 10]).unwrap());
+            db.flush().unwrap();
+        }
+        db.compact_range(None::<&[u8]>, None::<&[u8]>);
+        let unused = unused.try_recv().unwrap();
+        assert!(unused < 2 << 20, "{unused} bytes are unused");
+    }
 
     #[test]
     fn a_deleted_wal_is_shortened_unless_the_disk_is_short_of_space() {
