@@ -34,8 +34,16 @@ class TruncationFilter final : public CompactionFilter {
 
   const char* Name() const override { return "esker.TruncationFilter"; }
 
-  // RocksDB puts a tombstone in a removed entry's place. To skip a range would lose the tombstones in it.
-  bool Filter(int, const Slice& key, const Slice&, std::string*, bool*) const override {
+  // A deleted entry keeps its key. RocksDB would put a tombstone in a removed entry's place, expect it to free an
+  // average value, and soon compact the log for that. To skip a range would lose the tombstones in it.
+  bool Filter(int, const Slice& key, const Slice&, std::string* new_value, bool* is_changed) const override {
+    new_value->clear();
+    *is_changed = IsDeleted(key);
+    return false;
+  }
+
+ private:
+  bool IsDeleted(const Slice& key) const {
     if (key.size() <= layout_.prefix_bytes || key[0] != layout_.entry_kind) return false;
     const Slice group(key.data(), layout_.prefix_bytes);
     if (group == kept_group_) return false;
@@ -45,7 +53,6 @@ class TruncationFilter final : public CompactionFilter {
     return is_deleted;
   }
 
- private:
   const Layout layout_;
   std::unique_ptr<Iterator> live_;
   // Logs are truncated from the front, so the entries behind a live one are kept without a seek.

@@ -1,12 +1,12 @@
 //! The flush filter, which keeps truncated entries out of the log's SST files.
 //!
 //! RocksDB drops what is deleted within the memtables that it flushes. But an entry is truncated only after
-//! the key-value engine has flushed its data, and by then the log often has a newer memtable. The filter also
-//! drops what is deleted there. The [pacer](crate::pacer) delays a flush until that memtable is full, so most
-//! entries are written to the WAL alone.
+//! the key-value engine has flushed its data, and by then the log often has a newer memtable. The filter
+//! empties the values of what is deleted there. The [pacer](crate::pacer) delays a flush until that memtable is
+//! full, so most entries are written to the WAL alone.
 //!
-//! A deletion that the filter sees must survive a crash, or the log would have a gap. So **every deletion of
-//! entries is synced**; RocksDB shows a synced write to readers only after the sync.
+//! A deletion that the filter sees must survive a crash, or the log would have empty entries. So **every
+//! deletion of entries is synced**; RocksDB shows a synced write to readers only after the sync.
 //!
 //! It is implemented in `flush_filter.cc`, because RocksDB's C interface filters only compactions.
 

@@ -35,12 +35,16 @@ fn await_file(log: &LogEngine) -> usize {
     log.statistics().unwrap().sst_bytes as usize
 }
 
-/// A log whose flush of entry 1 has begun.
-fn flushing_log() -> (LogEngine, TempDir) {
+fn small_log() -> (LogEngine, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let options =
         EngineOptions { log_write_buffer_bytes: MEMTABLE_BYTES, ..EngineOptions::default() };
-    let log = LogEngine::open(dir.path(), &options).unwrap();
+    (LogEngine::open(dir.path(), &options).unwrap(), dir)
+}
+
+/// A log whose flush of entry 1 has begun.
+fn flushing_log() -> (LogEngine, TempDir) {
+    let (log, dir) = small_log();
     append_large(&log, 1);
     // The next write switches the memtable.
     log.compact(2, 0, 1).unwrap();
@@ -57,6 +61,27 @@ fn an_entry_that_is_truncated_in_the_next_memtable_reaches_no_file() {
     log.compact(2, 0, 1).unwrap();
     assert!(await_file(&log) < MEMTABLE_BYTES / 16);
     assert_eq!(log.bounds(1).unwrap(), Some((2, 2)));
+}
+
+#[test]
+fn entries_that_a_flush_leaves_out_cause_no_compaction() {
+    const ENTRIES: u64 = 1_000;
+    let (log, _dir) = small_log();
+    let property = |name| log.shared.db.property_int_value(name).unwrap().unwrap();
+    // So that one stays pending.
+    log.shared.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
+    append_large(&log, 1);
+    log.shared.db.flush().unwrap();
+
+    let mut batch = LogBatch::new();
+    (0..ENTRIES).for_each(|index| batch.append(3, index, &[7; MEMTABLE_BYTES / 900]));
+    log.write(&batch).unwrap();
+    log.compact(3, 0, ENTRIES).unwrap();
+    assert_eq!(property(properties::NUM_IMMUTABLE_MEM_TABLE), 1);
+    let _unpaced = log.shared.pacer.suspend_flushes();
+    wait_until(|| property(properties::NUM_IMMUTABLE_MEM_TABLE) == 0);
+    assert_eq!(property(properties::COMPACTION_PENDING), 0);
+    assert_eq!((log.bounds(1).unwrap(), log.bounds(3).unwrap()), (Some((1, 1)), None));
 }
 
 #[test]
