@@ -22,6 +22,8 @@ use crate::state::{Applied, RaftState, encode_entry};
 const MAX_PENDING_POSITIONS: usize = 32;
 /// A log of this size is busy while it grows or waits for a flush.
 const MIN_BUSY_BYTES: u64 = 4 << 20;
+/// So is one of any size that grows by so much in a `log_gc_interval`. Its truncation takes several checks.
+const MIN_BUSY_GROWTH_BYTES: u64 = MIN_THRESHOLD_BYTES / 4;
 /// A busy log is checked more often: what is truncated before its memtable is flushed never reaches a file.
 const BUSY_CHECKS_PER_INTERVAL: u32 = 12;
 /// Fewer entries than `log_gc_threshold` are truncated if they have so many bytes for each entry of that
@@ -296,14 +298,20 @@ impl StoredLog {
         self.next_check = self.next_check.min(time);
     }
 
+    fn checks_per_interval(&self) -> u32 {
+        if self.is_busy { BUSY_CHECKS_PER_INTERVAL } else { 1 }
+    }
+
     /// Whether it is time to check the log's length; then the next time is set.
     pub fn take_due(&mut self, now: Time, config: &StoreConfig) -> bool {
         let due = now >= self.next_check;
         if due {
             let is_changing = self.state.last != self.checked_at || self.may_truncate.is_some();
-            self.is_busy = is_changing && self.part.bytes() >= MIN_BUSY_BYTES;
-            let checks = if self.is_busy { BUSY_CHECKS_PER_INTERVAL } else { 1 };
-            self.next_check = now + config.log_gc_interval / checks;
+            let appended = self.state.last.0.saturating_sub(self.checked_at.0);
+            let grown = self.bytes_of(appended).min(self.part.bytes());
+            self.is_busy = (is_changing && self.part.bytes() >= MIN_BUSY_BYTES)
+                || grown >= MIN_BUSY_GROWTH_BYTES / u64::from(self.checks_per_interval());
+            self.next_check = now + config.log_gc_interval / self.checks_per_interval();
             self.checked_at = self.state.last;
             if now >= self.ages_at {
                 self.ages_at = now + config.log_gc_age;
@@ -483,7 +491,7 @@ mod tests {
     fn a_few_large_entries_are_worth_a_truncation_and_are_checked_often() {
         let (config, usage) = (StoreConfig::default(), || LogUsage::new(LogQuota::new(1 << 30), 0));
         for (entry_bytes, is_large, is_busy) in
-            [(1 << 10, false, false), (100 << 10, true, false), (2 << 20, true, true)]
+            [(1 << 10, false, false), (100 << 10, true, true), (2 << 20, true, true)]
         {
             let state = RaftState::initial(PeerId(1));
             let first = state.last.next().0;
@@ -500,6 +508,24 @@ mod tests {
             assert!(stored.take_due(first_check, &config));
             assert_eq!(stored.take_due(first_check + config.log_gc_interval / 4, &config), is_busy);
             assert!(!stored.is_busy, "it has not changed since");
+        }
+    }
+
+    #[test]
+    fn a_short_log_is_checked_often_only_while_it_grows_fast() {
+        let (config, usage) = (StoreConfig::default(), || LogUsage::new(LogQuota::new(1 << 30), 0));
+        let state = RaftState::initial(PeerId(1));
+        let mut stored = StoredLog::new(RegionId(7), state, usage(), usage(), &config, Time(0));
+        let payload = Payload::Command(vec![0; 1 << 10].into());
+        let entry =
+            |index| Entry { term: Term(6), index: LogIndex(index), payload: payload.clone() };
+        let steps = [(20, false), (20, false), (100, true), (10, true), (2, false), (20, false)];
+        for (number, (kib, is_busy)) in (1..).zip(steps) {
+            let (first, now) = (stored.state.last.next().0, stored.next_check);
+            let entries: Entries = (first..first + kib).map(entry).collect();
+            stored.write(ReadyNumber(number), &entries, None, true, &mut LogBatch::new());
+            assert!(stored.take_due(now, &config));
+            assert_eq!(stored.next_check < now + config.log_gc_interval, is_busy, "step {number}");
         }
     }
 }
