@@ -1,4 +1,4 @@
-//! The flush filter, which keeps truncated entries out of the log's SST files.
+//! The flush filter, which keeps the values of truncated entries out of the log's SST files.
 //!
 //! RocksDB drops what is deleted within the memtables that it flushes. But an entry is truncated only after
 //! the key-value engine has flushed its data, and by then the log often has a newer memtable. The filter

@@ -197,7 +197,7 @@ settings! {
     log_mib, "log-mib": Mib = 2_048 in 64..=1_048_576,
         "disk quota for the Raft logs of all regions. Above half, absent followers will need snapshots. Above five eighths, writes are throttled";
     log_gc_interval_ms, "log-gc-interval-ms": Millis = 3_000 in 10..=3_600_000,
-        "interval of the check for log truncation; a twelfth of it for a changing log of 4 MiB or more";
+        "interval of the check for log truncation; a twelfth of it for a log that grows by 64 KiB in it, or has 4 MiB and changes";
     snapshot_rate_mib, "snapshot-rate-mib": Mib = 100 in 1..=100_000,
         "limit on the snapshot data that a store sends per second";
     flush_after_ms, "flush-after-ms": Millis = 300_000 in 1_000..=86_400_000,

@@ -54,7 +54,7 @@ fn flushing_log() -> (LogEngine, TempDir) {
 }
 
 #[test]
-fn an_entry_that_is_truncated_in_the_next_memtable_reaches_no_file() {
+fn a_value_that_is_truncated_in_the_next_memtable_reaches_no_file() {
     let (log, _dir) = flushing_log();
     log.compact(1, 1, 2).unwrap();
     append_large(&log, 2);
@@ -64,7 +64,7 @@ fn an_entry_that_is_truncated_in_the_next_memtable_reaches_no_file() {
 }
 
 #[test]
-fn entries_that_a_flush_leaves_out_cause_no_compaction() {
+fn entries_that_a_flush_empties_cause_no_compaction() {
     const ENTRIES: u64 = 1_000;
     let (log, _dir) = small_log();
     let property = |name| log.shared.db.property_int_value(name).unwrap().unwrap();

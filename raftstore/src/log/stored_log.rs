@@ -18,13 +18,13 @@ use crate::log::quota::LogUsage;
 use crate::snapshot::targets::SnapshotTargets;
 use crate::state::{Applied, RaftState, encode_entry};
 
-/// Applied positions of a region that wait for a flush. Later ones are noted when these are durable.
+/// Applied positions of a region that wait for a flush. Beyond that, every second one is dropped.
 const MAX_PENDING_POSITIONS: usize = 32;
 /// A log of this size is busy while it grows or waits for a flush.
 const MIN_BUSY_BYTES: u64 = 4 << 20;
 /// So is one of any size that grows by so much in a `log_gc_interval`. Its truncation takes several checks.
 const MIN_BUSY_GROWTH_BYTES: u64 = MIN_THRESHOLD_BYTES / 4;
-/// A busy log is checked more often: what is truncated before its memtable is flushed never reaches a file.
+/// A busy log is checked more often: a flush writes only the key of an entry that is truncated before.
 const BUSY_CHECKS_PER_INTERVAL: u32 = 12;
 /// Fewer entries than `log_gc_threshold` are truncated if they have so many bytes for each entry of that
 /// setting. So hundreds of regions each truncate before the log's memtable is flushed.
@@ -65,7 +65,7 @@ pub struct StoredLog {
     next_check: Time,
     /// The end of the log at the last check.
     checked_at: LogIndex,
-    /// Whether it was busy then: see [`MIN_BUSY_BYTES`].
+    /// Whether it was busy then: see [`MIN_BUSY_BYTES`] and [`MIN_BUSY_GROWTH_BYTES`].
     is_busy: bool,
     /// The entries up to `old` have been there for long. Those up to `seen` will have been, at `ages_at`.
     old: LogIndex,
@@ -246,7 +246,10 @@ impl StoredLog {
             self.durable = Some(known);
         }
         let is_new = self.next_durable.back().is_none_or(|(_, last)| last.index < applied.index);
-        if is_new && self.next_durable.len() < MAX_PENDING_POSITIONS {
+        if is_new {
+            if self.next_durable.len() >= MAX_PENDING_POSITIONS {
+                self.next_durable = self.next_durable.iter().copied().step_by(2).collect();
+            }
             self.next_durable.push_back((watermarks.next(), applied));
         }
         if bug!(TruncateLogBeforeFlush) {
@@ -437,7 +440,7 @@ pub fn is_close(group: &Group<GroupLog>, stored: &StoredLog, progress: &Progress
 mod tests {
     use std::path::Path;
 
-    use esker_engine::{EngineOptions, LogEngine, MemoryEnv};
+    use esker_engine::{EngineOptions, KvEngine, LogEngine, MemoryEnv};
     use esker_raft::{Entry, Payload};
 
     use super::*;
@@ -509,6 +512,31 @@ mod tests {
             assert_eq!(stored.take_due(first_check + config.log_gc_interval / 4, &config), is_busy);
             assert!(!stored.is_busy, "it has not changed since");
         }
+    }
+
+    /// An idle store flushes no second time.
+    #[test]
+    fn one_flush_ends_a_truncation_after_any_number_of_checks() {
+        let (config, usage) = (StoreConfig::default(), || LogUsage::new(LogQuota::new(1 << 30), 0));
+        let options = EngineOptions::in_memory(MemoryEnv::new());
+        let kv = KvEngine::open(Path::new("/kv"), &options).unwrap();
+        let applied = |index| Applied { index: LogIndex(index), term: Term(6) };
+        let (last, before) = (10 * MAX_PENDING_POSITIONS as u64, Watermarks::open(&kv).unwrap());
+        let state = RaftState { last: LogIndex(last), ..RaftState::initial(PeerId(1)) };
+        let log_bytes = LogUsage::new(LogQuota::new(1 << 30), MIN_BUSY_BYTES);
+        let mut stored = StoredLog::new(RegionId(7), state, log_bytes, usage(), &config, Time(0));
+        stored.may_truncate(LogIndex(last), Term(6));
+        for index in 10..=last {
+            assert!(stored.take_due(stored.next_check, &config));
+            assert!(stored.is_busy, "a large log waits for a flush");
+            assert_eq!(stored.truncate(&before, applied(index), &mut LogBatch::new()), None);
+            assert!(stored.next_durable.len() <= MAX_PENDING_POSITIONS);
+        }
+        kv.set_flush_watermark(before.next()).unwrap();
+        kv.persist().unwrap();
+        let after = Watermarks::open(&kv).unwrap();
+        let truncated = stored.truncate(&after, applied(last), &mut LogBatch::new());
+        assert_eq!(truncated, Some((LogIndex(last), Term(6))));
     }
 
     #[test]
