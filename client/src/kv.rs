@@ -213,6 +213,22 @@ impl KvClient {
     pub fn placement(&self) -> &PlacementClient {
         &self.shared.placement
     }
+
+    /// Waits before the next attempt, or returns why there will be none. Regions are looked up again in
+    /// the background, so no attempt's reason tells that placement is down as well.
+    async fn prepare_retry(
+        &self,
+        attempts: &mut Attempts,
+        retry: Retry,
+    ) -> Result<(), ClientError> {
+        let mut waited = attempts.next(retry).await;
+        if let Err(ClientError::Deadline { reason, .. }) = &mut waited
+            && let Some(failure) = self.shared.placement.search_failure_since(attempts.started)
+        {
+            *reason = format!("{reason}; {failure}");
+        }
+        waited
+    }
 }
 
 /// How long an attempt may take that carries so many bytes.

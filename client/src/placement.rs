@@ -188,6 +188,11 @@ impl PlacementClient {
         }
         Ok(self.leader_address())
     }
+
+    /// Why the latest search for the leader found none, if it ended after `since`.
+    pub(crate) fn search_failure_since(&self, since: Instant) -> Option<String> {
+        self.shared.leader.search_failure_since(since)
+    }
 }
 
 /// A response with the header that every response has.

@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::path::Path;
 
+use crate::common::cluster::{self, Nodes};
 use crate::common::eventually;
 use crate::common::operator::Operator;
 use crate::common::process::{Finished, MAX_WAIT, Process, free_address, run, run_with};
@@ -268,6 +269,19 @@ async fn a_write_while_placement_has_no_leader_says_so() {
     assert!(!sentence.contains("within 0ns"), "{sentence}");
     assert!(join.iter().all(|address| sentence.contains(address)), "{sentence}");
     assert!(sentence.contains("refused") || sentence.contains("leader"), "{sentence}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_knows_the_region_also_says_that_placement_has_no_leader() {
+    let cluster::Cluster { mut nodes, operator, .. } = cluster::Cluster::of(Nodes::new(3, 3)).await;
+    operator.kv().put("a", "1").await.expect("a write");
+    for node in nodes.iter_mut().skip(1) {
+        node.kill().await;
+    }
+    let sentence = operator.kv().put("a", "2").await.expect_err("no majority").to_string();
+    assert!(sentence.contains("gave up after"), "{sentence}");
+    assert!(sentence.contains("no placement leader found at"), "{sentence}");
+    assert!(nodes.addresses().iter().all(|address| sentence.contains(address)), "{sentence}");
 }
 
 #[tokio::test]

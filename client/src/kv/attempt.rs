@@ -73,7 +73,7 @@ impl KvClient {
             match self.try_region(at, routing_key, key, &make, &mut attempts, write_state).await {
                 Ok(done) => return Ok(done),
                 Err(Failure::Final(error)) => return Err(error),
-                Err(Failure::Again(retry)) => attempts.next(retry).await?,
+                Err(Failure::Again(retry)) => self.prepare_retry(&mut attempts, retry).await?,
             }
         }
     }
@@ -110,7 +110,7 @@ impl KvClient {
             match attempts.with_lookup_deadline(self.route(&routing_key)).await {
                 Ok(route) => return Ok(route),
                 Err(Failure::Final(error)) => return Err(error),
-                Err(Failure::Again(retry)) => attempts.next(retry).await?,
+                Err(Failure::Again(retry)) => self.prepare_retry(&mut attempts, retry).await?,
             }
         }
     }

@@ -131,7 +131,7 @@ impl KvClient {
                 && let Some(retry) = again
             {
                 left.sort_by(|a, b| key(a).cmp(key(b)));
-                done.error = attempts.next(retry).await.err();
+                done.error = self.prepare_retry(&mut attempts, retry).await.err();
             }
         }
         done

@@ -408,10 +408,12 @@ impl KvClient {
                     continue;
                 }
                 Err(Failure::Final(error)) => error,
-                Err(Failure::Again(retry)) => match attempts.next(retry).await {
-                    Ok(()) => continue,
-                    Err(error) => error,
-                },
+                Err(Failure::Again(retry)) => {
+                    match self.prepare_retry(&mut attempts, retry).await {
+                        Ok(()) => continue,
+                        Err(error) => error,
+                    }
+                }
             };
             return Err(if begun {
                 unknown(call, &key, ended)

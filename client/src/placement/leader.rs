@@ -63,6 +63,8 @@ pub(super) struct Leader {
     last_search: tokio::sync::Mutex<Option<Instant>>,
     /// When the leader last responded to a call.
     last_response: Mutex<Option<Instant>>,
+    /// When the latest search ended, and why, if it found no leader.
+    failed_search: Mutex<Option<(Instant, String)>>,
     /// Whether a task waits to find out if the leader is silent: see [`PendingCall`].
     watching: AtomicBool,
 }
@@ -203,6 +205,7 @@ impl Leader {
                         known: watch::Sender::new(Known { endpoints, current }),
                         last_search: tokio::sync::Mutex::default(),
                         last_response: Mutex::default(),
+                        failed_search: Mutex::default(),
                         watching: AtomicBool::new(false),
                     });
                 }
@@ -273,6 +276,12 @@ impl Leader {
         self.known.borrow().endpoints.join(",")
     }
 
+    /// Why the latest search found no leader, if it ended after `since`.
+    pub(super) fn search_failure_since(&self, since: Instant) -> Option<String> {
+        let (_, reason) = self.failed_search.lock().clone().filter(|(at, _)| *at >= since)?;
+        Some(format!("no placement leader found at {}: {reason}", self.known()))
+    }
+
     /// Searches for the leader once, unless another task has searched since the connection of this
     /// generation was handed out. If no leader is reached, only the forwarder changes.
     pub(super) async fn refresh(&self, failed_generation: u64) {
@@ -300,6 +309,9 @@ impl Leader {
         let filter = ClusterFilter::Only(self.cluster_id);
         let found = discover_leader(&self.dialer, &endpoints, filter, &mut reason).await;
         *last_search = Some(began);
+        let is_leaderless = matches!(found, Err(SearchError::Again { forwarder: None }));
+        *self.failed_search.lock() =
+            reason.clone().filter(|_| is_leaderless).map(|reason| (Instant::now(), reason));
         match found {
             Ok(found)
                 if !failed
