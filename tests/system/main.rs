@@ -57,5 +57,6 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 #[unsafe(export_name = "malloc_conf")]
 #[allow(non_upper_case_globals, reason = "the allocator looks for this name")]
-pub static malloc_conf: Option<&u8> =
-    Some(&b"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0\0"[0]);
+pub static malloc_conf: Option<&u8> = Some(
+    &b"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0,oversize_threshold:1048576\0"[0],
+);
