@@ -258,7 +258,7 @@ impl Shared {
             biased;
             outcome = tokio::time::timeout(within, attempt) => match outcome {
                 Ok(response) => {
-                    self.leader.record_response();
+                    self.leader.record_response(response.is_ok());
                     response
                 }
                 Err(_) => {

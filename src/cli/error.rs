@@ -216,7 +216,7 @@ impl From<ClientError> for CliError {
 fn advice(error: &ClientError) -> String {
     match error {
         _ if esker_rpc::auth::Denied::is_in(&error.to_string()) => String::new(),
-        ClientError::Deadline { .. } => "; check `esker store list` and `esker region list`".into(),
+        ClientError::Deadline { .. } => "; check `esker status`".into(),
         ClientError::PlacementUnreachable { .. } | ClientError::PlacementRefused { .. } => {
             "; check `esker placement members` and try again".into()
         }

@@ -63,7 +63,7 @@ pub(super) struct Leader {
     last_search: tokio::sync::Mutex<Option<Instant>>,
     /// When the leader last responded to a call.
     last_response: Mutex<Option<Instant>>,
-    /// When the latest search ended, and why, if it found no leader.
+    /// When the latest search ended, and why, if it found no leader and no call has succeeded since.
     failed_search: Mutex<Option<(Instant, String)>>,
     /// Whether a task waits to find out if the leader is silent: see [`PendingCall`].
     watching: AtomicBool,
@@ -388,8 +388,11 @@ impl Leader {
     }
 
     /// The leader has responded to a call.
-    pub(super) fn record_response(&self) {
+    pub(super) fn record_response(&self, is_success: bool) {
         *self.last_response.lock() = Some(Instant::now());
+        if is_success {
+            *self.failed_search.lock() = None;
+        }
     }
 
     /// Completes when another member than that of `current` is known to lead.
