@@ -35,7 +35,7 @@
 //!
 //! The binary uses jemalloc as its allocator. A program that embeds a node writes faster with it, too, by
 //! 7 to 12 % where that was measured. RocksDB must use it as well: take the crate `tikv-jemallocator` with
-//! the feature `override_allocator_on_supported_platforms`.
+//! the feature `override_allocator_on_supported_platforms`, and the binary's `malloc_conf`.
 //!
 //! [`Node::metrics`] returns one node's metrics. The counters and distributions of all nodes also go to
 //! the global recorder of the crate `metrics`, if the program installs one before it starts the first node.
