@@ -1,6 +1,7 @@
 //! Versions, and a rolling upgrade from the previous release's real binary.
 
 mod bank;
+mod rollback;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
