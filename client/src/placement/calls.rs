@@ -122,7 +122,14 @@ impl PlacementClient {
     /// All members and the one that leads. [`AdminClient::members`](crate::AdminClient::members)
     /// also asks each for its state.
     pub async fn get_members(&self) -> Result<GetMembersResponse, ClientError> {
-        call!(self, PdClient::get_members, GetMembersRequest {}).await
+        let members = call!(self, PdClient::get_members, GetMembersRequest {}).await?;
+        // A deposed leader responds too, but may not have applied the last change of members.
+        match &members.leader {
+            Some(leader) if self.shared.leader.redirect(leader).await => {
+                call!(self, PdClient::get_members, GetMembersRequest {}).await
+            }
+            _ => Ok(members),
+        }
     }
 
     /// Whether the cluster has its first store and its first regions.

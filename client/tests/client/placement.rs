@@ -400,6 +400,15 @@ async fn calls_follow_the_leader_when_it_changes_and_when_it_dies() {
 }
 
 #[tokio::test]
+async fn the_members_are_read_from_the_leader_although_a_deposed_one_responds() {
+    let placement = Placement::start(&World::new(1), 3).await;
+    let client = placement.connect().await;
+    placement.elect(1);
+    client.get_members().await.expect("the members");
+    assert_eq!(client.leader_address(), placement.endpoint(1));
+}
+
+#[tokio::test]
 async fn a_refusal_keeps_its_kind_and_is_not_retried() {
     let placement = Placement::start(&World::new(1), 1).await;
     let client = placement.connect().await;

@@ -163,7 +163,8 @@ impl MemberProbe {
         }
         self.record_silent(&accounted, &present);
         let leader = leader.map(|(id, _)| id);
-        (as_of, self.sorted_result(members, leader, present, me))
+        // Read again, because requests that came during the probe share its result.
+        (as_of, self.sorted_result(shared.state.members(), leader, present, me))
     }
 
     /// The members that a probe waits for: those that were not silent when last asked.
