@@ -63,7 +63,13 @@ impl Placed {
     async fn of(nodes: Nodes) -> Self {
         let cluster = Cluster::of(nodes).await;
         cluster.operator.split(load::split_keys(REGIONS), STORES, MAX_WAIT).await;
-        Placed { cluster }
+        let placed = Placed { cluster };
+        // A majority has done all this, while the last member may still be starting.
+        for member in 0..placed.members().len() {
+            eventually("the member serves", MAX_WAIT, async || placed.leader_says(member).await)
+                .await;
+        }
+        placed
     }
 
     /// The addresses of the members.
