@@ -295,6 +295,7 @@ class BTree {
       PrefetchEntry(leaf.upper);
       const auto [low, high] = leaf.EqualHeads(Key::Latest(probes[at].key));
       if (low < high) PrefetchEntry(leaf.entries[low]);
+      if (low + 1 < high) PrefetchEntry(leaf.entries[high - 1]);
     }
   }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use esker_raft::prefetch::Prefetch;
 
 use crate::compat::RegionFields;
 
@@ -22,6 +23,16 @@ pub struct KeyRange(
     /// The end is greater than the start, or empty if there is none.
     pub(crate) RegionFields,
 );
+
+impl Prefetch for KeyRange {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.start().prefetch(depth);
+        if let Some(end) = self.end() {
+            Bytes::prefetch(end, depth);
+        }
+    }
+}
 
 /// A range that would hold no key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -82,6 +82,8 @@ pub struct Peer {
     pub witness: bool,
 }
 
+esker_raft::impl_prefetch!(Peer);
+
 impl Peer {
     /// A peer that votes and stores data.
     pub fn voter(id: PeerId, store: StoreId) -> Peer {
@@ -119,6 +121,8 @@ pub struct Region {
     /// does not know the peers: see [`Region::uninitialized`].
     pub peers: Vec<Peer>,
 }
+
+esker_raft::impl_prefetch!(Region: range, peers);
 
 impl Region {
     /// The descriptor of a peer that was created by a message and has received nothing yet, or of a

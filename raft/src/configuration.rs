@@ -35,6 +35,8 @@ pub struct Configuration {
     pub auto_leave: bool,
 }
 
+crate::impl_prefetch!(Configuration: voters);
+
 /// Why a configuration, a setting or restored state is refused.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ConfigError {

@@ -23,6 +23,8 @@ struct Segment {
     bytes: usize,
 }
 
+crate::impl_prefetch!(Segment: batch);
+
 /// Consecutive entries of a log. A clone shares them.
 ///
 /// Made from a `Vec<Entry>` or collected from an iterator; read through
@@ -250,6 +252,8 @@ pub(crate) struct Cache {
     tail: Vec<Entry>,
     tail_bytes: usize,
 }
+
+crate::impl_prefetch!(Cache: segments, tail);
 
 impl Cache {
     /// The sum of [`Entry::bytes`] over the whole cache.

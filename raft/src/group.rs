@@ -118,6 +118,8 @@ pub struct Group<R> {
     holds_committed: bool,
 }
 
+crate::impl_prefetch!(Group<R>: log, configuration, role, supported, outbox);
+
 impl<R: LogReader> Group<R> {
     /// Makes a peer that has run before. Before it stopped, the peer may have promised a leader to
     /// elect no other, so it gives no vote for one election timeout.

@@ -158,7 +158,8 @@
 //! core sees it. `progress` holds what a leader knows of one follower. `configuration` and `quorum`
 //! hold the members and the majorities that decide. `liveness` tells quiescent groups which nodes
 //! are alive. `read` has the queues of ReadIndex, and `codec` the byte forms. [`mix`] scatters
-//! integers. `bug!` marks a deliberate bug, which only tests can plant: see `esker_mutants`.
+//! integers, and `prefetch` overlaps the cache misses of many groups. `bug!` marks a deliberate bug,
+//! which only tests can plant: see `esker_mutants`.
 
 mod codec;
 mod config;
@@ -170,6 +171,8 @@ mod log;
 mod message;
 pub mod mix;
 mod peer_set;
+#[doc(hidden)]
+pub mod prefetch;
 mod progress;
 pub mod quorum;
 mod random;

@@ -30,6 +30,8 @@ pub struct Support {
     pub epoch: u64,
 }
 
+crate::impl_prefetch!(Support);
+
 /// The status of support that this node granted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SupportStatus {

@@ -89,6 +89,8 @@ struct Write {
     last: LogIndex,
 }
 
+crate::impl_prefetch!(Write);
+
 #[derive(Debug)]
 pub(crate) struct Log<R> {
     reader: R,
@@ -125,6 +127,8 @@ pub(crate) struct Log<R> {
     /// No change of members lies beyond this index, as far as this peer knows.
     change_horizon: LogIndex,
 }
+
+crate::impl_prefetch!(Log<R>: terms, cache, writes, applying);
 
 /// Where a new term begins in a log, found by a search for each term.
 fn term_starts(

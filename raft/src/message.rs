@@ -24,6 +24,8 @@ pub struct Message {
     pub body: MessageBody,
 }
 
+crate::impl_prefetch!(Message);
+
 /// When a leader sent something, by its own count and clock. Replies echo the stamp, so the leader
 /// needs no table from rounds to instants. No other peer interprets it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -10,6 +10,8 @@ use crate::types::PeerId;
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct PeerSet(Box<[PeerId]>);
 
+crate::impl_prefetch!(PeerSet: 0);
+
 impl PeerSet {
     /// Whether the peer is one of them.
     #[must_use]

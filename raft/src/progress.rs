@@ -52,6 +52,8 @@ struct Inflight {
     bytes: usize,
 }
 
+crate::impl_prefetch!(Inflight: messages);
+
 /// How much a peer may have in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FlowLimits {
@@ -87,6 +89,8 @@ pub(crate) struct Tracker {
     /// [`Group::pause_replication`](crate::Group::pause_replication).
     paused: bool,
 }
+
+crate::impl_prefetch!(Tracker: inflight);
 
 impl Tracker {
     pub fn new(next_index: LogIndex, now: Time) -> Self {

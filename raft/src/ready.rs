@@ -12,6 +12,8 @@ use crate::types::{HardState, LogIndex, PeerId, Term};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ReadyNumber(pub u64);
 
+crate::impl_prefetch!(ReadyNumber);
+
 /// The role of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum RoleKind {

@@ -195,6 +195,11 @@ pub enum Payload {
     Change(Box<ConfChange>),
 }
 
+crate::impl_prefetch!(Entry);
+crate::impl_prefetch!(LogIndex);
+crate::impl_prefetch!(PeerId);
+crate::impl_prefetch!(Term);
+
 /// A change of members. One step that touches at most one voter takes effect directly; anything
 /// larger goes through a joint configuration (dissertation §4.3). A change without steps *leaves*
 /// the joint configuration.

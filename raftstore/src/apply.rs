@@ -27,7 +27,8 @@ use dedup::DedupTable;
 use esker_engine::{KvBatch, KvEngine, LogEngine};
 use esker_model::{Region, RegionId, StoreId};
 use esker_mutants::bug;
-use esker_raft::{ConfChange, Entries, LogIndex, Payload, PeerId, SnapshotMeta};
+use esker_raft::prefetch::Prefetch;
+use esker_raft::{ConfChange, Entries, Entry, LogIndex, Payload, PeerId, SnapshotMeta};
 use metrics::Histogram;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -49,6 +50,7 @@ use crate::snapshot::limiter::TransferState;
 use crate::state::{self, Applied, bounds};
 use crate::store::id_hash::IdMap;
 use crate::store::journal::{Journal, JournalRecord};
+use crate::store::prefetch::{MAX_PREFETCHED_VISITS, prefetch_regions};
 use crate::store::shared::Shared;
 use crate::worker::backlog::Backlog;
 use crate::worker::range_index::RangeIndex;
@@ -77,6 +79,8 @@ pub(crate) struct Progress {
     /// The place of the region's result among those of a turn.
     pub(crate) outcome: Option<(u64, usize)>,
 }
+
+esker_raft::impl_prefetch!(Progress: region, dedup);
 
 /// Responses that wait for the batch to be written.
 pub(crate) enum PendingResponse {
@@ -180,6 +184,7 @@ impl Applier {
         let mut taken = 0_usize;
         let mut next = Some(first);
         while let Some(tasks) = next {
+            self.prefetch(&tasks);
             for task in tasks {
                 self.take(task)?;
                 taken += 1;
@@ -190,6 +195,19 @@ impl Applier {
             next = if taken < MAX_APPLY_TASKS_PER_TURN { self.tasks.try_recv().ok() } else { None };
         }
         self.flush()
+    }
+
+    /// Prefetches the state of the tasks' regions, and the first command of each task.
+    fn prefetch(&self, tasks: &[ApplyTask]) {
+        for task in tasks.iter().take(MAX_PREFETCHED_VISITS) {
+            if let ApplyTask::Entries { entries, .. } = task
+                && let Some(Entry { payload: Payload::Command(command), .. }) = entries.first()
+            {
+                command.prefetch(0);
+            }
+        }
+        let visits = tasks.iter().map(ApplyTask::region);
+        prefetch_regions(self.regions.len(), visits, |region| self.regions.get(region));
     }
 
     fn register(

@@ -529,6 +529,8 @@ pub struct Proposal {
     pub waiters: Waiters,
 }
 
+esker_raft::impl_prefetch!(Proposal);
+
 impl Proposal {
     pub fn fail(self, error: &RequestError) {
         self.waiters.fail(error);

@@ -152,6 +152,8 @@ pub struct Peer {
     pub(crate) awaits_sync: Option<AwaitsSync>,
 }
 
+esker_raft::impl_prefetch!(Peer: descriptor, group, delegate, writes, log);
+
 impl Peer {
     pub fn new(seed: PeerSeed, shared: &Shared, now: Time) -> Result<Self, StoreError> {
         let PeerSeed { descriptor, me, raft_state, last_term, applied, generation, fresh, merge } =

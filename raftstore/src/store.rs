@@ -9,6 +9,7 @@ pub(crate) mod id_hash;
 pub(crate) mod journal;
 pub mod migration;
 pub(crate) mod poller;
+pub(crate) mod prefetch;
 pub(crate) mod recovery;
 pub(crate) mod shared;
 pub mod state;

@@ -146,6 +146,7 @@ impl Worker {
         let now = clock.now();
         // Before anything shows what has happened meanwhile.
         self.detect_stall(now);
+        self.prefetch(now, &inputs, &events);
         for event in events.drain(..) {
             self.on_event(now, event)?;
         }
@@ -196,6 +197,16 @@ impl Worker {
         Ok(is_busy || !wakeup.try_sleep())
     }
 
+    /// Prefetches the peers that have a synced write, an input or a due timer.
+    fn prefetch(&self, now: Time, inputs: &[Input], events: &[Event]) {
+        let synced = events.iter().flat_map(|event| match event {
+            Event::Persisted(durable) => durable.as_slice(),
+            _ => &[],
+        });
+        let regions = synced.map(|done| done.region).chain(inputs.iter().filter_map(Input::region));
+        self.peers.prefetch(regions.chain(self.deadlines.due(now).take(MAX_TIMERS_PER_TURN)));
+    }
+
     /// Lets the region act on its deadlines.
     fn on_timer(&mut self, now: Time, region: RegionId) {
         let Some(peer) = self.peers.get_mut(&region) else { return };
@@ -218,6 +229,8 @@ impl Worker {
             proposes = self.rounds.release(&mut self.touched);
         }
         if proposes {
+            // Writes may have gathered on another core, and long ago for its caches.
+            self.peers.prefetch(self.touched.sorted().iter().copied());
             self.collect_touched(now, true)?;
             self.rounds.end(now, self.out.round.committed.take());
             let sync_time = || self.shared.health.disk().latency(now).unwrap_or_default();

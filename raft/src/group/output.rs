@@ -21,6 +21,10 @@ struct Pending {
     log_failure: Option<LogReadError>,
 }
 
+crate::impl_prefetch!(Pending: messages, after_persist);
+
+crate::impl_prefetch!(Outbox: 0);
+
 impl Outbox {
     #[inline]
     fn pending(&mut self) -> &mut Pending {

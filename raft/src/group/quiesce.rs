@@ -31,6 +31,8 @@ pub(super) struct SupportedLeader {
     since: Time,
 }
 
+crate::impl_prefetch!(SupportedLeader);
+
 /// The lease of a quiescent leader, which store liveness renews.
 #[derive(Clone, Debug)]
 pub struct QuiescentLease {

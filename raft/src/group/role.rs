@@ -2,6 +2,7 @@
 
 use crate::configuration::Configuration;
 use crate::liveness::Support;
+use crate::prefetch::Prefetch;
 use crate::progress::Tracker;
 use crate::quorum;
 use crate::read::{ForwardedReads, ReadRounds};
@@ -13,6 +14,15 @@ pub(super) enum Role {
     Follower(Follower),
     Candidate(Candidate),
     Leader(Box<Leader>),
+}
+
+impl Prefetch for Role {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        if let Role::Leader(leader) = self {
+            leader.prefetch(depth);
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -73,6 +83,8 @@ pub(super) struct Leader {
     pub announced: LogIndex,
 }
 
+crate::impl_prefetch!(Leader: trackers, quiesce);
+
 /// A leadership transfer in progress.
 #[derive(Debug)]
 pub(super) struct Transfer {
@@ -93,6 +105,8 @@ pub(super) struct QuiesceRound {
     /// Enough have agreed, so the leader is quiescent.
     pub is_complete: bool,
 }
+
+crate::impl_prefetch!(QuiesceRound: supports);
 
 impl QuiesceRound {
     pub fn support(&self, peer: PeerId) -> Option<Support> {

@@ -75,6 +75,8 @@ struct Entry {
     commands: usize,
 }
 
+esker_raft::impl_prefetch!(Entry);
+
 /// A region's deduplication table as of its applied index.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DedupTable {
@@ -85,6 +87,8 @@ pub(crate) struct DedupTable {
     /// The commands of these entries.
     known: Commands,
 }
+
+esker_raft::impl_prefetch!(DedupTable: entries, known);
 
 fn key(region: RegionId, index: LogIndex) -> [u8; KEY_BYTES] {
     let mut key = [PREFIX; KEY_BYTES];

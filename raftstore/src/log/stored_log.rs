@@ -73,6 +73,8 @@ pub struct StoredLog {
     ages_at: Time,
 }
 
+esker_raft::impl_prefetch!(StoredLog: in_flight);
+
 impl StoredLog {
     pub fn new(
         region: RegionId,

@@ -43,6 +43,8 @@ pub struct Writes {
     slowed_until: Option<Time>,
 }
 
+esker_raft::impl_prefetch!(Writes: proposals);
+
 impl Writes {
     pub fn new(region: RegionId) -> Self {
         Writes {

@@ -56,6 +56,8 @@ pub struct ReadDelegate {
     pub(super) notifier: ChangeNotifier,
 }
 
+esker_raft::impl_prefetch!(ReadDelegate);
+
 /// The lease of a quiescent leader, which goes on without its worker.
 #[derive(Debug)]
 pub(super) struct CachedQuiescentLease {

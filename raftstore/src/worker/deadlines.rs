@@ -28,6 +28,11 @@ impl Deadlines {
         self.0.first().map(|(time, _)| *time)
     }
 
+    /// The regions whose deadlines have come, the earliest first.
+    pub fn due(&self, now: Time) -> impl Iterator<Item = RegionId> {
+        self.0.iter().take_while(move |(time, _)| *time <= now).map(|(_, region)| *region)
+    }
+
     /// Takes the earliest deadline, if that has come, and returns its peer.
     pub fn pop_due<'a>(&mut self, now: Time, peers: &'a mut Peers) -> Option<&'a mut Peer> {
         if self.first()? > now {

@@ -7,6 +7,7 @@ use esker_model::RegionId;
 
 use crate::peer::Peer;
 use crate::store::id_hash::IdMap;
+use crate::store::prefetch::prefetch_regions;
 
 pub(crate) struct Peers {
     peers: IdMap<RegionId, Box<Peer>>,
@@ -33,6 +34,11 @@ impl Peers {
 
     pub fn get_mut(&mut self, region: &RegionId) -> Option<&mut Peer> {
         self.peers.get_mut(region).map(|peer| &mut **peer)
+    }
+
+    /// Prefetches the peers of these regions.
+    pub fn prefetch(&self, regions: impl Iterator<Item = RegionId>) {
+        prefetch_regions(self.peers.len(), regions, |region| self.get(region));
     }
 
     pub fn contains_key(&self, region: &RegionId) -> bool {

@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::ops::Range;
 
+use esker_raft::prefetch::Prefetch;
+
 use crate::store::id_hash::IdMap;
 
 /// Names a write: its client, and which of that client's writes it is.
@@ -18,6 +20,18 @@ pub(super) struct Commands {
     queue: VecDeque<CommandId>,
     /// No bitmap is empty.
     bitmaps: IdMap<(u64, u64), u64>,
+}
+
+impl Prefetch for Commands {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        // A map does not tell where a key will go. In a map of one page, its first value is near.
+        const MAX_BITMAPS_IN_A_PAGE: usize = 128;
+        self.queue.prefetch(depth);
+        if depth == 0 && self.bitmaps.capacity() <= MAX_BITMAPS_IN_A_PAGE {
+            self.bitmaps.values().next().prefetch(depth);
+        }
+    }
 }
 
 /// The key of a command's bitmap, and its bit there.

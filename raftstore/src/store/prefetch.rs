@@ -1,0 +1,27 @@
+//! Prefetching of the regions that a worker or an apply worker is about to visit: see
+//! `esker_raft::prefetch`.
+
+use esker_model::RegionId;
+use esker_raft::prefetch::{Prefetch, prefetch_all};
+
+/// A thread with fewer regions finds them in the processor's caches.
+const MIN_REGIONS: usize = 16;
+/// More visits would push the first ones out of the caches again.
+pub const MAX_PREFETCHED_VISITS: usize = 256;
+
+/// Prefetches what `find` returns for the first of the `visits`, on a thread that has `regions` regions.
+pub fn prefetch_regions<T: Prefetch>(
+    regions: usize,
+    visits: impl Iterator<Item = RegionId>,
+    find: impl FnMut(&RegionId) -> T,
+) {
+    if regions < MIN_REGIONS {
+        return;
+    }
+    let mut visits: Vec<_> = visits.take(MAX_PREFETCHED_VISITS).collect();
+    visits.sort_unstable();
+    visits.dedup();
+    // A loop of nothing but lookups, so that their misses overlap too.
+    let found: Vec<_> = visits.iter().map(find).collect();
+    prefetch_all(&found);
+}
