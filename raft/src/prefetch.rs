@@ -26,7 +26,7 @@ pub trait Prefetch {
     fn prefetch(&self, depth: usize);
 }
 
-/// Prefetches all that the items point to.
+/// Prefetches what the items point to, within the bounds above.
 pub fn prefetch_all<T: Prefetch>(items: &[T]) {
     for depth in 0..MAX_DEPTH {
         items.iter().for_each(|item| item.prefetch(depth));
@@ -59,7 +59,7 @@ fn prefetch_line(address: *const u8) {
     let _ = address;
 }
 
-/// Prefetches at least one line, because an empty buffer is about to be written at its beginning.
+/// Prefetches at least one line, because an empty buffer is about to be written, in or near its first.
 #[inline(always)]
 fn prefetch_value<T: ?Sized>(value: &T) {
     let (start, bytes) =
@@ -153,23 +153,23 @@ impl_prefetch!(usize);
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
+    use std::sync::Mutex;
 
     use super::*;
 
     /// Records the depths that it is asked for.
     #[derive(Default)]
-    struct Probe(RefCell<Vec<usize>>);
+    struct Probe(Mutex<Vec<usize>>);
 
     impl Prefetch for Probe {
         fn prefetch(&self, depth: usize) {
-            self.0.borrow_mut().push(depth);
+            self.0.lock().unwrap().push(depth);
         }
     }
 
     impl Probe {
         fn is_reached(&self) -> bool {
-            !self.0.borrow().is_empty()
+            !self.0.lock().unwrap().is_empty()
         }
     }
 
@@ -182,7 +182,7 @@ mod tests {
             assert!(!probe.is_reached(), "three pointers lead to it, and pass {depth} has read it");
         }
         prefetch_all(std::slice::from_ref(&chain));
-        assert_eq!(*probe.0.borrow(), [0, 1]);
+        assert_eq!(*probe.0.lock().unwrap(), [0, 1]);
     }
 
     #[test]

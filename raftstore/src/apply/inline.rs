@@ -77,11 +77,13 @@ impl SharedApplier {
             return Ok(Some(tasks));
         }
         let Some(mut applier) = self.applier.try_lock() else { return Ok(Some(tasks)) };
-        applier.prefetch(&tasks);
         let is_idle = self.tasks.is_empty();
         bug!(ApplyInlineOutOfOrder, is_idle = true);
-        if !is_idle || !applier.batch.is_empty() || !tasks.iter().all(|task| applier.is_quick(task))
-        {
+        if !is_idle || !applier.batch.is_empty() {
+            return Ok(Some(tasks));
+        }
+        applier.prefetch(&tasks);
+        if !tasks.iter().all(|task| applier.is_quick(task)) {
             return Ok(Some(tasks));
         }
         for task in tasks {
