@@ -57,6 +57,13 @@ pub(crate) struct ProbeResult {
     pub present: BTreeSet<MemberId>,
 }
 
+impl ProbeResult {
+    /// Whether a member did not respond. One that did may have been removed during the probe.
+    pub fn has_silent_member(&self) -> bool {
+        self.members.iter().any(|member| !self.present.contains(&member.id))
+    }
+}
+
 /// The probes of one member.
 #[derive(Default)]
 pub(crate) struct MemberProbe {
@@ -328,5 +335,23 @@ impl Members for MembersService {
             leads: self.shared.leads(),
             wall_ms: Some(self.shared.clock.wall_ms()),
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_response_of_a_removed_member_does_not_hide_a_silent_one() {
+        let member =
+            |id| MemberInfo { id: MemberId(id), name: String::new(), address: String::new() };
+        let probe = |present: &[u64]| ProbeResult {
+            members: vec![member(1), member(2)],
+            leader: None,
+            present: present.iter().copied().map(MemberId).collect(),
+        };
+        assert!(probe(&[1, 3]).has_silent_member());
+        assert!(!probe(&[1, 2, 3]).has_silent_member());
     }
 }

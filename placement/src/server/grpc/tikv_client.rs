@@ -71,7 +71,7 @@ where
 /// respond, or if no member leads.
 pub(in crate::server) async fn relay_target(shared: &Shared) -> Option<MemberInfo> {
     let probe = shared.probe_members().await;
-    probe.leader.clone().filter(|_| probe.present.len() < probe.members.len())
+    probe.leader.clone().filter(|_| probe.has_silent_member())
 }
 
 /// Completes when there is no [`relay_target`]. A timestamp stream must end then: the client would wait on
