@@ -28,8 +28,9 @@ use esker_rpc::proto::metapb::{self, Store};
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{self, *};
 use esker_rpc::server::MAX_MESSAGE_BYTES;
+use tokio::time::{Instant, timeout_at};
 
-use super::{HasHeader, PlacementClient};
+use super::{CALL_DEADLINE, HasHeader, PlacementClient};
 use crate::error::ClientError;
 
 /// A region as its leader reported it last. A leader reports at once when the region changes, and
@@ -122,14 +123,17 @@ impl PlacementClient {
     /// All members and the one that leads. [`AdminClient::members`](crate::AdminClient::members)
     /// also asks each for its state.
     pub async fn get_members(&self) -> Result<GetMembersResponse, ClientError> {
+        let (deadline, asked) = (Instant::now() + CALL_DEADLINE, self.shared.leader.current());
         let members = call!(self, PdClient::get_members, GetMembersRequest {}).await?;
         // A deposed leader responds too, but may not have applied the last change of members.
-        match &members.leader {
-            Some(leader) if self.shared.leader.redirect(leader).await => {
-                call!(self, PdClient::get_members, GetMembersRequest {}).await
+        let from_leader = async {
+            if !self.shared.leader.redirect(&asked, members.leader.as_ref()?).await {
+                return None;
             }
-            _ => Ok(members),
-        }
+            Some(call!(self, PdClient::get_members, GetMembersRequest {}).await)
+        };
+        let from_leader = timeout_at(deadline, from_leader).await;
+        from_leader.ok().flatten().unwrap_or(Ok(members))
     }
 
     /// Whether the cluster has its first store and its first regions.

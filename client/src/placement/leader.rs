@@ -294,15 +294,15 @@ impl Leader {
         self.search(generation, false).await;
     }
 
-    /// Searches for the leader if a response has `named` another member than the connected one. Returns
-    /// whether the connection has changed.
-    pub(super) async fn redirect(&self, named: &Member) -> bool {
-        let (current, member) = (self.current(), Some(named.member_id).filter(|id| *id != 0));
-        if named.client_urls.iter().any(|url| current.is_same_member(member, bare(url))) {
+    /// Searches for the leader if a response has `named` another member than the one that was `asked`. Returns
+    /// whether the connection has changed since.
+    pub(super) async fn redirect(&self, asked: &Current, named: &Member) -> bool {
+        let member = Some(named.member_id).filter(|id| *id != 0);
+        if named.client_urls.iter().any(|url| asked.is_same_member(member, bare(url))) {
             return false;
         }
-        self.probe(current.generation).await;
-        self.current().generation != current.generation
+        self.probe(asked.generation).await;
+        self.current().generation != asked.generation
     }
 
     async fn search(&self, generation: u64, failed: bool) {
