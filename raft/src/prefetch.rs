@@ -59,7 +59,7 @@ fn prefetch_line(address: *const u8) {
     let _ = address;
 }
 
-/// Prefetches at least one line, because an empty buffer is about to be written, in or near its first.
+/// Prefetches the value's cache lines. An empty slice gets one too, because a write will soon go there.
 #[inline(always)]
 fn prefetch_value<T: ?Sized>(value: &T) {
     let (start, bytes) =

@@ -5,6 +5,7 @@ mod delegates;
 mod lease;
 mod notifier;
 mod position;
+mod quiescent_lease;
 pub(crate) mod read_index;
 mod watch;
 

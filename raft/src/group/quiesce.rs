@@ -46,6 +46,20 @@ pub struct QuiescentLease {
 }
 
 impl QuiescentLease {
+    /// A lease that lasts while `needed` of the supports are current. For Esker's own crates.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(
+        mut supports: Vec<Support>,
+        needed: usize,
+        lease: Duration,
+        liveness: SharedLiveness,
+    ) -> QuiescentLease {
+        // The order of the replies must not make it another lease.
+        supports.sort_unstable();
+        QuiescentLease { supports, needed, lease, liveness }
+    }
+
     /// The lease of a leader that is the only voter.
     #[must_use]
     pub fn sole_voter(liveness: SharedLiveness) -> QuiescentLease {
@@ -105,12 +119,9 @@ impl<R: LogReader> Group<R> {
         self.lease_until()?;
         let voters = &self.configuration.voters;
         let supporters = quiesce.supports.iter().filter(|(peer, _)| voters.contains(peer));
-        Some(QuiescentLease {
-            supports: supporters.map(|(_, support)| *support).collect(),
-            needed: voters.len() / 2,
-            lease: self.config.lease(),
-            liveness: self.liveness.clone()?,
-        })
+        let supports = supporters.map(|(_, support)| *support).collect();
+        let (needed, liveness) = (voters.len() / 2, self.liveness.clone()?);
+        Some(QuiescentLease::new(supports, needed, self.config.lease(), liveness))
     }
 
     /// Whether this peer expects no message, and sends none.

@@ -18,7 +18,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use esker_engine::{Cf, EngineError, KvIter, KvSnapshot};
 use esker_model::{Epoch, KeyRange, Region, StoreId};
@@ -26,6 +26,7 @@ use esker_raft::{PeerId, QuiescentLease, Term, Time};
 
 use super::notifier::ChangeNotifier;
 use super::position::Position;
+use super::quiescent_lease::{FoundLease, PublishedQuiescentLease};
 use crate::message::RequestContext;
 use crate::split::load::{RegionLoad, only};
 use crate::split::size::RegionSize;
@@ -40,7 +41,7 @@ pub struct ReadDelegate {
     /// The term in which that lease was won.
     lease_term: AtomicU64,
     /// While the leader is quiescent.
-    pub(super) quiescent_lease: ArcSwapOption<CachedQuiescentLease>,
+    pub(super) quiescent_lease: PublishedQuiescentLease,
     peer: AtomicU64,
     /// The store that leads the region, or is about to, as far as its replica here knows; 0 for none.
     leader: AtomicU64,
@@ -58,18 +59,10 @@ pub struct ReadDelegate {
 
 esker_raft::impl_prefetch!(ReadDelegate);
 
-/// The lease of a quiescent leader, which goes on without its worker.
-#[derive(Debug)]
-pub(super) struct CachedQuiescentLease {
-    pub(super) quiescent_lease: QuiescentLease,
-    /// The end of the lease at the last check. Nanoseconds on the store's clock.
-    until: AtomicU64,
-}
-
 /// What a reader took for the region's lease.
 enum Lease {
     Published,
-    Quiescent(Arc<CachedQuiescentLease>),
+    Quiescent(FoundLease),
 }
 
 /// A region's data as of one moment, linearizable with respect to the request that asked for it.
@@ -111,7 +104,7 @@ impl ReadDelegate {
             descriptor: ArcSwap::new(descriptor),
             lease_until: AtomicU64::new(0),
             lease_term: AtomicU64::new(0),
-            quiescent_lease: ArcSwapOption::empty(),
+            quiescent_lease: PublishedQuiescentLease::default(),
             peer: AtomicU64::new(peer.0),
             leader: AtomicU64::new(0),
             leads: AtomicBool::new(false),
@@ -196,24 +189,14 @@ impl ReadDelegate {
 
     pub fn withdraw_lease(&self) {
         self.lease_until.store(0, Ordering::Release);
-        self.set_quiescent_lease(None);
+        if self.quiescent_lease.clear() {
+            self.notifier.changed();
+        }
     }
 
     /// What the lease depends on besides, from now on. Only the region's worker calls this.
     pub fn set_quiescent_lease(&self, quiescent_lease: Option<QuiescentLease>) {
-        let before = self.quiescent_lease.load();
-        let is_same = match (&*before, &quiescent_lease) {
-            (None, None) => true,
-            (Some(before), Some(quiescent_lease)) => {
-                before.quiescent_lease.has_same_support(quiescent_lease)
-            }
-            _ => false,
-        };
-        if !is_same {
-            let lease = |quiescent_lease| {
-                Arc::new(CachedQuiescentLease { quiescent_lease, until: AtomicU64::new(0) })
-            };
-            self.quiescent_lease.store(quiescent_lease.map(lease));
+        if self.quiescent_lease.set(quiescent_lease) {
             self.notifier.changed();
         }
     }
@@ -226,7 +209,7 @@ impl ReadDelegate {
         if now.0 < self.lease_until.load(Ordering::Acquire) {
             return Some(Lease::Published);
         }
-        let lease = self.quiescent_lease.load_full()?;
+        let lease = self.quiescent_lease.get()?;
         lease.holds(now).then_some(Lease::Quiescent(lease))
     }
 
@@ -254,10 +237,7 @@ impl ReadDelegate {
     fn kept_lease(&self, lease: &Lease, term: u64) -> bool {
         let is_there = match lease {
             Lease::Published => self.lease_until.load(Ordering::Acquire) != 0,
-            Lease::Quiescent(lease) => {
-                let now = self.quiescent_lease.load();
-                now.as_ref().is_some_and(|now| Arc::ptr_eq(now, lease))
-            }
+            Lease::Quiescent(lease) => self.quiescent_lease.is_kept(lease),
         };
         is_there && self.lease_term.load(Ordering::Acquire) == term
     }
@@ -318,18 +298,6 @@ impl ReadDelegate {
         let value = found.as_ref().ok().and_then(Option::as_ref);
         self.count_read(1, (key.len() + value.map_or(0, Vec::len)) as u64, || only(key));
         Some(found)
-    }
-}
-
-impl CachedQuiescentLease {
-    fn holds(&self, now: Time) -> bool {
-        if now.0 < self.until.load(Ordering::Relaxed) {
-            return true;
-        }
-        // Once for all reads until the next heartbeat.
-        let until = self.quiescent_lease.lease_until();
-        self.until.fetch_max(until.0, Ordering::Relaxed);
-        now < until
     }
 }
 
@@ -576,8 +544,20 @@ pub(super) mod tests {
             delegate.lease_read(snapshot, &context, later).is_some()
         };
         assert!(!read(&|| ()), "it has run out");
-        delegate.set_quiescent_lease(Some(QuiescentLease::sole_voter(Arc::new(Box::new(Silence)))));
+        let lease = QuiescentLease::sole_voter(Arc::new(Box::new(Silence)));
+        let quiesce = || delegate.set_quiescent_lease(Some(lease.clone()));
+        let wake = || delegate.set_quiescent_lease(None);
+        quiesce();
         assert!(read(&|| ()));
-        assert!(!read(&|| delegate.set_quiescent_lease(None)));
+        assert!(!read(&wake));
+        assert!(!read(&|| ()), "it is still awake");
+        quiesce();
+        assert!(read(&quiesce));
+        let wake_and_quiesce = || {
+            wake();
+            quiesce();
+        };
+        assert!(!read(&wake_and_quiesce), "it had no such lease in between");
+        assert!(read(&|| ()));
     }
 }

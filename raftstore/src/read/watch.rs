@@ -86,10 +86,8 @@ impl LeaderWatch {
                 return (id, None);
             };
             let led = replica.leader_position(now).filter(|(region, _)| !is_excepted(region));
-            match (&led, replica.quiescent_lease.load_full()) {
-                (Some((region, _)), Some(lease)) => {
-                    self.mark_quiescent(region, &lease.quiescent_lease, now)
-                }
+            match (&led, replica.quiescent_lease.get()) {
+                (Some((region, _)), Some(found)) => self.mark_quiescent(region, found.lease(), now),
                 _ => _ = self.awake.insert(id),
             }
             (id, led)
