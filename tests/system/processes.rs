@@ -96,11 +96,13 @@ async fn a_store_killed_under_load_is_replaced_within_seconds_and_catches_up_whe
     assert!(pairs >= outcome.kept_keys() + REGIONS, "the replicas hold {pairs} pairs");
 }
 
+/// `ESKER_TEST_SCALE=10` stops 30 times, for the figures in docs/reference/benchmarks.md.
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
     let _alone = alone().await;
     let mut cluster = start(NODES).await;
-    for node in 0..NODES {
+    let mut waits = Vec::new();
+    for node in (0..NODES).cycle().take(esker_testing::scaled(NODES)) {
         let_lead(&cluster, node).await;
         let client = cluster.operator.kv().clone();
         let load = Load::start(&client, WRITERS);
@@ -109,8 +111,7 @@ async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
         load.acknowledges(SOME_WRITES).await;
         let outcome = load.stop().await;
         assert_eq!(outcome.errors, [""; 0], "an error reached a writer");
-        println!("the longest write while node {node} stopped took {:?}", outcome.longest);
-        assert!(outcome.longest <= MAX_TRANSFER_LATENCY, "a write took {:?}", outcome.longest);
+        waits.push(outcome.longest);
         outcome.assert_kept(&client).await;
         cluster.nodes[node].start();
         // Otherwise two of the three would be away when the next one stops.
@@ -118,6 +119,12 @@ async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
         cluster.operator.opened(store, MAX_WAIT).await;
         cluster.operator.whole(NODES, MAX_WAIT).await;
     }
+    waits.sort();
+    let (stops, median) = (waits.len(), waits[waits.len() / 2]);
+    println!(
+        "the longest writes while a node stopped, {stops} times: median {median:?} of {waits:?}"
+    );
+    assert!(waits.last() <= Some(&MAX_TRANSFER_LATENCY), "a write took {:?}", waits.last());
 }
 
 /// `ESKER_TEST_SCALE=10` kills 20 times, for the figures in docs/reference/benchmarks.md.
