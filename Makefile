@@ -117,7 +117,7 @@ sim-cluster: build ## simulates whole clusters under faults; ARGS='--seeds 2000'
 sim-placement: ## simulates placement of large clusters; ARGS='loss --stores 1000 --regions 1000000'
 	$(CARGO) run --release -p esker-placement-simulator -- $(ARGS)
 
-bench: prerequisites ## measures every figure of the manual, which takes hours; ARGS=--help for parts
+bench: prerequisites ## measures the manual's figures, which takes hours; PARTS=tls for one part
 	scripts/bench.sh $(ARGS)
 
 bench-micro: prerequisites ## measures one store, timestamps, transactions, and Raft beside other libraries

@@ -1,6 +1,9 @@
 #!/usr/bin/env bash
-# `make bench`. Without arguments, it measures every figure of docs/reference/benchmarks.md. With
+# `make bench`. Without arguments, it measures the figures of the manual, part by part. With
 # arguments, it runs the cluster benchmark alone, and passes them on.
+#
+#   PARTS    only these parts, separated by spaces
+#   ESKER    the program to measure, in place of a profile-guided build
 #
 # The baseline and etcd are built first, unless the arguments name them or have `--only`. One that
 # cannot be built is left out.
@@ -11,6 +14,10 @@ exec </dev/null
 readonly BASELINE=256785e
 readonly CARGO=${CARGO:-cargo}
 readonly ARGUMENTS=" $* "
+# The parts that measure ESKER, and those that cargo builds.
+readonly PROGRAM_PARTS="cluster soak go-ycsb tls watch import backup console etcd etcd-capacity"
+readonly CARGO_PARTS="micro processes idle memory gc-space raft-memory placement"
+export PYTHONDONTWRITEBYTECODE=1
 
 # Succeeds if the system $1 is to be measured, and the arguments name no program for it.
 needs() {
@@ -18,41 +25,98 @@ needs() {
         [[ $ARGUMENTS != *" --only"* || $ARGUMENTS == *" --only"[\ =]"$1"* ]]
 }
 
-command=("$CARGO" bench --bench cluster --)
-if needs baseline && program=$(scripts/build-baseline.sh "$BASELINE"); then
-    command+=(--baseline "$program")
+cluster() {
+    local program others=()
+    if needs baseline && program=$(scripts/build-baseline.sh "$BASELINE"); then
+        others+=(--baseline "$program")
+    fi
+    if needs etcd && program=$(scripts/build-etcd.sh); then
+        others+=(--etcd "$program")
+    fi
+    "$CARGO" bench --bench cluster -- "${others[@]}" "$@"
+}
+
+# Runs Python with TiKV's client, which is installed outside the clone.
+python_with_client() {
+    local folder=${XDG_CACHE_HOME:-$HOME/.cache}/esker/bench-python
+    { [[ -x $folder/bin/pip ]] || python3 -m venv "$folder"; } &&
+        "$folder/bin/pip" install --quiet --disable-pip-version-check tikv-client==0.0.4 &&
+        "$folder/bin/python" "$@"
+}
+
+# Runs the system tests of module $1 at scale $2.
+system_tests() {
+    ESKER_TEST_SCALE=$2 "$CARGO" test --test system -- "$1::" --include-ignored --nocapture \
+        --test-threads 1
+}
+
+# tests/system/manual.rs checks that the manual states each script with these arguments.
+measure() {
+    case $1 in
+    build) scripts/build-pgo.sh "$(dirname "$ESKER")" ;;
+    cluster) cluster --esker "$ESKER" ;;
+    soak)
+        "$CARGO" bench --bench cluster -- --esker "$ESKER" --rounds 0 --only esker --soak 30 \
+            --json "${TMPDIR:-/tmp}/esker-soak.json"
+        ;;
+    go-ycsb) tests/clients/suite "$ESKER" --compare-ycsb 10000 --etcd "$(scripts/build-etcd.sh)" ;;
+    tls) python3 benches/tls.py "$ESKER" --seconds 10 --rounds 8 ;;
+    watch) python_with_client benches/watch.py "$ESKER" --rounds 31 ;;
+    import) python3 benches/import_export.py "$ESKER" --mib 128 ;;
+    backup) tests/backup/run.sh "$ESKER" speed --seconds 8 --only speed ;;
+    console) tests/console/run.sh "$ESKER" --only scale ;;
+    etcd) tests/etcd/run.sh "$ESKER" -speed 3s ;;
+    etcd-capacity) tests/etcd/run.sh "$ESKER" -load-mib 10240 ;;
+    micro) "${MAKE:-make}" --no-print-directory bench-micro ;;
+    processes) system_tests processes 10 ;;
+    idle) system_tests idle 17 ;;
+    memory) system_tests memory 20 ;;
+    gc-space) system_tests gc_space 60 ;;
+    raft-memory) "$CARGO" test -p esker-raft --test memory -- --nocapture ;;
+    placement) "$CARGO" test --release -p esker-placement-simulator a_large -- --ignored --nocapture ;;
+    esac
+}
+
+fail() {
+    echo "esker: $*" >&2
+    exit 2
+}
+
+[[ -z ${ESKER:-} || -x $ESKER ]] || fail "ESKER names no program: $ESKER"
+if (($# > 0)); then
+    [[ -z ${PARTS:-} ]] || fail "ARGS is for the cluster benchmark alone: leave out PARTS"
+    [[ -z ${ESKER:-} || $ARGUMENTS == *" --esker"[\ =]* ]] || set -- --esker "$ESKER" "$@"
+    cluster "$@"
+    exit
 fi
-etcd=()
-if needs etcd && program=$(scripts/build-etcd.sh); then
-    etcd=(--etcd "$program")
-    command+=("${etcd[@]}")
-fi
-(($# == 0)) || exec "${command[@]}" "$@"
+
+read -ra parts <<<"${PARTS:-$PROGRAM_PARTS $CARGO_PARTS}"
+for part in "${parts[@]}"; do
+    [[ " $PROGRAM_PARTS $CARGO_PARTS " == *" $part "* ]] ||
+        fail "there is no part '$part'. The parts are: $PROGRAM_PARTS $CARGO_PARTS"
+done
 
 # A part that fails does not keep the others from running.
-failed=()
-measure() {
-    echo "esker: $*" >&2
-    "$@" || failed+=("$*")
+summary=() status=0
+run() {
+    local name=$1 began=$SECONDS result=passed
+    echo "esker: part $name" >&2
+    if [[ " $PROGRAM_PARTS " == *" $name "* && ! -x $ESKER ]]; then
+        result="skipped: the build failed" status=1
+    elif ! measure "$name"; then
+        result=FAILED status=1
+    fi
+    summary+=("$(printf '%-14s %6d s  %s' "$name" $((SECONDS - began)) "$result")")
 }
-pgo=$(scripts/cargo-target-dir.sh)/pgo
-measure scripts/build-pgo.sh "$pgo"
-measure "${command[@]}" --esker "$pgo/esker" --soak 30
-measure "${MAKE:-make}" --no-print-directory bench-micro
-measure "$CARGO" build --release
-esker=$(scripts/cargo-target-dir.sh)/release/esker
-measure benches/tls.py "$esker" --seconds 10 --rounds 8
-measure python3 benches/import_export.py "$esker" --mib 128
-measure tests/backup/run.sh "$esker" speed
-measure tests/etcd/run.sh "$esker" -speed 3s
-measure tests/clients/suite "$esker" --compare-ycsb 10000 "${etcd[@]}"
-for scaled in processes:10 idle:17 memory:20 gc_space:60; do
-    measure env "ESKER_TEST_SCALE=${scaled#*:}" \
-        "$CARGO" test --test system -- "${scaled%:*}::" --include-ignored --nocapture --test-threads 1
+
+for part in "${parts[@]}"; do
+    if [[ " $PROGRAM_PARTS " == *" $part "* && -z ${ESKER:-} ]]; then
+        ESKER=$(scripts/cargo-target-dir.sh)/pgo/esker
+        # The program of an earlier commit must not be measured.
+        rm -f "$ESKER"
+        run build
+    fi
+    run "$part"
 done
-measure "$CARGO" test -p esker-raft --test memory -- --nocapture
-measure "$CARGO" test --release -p esker-placement-simulator a_large -- --ignored --nocapture
-if ((${#failed[@]} > 0)); then
-    printf 'esker: failed: %s\n' "${failed[@]}" >&2
-    exit 1
-fi
+printf '%s\n' "${summary[@]}" >&2
+exit "$status"

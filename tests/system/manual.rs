@@ -173,6 +173,28 @@ fn the_figures_in_the_readme_are_those_of_the_benchmarks() {
     }
 }
 
+#[test]
+fn make_bench_runs_the_measuring_scripts_as_the_manual_states_them() {
+    let manual: String = files("docs", "md").iter().map(read).collect();
+    let script = read("scripts/bench.sh").replace("\"$ESKER\"", "ESKER");
+    let commands: Vec<&str> = script
+        .lines()
+        .filter_map(|line| {
+            let line = line.strip_suffix(" ;;")?;
+            Some(&line[line.find("benches/").or(line.find("tests/"))?..])
+        })
+        .collect();
+    for command in &commands {
+        let is_stated = ["`", "\n"].iter().any(|end| manual.contains(&format!("{command}{end}")));
+        assert!(is_stated, "no page has the command `{command}`");
+    }
+    let named = files("benches", "py").into_iter().map(|path| path.display().to_string());
+    for name in named.filter(|name| manual.contains(name)) {
+        assert!(commands.iter().any(|it| it.starts_with(&name)), "`make bench` omits {name}");
+    }
+    assert!(!commands.is_empty());
+}
+
 /// The help text of each command without subcommands, by its full name.
 async fn commands() -> BTreeMap<String, String> {
     let (mut found, mut unvisited) = (BTreeMap::new(), vec!["esker".to_owned()]);
