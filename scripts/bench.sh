@@ -46,8 +46,8 @@ python_with_client() {
 
 # Runs the system tests of module $1 at scale $2.
 system_tests() {
-    ESKER_TEST_SCALE=$2 "$CARGO" test --test system -- "$1::" --include-ignored --nocapture \
-        --test-threads 1
+    ESKER_TEST_SCALE=$2 "$CARGO" test --workspace --test system -- "$1::" --include-ignored \
+        --nocapture --test-threads 1
 }
 
 # tests/system/manual.rs checks that the manual states each script with these arguments.
