@@ -9,7 +9,7 @@
 #   -seed N, -seeds N        the first seed of random requests and faults, and their number
 #   -objects N               the objects that kubectl creates
 #   -speed DURATION          only measures, beside three members of etcd
-#   -load-mib N              only writes so much, to nodes with 2 GiB of memory each
+#   -load-mib N              only writes so much, to nodes with memory-mib = 1024
 #
 # Needs Linux, Go and micromamba. What it installs is kept in ~/.cache/esker.
 set -euo pipefail
