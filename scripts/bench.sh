@@ -6,7 +6,7 @@
 #   ESKER    the program to measure, in place of a profile-guided build
 #
 # The baseline and etcd are built first, unless the arguments name them or have `--only`. One that
-# cannot be built is left out.
+# cannot be built is left out, and the summary calls the part incomplete.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec </dev/null
@@ -27,11 +27,12 @@ needs() {
 
 cluster() {
     local program others=()
-    if needs baseline && program=$(scripts/build-baseline.sh "$BASELINE"); then
-        others+=(--baseline "$program")
+    if needs baseline; then
+        program=$(scripts/build-baseline.sh "$BASELINE") && others+=(--baseline "$program") ||
+            missing+=" baseline"
     fi
-    if needs etcd && program=$(scripts/build-etcd.sh); then
-        others+=(--etcd "$program")
+    if needs etcd; then
+        program=$(scripts/build-etcd.sh) && others+=(--etcd "$program") || missing+=" etcd"
     fi
     "$CARGO" bench --bench cluster -- "${others[@]}" "$@"
 }
@@ -59,7 +60,9 @@ measure() {
         "$CARGO" bench --bench cluster -- --esker "$ESKER" --rounds 0 --only esker --soak 30 \
             --json "${TMPDIR:-/tmp}/esker-soak.json"
         ;;
-    go-ycsb) tests/clients/suite "$ESKER" --compare-ycsb 10000 --etcd "$(scripts/build-etcd.sh)" ;;
+    go-ycsb)
+        scripts/build-etcd.sh >/dev/null || missing+=" etcd"
+        tests/clients/suite "$ESKER" --compare-ycsb 10000 --etcd "$(scripts/build-etcd.sh)" ;;
     tls) python3 benches/tls.py "$ESKER" --seconds 10 --rounds 8 ;;
     watch) python_with_client benches/watch.py "$ESKER" --rounds 31 ;;
     import) python3 benches/import_export.py "$ESKER" --mib 128 ;;
@@ -82,7 +85,7 @@ fail() {
     exit 2
 }
 
-[[ -z ${ESKER:-} || -x $ESKER ]] || fail "ESKER names no program: $ESKER"
+[[ -z ${ESKER:-} || (-f $ESKER && -x $ESKER) ]] || fail "ESKER names no program: $ESKER"
 if (($# > 0)); then
     [[ -z ${PARTS:-} ]] || fail "ARGS is for the cluster benchmark alone: leave out PARTS"
     [[ -z ${ESKER:-} || $ARGUMENTS == *" --esker"[\ =]* ]] || set -- --esker "$ESKER" "$@"
@@ -90,7 +93,8 @@ if (($# > 0)); then
     exit
 fi
 
-read -ra parts <<<"${PARTS:-$PROGRAM_PARTS $CARGO_PARTS}"
+read -ra parts < <(tr '\n' ' ' <<<"${PARTS:-$PROGRAM_PARTS $CARGO_PARTS}" && echo)
+((${#parts[@]} > 0)) || fail "PARTS names no part. The parts are: $PROGRAM_PARTS $CARGO_PARTS"
 for part in "${parts[@]}"; do
     [[ " $PROGRAM_PARTS $CARGO_PARTS " == *" $part "* ]] ||
         fail "there is no part '$part'. The parts are: $PROGRAM_PARTS $CARGO_PARTS"
@@ -99,12 +103,14 @@ done
 # A part that fails does not keep the others from running.
 summary=() status=0
 run() {
-    local name=$1 began=$SECONDS result=passed
+    local name=$1 began=$SECONDS result=passed missing=
     echo "esker: part $name" >&2
     if [[ " $PROGRAM_PARTS " == *" $name "* && ! -x $ESKER ]]; then
         result="skipped: the build failed" status=1
     elif ! measure "$name"; then
         result=FAILED status=1
+    elif [[ -n $missing ]]; then
+        result="incomplete: could not build$missing" status=1
     fi
     summary+=("$(printf '%-14s %6d s  %s' "$name" $((SECONDS - began)) "$result")")
 }
