@@ -32,7 +32,7 @@ use toml::de::{DeTable, DeValue};
 
 pub use error::{ConfigError, SettingError};
 pub(crate) use machine::Machine;
-use memory::Memory;
+use memory::{LOG_MEMTABLES_PER_QUOTA, MAX_KV_MEMTABLES, Memory};
 pub use settings::NodeSettings;
 use value::Value;
 
@@ -338,6 +338,9 @@ impl NodeConfig {
 
     pub(crate) fn store(&self) -> StoreConfig {
         let (all, memory) = (Effective::from(self), self.memory());
+        let defaults = StoreConfig::default();
+        // A flush that the log forces is not paced, so a full memtable must come first.
+        let kv_memtables = MAX_KV_MEMTABLES * memory.kv_memtable as u64;
         StoreConfig {
             workers: to_usize(all.workers),
             apply_workers: to_usize(all.apply_workers),
@@ -359,23 +362,24 @@ impl NodeConfig {
             reserve_space: all.reserve_space_mib << 20,
             log_gc_interval: Duration::from_millis(all.log_gc_interval_ms),
             flush_after: Duration::from_millis(all.flush_after_ms),
+            flush_log_bytes: defaults.flush_log_bytes.max(kv_memtables),
             write_quota: memory.writes,
             message_quota: memory.messages,
             log_backlog: memory.log_backlog,
             region_log_backlog: memory.log_backlog / 4,
             apply_backlog: memory.apply_backlog / to_usize(all.apply_workers),
             log_cache: memory.log_cache,
-            ..StoreConfig::default()
+            ..defaults
         }
     }
 
     pub(crate) fn engine(&self) -> EngineOptions {
         let (memory, log_mib) = (self.memory(), Effective::from(self).log_mib);
+        let largest_log_memtable = to_usize((log_mib << 20) / LOG_MEMTABLES_PER_QUOTA);
         EngineOptions {
             block_cache_bytes: memory.block_cache,
             write_buffer_bytes: memory.kv_memtable,
-            // What is in a memtable takes as much of the disk, needed or not, and there are a few.
-            log_write_buffer_bytes: memory.log_memtable.min(to_usize(log_mib << 20) / 16),
+            log_write_buffer_bytes: memory.log_memtable.min(largest_log_memtable),
             ..EngineOptions::default()
         }
     }

@@ -173,6 +173,23 @@ mod tests {
     }
 
     #[test]
+    fn a_derived_memtable_of_the_kv_engine_is_no_larger_than_one_of_the_log() {
+        for (cores, log_mib, kv_mib, block_cache_mib) in
+            [(16, 2_048, 128, 61_952), (64, 2_048, 128, 58_880), (64, 8_192, 256, 58_368)]
+        {
+            let config = NodeConfig { log_mib: Some(log_mib), ..NodeConfig::default() };
+            let sized = config.sized_for(machine(cores, 256, 1));
+            let engine = sized.engine();
+            assert_eq!(engine.write_buffer_bytes, kv_mib << 20);
+            assert!(engine.write_buffer_bytes <= engine.log_write_buffer_bytes);
+            assert_eq!(engine.block_cache_bytes, block_cache_mib << 20);
+            assert_eq!(sized.memory_mib, Some(65_536));
+        }
+        let short_log = NodeConfig { log_mib: Some(64), ..NodeConfig::default() };
+        assert_eq!(short_log.sized_for(machine(64, 256, 1)).memory().kv_memtable, 64 << 20);
+    }
+
+    #[test]
     fn what_is_set_does_not_depend_on_the_machine() {
         let set = NodeConfig {
             memory_mib: Some(4_096),

@@ -4,7 +4,7 @@
 //! A twelfth is for everything that has no bound in bytes, but one in numbers: connections,
 //! regions, tables.
 
-use super::{NodeConfig, SettingError, to_usize};
+use super::{Effective, NodeConfig, SettingError, to_usize};
 
 /// The whole is divided into so many shares.
 const TOTAL_SHARES: u64 = 64;
@@ -16,8 +16,11 @@ pub(super) const MIN_TOTAL_MIB: u64 = 512;
 const MAX_KV_MEMTABLE_MIB: u64 = 4_096;
 
 /// Memtables of the key-value engine and of the log that may be there at once.
-const MAX_KV_MEMTABLES: u64 = 4;
+pub(super) const MAX_KV_MEMTABLES: u64 = 4;
 const MAX_LOG_MEMTABLES: u64 = 3;
+
+/// A memtable of the log takes as much of the disk, needed or not. So `log-mib` is at least so many.
+pub(super) const LOG_MEMTABLES_PER_QUOTA: u64 = 16;
 
 /// What the parts that have a setting of their own take where it is not set.
 const BLOCK_CACHE_SHARES: u64 = 8;
@@ -111,7 +114,14 @@ impl Memory {
 /// cache has the remainder too. Parts that are set change the whole, and no other part.
 pub(super) fn with_budget(mut config: NodeConfig, budget: u64, working: u64) -> NodeConfig {
     let share = working / TOTAL_SHARES;
-    config.block_cache_mib.get_or_insert(budget - share * (TOTAL_SHARES - BLOCK_CACHE_SHARES));
+    // An entry is truncated only behind a flush of the KV engine. With larger memtables than the log's,
+    // that would come too late for most, and they would be written to the log's files too.
+    let standard = Effective::from(&NodeConfig::default()).write_buffer_mib;
+    let largest = (Effective::from(&config).log_mib / LOG_MEMTABLES_PER_QUOTA).max(standard);
+    let kv_memtable = (share * KV_MEMTABLE_SHARES).min(largest);
+    config.write_buffer_mib.get_or_insert(kv_memtable);
+    let others = share * (RESPONSES_SHARES + OTHER_SHARES + UNBUDGETED_SHARES);
+    config.block_cache_mib.get_or_insert(budget - MAX_KV_MEMTABLES * kv_memtable - others);
     let (set, shares) = parts(&config.clamped());
     config.memory_mib = Some((set + share * shares).max(share * TOTAL_SHARES));
     config

@@ -152,6 +152,13 @@ fn the_defaults_are_those_of_the_parts_that_are_set() {
 }
 
 #[test]
+fn the_log_forces_no_flush_of_a_large_memtable_that_is_still_filling_or_being_flushed() {
+    let forced_at_mib = |text| parse(text).expect("valid").store().flush_log_bytes >> 20;
+    assert_eq!(["", "write-buffer-mib = 4"].map(forced_at_mib), [256, 256]);
+    assert_eq!(["memory-mib = 8192", "write-buffer-mib = 256"].map(forced_at_mib), [1_024, 1_024]);
+}
+
+#[test]
 fn the_parts_of_memory_follow_the_whole_or_are_refused() {
     let quarter = parse("memory-mib = 512\nwrite-buffer-mib = 8").expect("enough");
     assert_eq!(quarter.engine().block_cache_bytes, 64 << 20);
