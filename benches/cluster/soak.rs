@@ -2,6 +2,7 @@
 //! and move as they do by default.
 
 mod conditions;
+mod memory_probe;
 
 use std::path::Path;
 use std::time::Duration;
@@ -26,8 +27,9 @@ const SLOWEST_WINDOWS: usize = 5;
 type Figure = fn(&Conditions) -> Option<f64>;
 
 /// The heading, the figure and the decimals of each column.
-const COLUMNS: [(&str, Figure, usize); 10] = [
+const COLUMNS: [(&str, Figure, usize); 11] = [
     ("steal %", |it| it.steal_percent, 0),
+    ("memory ns", |it| it.memory_latency_ns, 0),
     ("idle or iowait %", |it| it.idle_percent, 0),
     ("disk write ms", |it| it.disk_write_ms, 2),
     ("log write ms", |it| it.log_write_ms, 2),
@@ -80,7 +82,7 @@ impl Soak {
         self.sample.report.windows.iter().map(move |operations| *operations as f64 / mean)
     }
 
-    /// The conditions of the slowest windows, beside the medians of all.
+    /// The conditions of the slowest windows, beside those of the fastest and the medians of all.
     pub fn slowest_windows(&self) -> String {
         let row = |name: String, rate: Option<f64>, of: &dyn Fn(Figure) -> Option<f64>| {
             let figures = COLUMNS.map(|(_, figure, decimals)| number(of(figure), decimals));
@@ -89,12 +91,14 @@ impl Soak {
         let mut windows: Vec<_> = self.relative_rates().enumerate().collect();
         windows.sort_by(|one, other| one.1.total_cmp(&other.1));
         let medians = |figure| median(self.conditions.iter().filter_map(figure));
-        let mut rows = vec![row("median".into(), median(self.relative_rates()), &medians)];
-        for (index, rate) in windows.into_iter().take(SLOWEST_WINDOWS) {
+        let window = |label: &str, &(index, rate): &(usize, f64)| {
             let start = index as u64 * WINDOW.as_secs();
-            let name = format!("at {}:{:02}", start / 60, start % 60);
-            rows.push(row(name, Some(rate), &|figure| figure(self.conditions.get(index)?)));
-        }
+            let name = format!("{label}at {}:{:02}", start / 60, start % 60);
+            row(name, Some(rate), &|figure| figure(self.conditions.get(index)?))
+        };
+        let mut rows = Vec::from_iter(windows.last().map(|fastest| window("fastest, ", fastest)));
+        rows.push(row("median".into(), median(self.relative_rates()), &medians));
+        rows.extend(windows.iter().take(SLOWEST_WINDOWS).map(|slow| window("", slow)));
         let headings = ["slowest windows", "rate : mean"].into_iter().chain(COLUMNS.map(|it| it.0));
         table(&headings.collect::<Vec<_>>(), 1, &rows)
     }

@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::time::{interval, timeout};
 
+use super::memory_probe::MemoryProbe;
 use crate::driver::WINDOW;
 use crate::meter::DiskCounters;
 
@@ -25,6 +26,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Conditions {
     /// The part of all processor time for which the hypervisor ran something else.
     pub steal_percent: Option<f64>,
+    /// See [`MemoryProbe`]. The mean of the window's two ends.
+    pub memory_latency_ns: Option<f64>,
     /// With the time in which a processor only waited for the disk.
     pub idle_percent: Option<f64>,
     /// The mean latency of the block device's writes.
@@ -48,10 +51,11 @@ pub struct Conditions {
 pub async fn record(nodes: &[String], directory: &Path, all: &mut Vec<Conditions>) -> Infallible {
     let mut ticks = interval(WINDOW);
     let began = ticks.tick().await;
-    let mut before = Counters::read(nodes, directory).await;
+    let mut probe = MemoryProbe::new();
+    let mut before = Counters::read(nodes, directory, &mut probe).await;
     loop {
         let elapsed = (ticks.tick().await - began).as_secs();
-        let now = Counters::read(nodes, directory).await;
+        let now = Counters::read(nodes, directory, &mut probe).await;
         all.push(now.since(&before));
         before = now;
         if elapsed.is_multiple_of(PROGRESS_INTERVAL.as_secs()) {
@@ -64,15 +68,16 @@ struct Counters {
     /// The ticks of all processors in each state, in the order of `/proc/stat`.
     ticks: Option<[u64; 8]>,
     disk: Option<DiskCounters>,
+    memory_latency_ns: Option<f64>,
     /// Of each node, in Prometheus' text format.
     metrics: Vec<Option<String>>,
 }
 
 impl Counters {
-    async fn read(nodes: &[String], directory: &Path) -> Counters {
+    async fn read(nodes: &[String], directory: &Path, probe: &mut MemoryProbe) -> Counters {
         let (ticks, disk) = (processor_ticks(), DiskCounters::read(directory));
         let metrics = join_all(nodes.iter().map(|node| scrape(node))).await;
-        Counters { ticks, disk, metrics }
+        Counters { ticks, disk, memory_latency_ns: probe.latency_ns(), metrics }
     }
 
     /// The sum of a metric's series. A node with a slow disk leaves out those of its engines.
@@ -108,8 +113,10 @@ impl Counters {
         let disk_write_ms = || ratio(disk(|it| it.write_ms)?, disk(|it| it.writes)?);
         let debt = self.metric("esker_engine_pending_compaction_bytes");
         let available = self.metric("esker_disk_available_bytes");
+        let latencies = self.memory_latency_ns.zip(before.memory_latency_ns);
         Conditions {
             steal_percent: percent(&[STEAL]),
+            memory_latency_ns: latencies.map(|(end, start)| end.midpoint(start)),
             idle_percent: percent(&[IDLE, IOWAIT]),
             disk_write_ms: disk_write_ms(),
             log_write_ms: log_write_ms(),
