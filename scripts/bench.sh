@@ -100,10 +100,10 @@ for part in "${parts[@]}"; do
         fail "there is no part '$part'. The parts are: $PROGRAM_PARTS $CARGO_PARTS"
 done
 
-# A part that fails does not keep the others from running.
+# A part that fails does not keep the others from running. One that ran may have missed a goal: see its table.
 summary=() status=0
 run() {
-    local name=$1 began=$SECONDS result=passed missing=
+    local name=$1 began=$SECONDS result=ran missing=
     echo "esker: part $name" >&2
     if [[ " $PROGRAM_PARTS " == *" $name "* && ! -x $ESKER ]]; then
         result="skipped: the build failed" status=1
