@@ -18,7 +18,7 @@ use crate::log::quota::LogUsage;
 use crate::snapshot::targets::SnapshotTargets;
 use crate::state::{Applied, RaftState, encode_entry};
 
-/// Applied positions of a region that wait for a flush. Beyond that, every second one is dropped.
+/// Applied positions of a region that wait for a flush. Beyond that, they are thinned out evenly.
 const MAX_PENDING_POSITIONS: usize = 32;
 /// A log of this size is busy while it grows or waits for a flush.
 const MIN_BUSY_BYTES: u64 = 4 << 20;
@@ -250,7 +250,12 @@ impl StoredLog {
         let is_new = self.next_durable.back().is_none_or(|(_, last)| last.index < applied.index);
         if is_new {
             if self.next_durable.len() >= MAX_PENDING_POSITIONS {
-                self.next_durable = self.next_durable.iter().copied().step_by(2).collect();
+                // A paced flush may take a minute, so old positions are needed as much as new ones.
+                let index = |at: usize| self.next_durable[at].1.index.0;
+                let inner = 1..MAX_PENDING_POSITIONS - 1;
+                if let Some(closest) = inner.min_by_key(|at| index(at + 1) - index(at - 1)) {
+                    self.next_durable.remove(closest);
+                }
             }
             self.next_durable.push_back((watermarks.next(), applied));
         }
@@ -539,6 +544,22 @@ mod tests {
         let after = Watermarks::open(&kv).unwrap();
         let truncated = stored.truncate(&after, applied(last), &mut LogBatch::new());
         assert_eq!(truncated, Some((LogIndex(last), Term(6))));
+    }
+
+    #[test]
+    fn the_positions_that_wait_for_a_long_flush_cover_all_of_its_time() {
+        const CHECKS: u64 = 400;
+        let (config, usage) = (StoreConfig::default(), || LogUsage::new(LogQuota::new(1 << 30), 0));
+        let options = EngineOptions::in_memory(MemoryEnv::new());
+        let kv = KvEngine::open(Path::new("/kv"), &options).unwrap();
+        let (watermarks, state) = (Watermarks::open(&kv).unwrap(), RaftState::initial(PeerId(1)));
+        let mut stored = StoredLog::new(RegionId(7), state, usage(), usage(), &config, Time(0));
+        for index in 1..=CHECKS {
+            stored.update_durable(&watermarks, Applied { index: LogIndex(index), term: Term(6) });
+        }
+        let indexes: Vec<u64> = stored.next_durable.iter().map(|(_, at)| at.index.0).collect();
+        assert_eq!((indexes[0], indexes[indexes.len() - 1]), (1, CHECKS));
+        assert!(indexes.windows(2).all(|pair| pair[1] - pair[0] <= CHECKS / 10), "{indexes:?}");
     }
 
     #[test]
