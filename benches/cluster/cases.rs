@@ -121,6 +121,8 @@ impl Case {
         add(Load::YCSB_A, &[Esker, Baseline, Ceiling, Etcd, Embedded]);
         add(Load { work: Work::YcsbF, ..Load::YCSB_A }, &[Esker, Etcd]);
         add(Load::SMALL_UPDATES, &[Esker, Embedded]);
+        // With `--seconds 60`, the stores hold the tags of millions of writes.
+        add(Load { data: Data::Records(300), ..Load::SMALL_UPDATES }, &[Esker, Baseline]);
         for value_bytes in [64 << 10, 1 << 20] {
             add(Load { value_bytes, ..Load::updates(64) }, &[Esker, Baseline]);
         }
