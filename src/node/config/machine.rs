@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_derived_memtable_of_the_kv_engine_is_no_larger_than_one_of_the_log() {
+    fn a_derived_memtable_of_the_kv_engine_grows_no_further_than_those_of_the_log() {
         for (cores, log_mib, kv_mib, block_cache_mib) in
             [(16, 2_048, 128, 61_952), (64, 2_048, 128, 58_880), (64, 8_192, 256, 58_368)]
         {
