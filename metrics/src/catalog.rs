@@ -90,6 +90,7 @@ pub static CATALOG: &[Family] = &[
         "esker_apply_forgotten_writes_total",
         "Retried writes refused because their first attempt is too old.",
     ),
+    counter("esker_apply_dedup_loads_total", "Deduplication tables read from the KV engine."),
     gauge("esker_feed_sessions", "Watches that this store serves."),
     gauge("esker_feed_queued_bytes", "Changes that wait for their watchers."),
     counter("esker_feed_overflows_total", "Queues of the change feed that were dropped when full."),

@@ -123,10 +123,12 @@ pub struct Applier {
     pub(crate) touched: Vec<ApplyResult>,
     /// See [`crate::config::MAX_DEDUP_WRITES`].
     pub(crate) dedup_capacity: usize,
-    /// See [`crate::config::MAX_DEDUP_CACHED_WRITES`].
-    pub(crate) dedup_cache_capacity: usize,
-    /// Tagged commands that all regions together hold in memory.
-    pub(crate) in_memory: usize,
+    /// See [`crate::config::MAX_DEDUP_CACHE_BYTES`].
+    pub(crate) dedup_cache_bytes: usize,
+    /// What the deduplication tables of all regions take in memory.
+    pub(crate) dedup_bytes: usize,
+    /// Empty between entries.
+    pub(crate) dedup_added: dedup::Added,
     pub(crate) turns: u64,
 }
 
@@ -137,7 +139,7 @@ impl Applier {
         tasks: Receiver<Vec<ApplyTask>>,
         backlog: Arc<Backlog>,
     ) -> Self {
-        let StoreConfig { dedup_capacity, dedup_cache_capacity, .. } = shared.config;
+        let StoreConfig { dedup_capacity, dedup_cache_bytes, .. } = shared.config;
         Applier {
             store: shared.store,
             number,
@@ -162,8 +164,9 @@ impl Applier {
             responses: Vec::new(),
             touched: Vec::new(),
             dedup_capacity,
-            dedup_cache_capacity,
-            in_memory: 0,
+            dedup_cache_bytes,
+            dedup_bytes: 0,
+            dedup_added: dedup::Added::default(),
             turns: 0,
         }
     }
@@ -235,7 +238,7 @@ impl Applier {
             outcome: None,
         };
         let former = self.regions.insert(id, progress).and_then(|p| p.dedup);
-        self.in_memory -= former.map_or(0, |known| known.len());
+        self.dedup_bytes -= former.map_or(0, |known| known.bytes());
         Ok(())
     }
 
@@ -255,7 +258,7 @@ impl Applier {
                 if self.regions.get(&region).is_some_and(is_its) {
                     // All that was applied is written: its worker has heard so.
                     let former = self.regions.remove(&region).and_then(|p| p.dedup);
-                    self.in_memory -= former.map_or(0, |known| known.len());
+                    self.dedup_bytes -= former.map_or(0, |known| known.bytes());
                 }
             }
             ApplyTask::Entries { region, generation, entries, proposals } => {
@@ -308,7 +311,7 @@ impl Applier {
             self.journal.write(&records)?;
         }
         self.finish();
-        if self.in_memory > self.dedup_cache_capacity {
+        if self.dedup_bytes > self.dedup_cache_bytes {
             self.unload();
         }
         Ok(())
@@ -329,7 +332,7 @@ impl Applier {
             self.batch.clear();
         }
         self.finish();
-        self.in_memory <= self.dedup_cache_capacity
+        self.dedup_bytes <= self.dedup_cache_bytes
     }
 
     /// What follows when all is written.
@@ -370,10 +373,10 @@ impl Applier {
         loaded.sort_unstable_by_key(|progress| progress.dedup_used_in);
         for progress in loaded {
             // Some more than needed, so that the next turns need not do the same.
-            if self.in_memory <= self.dedup_cache_capacity / 4 * 3 {
+            if self.dedup_bytes <= self.dedup_cache_bytes / 4 * 3 {
                 break;
             }
-            self.in_memory -= progress.dedup.take().map_or(0, |known| known.len());
+            self.dedup_bytes -= progress.dedup.take().map_or(0, |known| known.bytes());
         }
     }
 
@@ -382,18 +385,21 @@ impl Applier {
         progress.dedup_used_in = self.turns;
         let known = match progress.dedup.take() {
             Some(known) => {
-                self.in_memory -= known.len();
+                self.dedup_bytes -= known.bytes();
                 known
             }
             None if std::mem::take(&mut progress.is_dedup_empty) => Box::default(),
             None if bug!(ForgetDedupOnRestart) => Box::default(),
-            None => Box::new(DedupTable::load(&self.kv.snapshot(), progress.region.id)?),
+            None => {
+                metrics::counter!("esker_apply_dedup_loads_total").increment(1);
+                Box::new(DedupTable::load(&self.kv.snapshot(), progress.region.id)?)
+            }
         };
         Ok(known)
     }
 
     fn put_dedup(&mut self, progress: &mut Progress, known: Box<DedupTable>) {
-        self.in_memory += known.len();
+        self.dedup_bytes += known.bytes();
         progress.dedup = Some(known);
     }
 
@@ -562,10 +568,10 @@ impl Applier {
         };
         let view = self.kv.snapshot();
         let is_bare = progress.region.peer(to).is_some_and(|peer| peer.witness);
-        let data = match &progress.dedup {
-            _ if is_bare => dedup::witness_snapshot(&progress.region, progress.applied.index),
-            Some(known) => known.snapshot_data(&progress.region),
-            None => DedupTable::load(&view, region)?.snapshot_data(&progress.region),
+        let data = if is_bare {
+            dedup::witness_snapshot(&progress.region, progress.applied.index)
+        } else {
+            dedup::snapshot_data(&view, &progress.region)?
         };
         let meta = SnapshotMeta {
             index: progress.applied.index,

@@ -363,6 +363,7 @@ impl NodeConfig {
             log_gc_interval: Duration::from_millis(all.log_gc_interval_ms),
             flush_after: Duration::from_millis(all.flush_after_ms),
             flush_log_bytes: defaults.flush_log_bytes.max(kv_memtables),
+            dedup_cache_bytes: memory::dedup_cache(all.memory_mib, all.apply_workers),
             write_quota: memory.writes,
             message_quota: memory.messages,
             log_backlog: memory.log_backlog,

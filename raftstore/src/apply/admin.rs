@@ -163,7 +163,7 @@ impl Applier {
     /// From now on what comes for the region waits.
     fn hand_over(&mut self, region: RegionId) -> Option<Progress> {
         let mut progress = self.regions.remove(&region)?;
-        self.in_memory -= progress.dedup.take().map_or(0, |known| known.len());
+        self.dedup_bytes -= progress.dedup.take().map_or(0, |known| known.bytes());
         self.away.insert(region, Vec::new());
         if progress.region.is_initialized() {
             self.tap.lose(&progress.region.range);

@@ -31,8 +31,7 @@
 //! ```
 
 mod commands;
-
-use std::collections::VecDeque;
+mod entries;
 
 use bytes::{Buf, BufMut, Bytes};
 use esker_engine::{Cf, KvBatch, KvEngine, KvSnapshot};
@@ -43,6 +42,7 @@ use esker_rpc::proto::esker::command::{RegionSnapshot as SnapshotData, Remembere
 use prost::Message as _;
 
 use self::commands::{CommandId, Commands};
+use self::entries::{Entries, Entry};
 use crate::command::TaggedCommand;
 use crate::config::DEDUP_TTL_SECONDS;
 use crate::error::StoreError;
@@ -66,29 +66,26 @@ pub(crate) enum Verdict {
     Forgotten,
 }
 
-/// An entry with tagged commands.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Entry {
-    index: LogIndex,
-    at_s: u64,
-    /// How many of the table's commands are its.
-    commands: usize,
-}
-
-esker_raft::impl_prefetch!(Entry);
+/// The tagged commands that the entry which is being applied has added to a table.
+#[derive(Debug, Default)]
+pub(crate) struct Added(Vec<CommandId>);
 
 /// A region's deduplication table as of its applied index.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DedupTable {
     /// Commands applied at this index or before it may be forgotten; those after it are known.
     forgotten: LogIndex,
-    /// In the order of the log.
-    entries: VecDeque<Entry>,
+    entries: Entries,
     /// The commands of these entries.
     known: Commands,
 }
 
 esker_raft::impl_prefetch!(DedupTable: entries, known);
+
+/// What a full list of a table grows by. Doubling long ones would leave too much of the cache unused.
+fn spare_capacity(len: usize) -> usize {
+    (len / 4).max(len.clamp(1, 8))
+}
 
 fn key(region: RegionId, index: LogIndex) -> [u8; KEY_BYTES] {
     let mut key = [PREFIX; KEY_BYTES];
@@ -118,59 +115,61 @@ fn corrupt(region: RegionId, why: impl ToString) -> StoreError {
     }
 }
 
-fn encode(commands: impl Iterator<Item = CommandId>, out: &mut Vec<u8>) {
-    for (client, sequence) in commands {
-        out.put_u64(client);
-        out.put_u64(sequence);
-    }
+/// Whether these are the stored commands of an entry, which has at least one.
+fn are_commands(stored: &[u8]) -> bool {
+    !stored.is_empty() && stored.len().is_multiple_of(COMMAND_BYTES)
 }
 
-fn decode(mut stored: &[u8]) -> Option<Vec<CommandId>> {
-    if stored.is_empty() || !stored.len().is_multiple_of(COMMAND_BYTES) {
-        return None;
+/// Passes each stored entry of a region to `visit`, with its commands. Returns up to which index the
+/// region has forgotten.
+fn read(
+    kv: &KvSnapshot,
+    region: RegionId,
+    mut visit: impl FnMut(Entry, &[u8]),
+) -> Result<LogIndex, StoreError> {
+    let mut forgotten = LogIndex(0);
+    if let Some(stored) = kv.get(Cf::Meta, &key(region, LogIndex(0)))? {
+        let mut stored = &stored[..];
+        let format = stored.try_get_u8().map_err(|e| corrupt(region, e))?;
+        check_format(region, format)?;
+        forgotten = LogIndex(stored.try_get_u64().map_err(|e| corrupt(region, e))?);
     }
-    let mut commands = Vec::with_capacity(stored.len() / COMMAND_BYTES);
-    while stored.has_remaining() {
-        commands.push((stored.get_u64(), stored.get_u64()));
+    // Behind the deletions of what was forgotten, not across them.
+    let mut iter = kv.iter(Cf::Meta, &key(region, forgotten.next()), Some(&end(region)));
+    iter.seek_to_first();
+    while iter.valid()? {
+        let index = iter.key().get(9..).and_then(|index| index.try_into().ok());
+        let index = index.ok_or_else(|| corrupt(region, "a key of it is malformed"))?;
+        let mut stored = iter.value();
+        let format = stored.try_get_u8().map_err(|e| corrupt(region, e))?;
+        check_format(region, format)?;
+        let at_s = stored.try_get_u64().map_err(|e| corrupt(region, e))?;
+        if !are_commands(stored) {
+            return Err(corrupt(region, "a record of it is truncated"));
+        }
+        let index = LogIndex(u64::from_be_bytes(index));
+        visit(Entry { index, at_s, commands: stored.len() / COMMAND_BYTES }, stored);
+        iter.next();
     }
-    Some(commands)
+    Ok(forgotten)
 }
 
 impl DedupTable {
     /// The region's deduplication table as of this view of the engine.
     pub(crate) fn load(kv: &KvSnapshot, region: RegionId) -> Result<Self, StoreError> {
-        let mut dedup = DedupTable::default();
-        if let Some(stored) = kv.get(Cf::Meta, &key(region, LogIndex(0)))? {
-            let mut stored = &stored[..];
-            let format = stored.try_get_u8().map_err(|e| corrupt(region, e))?;
-            check_format(region, format)?;
-            let index = stored.try_get_u64().map_err(|e| corrupt(region, e))?;
-            dedup.forgotten = LogIndex(index);
-        }
-        // Behind the deletions of what was forgotten, not across them.
-        let first = key(region, dedup.forgotten.next());
-        let mut iter = kv.iter(Cf::Meta, &first, Some(&end(region)));
-        iter.seek_to_first();
-        while iter.valid()? {
-            let index = iter.key().get(9..).and_then(|index| index.try_into().ok());
-            let index = index.ok_or_else(|| corrupt(region, "a key of it is malformed"))?;
-            let mut stored = iter.value();
-            let format = stored.try_get_u8().map_err(|e| corrupt(region, e))?;
-            check_format(region, format)?;
-            let at_s = stored.try_get_u64().map_err(|e| corrupt(region, e))?;
-            let commands =
-                decode(stored).ok_or_else(|| corrupt(region, "a record of it is truncated"))?;
-            let index = LogIndex(u64::from_be_bytes(index));
-            dedup.entries.push_back(Entry { index, at_s, commands: commands.len() });
-            commands.into_iter().for_each(|command| dedup.known.push(command));
-            iter.next();
-        }
-        Ok(dedup)
+        let (mut entries, mut known) = (Entries::default(), Commands::default());
+        let forgotten = read(kv, region, |entry, mut stored| {
+            entries.push(entry);
+            while stored.has_remaining() {
+                known.push((stored.get_u64(), stored.get_u64()));
+            }
+        })?;
+        Ok(DedupTable { forgotten, entries, known })
     }
 
-    /// How many commands are recorded.
-    pub(crate) fn len(&self) -> usize {
-        self.known.len()
+    /// About the memory that it takes.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>() + self.entries.bytes() + self.known.bytes()
     }
 
     /// What a tagged command in the entry at `index` is, if it is applied next.
@@ -188,17 +187,10 @@ impl DedupTable {
         }
     }
 
-    /// Records that the entry at `index`, which is being applied, has applied this command too.
-    pub(crate) fn add(&mut self, index: LogIndex, at_s: u64, tagged: &TaggedCommand) {
+    /// Records that the entry which is being applied has applied this command too.
+    pub(crate) fn add(&mut self, tagged: &TaggedCommand, added: &mut Added) {
         self.known.push((tagged.client, tagged.sequence));
-        match self.entries.back_mut() {
-            Some(last) if last.index == index => last.commands += 1,
-            last => {
-                // Clocks of leaders differ; the region's goes forward.
-                let at_s = last.map_or(at_s, |last| last.at_s.max(at_s));
-                self.entries.push_back(Entry { index, at_s, commands: 1 });
-            }
-        }
+        added.0.push((tagged.client, tagged.sequence));
     }
 
     /// Writes what the entry at `index` added, and forgets what is too much or too old for it.
@@ -206,24 +198,32 @@ impl DedupTable {
         &mut self,
         batch: &mut KvBatch,
         region: RegionId,
-        index: LogIndex,
+        (index, at_s): (LogIndex, u64),
+        added: &mut Added,
         limit: usize,
     ) {
-        let Some(last) = self.entries.back().filter(|last| last.index == index) else { return };
-        let mut stored = Vec::with_capacity(9 + last.commands * COMMAND_BYTES);
+        if added.0.is_empty() {
+            return;
+        }
+        // Clocks of leaders differ; the region's goes forward.
+        let at_s = self.entries.last().map_or(at_s, |last| last.at_s.max(at_s));
+        self.entries.push(Entry { index, at_s, commands: added.0.len() });
+        let mut stored = Vec::with_capacity(9 + added.0.len() * COMMAND_BYTES);
         stored.put_u8(FORMAT);
-        stored.put_u64(last.at_s);
-        encode(self.known.range(self.len() - last.commands..self.len()), &mut stored);
+        stored.put_u64(at_s);
+        for (client, sequence) in added.0.drain(..) {
+            stored.put_u64(client);
+            stored.put_u64(sequence);
+        }
         batch.put(Cf::Meta, &key(region, index), &stored);
-        let oldest = last.at_s.saturating_sub(DEDUP_TTL_SECONDS);
+        let oldest = at_s.saturating_sub(DEDUP_TTL_SECONDS);
         let before = self.forgotten;
-        while let Some(first) = self.entries.front()
-            && (first.at_s < oldest || self.known.len() > limit)
+        while let Some(first) =
+            self.entries.pop_front_if(|first| first.at_s < oldest || self.known.len() > limit)
         {
             self.known.remove_oldest(first.commands);
             batch.delete(Cf::Meta, &key(region, first.index));
             self.forgotten = first.index;
-            self.entries.pop_front();
         }
         if self.forgotten != before {
             put_forgotten(batch, region, self.forgotten);
@@ -234,26 +234,19 @@ impl DedupTable {
     pub(crate) fn forgets_little(&self, at_s: u64, limit: usize) -> bool {
         const MAX_INLINE_EVICTIONS: usize = 64;
         let oldest = at_s.saturating_sub(DEDUP_TTL_SECONDS);
-        let is_recent = |entry: &Entry| entry.at_s >= oldest;
-        self.known.len() <= limit && self.entries.get(MAX_INLINE_EVICTIONS).is_none_or(is_recent)
+        let mut expired = self.entries.iter().take_while(|entry| entry.at_s < oldest);
+        self.known.len() <= limit && expired.nth(MAX_INLINE_EVICTIONS).is_none()
     }
+}
 
-    /// What goes with a snapshot of the region as it is now.
-    pub(crate) fn snapshot_data(&self, region: &Region) -> SnapshotData {
-        let mut known = self.known.range(0..self.len());
-        let dedup = self.entries.iter().map(|entry| {
-            let mut commands = Vec::with_capacity(entry.commands * COMMAND_BYTES);
-            encode(known.by_ref().take(entry.commands), &mut commands);
-            RememberedEntry { index: entry.index.0, at_s: entry.at_s, commands: commands.into() }
-        });
-        SnapshotData {
-            format: SNAPSHOT_FORMAT,
-            region: Some(region.into()),
-            forgotten: self.forgotten.0,
-            remembered: dedup.collect(),
-            shaped: 0,
-        }
-    }
+/// What goes with a snapshot of the region as of this view of the engine.
+pub(crate) fn snapshot_data(kv: &KvSnapshot, region: &Region) -> Result<SnapshotData, StoreError> {
+    let mut remembered = Vec::new();
+    let forgotten = read(kv, region.id, |Entry { index, at_s, .. }, commands| {
+        let commands = Bytes::copy_from_slice(commands);
+        remembered.push(RememberedEntry { index: index.0, at_s, commands });
+    })?;
+    Ok(SnapshotData { forgotten: forgotten.0, remembered, ..empty_snapshot(region) })
 }
 
 fn put_forgotten(batch: &mut KvBatch, region: RegionId, forgotten: LogIndex) {
@@ -295,7 +288,7 @@ pub(crate) fn delete_if_any(
 
 /// What the message of a snapshot carries whose region holds nothing.
 pub(crate) fn empty_snapshot(region: &Region) -> SnapshotData {
-    DedupTable::default().snapshot_data(region)
+    SnapshotData { format: SNAPSHOT_FORMAT, region: Some(region.into()), ..Default::default() }
 }
 
 /// What the message of a snapshot for a witness carries: the region as of this entry. A witness
@@ -317,7 +310,7 @@ pub(crate) fn decode_snapshot(data: Bytes) -> Result<(Region, SnapshotData), Str
     let region = convert::region(data.region.take()).map_err(|e| e.to_string())?;
     let mut last = data.forgotten;
     for entry in &data.remembered {
-        if entry.index <= last || decode(&entry.commands).is_none() {
+        if entry.index <= last || !are_commands(&entry.commands) {
             return Err("its deduplication table is malformed".into());
         }
         last = entry.index;
@@ -365,6 +358,7 @@ pub fn records(kv: &KvEngine, region: RegionId) -> Result<Records, StoreError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::{MAX_DEDUP_CACHE_BYTES, MAX_DEDUP_WRITES};
     use esker_engine::{EngineOptions, MemoryEnv};
 
     const REGION: RegionId = RegionId(7);
@@ -380,14 +374,17 @@ mod tests {
 
     /// One command in an entry of its own.
     fn apply(of: &mut DedupTable, kv: &KvEngine, index: u64, at_s: u64, limit: usize) {
-        let mut batch = KvBatch::new();
-        of.add(LogIndex(index), at_s, &tagged(index, 0));
-        of.finish(&mut batch, REGION, LogIndex(index), limit);
+        let (mut batch, mut added) = (KvBatch::new(), Added::default());
+        of.add(&tagged(index, 0), &mut added);
+        of.finish(&mut batch, REGION, (LogIndex(index), at_s), &mut added, limit);
         kv.write(&batch).unwrap();
     }
 
     fn same(a: &DedupTable, b: &DedupTable) -> bool {
-        (a.forgotten, &a.entries, &a.known) == (b.forgotten, &b.entries, &b.known)
+        (a.forgotten, a.known.len()) == (b.forgotten, b.known.len())
+            && a.entries.iter().eq(b.entries.iter())
+            && (0..20)
+                .all(|sequence| a.known.contains((1, sequence)) == b.known.contains((1, sequence)))
     }
 
     #[test]
@@ -417,9 +414,9 @@ mod tests {
         apply(&mut dedup, &kv, 6, 100, 99);
         apply(&mut dedup, &kv, 7, 50, 99);
         apply(&mut dedup, &kv, 8, 100 + DEDUP_TTL_SECONDS, 99);
-        assert_eq!(dedup.len(), 3, "50 counts as 100: it came after it");
+        assert_eq!(dedup.known.len(), 3, "50 counts as 100: it came after it");
         apply(&mut dedup, &kv, 9, 101 + DEDUP_TTL_SECONDS, 99);
-        assert_eq!(dedup.len(), 2);
+        assert_eq!(dedup.known.len(), 2);
         assert_eq!(dedup.judge(LogIndex(10), &tagged(7, 6)), Verdict::Forgotten);
         assert!(same(&DedupTable::load(&kv.snapshot(), REGION).unwrap(), &dedup));
     }
@@ -431,7 +428,7 @@ mod tests {
             apply(&mut dedup, &kv, index, 100, 3);
         }
         let region = Region::uninitialized(REGION);
-        let data = dedup.snapshot_data(&region).encode_to_vec();
+        let data = snapshot_data(&kv.snapshot(), &region).unwrap().encode_to_vec();
         let (found, data) = decode_snapshot(data.into()).unwrap();
         assert_eq!(found, region);
         let (other, mut stale) = (engine(), DedupTable::default());
@@ -446,6 +443,42 @@ mod tests {
         delete(&mut batch, REGION);
         other.write(&batch).unwrap();
         assert_eq!(records(&other, REGION).unwrap(), []);
+    }
+
+    /// Tables that do not fit are read from the engine again and again, at a quarter of the rate.
+    #[test]
+    fn an_apply_worker_caches_the_tags_of_200_000_writes_a_second_on_many_regions() {
+        const WRITES_PER_SECOND: u64 = 200_000;
+        let (mut batch, mut added) = (KvBatch::new(), Added::default());
+        // One of so many regions, through twice the lifetime of a tag. Each entry has one write.
+        for (regions, clients) in [(100, 1), (300, 64), (10_000, 20)] {
+            let (mut dedup, per_second) = (DedupTable::default(), WRITES_PER_SECOND / regions);
+            let mut most_bytes = 0;
+            for write in 0..2 * DEDUP_TTL_SECONDS * per_second {
+                dedup.add(
+                    &TaggedCommand { client: write % clients, ..tagged(write, 0) },
+                    &mut added,
+                );
+                let at = (LogIndex(6 + write), write / per_second);
+                dedup.finish(&mut batch, REGION, at, &mut added, MAX_DEDUP_WRITES);
+                most_bytes = most_bytes.max(dedup.bytes());
+                batch.clear();
+            }
+            let bytes = most_bytes * regions as usize;
+            assert!(bytes <= MAX_DEDUP_CACHE_BYTES, "{regions} regions: {} MiB", bytes >> 20);
+        }
+    }
+
+    #[test]
+    fn an_apply_worker_caches_a_million_tags_even_if_each_has_a_client_of_its_own() {
+        let (mut batch, mut added) = (KvBatch::new(), Added::default());
+        let mut dedup = DedupTable::default();
+        for client in 1..=10_000 {
+            dedup.add(&TaggedCommand { client, ..tagged(0, 0) }, &mut added);
+            dedup.finish(&mut batch, REGION, (LogIndex(client), 0), &mut added, MAX_DEDUP_WRITES);
+            let bytes = (dedup.bytes() << 20) / client as usize;
+            assert!(client < 10 || bytes <= MAX_DEDUP_CACHE_BYTES, "{client}: {} MiB", bytes >> 20);
+        }
     }
 
     #[test]

@@ -63,7 +63,7 @@ impl Applier {
             match known.judge(index, &tagged) {
                 Verdict::New => {
                     swap = self.apply_mutations(progress, own, outcome)?;
-                    known.add(index, now_s, &tagged);
+                    known.add(&tagged, &mut self.dedup_added);
                 }
                 Verdict::Duplicate => {
                     metrics::counter!("esker_apply_duplicate_writes_total").increment(1);
@@ -80,7 +80,8 @@ impl Applier {
             }
         }
         self.apply_mutations(progress, mutations, outcome)?;
-        known.finish(&mut self.batch, id, index, self.dedup_capacity);
+        let (added, limit) = (&mut self.dedup_added, self.dedup_capacity);
+        known.finish(&mut self.batch, id, (index, now_s), added, limit);
         self.put_dedup(progress, known);
         self.respond_writes(waiters, &mut |waiter| match errors
             .binary_search_by_key(&waiter.tagged, |(number, _)| Some(*number))

@@ -192,7 +192,7 @@ impl Applier {
         generation: u64,
     ) -> Result<(), StoreError> {
         let Some(progress) = self.regions.remove(&region) else { return Ok(()) };
-        self.in_memory -= progress.dedup.as_deref().map_or(0, dedup::DedupTable::len);
+        self.dedup_bytes -= progress.dedup.as_deref().map_or(0, dedup::DedupTable::bytes);
         let Progress { region: last, applied, .. } = progress;
         let peer = last.peer_on(self.store).map_or(esker_raft::PeerId(0), |me| me.id);
         // Without a range: the data is the neighbour's.

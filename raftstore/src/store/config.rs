@@ -107,9 +107,10 @@ pub const MAX_DEDUP_WRITES: usize = 64 << 10;
 /// They are forgotten after this long, so that the size of a store's tables follows from the writes
 /// of so many seconds and not from how many regions it has. Longer than a client's deadline.
 pub const DEDUP_TTL_SECONDS: u64 = 30;
-/// Tagged writes that one apply worker holds in memory, for all its regions.
-/// The regions whose last write is longest ago are read again when they need it.
-pub const MAX_DEDUP_CACHED_WRITES: usize = 1 << 20;
+/// What the deduplication tables of one apply worker take in memory: `docs/retries.md` says for how
+/// many writes that is enough. The regions whose last write is longest ago are read again when they need
+/// it. Where the tables in use do not fit, that takes most of the apply worker's time.
+pub const MAX_DEDUP_CACHE_BYTES: usize = 128 << 20;
 /// Peers of one worker that wait for their region's data: more are created when those have it.
 pub const MAX_EMPTY_PEERS: usize = 4 << 10;
 /// Tombstones that one worker has in memory. Past it those of the peers with the lowest ids are
@@ -326,12 +327,12 @@ pub struct StoreConfig {
     /// The same for a snapshot that was installed, whose files stay until then.
     pub flush_files_after: Duration,
     /// When so many bytes were written to the log since the oldest data that is not flushed, that
-    /// is flushed, too.
+    /// is flushed, too. It counts as at most a quarter of `log_bytes`.
     pub flush_log_bytes: u64,
     /// See [`MAX_DEDUP_WRITES`]. Not to be tuned: tests set it, for all stores alike.
     pub dedup_capacity: usize,
-    /// See [`MAX_DEDUP_CACHED_WRITES`].
-    pub dedup_cache_capacity: usize,
+    /// See [`MAX_DEDUP_CACHE_BYTES`].
+    pub dedup_cache_bytes: usize,
     /// Tombstones that stay on the disk when the store starts, for each worker. Those of the peers with the
     /// lowest ids are collected. Only tests may lower it: a split that is not applied yet makes no peer with
     /// such an id.
@@ -432,7 +433,7 @@ impl Default for StoreConfig {
             flush_files_after: Duration::from_secs(10),
             flush_log_bytes: 256 << 20,
             dedup_capacity: MAX_DEDUP_WRITES,
-            dedup_cache_capacity: MAX_DEDUP_CACHED_WRITES,
+            dedup_cache_bytes: MAX_DEDUP_CACHE_BYTES,
             kept_tombstones: MAX_TOMBSTONES,
             seed: rand::random(),
         }

@@ -131,7 +131,7 @@ impl Chaos {
             log_gc_max_lag: 20,
             // Often too few, so that they are forgotten, and read again from the engine.
             dedup_capacity: [3, 20, 1000][seed as usize % 3],
-            dedup_cache_capacity: [0, 1000][seed as usize % 2],
+            dedup_cache_bytes: [0, 32 << 10][seed as usize % 2],
             // In half of the histories workers apply small entries themselves.
             inline_apply: [0, 200][seed as usize / 4 % 2],
             // In most, writes wait for rounds.

@@ -4,6 +4,8 @@
 //! A twelfth is for everything that has no bound in bytes, but one in numbers: connections,
 //! regions, tables.
 
+use esker_raftstore::config::MAX_DEDUP_CACHE_BYTES;
+
 use super::{Effective, NodeConfig, SettingError, to_usize};
 
 /// The whole is divided into so many shares.
@@ -19,7 +21,7 @@ const MAX_KV_MEMTABLE_MIB: u64 = 4_096;
 pub(super) const MAX_KV_MEMTABLES: u64 = 4;
 const MAX_LOG_MEMTABLES: u64 = 3;
 
-/// A memtable of the log takes as much of the disk, needed or not. So `log-mib` is at least so many.
+/// A memtable of the log is at most this fraction of `log-mib`: its WAL takes as much of the disk.
 pub(super) const LOG_MEMTABLES_PER_QUOTA: u64 = 16;
 
 /// What the parts that have a setting of their own take where it is not set.
@@ -56,6 +58,11 @@ const _: () = assert!(
         == TOTAL_SHARES,
     "the shares add up to the whole"
 );
+
+/// Beyond the whole, the deduplication tables of all apply workers may take this fraction of it.
+const DEDUP_CACHE_FRACTION: u64 = 16;
+/// One apply worker has space for the tables of several hot regions in any case.
+const MIN_DEDUP_CACHE_BYTES: usize = 16 << 20;
 
 /// Bytes for each part of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,6 +115,12 @@ impl Memory {
             log_cache: shares(LOG_CACHE_SHARES),
         }
     }
+}
+
+/// What one apply worker caches of deduplication tables.
+pub(super) fn dedup_cache(whole_mib: u64, apply_workers: u64) -> usize {
+    to_usize((whole_mib << 20) / DEDUP_CACHE_FRACTION / apply_workers)
+        .clamp(MIN_DEDUP_CACHE_BYTES, MAX_DEDUP_CACHE_BYTES)
 }
 
 /// Sets the whole to `budget` MiB, of which the parts have their shares of `working` MiB, and the block

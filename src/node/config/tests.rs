@@ -152,10 +152,20 @@ fn the_defaults_are_those_of_the_parts_that_are_set() {
 }
 
 #[test]
-fn the_log_forces_no_flush_of_a_large_memtable_that_is_still_filling_or_being_flushed() {
+fn the_growth_of_the_log_that_forces_a_flush_follows_large_memtables() {
     let forced_at_mib = |text| parse(text).expect("valid").store().flush_log_bytes >> 20;
     assert_eq!(["", "write-buffer-mib = 4"].map(forced_at_mib), [256, 256]);
     assert_eq!(["memory-mib = 8192", "write-buffer-mib = 256"].map(forced_at_mib), [1_024, 1_024]);
+}
+
+#[test]
+fn the_apply_workers_share_the_memory_for_deduplication_tables() {
+    let each_mib = |(memory, workers)| {
+        let config = parse(&format!("memory-mib = {memory}\napply-workers = {workers}"));
+        config.expect("valid").store().dedup_cache_bytes >> 20
+    };
+    let nodes = [(2_048, 1), (2_048, 4), (512, 16), (65_536, 16)];
+    assert_eq!(nodes.map(each_mib), [128, 32, 16, 128]);
 }
 
 #[test]

@@ -420,7 +420,8 @@ impl Machine {
             region_sizes: self.limits.sizes,
             load_limits: self.limits.load,
             dedup_capacity: self.limits.dedup_capacity,
-            dedup_cache_capacity: self.limits.dedup_capacity.min(8),
+            // A table or two.
+            dedup_cache_bytes: 1 << 10,
             ..StoreConfig::default()
         };
         let on = self.open_parts(env, id, data, engines, report_sink, config)?;

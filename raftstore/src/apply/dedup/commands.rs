@@ -1,74 +1,141 @@
-//! The commands of a deduplication table: a queue, and an index of it.
+//! The commands of a deduplication table: a set from which the oldest leave first.
 //!
-//! A client numbers its writes consecutively. So the index has one bitmap for each run of 64 sequence
-//! numbers. In a region with many of a client's writes, the index is small and stays in the processor's cache.
-
-use std::collections::VecDeque;
-use std::collections::hash_map::Entry;
-use std::ops::Range;
+//! A store holds all its writes of the last half minute, so each is only a slot of eight bytes in its
+//! client's sorted list. Esker's client numbers its writes in ascending order, so most are appended. Any
+//! other order is as exact, but moves the slots behind.
 
 use esker_raft::prefetch::Prefetch;
 
+use super::spare_capacity;
 use crate::store::id_hash::IdMap;
 
 /// Names a write: its client, and which of that client's writes it is.
 pub(super) type CommandId = (u64, u64);
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// A client, and the upper half of its sequence numbers.
+type ListKey = (u64, u64);
+
+/// A write that was overtaken on its way is mostly among so many of its client's last.
+const RECENT_SLOTS: usize = 64;
+
+#[derive(Clone, Copy, Debug)]
+struct Slot {
+    /// The lower half of the sequence number.
+    sequence: u32,
+    /// The number of slots that were added before it.
+    position: u32,
+}
+
+esker_raft::impl_prefetch!(Slot);
+
+#[derive(Clone, Debug, Default)]
 pub(super) struct Commands {
-    /// In the order in which they were applied.
-    queue: VecDeque<CommandId>,
-    /// No bitmap is empty.
-    bitmaps: IdMap<(u64, u64), u64>,
+    /// Each is sorted by sequence, and none is empty.
+    lists: IdMap<ListKey, Vec<Slot>>,
+    /// The position of the oldest command. Slots before it are removed, and wait for the next sweep.
+    first: u32,
+    /// The position of the next command.
+    end: u32,
+    /// The capacity of all lists.
+    slots: usize,
 }
 
 impl Prefetch for Commands {
     #[inline(always)]
     fn prefetch(&self, depth: usize) {
-        // A map does not tell where a key will go. In a map of one page, its first value is near.
-        const MAX_BITMAPS_IN_A_PAGE: usize = 128;
-        self.queue.prefetch(depth);
-        if depth == 0 && self.bitmaps.capacity() <= MAX_BITMAPS_IN_A_PAGE {
-            self.bitmaps.values().next().prefetch(depth);
+        // A map does not tell where a key will go. In a small map, its first list may be the one.
+        const MAX_LISTS: usize = 8;
+        if depth <= 1 && self.lists.capacity() <= MAX_LISTS {
+            let list = self.lists.values().next();
+            if depth == 0 {
+                list.prefetch(0);
+            } else {
+                list.and_then(|list| list.last()).prefetch(0);
+            }
         }
     }
 }
 
-/// The key of a command's bitmap, and its bit there.
-fn locate((client, sequence): CommandId) -> ((u64, u64), u64) {
-    const BITS: u64 = u64::BITS as u64;
-    ((client, sequence / BITS), 1 << (sequence % BITS))
+fn locate((client, sequence): CommandId) -> (ListKey, u32) {
+    ((client, sequence >> u32::BITS), sequence as u32)
+}
+
+/// As [`slice::binary_search`], from the end.
+fn search(list: &[Slot], sequence: u32) -> Result<usize, usize> {
+    if list.last().is_none_or(|last| last.sequence < sequence) {
+        return Err(list.len());
+    }
+    let recent = list.len().saturating_sub(RECENT_SLOTS);
+    let from = if list[recent].sequence <= sequence { recent } else { 0 };
+    let found = list[from..].binary_search_by_key(&sequence, |slot| slot.sequence);
+    found.map(|at| from + at).map_err(|at| from + at)
 }
 
 impl Commands {
     pub fn len(&self) -> usize {
-        self.queue.len()
+        (self.end - self.first) as usize
+    }
+
+    /// About the memory that it has allocated.
+    pub fn bytes(&self) -> usize {
+        self.slots * size_of::<Slot>() + self.lists.capacity() * size_of::<(ListKey, Vec<Slot>)>()
     }
 
     pub fn contains(&self, command: CommandId) -> bool {
-        let (key, bit) = locate(command);
-        self.bitmaps.get(&key).is_some_and(|bitmap| bitmap & bit != 0)
-    }
-
-    /// The commands at these positions, counted from the oldest.
-    pub fn range(&self, positions: Range<usize>) -> impl Iterator<Item = CommandId> {
-        self.queue.range(positions).copied()
+        let (key, sequence) = locate(command);
+        let Some(list) = self.lists.get(&key) else { return false };
+        search(list, sequence).is_ok_and(|at| list[at].position >= self.first)
     }
 
     /// Adds a command that it does not contain.
     pub fn push(&mut self, command: CommandId) {
-        let (key, bit) = locate(command);
-        *self.bitmaps.entry(key).or_default() |= bit;
-        self.queue.push_back(command);
+        let (key, sequence) = locate(command);
+        let (list, slot) =
+            (self.lists.entry(key).or_default(), Slot { sequence, position: self.end });
+        self.end += 1;
+        match search(list, sequence) {
+            Ok(removed) => list[removed] = slot,
+            Err(at) => {
+                if list.len() == list.capacity() {
+                    list.reserve_exact(spare_capacity(list.len()));
+                    self.slots += list.capacity() - list.len();
+                }
+                list.insert(at, slot);
+            }
+        }
     }
 
     pub fn remove_oldest(&mut self, count: usize) {
-        for (key, bit) in self.queue.drain(..count).map(locate) {
-            let Entry::Occupied(mut bitmap) = self.bitmaps.entry(key) else { continue };
-            *bitmap.get_mut() &= !bit;
-            if *bitmap.get() == 0 {
-                bitmap.remove();
+        assert!(count <= self.len(), "{count} of {} commands cannot be removed", self.len());
+        self.first += count as u32;
+        if self.first as usize > self.len() / 4 {
+            self.sweep();
+        }
+    }
+
+    /// Frees the slots of removed commands, and counts the positions from zero again.
+    fn sweep(&mut self) {
+        let removed = std::mem::take(&mut self.first);
+        self.end -= removed;
+        self.slots = 0;
+        self.lists.retain(|_, list| {
+            list.retain_mut(|slot| {
+                let position = slot.position.checked_sub(removed);
+                slot.position = position.unwrap_or_default();
+                position.is_some()
+            });
+            if list.is_empty() {
+                return false;
             }
+            let spare = spare_capacity(list.len());
+            if list.capacity() > list.len() + 3 * spare {
+                list.shrink_to(list.len() + spare);
+            }
+            self.slots += list.capacity();
+            true
+        });
+        if self.lists.len() <= self.lists.capacity() / 4 {
+            self.lists.shrink_to(2 * self.lists.len());
         }
     }
 }
@@ -81,25 +148,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_contains_exactly_the_queued_commands_and_keeps_no_empty_bitmap() {
+    fn it_contains_exactly_the_commands_that_were_not_removed() {
         let mut random = ChaCha8Rng::seed_from_u64(33);
         let (mut commands, mut expected) = (Commands::default(), Vec::new());
-        for _ in 0..20_000 {
-            // Around the ends of bitmaps, and of all numbers.
+        for _ in 0..50_000 {
+            // In any order, and around the end of all numbers.
             let command =
-                (random.random_range(0..2), random.random_range(0..200_u64).wrapping_sub(70));
+                (random.random_range(0..2), random.random_range(0..400_u64).wrapping_sub(70));
             assert_eq!(commands.contains(command), expected.contains(&command));
             if !expected.contains(&command) {
                 commands.push(command);
                 expected.push(command);
-            } else if random.random_ratio(1, 20) {
-                let count = random.random_range(0..=expected.len());
+            } else if random.random_ratio(1, 4) {
+                let most = if random.random_ratio(1, 100) { expected.len() } else { 3 };
+                let count = random.random_range(0..=most.min(expected.len()));
                 commands.remove_oldest(count);
                 expected.drain(..count);
             }
+            assert_eq!(commands.len(), expected.len());
+            assert_eq!(commands.slots, commands.lists.values().map(Vec::capacity).sum::<usize>());
         }
-        assert!(commands.range(0..commands.len()).eq(expected));
         commands.remove_oldest(commands.len());
-        assert_eq!(commands, Commands::default());
+        assert_eq!(commands.bytes(), 0);
+    }
+
+    #[test]
+    fn sequences_that_differ_only_in_their_upper_half_are_different_commands() {
+        let mut commands = Commands::default();
+        commands.push((1, 7));
+        assert!(commands.contains((1, 7)) && !commands.contains((1, 7 + (1 << 32))));
+    }
+
+    #[test]
+    fn clients_that_have_gone_take_no_memory() {
+        let mut commands = Commands::default();
+        (0..10_000).for_each(|client| commands.push((client, 0)));
+        for sequence in 1..=20_000 {
+            commands.push((0, sequence));
+            commands.remove_oldest(commands.len().saturating_sub(100).min(2));
+        }
+        assert!(commands.bytes() < 4 << 10, "{} bytes", commands.bytes());
     }
 }
