@@ -2,6 +2,7 @@
 //! out. It is truncated only behind data that is durable.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use esker_engine::LogBatch;
@@ -31,6 +32,8 @@ const BUSY_CHECKS_PER_INTERVAL: u32 = 12;
 const THRESHOLD_ENTRY_BYTES: u64 = 64;
 /// But they need this size at least. Smaller truncations would fill a memtable with range deletions.
 const MIN_THRESHOLD_BYTES: u64 = 256 << 10;
+/// With thousands of regions, the quota demands smaller ones. Those delete up to so many entries one by one.
+const MAX_SMALL_TRUNCATION_ENTRIES: u64 = 128;
 
 /// What the disk will hold of the group's log, once it has all that was handed to the log writer.
 pub struct StoredLog {
@@ -299,8 +302,18 @@ impl StoredLog {
         // With the turn's appends, behind those that are in flight: a record written past them
         // would be replaced by an older one.
         self.put_state(batch);
-        batch.delete_entries(self.region.0, from.0, index.0 + 1);
+        self.delete_prefix(from.0..index.0 + 1, batch);
         Some((index, term))
+    }
+
+    fn delete_prefix(&self, indexes: Range<u64>, batch: &mut LogBatch) {
+        if self.part.space().share() < MIN_THRESHOLD_BYTES
+            && indexes.end - indexes.start <= MAX_SMALL_TRUNCATION_ENTRIES
+        {
+            indexes.for_each(|index| batch.delete_entries(self.region.0, index, index + 1));
+        } else {
+            batch.delete_entries(self.region.0, indexes.start, indexes.end);
+        }
     }
 
     /// Checks the log's length by then at the latest.
@@ -518,6 +531,20 @@ mod tests {
             assert!(stored.take_due(first_check, &config));
             assert_eq!(stored.take_due(first_check + config.log_gc_interval / 4, &config), is_busy);
             assert!(!stored.is_busy, "it has not changed since");
+        }
+    }
+
+    #[test]
+    fn only_the_short_truncations_of_thousands_of_regions_avoid_range_deletions() {
+        let config = StoreConfig::default();
+        for (regions, entries, deletions) in [(300, 50, 1), (10_000, 50, 50), (10_000, 500, 1)] {
+            let (quota, state) = (LogQuota::new(2 << 30), RaftState::initial(PeerId(1)));
+            let usage = || LogUsage::new(quota.clone(), 0);
+            let _others: Vec<_> = (0..regions).map(|_| usage()).collect();
+            let stored = StoredLog::new(RegionId(7), state, usage(), usage(), &config, Time(0));
+            let mut batch = LogBatch::new();
+            stored.delete_prefix(6..6 + entries, &mut batch);
+            assert_eq!(batch.len(), deletions, "{entries} entries of one of {regions} regions");
         }
     }
 
