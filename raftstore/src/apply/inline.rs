@@ -1,4 +1,4 @@
-//! Inline apply: a worker applies small writes itself while their apply worker is idle.
+//! Inline apply: a worker applies small writes and log truncations itself while their apply worker is idle.
 //!
 //! To wake another thread takes longer than to apply a small write. But a worker keeps leases, and
 //! must not wait. So it applies nothing that may read the disk, and where the engine holds up
@@ -7,16 +7,20 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use crossbeam_channel::{Receiver, TryRecvError};
 use esker_mutants::bug;
 use esker_raft::Payload;
 use parking_lot::Mutex;
 
 use super::Applier;
-use crate::command::PlainWrite;
+use crate::command::{Body, Command, PlainWrite};
 use crate::error::StoreError;
 use crate::message::ApplyTask;
 use crate::worker::wakeup::Wakeup;
+
+/// No truncation is longer, so longer commands need not be decoded.
+const MAX_TRUNCATION_BYTES: usize = 64;
 
 /// An apply worker, as its own thread and the store's workers have it.
 #[derive(Clone)]
@@ -104,6 +108,15 @@ fn are_small(tasks: &[ApplyTask], limit: usize) -> bool {
     })
 }
 
+/// Whether the command truncates the log. With thousands of regions, many turns have one.
+fn is_truncation(command: &Bytes) -> bool {
+    command.len() <= MAX_TRUNCATION_BYTES
+        && matches!(
+            Command::decode(command.clone()),
+            Ok(Command { body: Body::Compact { .. }, .. })
+        )
+}
+
 impl Applier {
     /// Whether the task can be applied without a read of the disk, and without a write of the
     /// journal.
@@ -117,12 +130,28 @@ impl Applier {
                 Payload::Change(_) => return false,
                 Payload::Command(command) => command,
             };
-            let Some(write) = PlainWrite::of(command) else { return false };
+            let Some(write) = PlainWrite::of(command) else { return is_truncation(command) };
             let has_table = match &progress.dedup {
                 Some(known) => known.forgets_little(write.now_s, self.dedup_capacity),
                 None => progress.is_dedup_empty,
             };
             is_witness || !write.is_tagged() || has_table
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use esker_model::limits::MAX_EPOCH;
+    use esker_model::{Epoch, LogIndex, Term};
+
+    use super::*;
+
+    #[test]
+    fn the_longest_truncation_is_recognised_and_no_other_command() {
+        let epoch = Epoch { conf_ver: MAX_EPOCH, version: MAX_EPOCH };
+        let longest = Body::Compact { index: LogIndex(u64::MAX), term: Term(u64::MAX) };
+        assert!(is_truncation(&Command { epoch, body: longest }.encode()));
+        assert!(!is_truncation(&Command { epoch, body: Body::Checksum }.encode()));
     }
 }

@@ -14,6 +14,7 @@ mod divergence;
 mod durability;
 mod full_disk;
 mod heartbeats;
+mod inline;
 mod lifecycle;
 mod load_split;
 mod membership;
