@@ -88,7 +88,7 @@ pub static CATALOG: &[Family] = &[
     counter("esker_apply_duplicate_writes_total", "Retried writes that were deduplicated."),
     counter(
         "esker_apply_forgotten_writes_total",
-        "Retried writes refused because their first attempt is too old.",
+        "Writes refused because their horizon is older than the deduplication table.",
     ),
     counter("esker_apply_dedup_loads_total", "Deduplication tables read from the KV engine."),
     gauge("esker_feed_sessions", "Watches that this store serves."),

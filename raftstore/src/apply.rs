@@ -446,6 +446,7 @@ impl Applier {
             effects: Vec::new(),
             written_bytes: 0,
             written_keys: 0,
+            min_horizon: LogIndex(0),
         };
         let mut proposals = proposals.into_iter().peekable();
         for entry in &entries {
@@ -493,6 +494,7 @@ impl Applier {
                 earlier.effects.append(&mut outcome.effects);
                 earlier.written_bytes += outcome.written_bytes;
                 earlier.written_keys += outcome.written_keys;
+                earlier.min_horizon = earlier.min_horizon.max(outcome.min_horizon);
             }
             None => self.touched.push(outcome),
         }

@@ -423,6 +423,8 @@ pub struct ApplyResult {
     /// Bytes that the entries wrote, for placement's picture of the load.
     pub written_bytes: u64,
     pub written_keys: u64,
+    /// No write with a lower horizon is new to the region. It is 0 where no entry had a tag.
+    pub min_horizon: LogIndex,
 }
 
 /// What an applied entry changes besides data.

@@ -119,6 +119,8 @@ pub struct Peer {
     pub(crate) group: Group<GroupLog>,
     /// How far the apply worker is, as far as it has said so. The data may be further.
     pub(crate) applied: Applied,
+    /// The highest [`ApplyResult::min_horizon`](crate::message::ApplyResult::min_horizon) so far.
+    min_horizon: LogIndex,
     /// What readers on other threads see. A lease is in it only between a [`Peer::publish_lease`]
     /// that found one and whatever ends the lease, which withdraws it before any message leaves.
     pub(crate) delegate: Arc<ReadDelegate>,
@@ -199,6 +201,7 @@ impl Peer {
             descriptor,
             group,
             applied,
+            min_horizon: LogIndex(0),
             delegate,
             lifecycle: Lifecycle::Serving,
             is_stopped: false,

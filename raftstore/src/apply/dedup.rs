@@ -45,7 +45,8 @@ use self::commands::{CommandId, Commands};
 use self::entries::{Entries, Entry};
 use crate::command::TaggedCommand;
 use crate::config::DEDUP_TTL_SECONDS;
-use crate::error::StoreError;
+use crate::error::{RequestError, StoreError};
+use crate::message::WriteTag;
 
 const PREFIX: u8 = b'd';
 const FORMAT: u8 = 1;
@@ -64,6 +65,12 @@ pub(crate) enum Verdict {
     New,
     Duplicate,
     Forgotten,
+}
+
+/// Counts a write whose horizon a region refuses at this applied index, and returns its response.
+pub(crate) fn refusal(region: RegionId, applied: LogIndex) -> RequestError {
+    metrics::counter!("esker_apply_forgotten_writes_total").increment(1);
+    RequestError::Forgotten { region, applied }
 }
 
 /// The tagged commands that the entry which is being applied has added to a table.
@@ -170,6 +177,17 @@ impl DedupTable {
     /// About the memory that it takes.
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>() + self.entries.bytes() + self.known.bytes()
+    }
+
+    /// A command with a lower horizon is never new, in any later entry.
+    pub(crate) fn min_horizon(&self) -> LogIndex {
+        self.forgotten
+    }
+
+    /// Whether a command with this tag is [`Verdict::Forgotten`]. With this horizon, it is new in no later
+    /// entry either.
+    pub(crate) fn has_forgotten(&self, tag: &WriteTag) -> bool {
+        tag.horizon < self.forgotten && !self.known.contains((tag.client, tag.sequence))
     }
 
     /// What a tagged command in the entry at `index` is, if it is applied next.

@@ -2,21 +2,22 @@
 //!
 //! To wake another thread takes longer than to apply a small write. But a worker keeps leases, and
 //! must not wait. So it applies nothing that may read the disk, and where the engine holds up
-//! writes, it leaves the rest to the apply worker.
+//! writes, it leaves the rest to the apply worker. It asks a deduplication table on the same terms.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, TryRecvError};
+use esker_model::RegionId;
 use esker_mutants::bug;
-use esker_raft::Payload;
+use esker_raft::{LogIndex, Payload};
 use parking_lot::Mutex;
 
 use super::Applier;
 use crate::command::{Body, Command, PlainWrite};
 use crate::error::StoreError;
-use crate::message::ApplyTask;
+use crate::message::{ApplyTask, WriteTag};
 use crate::worker::wakeup::Wakeup;
 
 /// No truncation is longer, so longer commands need not be decoded.
@@ -64,6 +65,19 @@ impl SharedApplier {
             self.tasks.try_iter().for_each(drop);
         })?;
         Ok(true)
+    }
+
+    /// The region's applied index, if its deduplication table has forgotten this tag. `None` also
+    /// if finding out would wait for the apply worker or the disk.
+    pub(crate) fn forgotten_at(
+        &self,
+        region: RegionId,
+        generation: u64,
+        tag: &WriteTag,
+    ) -> Option<LogIndex> {
+        let applier = self.applier.try_lock()?;
+        let progress = applier.regions.get(&region).filter(|it| it.generation == generation)?;
+        progress.dedup.as_ref()?.has_forgotten(tag).then_some(progress.applied.index)
     }
 
     /// Applies the tasks at once, if they have at most so many bytes and nobody has to wait. Returns

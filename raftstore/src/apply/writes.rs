@@ -5,7 +5,7 @@ use esker_model::Epoch;
 use esker_mutants::bug;
 use esker_rpc::display_key;
 
-use super::dedup::Verdict;
+use super::dedup::{self, Verdict};
 use super::{Applier, PendingResponse, Progress};
 use crate::command::{CompareAndSwap, MutationRef, Swap, TaggedCommand};
 use crate::error::{RequestError, StoreError};
@@ -73,15 +73,15 @@ impl Applier {
                     }
                 }
                 Verdict::Forgotten => {
-                    metrics::counter!("esker_apply_forgotten_writes_total").increment(1);
                     own.for_each(drop);
-                    errors.push((number, RequestError::Forgotten { region: id, applied: index }));
+                    errors.push((number, dedup::refusal(id, index)));
                 }
             }
         }
         self.apply_mutations(progress, mutations, outcome)?;
         let (added, limit) = (&mut self.dedup_added, self.dedup_capacity);
         known.finish(&mut self.batch, id, (index, now_s), added, limit);
+        outcome.min_horizon = known.min_horizon();
         self.put_dedup(progress, known);
         self.respond_writes(waiters, &mut |waiter| match errors
             .binary_search_by_key(&waiter.tagged, |(number, _)| Some(*number))

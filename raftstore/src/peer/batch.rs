@@ -84,7 +84,7 @@ pub(super) fn waiters(requests: impl Iterator<Item = WriteRequest>) -> Waiters {
 }
 
 /// An empty write needs no tag: applying it twice changes nothing.
-fn tag_of(request: &WriteRequest) -> Option<WriteTag> {
+pub(super) fn tag_of(request: &WriteRequest) -> Option<WriteTag> {
     request.context.tag.filter(|_| !request.mutations.is_empty())
 }
 

@@ -45,6 +45,7 @@ impl Peer {
             self.id
         );
         self.applied = outcome.applied;
+        self.min_horizon = self.min_horizon.max(outcome.min_horizon);
         self.publish_applied();
         self.reports.count_writes(outcome);
         self.delegate.size().add_written(outcome.written_bytes);

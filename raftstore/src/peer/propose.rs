@@ -7,6 +7,7 @@ use esker_raft::{LogIndex, PeerId, ProposeError, Term, Time};
 
 use super::batch::{self, Batch};
 use super::{Lifecycle, Outputs, Peer, writes};
+use crate::apply::{SharedApplier, dedup};
 use crate::command::{Body, Command, Keys};
 use crate::config::{LATE_AFTER_ROUND_TIMEOUTS, MAX_SLOWED_BYTES, MIN_THROTTLE_DELAY};
 use crate::error::RequestError;
@@ -17,9 +18,16 @@ use crate::store::shared::Shared;
 
 impl Peer {
     /// Returns whether the write was accepted. If not, it has its response.
-    pub fn on_write(&mut self, now: Time, request: WriteRequest, shared: &Shared) -> bool {
+    pub fn on_write<'a>(
+        &mut self,
+        now: Time,
+        request: WriteRequest,
+        shared: &Shared,
+        applier: impl FnOnce() -> &'a SharedApplier,
+    ) -> bool {
         self.load.count_input();
-        let checked = self.check_write(&request);
+        let checked =
+            self.check_write(&request).and_then(|()| self.check_horizon(&request, applier));
         let has_capacity = |()| {
             if request.context.uses_reserve {
                 Ok(())
@@ -82,6 +90,19 @@ impl Peer {
         };
         let (key, range) = (key.clone(), range.clone());
         Err(RequestError::KeyNotInRegion { region: self.id, key, range })
+    }
+
+    /// Refuses a write that every replica would refuse at apply, which saves its client a Raft round.
+    fn check_horizon<'a>(
+        &self,
+        request: &WriteRequest,
+        applier: impl FnOnce() -> &'a SharedApplier,
+    ) -> Result<(), RequestError> {
+        let stale = batch::tag_of(request).filter(|tag| tag.horizon < self.min_horizon);
+        match stale.and_then(|tag| applier().forgotten_at(self.id, self.generation, &tag)) {
+            Some(applied) => Err(dedup::refusal(self.id, applied)),
+            None => Ok(()),
+        }
     }
 
     pub fn on_read(&mut self, mut request: ReadRequest, space: &DiskFullTracker) {

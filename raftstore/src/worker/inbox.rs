@@ -85,7 +85,9 @@ impl Worker {
             Input::Write(request) => match self.peers.get_mut(&request.region) {
                 Some(peer) => {
                     let (region, bytes) = (request.region, request.bytes);
-                    if peer.on_write(now, request, &self.shared) {
+                    let applier =
+                        || &self.appliers[self.shared.routing.applier_of(self.number, region)];
+                    if peer.on_write(now, request, &self.shared, applier) {
                         self.rounds.count_write(bytes);
                         self.rounds.gather(region);
                     } else {

@@ -204,15 +204,70 @@ fn a_write_behind_the_horizon_is_refused_with_the_applied_index() {
             Err(error) => panic!("{error}"),
         };
     }
+    // While its leader applies nothing, all are proposed. The fifth evicts the first's tag.
+    let leader = StoreId(cluster.await_leader(1));
+    let tags = [20, 21, 22, 23, 24, 25].map(|number| cluster.tag(number, last));
+    cluster.machines.get_mut(&leader).unwrap().stuck_apply = true;
+    let mut responses = tags.map(|tag| {
+        let response = Attempt::new(&cluster, "other", "y", Some(tag)).start(&mut cluster);
+        cluster.settle();
+        response
+    });
+    cluster.machines.get_mut(&leader).unwrap().stuck_apply = false;
+    cluster.settle();
+    let at_apply = responses[5].try_recv().unwrap();
+    let entry = LogIndex(last.0 + 6);
+    assert_eq!(at_apply, Err(RequestError::Forgotten { region: RegionId(1), applied: entry }));
+
     let refused = late.finish(&mut cluster);
     let Err(RequestError::Forgotten { applied, .. }) = refused else { panic!("{refused:?}") };
-    assert!(applied > last, "{applied} is where it was refused");
+    assert_eq!(applied, entry);
     assert_eq!(cluster.get("k").as_deref(), Some("later"));
     // A first attempt goes on from there.
     let new = Attempt::new(&cluster, "k", "new", Some(cluster.tag(3, applied)));
     new.finish(&mut cluster).expect("written");
     assert_eq!(cluster.get("k").as_deref(), Some("new"));
     cluster.await_agreement(&[1, 2, 3]);
+}
+
+/// A region whose table has lost the tag of its first write, and the attempt of a write that it still has.
+/// That one's horizon is refused by now.
+fn trimmed() -> (Cluster, Attempt) {
+    let mut cluster = Cluster::replicated_with(StoreConfig { dedup_capacity: 1, ..config() });
+    let [_, kept] = [1, 2].map(|sequence| {
+        let tag = cluster.tag(sequence, LogIndex(0));
+        let attempt = Attempt::new(&cluster, "k", "kept", Some(tag));
+        attempt.finish(&mut cluster).expect("nothing was forgotten before it");
+        attempt
+    });
+    cluster.await_agreement(&[1, 2, 3]);
+    (cluster, kept)
+}
+
+#[test]
+fn every_leader_refuses_a_write_behind_the_horizon_without_an_entry() {
+    for leader in 1..=3 {
+        let (mut cluster, _) = trimmed();
+        cluster.transfer(1, leader);
+        let before = Attempt::new(&cluster, "other", "x", None).finish(&mut cluster).unwrap().index;
+        let stale = Attempt::new(&cluster, "k", "new", Some(cluster.tag(3, LogIndex(0))));
+        let refused = stale.finish(&mut cluster);
+        let Err(RequestError::Forgotten { applied, .. }) = refused else { panic!("{refused:?}") };
+        assert_eq!((applied, cluster.get("k").as_deref()), (before, Some("kept")));
+
+        let fresh = Attempt::new(&cluster, "k", "new", Some(cluster.tag(3, applied)));
+        assert_eq!(fresh.finish(&mut cluster).expect("written").index, before.next());
+        assert_eq!(cluster.get("k").as_deref(), Some("new"));
+        cluster.await_agreement(&[1, 2, 3]);
+    }
+}
+
+#[test]
+fn a_retry_behind_the_horizon_succeeds_while_the_table_has_its_tag() {
+    let (mut cluster, kept) = trimmed();
+    cluster.put("k", "later");
+    kept.finish(&mut cluster).expect("it has happened");
+    assert_eq!(cluster.get("k").as_deref(), Some("later"));
 }
 
 #[test]
