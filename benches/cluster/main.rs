@@ -11,6 +11,7 @@ mod goals;
 mod meter;
 mod options;
 mod plot;
+mod prefault;
 mod regions;
 mod results;
 mod soak;
@@ -25,7 +26,7 @@ use clap::Parser;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::cases::Case;
+use self::cases::{Case, System};
 use self::driver::Outcome;
 use self::options::{Options, Role};
 use self::results::Results;
@@ -62,6 +63,7 @@ async fn benchmark(options: &Options) -> Outcome<()> {
     if !results.0.is_empty() {
         let rounds = results.0.values().map(Vec::len).min().unwrap_or_default();
         println!("{cores} cores; {}; medians of {rounds} rounds", versions.join("; "));
+        println!("{} MiB of memory were prefaulted.", options.prefault);
         println!("Costs are those of one operation, on all servers together.\n");
         println!("{}\n{}\n{}", results.figures(), results.threads(), goals::table(&verdicts));
     }
@@ -80,6 +82,7 @@ async fn benchmark(options: &Options) -> Outcome<()> {
     }
     let all = json!({
         "cores": cores, "versions": versions, "cases": results.json(), "goals": verdicts, "soak": soak,
+        "prefault_mib": options.prefault,
     });
     std::fs::write(&options.json, serde_json::to_string_pretty(&all)?)?;
     println!("as JSON: {}", options.json.display());
@@ -117,6 +120,15 @@ async fn measure(options: &Options, folder: &Path, results: &mut Results) -> Out
         let deployment = deployments.get_mut(&case.system).expect("the others were left out");
         deployment.prepare(case.load.data).await?;
     }
+    prefault::around(options.prefault, run_rounds(options, cases, &deployments, results)).await
+}
+
+async fn run_rounds(
+    options: &Options,
+    mut cases: Vec<Case>,
+    deployments: &BTreeMap<System, Deployment>,
+    results: &mut Results,
+) -> Outcome<()> {
     for round in 1..=options.rounds {
         for case in &cases {
             let (name, began) = (format!("{}: {}", case.system.name(), case.load), Instant::now());

@@ -38,6 +38,11 @@ fn status(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
 
+/// The line of `/proc/meminfo` that begins so.
+pub fn memory_mib(name: &str) -> Option<u64> {
+    Some(status(&std::fs::read_to_string("/proc/meminfo").ok()?, name)? >> 10)
+}
+
 fn total(processes: &[u32], of: fn(Stat) -> u64) -> Option<u64> {
     processes.iter().map(|process| stat(&format!("/proc/{process}")).map(of)).sum()
 }

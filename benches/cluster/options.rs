@@ -35,6 +35,10 @@ pub struct Options {
     /// Only the loads whose name contains this, such as `64 clients`. May be repeated
     #[arg(long, value_name = "TEXT")]
     pub load: Vec<String>,
+    /// Memory that is touched ahead for the servers, because a virtual machine may return
+    /// its free pages to the host. The default is 0 unless this one does
+    #[arg(long, value_name = "MIB", default_value_t = crate::prefault::default_mib())]
+    pub prefault: u64,
     /// Afterwards, runs YCSB A for so long on data that is ten times the block cache
     #[arg(long, value_name = "MINUTES", value_parser = value_parser!(u64).range(1..=1_440))]
     pub soak: Option<u64>,

@@ -14,6 +14,7 @@ use crate::cases::{Data, Load, System, VALUE_BYTES};
 use crate::driver::{Extent, Job, Outcome, WINDOW};
 use crate::goals::{Bound, Verdict};
 use crate::options::Options;
+use crate::prefault;
 use crate::results::{median, number, table};
 use crate::systems::{Deployment, NODES, Sample};
 
@@ -67,7 +68,8 @@ pub async fn run(minutes: u64, options: &Options, folder: &Path) -> Outcome<Soak
     let job = Job { records, ..esker.job(Load::YCSB_A, extent) };
     let (nodes, mut conditions) = (esker.members(), Vec::new());
     let observer = conditions::record(&nodes, folder, &mut conditions);
-    let sample = esker.drive_observed(&servers, &job, observer).await?;
+    let measurement = esker.drive_observed(&servers, &job, observer);
+    let sample = prefault::around(options.prefault, measurement).await?;
     servers.kill().await?;
     let given = (sample.report.updates * RECORD_BYTES * NODES as u64) as f64;
     let written = sample.costs.disk_bytes.map(|each| each * sample.report.operations as f64);
