@@ -11,6 +11,7 @@
 mod catalog;
 mod distribution;
 mod family;
+mod recorder;
 mod registry;
 pub mod request;
 mod scope;

@@ -4,13 +4,13 @@
 //! in each node's registry.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use metrics_facade::{IntoF64, Key, Label, Level, Metadata, with_recorder};
+use metrics_facade::IntoF64;
 use parking_lot::RwLock;
 
 use crate::distribution::{BINS, BUCKETS, bin_of, bucket_of};
+use crate::recorder::GlobalSeries;
 use crate::registry::{Shard, Values};
 use crate::{CATALOG, Distribution, Family, Kind, Scope, text};
 
@@ -20,8 +20,6 @@ pub(crate) const MAX_SERIES: usize = 4_096;
 /// The words of a distribution are its sum, its buckets, and for a summary its bins.
 const BUCKETS_AT: usize = 1;
 pub(crate) const BINS_AT: usize = BUCKETS_AT + BUCKETS;
-
-const METADATA: Metadata<'static> = Metadata::new("esker", Level::INFO, None);
 
 /// By name and formatted labels.
 static TABLE: RwLock<BTreeMap<(&'static str, String), &'static Series>> =
@@ -34,11 +32,7 @@ pub(crate) struct Series {
     pub labels: String,
     /// The place of its values in every registry.
     pub index: usize,
-    key: Key,
-    /// The handles of the program's global recorder, taken at the first measurement.
-    counter: OnceLock<metrics_facade::Counter>,
-    gauge: OnceLock<metrics_facade::Gauge>,
-    histogram: OnceLock<metrics_facade::Histogram>,
+    global: GlobalSeries,
 }
 
 impl Series {
@@ -54,17 +48,8 @@ impl Series {
         if index == MAX_SERIES {
             return table.get(&id).copied();
         }
-        let owned =
-            labels.iter().map(|&(label, value)| Label::new(label.to_owned(), value.to_owned()));
-        let series = Series {
-            family,
-            labels: id.1.clone(),
-            index,
-            key: Key::from_parts(family.name, owned.collect::<Vec<_>>()),
-            counter: OnceLock::new(),
-            gauge: OnceLock::new(),
-            histogram: OnceLock::new(),
-        };
+        let global = GlobalSeries::new(family, labels);
+        let series = Series { family, labels: id.1.clone(), index, global };
         Some(*table.entry(id).or_insert_with(|| Box::leak(Box::new(series))))
     }
 
@@ -144,14 +129,7 @@ impl Counter {
     #[inline]
     pub(crate) fn increment_global(&self, amount: u64) {
         let Some(series) = self.0 else { return };
-        let global = series.counter.get_or_init(|| {
-            with_recorder(|recorder| {
-                let Family { name, help, .. } = *series.family;
-                recorder.describe_counter(name.into(), None, help.into());
-                recorder.register_counter(&series.key, &METADATA)
-            })
-        });
-        global.increment(amount);
+        series.global.increment_counter(amount);
     }
 
     /// The count in the registry of `scope`.
@@ -181,7 +159,7 @@ impl Gauge {
         if let Some(shard) = series.own_shard() {
             add_float(shard.word(0), amount);
         }
-        Gauge::global(series).increment(amount);
+        series.global.increment_gauge(amount);
     }
 
     pub fn decrement(&self, amount: impl IntoF64) {
@@ -195,17 +173,7 @@ impl Gauge {
         if let Some(values) = Values::of(Scope::current()) {
             values.shard(series, 0).word(0).store(value.to_bits(), Relaxed);
         }
-        Gauge::global(series).set(value);
-    }
-
-    fn global(series: &Series) -> &metrics_facade::Gauge {
-        series.gauge.get_or_init(|| {
-            with_recorder(|recorder| {
-                let Family { name, help, .. } = *series.family;
-                recorder.describe_gauge(name.into(), None, help.into());
-                recorder.register_gauge(&series.key, &METADATA)
-            })
-        })
+        series.global.set_gauge(value);
     }
 }
 
@@ -241,14 +209,7 @@ impl Histogram {
                 shard.word(BINS_AT + bin_of(value)).fetch_add(count as u64, Relaxed);
             }
         }
-        let global = series.histogram.get_or_init(|| {
-            with_recorder(|recorder| {
-                let Family { name, help, .. } = *series.family;
-                recorder.describe_histogram(name.into(), None, help.into());
-                recorder.register_histogram(&series.key, &METADATA)
-            })
-        });
-        global.record_many(value, count);
+        series.global.record_many(value, count);
     }
 
     /// The state in the registry of `scope`.

@@ -32,7 +32,7 @@ pub fn encode(key: &[u8]) -> Bytes {
 
 /// The length of the memcomparable form with which `stored` begins; `None` if it begins with none.
 pub fn length(stored: &[u8]) -> Option<usize> {
-    let mut groups = stored.chunks_exact(GROUP + 1).enumerate();
+    let mut groups = stored.as_chunks::<{ GROUP + 1 }>().0.iter().enumerate();
     let (before, last) = groups.find(|(_, group)| group[GROUP] != 0xFF)?;
     let used = GROUP.checked_sub(usize::from(0xFF - last[GROUP]))?;
     last[used..GROUP].iter().all(|byte| *byte == 0).then_some((before + 1) * (GROUP + 1))
@@ -50,7 +50,7 @@ pub fn decode_into(stored: &[u8], key: &mut Vec<u8>) -> bool {
     if length(stored) != Some(stored.len()) {
         return false;
     }
-    for group in stored.chunks_exact(GROUP + 1) {
+    for group in stored.as_chunks::<{ GROUP + 1 }>().0 {
         key.extend_from_slice(&group[..GROUP - usize::from(0xFF - group[GROUP])]);
     }
     true

@@ -129,21 +129,36 @@ async fn a_commit_wait_beside_the_placement_leader_sends_no_request() {
 async fn a_programs_recorder_gets_what_its_node_counts() {
     in_own_process(async {
         let recorder = PrometheusBuilder::new().install_recorder().expect("the only recorder");
-        let folder = tempfile::tempdir().expect("a folder");
-        let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
-        node.client().await.expect("a client").put("k", "v").await.expect("a write");
-        assert!(metric(&node, PUTS).await >= Some(1.0));
-        assert_eq!(sum(&recorder.render(), PUTS), metric(&node, PUTS).await);
-        assert!(recorder.render().contains("# HELP esker_log_write_seconds "));
-        let stores = || sum(&recorder.render(), "esker_placement_stores ");
-        eventually("the leader publishes its gauges", MAX_WAIT, async || {
-            if stores() == Some(1.0) { Ok(()) } else { Err(format!("{:?}", stores())) }
-        })
-        .await;
-        node.stop().await;
-        assert_eq!(stores(), Some(0.0), "it leads no more");
+        check_recorder(|| recorder.render()).await;
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recorder_of_metrics_0_24_gets_it_too() {
+    in_own_process(async {
+        let builder = metrics_exporter_prometheus_0_18::PrometheusBuilder::new();
+        let recorder = builder.install_recorder().expect("the only recorder");
+        check_recorder(|| recorder.render()).await;
+    })
+    .await;
+}
+
+/// Runs a node, and compares its metrics with the text that the program's recorder renders.
+async fn check_recorder(render: impl Fn() -> String) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
+    node.client().await.expect("a client").put("k", "v").await.expect("a write");
+    assert!(metric(&node, PUTS).await >= Some(1.0));
+    assert_eq!(sum(&render(), PUTS), metric(&node, PUTS).await);
+    assert!(render().contains("# HELP esker_log_write_seconds "));
+    let stores = || sum(&render(), "esker_placement_stores ");
+    eventually("the leader publishes its gauges", MAX_WAIT, async || {
+        if stores() == Some(1.0) { Ok(()) } else { Err(format!("{:?}", stores())) }
+    })
+    .await;
+    node.stop().await;
+    assert_eq!(stores(), Some(0.0), "it leads no more");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -249,6 +249,7 @@ fn http_client(endpoint: Option<&Url>, options: &S3Options) -> Result<reqwest::C
         Err(_) if endpoint.is_some_and(|url| url.scheme() == "http") => RootCertStore::empty(),
         roots => roots?,
     };
+    #[expect(deprecated, reason = "only aws-lc, a large C library, has post-quantum key exchange")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -96,7 +96,7 @@ fn unescape(mut text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     while let Some((literal, escape)) = text.split_once('\\') {
         bytes.extend_from_slice(literal.as_bytes());
-        let mut byte = [b'\\'];
+        let mut byte = *b"\\";
         text = match escape.strip_prefix('\\') {
             Some(after) => after,
             None => {

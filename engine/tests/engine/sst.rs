@@ -117,7 +117,7 @@ fn files_land_at_the_lowest_level_between_those_of_neighbours() {
                 });
             }
             let mut batch = KvBatch::new();
-            for region in [b'a', b'z'] {
+            for region in *b"az" {
                 for pair in 0..PAIRS {
                     batch.put(Cf::Default, &[region, pair], &noise(VALUE_BYTES));
                 }

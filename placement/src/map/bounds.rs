@@ -7,7 +7,7 @@ use esker_model::limits::KEYS_TOP;
 
 /// The first byte of a raw key of a key space, and that of a transactional one. The key space's id
 /// follows, in three bytes.
-const MODES: [u8; 2] = [b'r', b'x'];
+const MODES: [u8; 2] = *b"rx";
 /// The memcomparable form of the four bytes with which a key space begins ends like this.
 const END_OF_FOUR: [u8; 5] = [0, 0, 0, 0, 0xfb];
 

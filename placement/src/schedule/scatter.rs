@@ -314,7 +314,7 @@ impl Spread<'_> {
                 .collect(),
             removed: gone.collect(),
             moved: Vec::new(),
-            leader: Some(self.leader).filter(|_| has_moved && is_able),
+            leader: (has_moved && is_able).then_some(self.leader),
             force: false,
         };
         (changes != ReplicaChanges::default()).then_some(changes)

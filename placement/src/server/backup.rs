@@ -219,7 +219,7 @@ async fn restore_rules(
 ) -> Result<(), Refusal> {
     let (commanded, site) = (message.rules.clone(), message.site.clone().unwrap_or_default());
     let (layers, has_own_labels) = read_rules(message)?;
-    let labels = Some(site.labels).filter(|_| has_own_labels);
+    let labels = has_own_labels.then_some(site.labels);
     let isolation = Some(site.isolation).filter(|label| !label.is_empty());
     if labels.is_some() || isolation.is_some() {
         let refusal = rules::set_location_labels(leader_state, labels, isolation).await?;

@@ -76,6 +76,10 @@ impl Material {
     /// Fails unless everything can be read, and the key matches the certificate.
     pub(super) fn new(contents: &Contents) -> Result<Material, TlsError> {
         // Never the process's default, which belongs to the program that embeds Esker.
+        #[expect(
+            deprecated,
+            reason = "only aws-lc, a large C library, has post-quantum key exchange"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let authorities = Arc::new(Authorities::new(&contents.ca, &provider)?);
         let pair = Arc::new(Pair::new(contents, &provider)?);

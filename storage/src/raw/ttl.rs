@@ -82,7 +82,7 @@ impl Storage {
     pub(crate) async fn remove_expired(&self) {
         let (expiries, mut states) =
             (&self.shared.expiries, HashMap::<RegionId, RegionSweep>::new());
-        for round in 1u64.. {
+        for round in 1..=u64::MAX {
             sleep(ROUND_INTERVAL).await;
             let now_s = self.now_s();
             let is_due = expiries.first.lock().values().any(|first| *first <= now_s);

@@ -69,7 +69,7 @@ impl Storage {
     /// Closes timestamps, and learns which ones others have closed, for ever.
     pub(crate) async fn close_timestamps(&self) {
         let (watch, mut pruned) = (&self.txn().closed.watch, [0; 2]);
-        for round in 1u64.. {
+        for round in 1..=u64::MAX {
             if self.detect_transactions() {
                 self.prune_volatile_locks();
                 let mut leaders = watch.lock().leaders(self.store().delegates());

@@ -86,7 +86,7 @@ impl Storage {
     pub(crate) async fn collect_garbage(&self) {
         let (mut known, mut last) = (HashMap::<RegionId, Collected>::new(), Timestamp::ZERO);
         let (mut paused_until, mut next_report) = (0, 0);
-        for round in 0u64.. {
+        for round in 0..=u64::MAX {
             sleep(ROUND_INTERVAL).await;
             if !self.txn().is_used() {
                 continue;

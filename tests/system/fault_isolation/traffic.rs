@@ -74,7 +74,7 @@ impl Traffic {
 }
 
 async fn work(client: KvClient, region: usize, seen: Arc<[Mutex<Seen>; REGIONS]>) {
-    for number in 0u64.. {
+    for number in 0..=u64::MAX {
         let key = format!("{}{}", prefix(region), number % KEYS);
         let value = number.to_string();
         let began = Instant::now();

@@ -377,7 +377,7 @@ impl Subject {
     fn some_ranges(&mut self) -> Vec<Range<Vec<u8>>> {
         let bounds = self.some_keys();
         let ranges: Vec<_> =
-            bounds.chunks_exact(2).map(|pair| pair[0].clone()..pair[1].clone()).collect();
+            bounds.as_chunks().0.iter().map(|[from, to]| from.clone()..to.clone()).collect();
         if ranges.is_empty() { vec![start(self.worker)..end(self.worker)] } else { ranges }
     }
 

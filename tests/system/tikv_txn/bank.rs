@@ -37,6 +37,7 @@ fn assert_contention(error: &Error) {
     assert!(causes(error).iter().all(is_contention), "{error:?}");
 }
 
+#[expect(clippy::result_large_err, reason = "the error of `tikv-client`")]
 async fn transfer(txn: &mut Transaction, changes: [(usize, i64); 2]) -> Result<(), Error> {
     for (account, change) in changes {
         let before = txn.get_for_update(key(account)).await?.expect("every account exists");
@@ -85,6 +86,7 @@ async fn teller(
 }
 
 /// All balances at one timestamp. Each `way` reads them by another request.
+#[expect(clippy::result_large_err, reason = "the error of `tikv-client`")]
 async fn balances(client: &TransactionClient, way: usize) -> Result<Vec<i64>, Error> {
     let mut snapshot = snapshot(client, now(client).await);
     let mut found: Vec<_> = match way % 3 {

@@ -13,6 +13,7 @@ use super::{
 
 /// A client writes `dead` under these keys, of which the first is the primary, and dies as soon as
 /// its commit returns. If a key is `contested`, another transaction commits `other` there first.
+#[expect(clippy::result_large_err, reason = "the error of `tikv-client`")]
 async fn commit_and_die(
     setting: &Setting,
     layout: Layout,

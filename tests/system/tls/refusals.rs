@@ -53,6 +53,7 @@ async fn request_as(
     issued: Option<&Issued>,
     version: &'static SupportedProtocolVersion,
 ) -> String {
+    #[expect(deprecated, reason = "the provider that nodes use")]
     let (provider, mut roots) = (rustls::crypto::ring::default_provider(), RootCertStore::empty());
     let root = CertificateDer::from_pem_slice(ca.pem.as_bytes()).expect("it is PEM");
     roots.add(root).expect("it is a CA");

@@ -58,7 +58,7 @@ pub async fn store(
         } else {
             Bytes::from(change.value)
         };
-        changes.push(Change { name, value: Some(value).filter(|_| !is_gone) });
+        changes.push(Change { name, value: (!is_gone).then_some(value) });
     }
     if changes.is_empty() {
         return Ok(pdpb::StoreGlobalConfigResponse::default());

@@ -66,7 +66,7 @@ has_errors! {
 
 fn message(text: &str) -> Vec<KeyError> {
     let error = KeyError { abort: text.into(), ..KeyError::default() };
-    Some(error).filter(|_| !text.is_empty()).into_iter().collect()
+    (!text.is_empty()).then_some(error).into_iter().collect()
 }
 
 /// The name of the field that clients act on.

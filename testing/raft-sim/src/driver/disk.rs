@@ -134,11 +134,11 @@ fn digest(before: u64, payload: &Payload) -> u64 {
 
 fn mix_all(before: u64, bytes: &[u8]) -> u64 {
     let mut digest = mix(before, bytes.len() as u64);
-    let mut words = bytes.chunks_exact(8);
-    for word in &mut words {
-        digest = mix(digest, u64::from_le_bytes(word.try_into().expect("eight bytes")));
+    let (words, rest) = bytes.as_chunks();
+    for word in words {
+        digest = mix(digest, u64::from_le_bytes(*word));
     }
-    words.remainder().iter().fold(digest, |digest, byte| mix(digest, u64::from(*byte)))
+    rest.iter().fold(digest, |digest, byte| mix(digest, u64::from(*byte)))
 }
 
 /// Mixes one word into the digest of the history before, by multiplying and folding.
