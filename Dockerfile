@@ -1,7 +1,10 @@
 # docker build --build-arg ESKER_COMMIT=$(git rev-parse --short HEAD) -t esker:0.2.0 .
 # docker run -p 127.0.0.1:2379:2379 -v esker-data:/var/lib/esker esker:0.2.0
 
-FROM rust:1.95-bookworm AS build
+FROM gcc:16-trixie AS build
+ENV RUSTUP_HOME=/usr/local/rustup CARGO_HOME=/usr/local/cargo PATH=/usr/local/cargo/bin:$PATH CC=gcc CXX=g++
+COPY --from=rust:1.100-trixie /usr/local/rustup /usr/local/rustup
+COPY --from=rust:1.100-trixie /usr/local/cargo /usr/local/cargo
 WORKDIR /src
 COPY . .
 # The commit that `esker --version` shows.
@@ -14,7 +17,7 @@ RUN --mount=type=cache,target=/root/.cache/esker \
     && install -D -m 644 -t /out/share/doc/esker LICENSE \
     && python3 packaging/licenses.py >/out/share/doc/esker/THIRD-PARTY-LICENSES
 
-FROM debian:bookworm-slim
+FROM debian:trixie-slim
 RUN groupadd --gid 10001 esker \
     && useradd --no-log-init --uid 10001 --gid esker --home-dir /var/lib/esker esker \
     && install -d -o esker -g esker -m 750 /var/lib/esker

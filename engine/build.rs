@@ -28,7 +28,7 @@ fn main() {
     let headers =
         env::var_os("ROCKSDB_INCLUDE_DIR").map_or_else(|| sources.join("include"), PathBuf::from);
     let mut build = cc::Build::new();
-    build.cpp(true).std("c++20").define("NDEBUG", None);
+    build.cpp(true).std("c++23").define("NDEBUG", None);
     // A memtable needs headers that RocksDB does not install.
     build.include(headers).include(sources);
     // A RocksDB that was built as its makefile does for a release has no type information to link with.

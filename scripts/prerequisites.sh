@@ -44,12 +44,12 @@ check_lint() {
 }
 
 check_compilers() {
-    local hint="Debian and Ubuntu: apt-get install g++, Fedora: dnf install gcc-c++, macOS: xcode-select --install"
-    # RocksDB is C++20; CXX and CC may hold options, too.
+    local hint="install GCC 16, from your system's packages or as conda-forge's gxx, and name it in CC and CXX; macOS: xcode-select --install"
+    # The engine's extensions of RocksDB are C++23; CXX and CC may hold options, too.
     # shellcheck disable=SC2086
-    printf '#include <span>\nint main() { return 0; }\n' |
-        ${CXX:-c++} -std=c++20 -fsyntax-only -x c++ - >/dev/null 2>&1 ||
-        refuse "no C++20 compiler (\`${CXX:-c++}\`); $hint"
+    printf '#include <expected>\n#if !defined __clang__ && __GNUC__ < 16\n#error\n#endif\n' |
+        ${CXX:-c++} -std=c++23 -fsyntax-only -x c++ - >/dev/null 2>&1 ||
+        refuse "\`${CXX:-c++}\` is neither GCC 16 or later nor a Clang with C++23; $hint"
     # shellcheck disable=SC2086
     printf 'int main(void) { return 0; }\n' | ${CC:-cc} -fsyntax-only -x c - >/dev/null 2>&1 ||
         refuse "no C compiler (\`${CC:-cc}\`); $hint"

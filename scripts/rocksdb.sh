@@ -4,7 +4,7 @@
 # librocksdb-sys compiles its 343 files one by one, and again for every profile and set of
 # features. Most of that time goes into parsing the same headers. This script compiles the same
 # sources with the same options as a few large units (a unity build), into a cache that all
-# checkouts share. Without it, cargo compiles RocksDB the slow way, and the result is the same.
+# checkouts share. Without it, cargo compiles RocksDB the slow way, and links libstdc++ dynamically.
 #
 #   scripts/rocksdb.sh [FOLDER]
 #
@@ -52,6 +52,14 @@ inputs=$({
 } | cksum)
 cache="${XDG_CACHE_HOME:-$HOME/.cache}/esker/rocksdb-$(locked_version librocksdb-sys)-${inputs%% *}"
 
+# Puts the compiler's static libstdc++ into the folder of librocksdb.a, where the linker looks first.
+# The systems that run the binary may have an older shared one.
+add_libstdcxx() {
+    local archive
+    archive=$("${compiler[@]}" -print-file-name=libstdc++.a)
+    [[ ! -e $archive ]] || ln -sf "$archive" "$1/libstdc++.a"
+}
+
 # Compiles librocksdb.a into a folder.
 compile() {
     local folder=$1 metadata sys work jobs by_memory
@@ -89,6 +97,7 @@ compile() {
 
 if [[ -n $own_folder ]]; then
     compile "$own_folder"
+    add_libstdcxx "$own_folder"
     exit
 fi
 
@@ -97,5 +106,6 @@ mkdir -p "$cache"
 exec 9>"$cache/lock"
 flock 9
 [[ -e $cache/librocksdb.a ]] || compile "$cache"
+add_libstdcxx "$cache"
 
 printf '# Written by scripts/rocksdb.sh.\n[env]\nROCKSDB_LIB_DIR = "%s"\nROCKSDB_STATIC = "1"\n' "$cache" >"$CARGO_SETTINGS"

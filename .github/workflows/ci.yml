@@ -23,6 +23,4 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
-      # scripts/lint.sh installs actionlint and cargo-deny with it.
-      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
