@@ -51,7 +51,7 @@ stage() {
     "$binary" manpages "$share/man/man1"
     install -D -m 644 -t "$share/doc/esker" README.md CHANGELOG.md SECURITY.md LICENSE
     install -D -m 644 -t "$share/esker/monitoring" packaging/monitoring/*
-    cp -r --no-preserve=mode docs "$share/doc/esker"
+    cp -R --no-preserve=mode docs "$share/doc/esker"
     python3 packaging/licenses.py >"$share/doc/esker/THIRD-PARTY-LICENSES"
 }
 
@@ -68,7 +68,7 @@ build_deb() {
     fi
 
     mkdir -p "$root/DEBIAN"
-    cp -r "$prefix" "$root/usr"
+    cp -R "$prefix" "$root/usr"
     install -D -m 644 packaging/esker.toml "$root/etc/esker/esker.toml"
     install -D -m 644 packaging/debian/esker.default "$root/etc/default/esker"
     install -D -m 644 packaging/debian/esker.service "$root/lib/systemd/system/esker.service"

@@ -82,7 +82,7 @@ verify_deb() {
         exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin chroot root /check/check.sh'
 
     # The minimal root lacks systemd's own units, which this unit refers to.
-    cp -rn /lib/systemd/system/*.target root/lib/systemd/system
+    cp -Rn /lib/systemd/system/*.target root/lib/systemd/system
     # It exits with status 0 on an unknown or malformed setting, so any output is a failure.
     if ! findings=$(systemd-analyze verify --man=no --root "$work/root" esker.service 2>&1) ||
         [[ -n $findings ]]; then

@@ -39,10 +39,8 @@ cluster() {
 
 # Runs Python with TiKV's client, which is installed outside the clone.
 python_with_client() {
-    local folder=${XDG_CACHE_HOME:-$HOME/.cache}/esker/bench-python
-    { [[ -x $folder/bin/pip ]] || python3 -m venv "$folder"; } &&
-        "$folder/bin/pip" install --quiet --disable-pip-version-check tikv-client==0.0.4 &&
-        "$folder/bin/python" "$@"
+    local python
+    python=$(scripts/python-client.sh) && "$python" "$@"
 }
 
 # Runs the system tests of module $1 at scale $2.

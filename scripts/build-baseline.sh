@@ -26,7 +26,7 @@ build() {
     mkdir -p "$sources/examples/driver"
     # With the time of extraction: cargo would take older files for ones it has compiled.
     git archive "$commit" | tar -xm -C "$sources"
-    cp -r .cargo "$sources"
+    cp -R .cargo "$sources"
     sed -i '/^\[profile\./,$d' "$sources/Cargo.toml"
     sed -n '/^\[profile\.release\]/,/^$/p' Cargo.toml >>"$sources/Cargo.toml"
     cp "$DRIVER" "$sources/examples/driver"

@@ -24,7 +24,7 @@ build() {
     mkdir -p "$sources"
     # With the time of extraction: cargo would take older files for ones it has compiled.
     git archive "$commit" | tar -xm -C "$sources"
-    cp -r .cargo "$sources"
+    cp -R .cargo "$sources"
     sed -i '/^\[profile\./,$d' "$sources/Cargo.toml"
     sed -n '/^\[profile\.dev\]/,$p' Cargo.toml >>"$sources/Cargo.toml"
     echo "esker: building release $1, once for this machine" >&2

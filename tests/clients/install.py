@@ -12,7 +12,6 @@ import subprocess
 import sys
 
 HERE = pathlib.Path(__file__).resolve().parent
-PYTHON_PACKAGES = ["tikv-client==0.0.4", "tikv-python==0.1.1"]
 
 
 class Unavailable(Exception):
@@ -73,10 +72,15 @@ def java(cache: pathlib.Path) -> list[str]:
     return ["java", *flags, "-cp", f"{build}/target/classes:{build}/target/lib/*", "Main"]
 
 
-def python(cache: pathlib.Path) -> pathlib.Path:
-    """An interpreter that has the Python clients."""
-    interpreter = cache / "python/bin/python"
-    fetch([sys.executable, "-m", "venv", "python"], cache)
+def python() -> pathlib.Path:
+    """An interpreter that has the newest Python clients."""
+    return pathlib.Path(fetch([str(HERE / "../../scripts/python-client.sh")], HERE).strip())
+
+
+def python_0_0_3(cache: pathlib.Path) -> pathlib.Path:
+    """This interpreter, with the only `tikv-client` that has a wheel for it."""
+    interpreter = cache / "python-0.0.3/bin/python"
+    fetch([sys.executable, "-m", "venv", "python-0.0.3"], cache)
     pip = [str(interpreter), "-m", "pip", "install", "--quiet", "--retries", "1"]
-    fetch([*pip, *PYTHON_PACKAGES], cache)
+    fetch([*pip, "tikv-client==0.0.3"], cache)
     return interpreter

@@ -30,7 +30,7 @@ from secure_cluster import SecureCluster
 PROGRAM_TIMEOUT_SECONDS = 900
 
 # A name, and a function that raises an exception if the test fails.
-Test = tuple[str, Callable[[Cluster], None]]
+type Test = tuple[str, Callable[[Cluster], None]]
 
 
 @dataclasses.dataclass
@@ -90,8 +90,12 @@ def java(options: Options) -> Iterator[Test]:
     yield "Main", program(*install.java(options.cache), options.form)
 
 
-def python(options: Options) -> Iterator[Test]:
-    yield "model", program(install.python(options.cache), install.HERE / "python_model.py")
+def python(_: Options) -> Iterator[Test]:
+    yield "model", program(install.python(), install.HERE / "python_model.py")
+
+
+def python_0_0_3(options: Options) -> Iterator[Test]:
+    yield "model", program(install.python_0_0_3(options.cache), install.HERE / "python_model.py")
 
 
 def tools(_: Options) -> Iterator[Test]:
@@ -109,6 +113,7 @@ CLIENTS: dict[str, Callable[[Options], Iterator[Test]]] = {
     "go-ycsb": go_ycsb,
     "java": java,
     "python": python,
+    "python-0.0.3": python_0_0_3,
     "go-tls": go_tls,
     "go-2.0.4-tls": go_2_0_4_tls,
     "java-tls": java,

@@ -62,7 +62,7 @@ class Nodes(contextlib.ExitStack):
         reserved.bind(("127.0.0.1", 0))
         return reserved, f"127.0.0.1:{reserved.getsockname()[1]}"
 
-    def spawn(self, *arguments: str) -> "subprocess.Popen[str]":
+    def spawn(self, *arguments: str) -> subprocess.Popen[str]:
         command = [self.esker, *arguments]
         process = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True

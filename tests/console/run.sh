@@ -20,5 +20,5 @@ if ! command -v chromium >/dev/null &&
 fi
 [[ -x $cache/bin/pip ]] || python3 -m venv "$cache"
 "$cache/bin/pip" install --quiet --disable-pip-version-check --retries 1 \
-    playwright==1.66.1 grpcio==1.86.1 grpcio-tools==1.86.0
+    playwright==1.66.1 grpcio==1.86.1 grpcio-tools==1.86.1
 PYTHONDONTWRITEBYTECODE=1 "$cache/bin/python" "$(dirname "${BASH_SOURCE[0]}")/browser.py" "$@"

@@ -1,6 +1,6 @@
 module esker/tests/clients
 
-go 1.25.12
+go 1.27
 
 require (
 	github.com/anishathalye/porcupine v1.3.1

@@ -70,7 +70,7 @@ class Item(NamedTuple):
     def inner(self) -> Json:
         return self.json["inner"][self.kind]
 
-    def items(self, ids: list[int | None]) -> list["Item"]:
+    def items(self, ids: list[int | None]) -> list[Item]:
         index = self.crate["index"]
         return [Item(self.crate, index[str(id)]) for id in ids if str(id) in index]
 
