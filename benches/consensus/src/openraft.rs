@@ -10,10 +10,8 @@
 //! compiled away. Of tokio's runtimes, the single-threaded one costs openraft the least CPU time.
 //! Its feature `single-threaded` does not change that.
 //!
-//! This is the alpha of 0.10, which is under development and which the README and the guide
-//! describe. 0.9 "won't accept new features". With the same storage, the stable 0.9.25 costs about
-//! half as much for proposals that come one by one. For 64 at a time it costs two thirds more,
-//! because it has no `client_write_many`.
+//! With the same storage, 0.9.25 cost about half as much as 0.10.0-alpha.37 for proposals that come
+//! one by one. For 64 at a time it cost two thirds more, because it has no `client_write_many`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::error::Error;
@@ -33,8 +31,7 @@ use openraft::errors::{LeaderChanged, RPCError, ReplicationClosed, StreamingErro
 use openraft::impls::leader_id_std;
 use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse, WriteOption,
 };
 use openraft::storage::{
     EntryResponder, IOFlushed, LeaderBoundedStreamError, LeaderBoundedStreamResult, LogState,
@@ -302,7 +299,7 @@ fn unreachable_peer(error: impl Error + 'static) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-type Replies<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
+type Replies<'s> = BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>;
 
 impl RaftNetworkV2<Types> for Connection {
     type SnapshotData = Tally;
@@ -311,7 +308,7 @@ impl RaftNetworkV2<Types> for Connection {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         self.0.append_entries(request).await.map_err(unreachable_peer)
     }
 
@@ -398,7 +395,8 @@ async fn propose(leader: &Node, load: Load) {
         leader.client_write(command()).await.expect("it leads");
     } else {
         let commands = (0..load.proposals).map(|_| command());
-        let mut results = leader.client_write_many(commands).await.expect("it runs");
+        let mut results =
+            leader.client_write_many(commands, WriteOption::default()).await.expect("it runs");
         while let Some(result) = results.try_next().await.expect("it runs") {
             result.expect("it leads");
         }
