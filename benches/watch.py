@@ -6,7 +6,7 @@ The watcher shares the machine, so its own processor time counts too. The goal i
 
 Latency: from the acknowledgement of a write until `esker watch` has printed it, while the same watch
 carries at least half of the peak load. The goal is a p99 of 20 ms. The probes are written by the package
-`tikv-client`: pip install tikv-client.
+`tikv-client`: run this with the Python of scripts/python-client.sh.
 """
 
 import argparse

@@ -18,7 +18,7 @@ import time
 import zipfile
 from pathlib import Path
 
-type Version = tuple[int, ...]
+Version = tuple[int, ...]
 
 # manylinux tags by their glibc, oldest first, with the newest libstdc++ symbols that each promises.
 MANYLINUX: dict[Version, dict[str, Version]] = {

@@ -19,6 +19,9 @@ HEADING = """\
 Esker's binary contains these crates. Where a crate or its vendored sources offer a choice of
 licences, as RocksDB and Zstandard do, Esker uses the permissive one.
 
+It may also contain GCC's libstdc++, under the GPL, version 3, with the GCC Runtime Library
+Exception, which puts no condition on this binary.
+
 """
 
 

@@ -5,7 +5,7 @@
 #   scripts/build-release.sh 256785e
 #
 # The sources come from this clone's history. They are built with this checkout's dev profile and
-# RocksDB, so most dependencies are compiled already. Do not measure such a binary.
+# RocksDB, which is compiled already. Do not measure such a binary.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec </dev/null

@@ -14,8 +14,8 @@ exempt=(
     .ci/run scripts/prerequisites.sh tests/apps/run tests/clients/run
     tests/apps/{cluster,juicefs,surreal}.py tests/clients/python.py
 )
-# These run in the Python of scripts/python-client.sh.
-python_3_11='{benches/{local_cluster,watch},tests/backup/{playground,speed},tests/clients/python_model}.py'
+# These run in the Python of scripts/python-client.sh, or of the oldest system that packages are for.
+python_3_11='{benches/{local_cluster,watch},packaging/*,tests/backup/{playground,speed},tests/clients/python_model}.py'
 files() {
     git ls-files --cached --others --exclude-standard -- "$@" "${exempt[@]/#/:!}"
 }

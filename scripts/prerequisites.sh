@@ -44,7 +44,7 @@ check_lint() {
 }
 
 check_compilers() {
-    local hint="install GCC 16, from your system's packages or as conda-forge's gxx, and name it in CC and CXX; macOS: xcode-select --install"
+    local hint="install GCC 16, from your system's packages or conda-forge, first on the PATH; macOS: xcode-select --install"
     # The engine's extensions of RocksDB are C++23; CXX and CC may hold options, too.
     # shellcheck disable=SC2086
     printf '#include <expected>\n#if !defined __clang__ && __GNUC__ < 16\n#error\n#endif\n' |

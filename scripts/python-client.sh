@@ -28,8 +28,6 @@ create() {
 }
 
 mkdir -p "${cache%/*}"
-exec 9>"$cache.lock"
-flock 9
 [[ -x $cache/bin/pip ]] || create >&2
 "$cache/bin/pip" install --quiet --disable-pip-version-check --retries 1 "${PACKAGES[@]}" >&2
 echo "$cache/bin/python"

@@ -9,7 +9,6 @@ import pathlib
 import re
 import shutil
 import subprocess
-import sys
 
 HERE = pathlib.Path(__file__).resolve().parent
 
@@ -73,14 +72,5 @@ def java(cache: pathlib.Path) -> list[str]:
 
 
 def python() -> pathlib.Path:
-    """An interpreter that has the newest Python clients."""
+    """An interpreter that has the Python clients."""
     return pathlib.Path(fetch([str(HERE / "../../scripts/python-client.sh")], HERE).strip())
-
-
-def python_0_0_3(cache: pathlib.Path) -> pathlib.Path:
-    """This interpreter, with the only `tikv-client` that has a wheel for it."""
-    interpreter = cache / "python-0.0.3/bin/python"
-    fetch([sys.executable, "-m", "venv", "python-0.0.3"], cache)
-    pip = [str(interpreter), "-m", "pip", "install", "--quiet", "--retries", "1"]
-    fetch([*pip, "tikv-client==0.0.3"], cache)
-    return interpreter

@@ -94,10 +94,6 @@ def python(_: Options) -> Iterator[Test]:
     yield "model", program(install.python(), install.HERE / "python_model.py")
 
 
-def python_0_0_3(options: Options) -> Iterator[Test]:
-    yield "model", program(install.python_0_0_3(options.cache), install.HERE / "python_model.py")
-
-
 def tools(_: Options) -> Iterator[Test]:
     yield "curl", secure.check_curl
     yield "openssl s_client", secure.check_s_client
@@ -113,7 +109,6 @@ CLIENTS: dict[str, Callable[[Options], Iterator[Test]]] = {
     "go-ycsb": go_ycsb,
     "java": java,
     "python": python,
-    "python-0.0.3": python_0_0_3,
     "go-tls": go_tls,
     "go-2.0.4-tls": go_2_0_4_tls,
     "java-tls": java,
