@@ -9,6 +9,10 @@
 use std::borrow::Cow;
 use std::fmt::{self, Write};
 
+use icu_properties::props::{
+    BinaryProperty, EnumeratedProperty, GeneralCategory, GeneralCategoryGroup, GraphemeExtend,
+};
+
 /// Bytes, displayed as text.
 #[derive(Clone, Copy, Debug)]
 pub struct Printable<'a>(pub &'a [u8]);
@@ -112,26 +116,19 @@ enum Kind {
 /// The space of scripts whose characters are as wide as they are high. It is visible.
 pub const WIDE_SPACE: char = '\u{3000}';
 
+/// Control, format, private and unassigned characters, and separators. What the standard library
+/// escapes is no guide: it changes between releases of Rust.
+const HIDDEN: GeneralCategoryGroup =
+    GeneralCategoryGroup::Other.union(GeneralCategoryGroup::Separator);
+
 fn kind(character: char) -> Kind {
     match character {
         '\\' => Kind::Backslash,
         ' '..='~' | WIDE_SPACE => Kind::Printable,
         '\u{200C}' | '\u{200D}' => Kind::Joiner,
-        _ => {
-            // The standard library knows what is printable. It escapes a combining character at the
-            // beginning of a string, but not a later one. It escapes an unprintable character
-            // everywhere.
-            let mut buffer = [0; 5];
-            buffer[0] = b'a';
-            let length = 1 + character.encode_utf8(&mut buffer[1..]).len();
-            let text = std::str::from_utf8(&buffer[..length]).unwrap_or_default();
-            let later_escaped = text.escape_debug().nth(1) == Some('\\');
-            match (character.escape_debug().next() == Some('\\'), later_escaped) {
-                (false, _) => Kind::Printable,
-                (true, false) => Kind::Combining,
-                (true, true) => Kind::Hidden,
-            }
-        }
+        _ if HIDDEN.contains(GeneralCategory::for_char(character)) => Kind::Hidden,
+        _ if GraphemeExtend::for_char(character) => Kind::Combining,
+        _ => Kind::Printable,
     }
 }
 
