@@ -84,7 +84,9 @@ build_deb() {
 
     # dpkg-shlibdeps runs only beside a debian/control, which may be empty.
     touch "$work/debian/control"
-    libraries=$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/esker")
+    # The system's libgcc comes first: that of a GCC from elsewhere belongs to no package.
+    libraries=$(cd "$work" &&
+        dpkg-shlibdeps "-l/lib/$(dpkg-architecture -qDEB_HOST_MULTIARCH)" -O "$root/usr/bin/esker")
     printf '%s\n' /etc/default/esker /etc/esker/esker.toml >"$root/DEBIAN/conffiles"
     (cd "$root" && find lib usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum >DEBIAN/md5sums)
     VERSION=$version ARCHITECTURE=$(dpkg --print-architecture) MAINTAINER="$name <$email>" \
