@@ -38,7 +38,7 @@ find_profdata() {
 
 if ! find_profdata >/dev/null && command -v micromamba >/dev/null; then
     micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge \
-        "llvm-tools=$llvm"
+        "llvm-tools=$llvm" || echo "esker: micromamba could not install llvm-tools $llvm" >&2
 fi
 profdata=$(find_profdata) ||
     fail "llvm-profdata of LLVM $llvm is missing: run 'rustup component add llvm-tools'"
