@@ -3,7 +3,7 @@
 # arguments, it runs the cluster benchmark alone, and passes them on.
 #
 #   PARTS    only these parts, separated by spaces
-#   ESKER    the program to measure, in place of a profile-guided build
+#   ESKER    the program to measure, in place of the release build
 #
 # The baseline and etcd are built first, unless the arguments name them or have `--only`. One that
 # cannot be built is left out, and the summary calls the part incomplete.
@@ -52,7 +52,8 @@ system_tests() {
 # tests/system/manual.rs checks that the manual states each script with these arguments.
 measure() {
     case $1 in
-    build) scripts/build-pgo.sh "$(dirname "$ESKER")" ;;
+    # It builds ESKER too. `cargo build` has other features, and would compile everything once more.
+    build) "$CARGO" bench --bench cluster --no-run ;;
     cluster) cluster --esker "$ESKER" ;;
     soak)
         "$CARGO" bench --bench cluster -- --esker "$ESKER" --rounds 0 --only esker --soak 30 \
@@ -115,7 +116,7 @@ run() {
 
 for part in "${parts[@]}"; do
     if [[ " $PROGRAM_PARTS " == *" $part "* && -z ${ESKER:-} ]]; then
-        ESKER=$(scripts/cargo-target-dir.sh)/pgo/esker
+        ESKER=$(scripts/cargo-target-dir.sh)/release/esker
         # The program of an earlier commit must not be measured.
         rm -f "$ESKER"
         run build
