@@ -18,6 +18,9 @@ use crate::feed::FeedFuture;
 pub use crate::procedures::{Procedure, Reply, Request};
 use crate::proto::feedpb::FeedRequest;
 
+/// A get or a transaction's command of more keys has a task of its own, so that it does not hold up its stream.
+pub const MAX_INLINE_KEYS: usize = 8;
+
 /// The future of a store's response. A `Status` is for three cases:
 ///
 /// - a procedure that the store does not serve at all (`UNIMPLEMENTED`);

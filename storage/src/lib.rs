@@ -55,6 +55,7 @@ pub use reads::ReadLimits;
 pub use txn::old_locks::OldLock;
 
 use futures_util::TryFutureExt;
+use futures_util::future::join3;
 use raw::put::Put;
 use raw::ttl::ExpiryTracker;
 use reads::Reads;
@@ -103,9 +104,10 @@ impl Storage {
     }
 
     /// What a store does for its data without being asked: it ends deadlocks, closes timestamps, and removes old
-    /// versions and expired values. It never completes, and is to be dropped before the store stops.
+    /// versions and expired values. It never completes, and is to be dropped before the store stops. Without it,
+    /// each command of a transaction costs a task.
     pub async fn run_background_tasks(self) {
-        futures_util::future::join(self.maintain_data(), self.run_feeds()).await;
+        join3(self.maintain_data(), self.run_feeds(), self.watch_inline_commands()).await;
     }
 
     async fn maintain_data(&self) {

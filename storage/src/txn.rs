@@ -9,6 +9,7 @@
 //! | `key`, `record` | how locks, versions and values are stored |
 //! | `reader`, `changes` | the records of one key in a view, and what a command changes of them |
 //! | `latches`, `scheduler` | the order of commands on the same key, from their view until they are applied |
+//! | `inline` | short commands that run in their callers' tasks, and their watchdog |
 //! | `recent_writes` | which keys were written lately, so that commands on others search for no conflict |
 //! | `commands` | requests that write: a file each, which opens with its cases |
 //! | `reads` | requests that read |
@@ -32,6 +33,7 @@ pub(crate) mod commands;
 pub(crate) mod deadlock;
 mod feed;
 pub(crate) mod gc;
+mod inline;
 mod key;
 mod key_error;
 pub(crate) mod key_mode;

@@ -44,7 +44,8 @@ use crate::proto::tikvpb::{
 };
 use crate::repeat::Repeated;
 use crate::service::{
-    Caller, Reply, Request, ResponseFuture, StoreResponse, StoreService, is_refusal,
+    Caller, MAX_INLINE_KEYS, Reply, Request, ResponseFuture, StoreResponse, StoreService,
+    is_refusal,
 };
 
 /// Requests of one stream that may be in flight. At this limit the other requests of the last
@@ -68,9 +69,6 @@ pub const MAX_RESPONSE_BATCH_BYTES: usize = 64 << 10;
 /// Fewer responses do not leave before the other requests of their message are begun: a write to the
 /// socket costs as much as several reads.
 const MIN_EARLY_RESPONSES: usize = 32;
-
-/// A get of more keys has a task of its own.
-const MAX_INLINE_KEYS: usize = 8;
 
 /// How long a stream that ends with an error goes on for the responses to requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -370,10 +368,7 @@ where
         let (is_long, region_error) = (may_take_long(&request), request.region_error());
         self.awaits_tasks = self.awaits_tasks && !self.in_flight.is_empty()
             || is_long
-            || matches!(
-                request,
-                Request::Prewrite(_) | Request::Commit(_) | Request::ResolveLock(_)
-            );
+            || command_keys(&request) > MAX_INLINE_KEYS;
         let caller = Caller { connection: self.connection.clone(), ..Caller::default() };
         let mut response = auth::handle(&*self.service, request, caller, &self.access);
         if is_long {
@@ -440,6 +435,16 @@ fn may_take_long(request: &Request) -> bool {
         Request::BatchGet(get) => get.keys.len() > MAX_INLINE_KEYS,
         Request::ResolveLock(resolve) => resolve.keys.is_empty(),
         _ => true,
+    }
+}
+
+/// The keys of a transaction's command that begins in its stream's task.
+fn command_keys(request: &Request) -> usize {
+    match request {
+        Request::Prewrite(prewrite) => prewrite.mutations.len(),
+        Request::Commit(commit) => commit.keys.len(),
+        Request::ResolveLock(resolve) => resolve.keys.len(),
+        _ => 0,
     }
 }
 
@@ -527,8 +532,8 @@ where
         }
         this.begin(context);
         this.poll_response_timer(context);
-        // Commands that one Raft write has completed end in tasks of their own, one after another.
-        // Each would cost a message. Raw puts end in this task, and are not worth a yield.
+        // Long commands that one Raft write has completed end in tasks of their own, one after another.
+        // Each would cost a message. The others end in this task, and are not worth a yield.
         let may_grow = this.awaits_tasks
             && this.outgoing.len() > 0
             && !this.has_full_message()

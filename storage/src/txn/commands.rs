@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use super::key::Key;
 use super::reader::Reader;
 use super::record::{Lock, MAX_SHORT_VALUE_BYTES};
-use super::scheduler::{CommandContext, MAX_INLINE_KEYS, Needs};
+use super::scheduler::{CommandContext, MAX_NONBLOCKING_KEYS, Needs};
 use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 
@@ -89,7 +89,7 @@ impl Storage {
         keys: &[Key],
     ) -> Result<Option<Bytes>, StorageError> {
         let (view, keys) = (self.view(target).await?, keys.to_vec());
-        let is_short = keys.len() <= MAX_INLINE_KEYS;
+        let is_short = keys.len() <= MAX_NONBLOCKING_KEYS;
         let find = move || {
             keys.iter().try_for_each(|key| check_key(view.descriptor(), &key.stored))?;
             for key in &keys {

@@ -13,11 +13,13 @@ use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::{ReadDelegate, RequestContext, RequestError};
 use esker_rpc::quota::{AsyncPermit, AsyncQuota};
+use esker_rpc::service::MAX_INLINE_KEYS;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::Transactions;
 use super::changes::Changes;
+use super::inline::InlineCommands;
 use super::key::Key;
 use super::latches::{self, Held, Latches};
 use super::reader::Reader;
@@ -38,13 +40,14 @@ const MAX_WAITING_BYTES: usize = MAX_IN_FLIGHT_BYTES / 2;
 const MIN_KEY_BYTES: usize = 256;
 
 /// A command with more keys decides on a thread that may be blocked.
-pub(super) const MAX_INLINE_KEYS: usize = 64;
+pub(super) const MAX_NONBLOCKING_KEYS: usize = 64;
 
 /// How often a command whose write is in flight checks whether this store still leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct Scheduler {
     pub latches: Latches,
+    inline: InlineCommands,
     in_flight: AsyncQuota,
     waiting: AsyncQuota,
 }
@@ -53,6 +56,7 @@ impl Default for Scheduler {
     fn default() -> Self {
         Scheduler {
             latches: Latches::default(),
+            inline: InlineCommands::default(),
             in_flight: AsyncQuota::new(MAX_IN_FLIGHT_BYTES),
             waiting: AsyncQuota::new(MAX_WAITING_BYTES),
         }
@@ -111,6 +115,11 @@ pub(super) trait Decide<A>:
 impl<A, F: FnOnce(CommandContext<'_>) -> Result<A, StorageError> + Send + 'static> Decide<A> for F {}
 
 impl Storage {
+    /// Lets short commands run in their callers' tasks. Never completes.
+    pub(crate) async fn watch_inline_commands(&self) {
+        self.txn().scheduler.inline.run_watchdog().await;
+    }
+
     /// Carries out a command on these keys, and returns what `decide` did when its changes are applied.
     pub(super) async fn execute<A: Send + 'static>(
         &self,
@@ -123,15 +132,20 @@ impl Storage {
         let permit = self.reserve_command(target, &keys, needs).await?;
         let context = RequestContext { replica_read: false, tag: None, ..target.context };
         let (storage, target) = (self.clone(), Target { context, ..target });
-        // The caller may go away, or cease to poll, while the write is in flight. Its latches must
-        // neither go nor stay with it.
+        let is_inline = keys.len() <= MAX_INLINE_KEYS;
         let (mut done, output) = oneshot::channel();
-        tokio::spawn(metrics::scoped(async move {
+        let command = metrics::scoped(async move {
             let outcome =
                 storage.under_latches(target, keys, permit.bytes(), needs, decide, &mut done).await;
             drop((permit, storage));
             let _ = done.send(outcome);
-        }));
+        });
+        // Either way it outlives a caller that goes away while the write is in flight.
+        if is_inline {
+            self.txn().scheduler.inline.run(command).await;
+        } else {
+            tokio::spawn(command);
+        }
         output.await.unwrap_or_else(|_| Err(RequestError::Undetermined(target.region).into()))
     }
 
@@ -195,7 +209,7 @@ impl Storage {
         let leader = view.delegate().clone();
         let safe_point =
             if needs.safe_point { self.safe_point(region).await? } else { Timestamp::ZERO };
-        let is_short = keys.len() <= MAX_INLINE_KEYS && !needs.time;
+        let is_short = keys.len() <= MAX_NONBLOCKING_KEYS && !needs.time;
         let (shared, now_s) = (self.shared.transactions.clone(), self.now_s());
         let memory = shared.volatile_locks.of(view.descriptor(), term, needs.volatile_locks);
         let in_memory = memory.clone();

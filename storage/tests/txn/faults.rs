@@ -2,6 +2,7 @@
 
 use esker_model::memcomparable;
 use esker_rpc::service::{Caller, Procedure, StoreService};
+use futures_util::FutureExt;
 
 use crate::harness::*;
 
@@ -46,6 +47,24 @@ fn a_checksum_over_an_unreadable_value_is_a_final_region_error() {
 fn retries_on_a_key_whose_write_hangs_leave_quota_for_other_keys() {
     let value = "v".repeat(4 << 20);
     check_quota_beside(32, |c| c.begin("k").prewrite(&[put("k", &value)]));
+}
+
+#[test]
+fn a_caller_that_ceases_to_poll_holds_up_no_other_on_its_key() {
+    let (c, s) = Stores::three();
+    c.start_background_tasks();
+    c.put("k", "1");
+    c.env.hold(1);
+    let prewrite = c.begin("k").one_phase(&[put("k", "2")]);
+    let request = PrewriteRequest { context: Some(s.context.clone()), ..prewrite };
+    let mut stalled = c.storage(1).handle(request.into(), Caller::default());
+    assert!(c.run(async { (&mut stalled).now_or_never() }).is_none());
+    c.env.release();
+    c.until("its write is applied", || c.stored(1, Cf::Write).len() == 2);
+
+    c.put("k", "3");
+    let response = PrewriteRequest::response(c.run(stalled).unwrap().reply).unwrap();
+    assert_eq!(s.ok(get("k", response.one_pc_commit_ts)).value, "2");
 }
 
 #[test]
