@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use esker_mutants::bug;
-use futures_util::{StreamExt, stream};
+use futures_util::future::select_all;
 
 use super::attempt::check_size;
 use super::cache::Route;
@@ -83,8 +83,8 @@ impl KvClient {
                 Vec::new()
             });
             let (timing, ending, make) = (&attempts, &ending, &make);
-            let mut asked = stream::iter(parts)
-                .map(|(route, mut part)| async move {
+            let mut unsent = parts.into_iter().map(|(route, mut part)| {
+                Box::pin(async move {
                     if ending.load(Ordering::Relaxed) {
                         return (part, None);
                     }
@@ -96,8 +96,13 @@ impl KvClient {
                     let response = self.attempt(&route, first, request, timeout, write_state).await;
                     (part, Some(response))
                 })
-                .buffer_unordered(MAX_CONCURRENT_REGIONS);
-            while let Some((part, response)) = asked.next().await {
+            });
+            // `FuturesUnordered` wakes its task after polling all its futures, and that wakes another thread.
+            let mut in_flight: Vec<_> = unsent.by_ref().take(MAX_CONCURRENT_REGIONS).collect();
+            while !in_flight.is_empty() {
+                let ((part, response), _, others) = select_all(in_flight).await;
+                in_flight = others;
+                in_flight.extend(unsent.next());
                 match response {
                     Some(Ok(response)) => {
                         done.completed.push((part, response));
@@ -126,7 +131,7 @@ impl KvClient {
                     None => left.extend(part.items),
                 }
             }
-            drop(asked);
+            drop((unsent, in_flight));
             if done.error.is_none()
                 && let Some(retry) = again
             {
