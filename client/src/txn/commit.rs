@@ -169,7 +169,7 @@ impl<'a> Commit<'a> {
     }
 
     async fn decide(&self) -> Result<Timestamp, ClientError> {
-        let mut progress = Progress::default();
+        let (mut progress, started) = (Progress::default(), Instant::now());
         if let Err(error) = self.prewrite(&mut progress).await {
             if self.may_commit(&progress) {
                 let key = progress.ambiguous.first().unwrap_or(&self.primary).clone();
@@ -204,7 +204,7 @@ impl<'a> Commit<'a> {
         };
         if !progress.written.is_empty() {
             let request = self.second_phase(commit, is_decided);
-            self.client.commit_secondaries(request, progress.written).await;
+            self.client.commit_secondaries(request, progress.written, started.elapsed()).await;
         }
         Ok(commit)
     }

@@ -20,8 +20,10 @@ use crate::kv::{FanOut, RegionRequest};
 /// With so many transactions in the background, further ones share their second phase.
 const MIN_BUSY_TXNS: usize = 8;
 
-/// How long keys are gathered.
-const GATHER_TIME: Duration = Duration::from_millis(1);
+/// Keys are gathered for half as long as the batch's first commit took, within these bounds. So locks
+/// stay longer only where they are held for long anyway.
+const MIN_GATHER_TIME: Duration = Duration::from_millis(1);
+const MAX_GATHER_TIME: Duration = Duration::from_millis(3);
 
 /// The keys of one batch. A store decides as many without another thread.
 const MAX_BATCH_KEYS: usize = 64;
@@ -41,8 +43,14 @@ struct Batch {
 }
 
 impl TxnClient {
-    /// Has the keys of a committed transaction committed, in the background if a permit is free.
-    pub(super) async fn commit_secondaries(&self, request: CommitRequest, keys: Vec<Bytes>) {
+    /// Has the keys of a transaction committed whose commit `took` so long, in the background if a
+    /// permit is free.
+    pub(super) async fn commit_secondaries(
+        &self,
+        request: CommitRequest,
+        keys: Vec<Bytes>,
+        took: Duration,
+    ) {
         let (start, commit) = (Timestamp(request.start_version), Timestamp(request.commit_version));
         if keys.len() <= MAX_GATHERED_TXN_KEYS
             && self.background.running() >= MIN_BUSY_TXNS
@@ -50,7 +58,12 @@ impl TxnClient {
         {
             permit.record_commit(commit);
             let txn = TxnInfo { txn: start.0, status: commit.0 };
-            return self.gather(permit, txn, keys);
+            return self.gather(
+                permit,
+                txn,
+                keys,
+                (took / 2).clamp(MIN_GATHER_TIME, MAX_GATHER_TIME),
+            );
         }
         let client = self.clone();
         let alone = async move {
@@ -60,7 +73,7 @@ impl TxnClient {
         self.background.finish(start, Some(commit), Box::pin(alone)).await;
     }
 
-    fn gather(&self, permit: Permit, txn: TxnInfo, keys: Vec<Bytes>) {
+    fn gather(&self, permit: Permit, txn: TxnInfo, keys: Vec<Bytes>, time: Duration) {
         let mut gathering = self.gathering.0.lock();
         if let Some(batch) = gathering.upgrade() {
             let mut batch = batch.lock();
@@ -77,7 +90,7 @@ impl TxnClient {
         drop(gathering);
         let client = self.clone();
         tokio::spawn(async move {
-            tokio::time::sleep(GATHER_TIME).await;
+            tokio::time::sleep(time).await;
             let sent = Batch { is_sent: true, ..Batch::default() };
             let Batch { keys, permits, .. } = std::mem::replace(&mut *batch.lock(), sent);
             log_failure(Timestamp(txn.txn), client.commit_together(keys).await);
