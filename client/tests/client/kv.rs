@@ -740,6 +740,8 @@ async fn a_batch_of_many_regions_ends_at_the_deadline_when_their_store_is_silent
     let client = KvClient::new(placement.connect().await, NO_LOCAL);
     let pairs: Vec<Pair> = keys.into_iter().map(|key| pair(key, "1")).collect();
     client.batch_put(pairs.clone()).await.expect("written, and the regions are known");
+    let keys = pairs.iter().map(|(key, _)| key.clone()).collect();
+    assert_eq!(client.batch_get(keys).await.expect("read"), pairs);
     world.mute.send_replace(true);
     let client = client.with_deadline(Duration::from_millis(500));
     let started = Instant::now();
