@@ -2,19 +2,21 @@
 //!
 //! A task for each command wakes a second thread twice, and separates the responses to one Raft write.
 //! But a caller may go away or cease to poll, as the stream of a client does that reads nothing. The
-//! command's latches must neither go nor stay with it. So a command that is not done after two
-//! [`WATCHDOG_INTERVAL`]s at most is *detached*: it goes on in a task of its own.
+//! command's latches must neither go nor stay with it. So a command whose caller is gone, or that is not
+//! done after one or two [`WATCHDOG_INTERVAL`]s, is *detached*: it goes on in a task of its own.
+//!
+//! An embedded caller's runtime may end at any time. So tasks and timers are those of the watchdog's.
 
-use std::future::poll_fn;
 use std::mem::{replace, take};
 use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -22,7 +24,7 @@ use tokio::time::sleep;
 /// Longer than most writes take.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Commands that begin inline in one interval. Further ones are detached at once.
+/// Commands that begin inline in one interval. Further ones get a task at once.
 const MAX_WATCHED_COMMANDS: usize = 16 << 10;
 
 /// The inline commands of a store.
@@ -35,72 +37,88 @@ pub(super) struct InlineCommands {
 
 #[derive(Default)]
 struct Watched {
-    /// Without one, nothing runs inline.
-    watchdogs: usize,
+    /// The watchdog's. Without one, nothing runs inline.
+    runtime: Option<Handle>,
     /// The commands of this interval and of the one before, done or not.
     current: Vec<Arc<Command>>,
     previous: Vec<Arc<Command>>,
 }
 
-/// A future, and the waker of the caller that polls it. `None` when it is done or detached.
-struct Command(Mutex<Option<(BoxFuture<'static, ()>, Waker)>>);
+/// `None` when it is done or detached.
+type Command = Mutex<Option<Running>>;
 
-impl Command {
-    fn poll(&self, context: &mut Context<'_>) -> Poll<()> {
-        let mut inline = self.0.lock();
-        if let Some((future, caller)) = &mut *inline
-            && future.poll_unpin(context).is_pending()
-        {
-            caller.clone_from(context.waker());
-            return Poll::Pending;
+struct Running {
+    future: BoxFuture<'static, ()>,
+    runtime: Handle,
+    caller: Option<Waker>,
+}
+
+fn detach(mut command: MutexGuard<'_, Option<Running>>) {
+    let Some(Running { future, runtime, caller }) = command.take() else { return };
+    drop(command);
+    runtime.spawn(future);
+    caller.into_iter().for_each(Waker::wake);
+}
+
+/// Polls a command. It is ready when that is done or has a task of its own.
+pub(super) struct Inline(Option<Arc<Command>>);
+
+impl Future for Inline {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let Some(command) = &self.0 else { return Poll::Ready(()) };
+        let mut command = command.lock();
+        if let Some(Running { future, runtime, caller }) = &mut *command {
+            let _entered = runtime.enter();
+            if future.poll_unpin(context).is_pending() {
+                *caller = Some(context.waker().clone());
+                return Poll::Pending;
+            }
         }
-        *inline = None;
+        *command = None;
         Poll::Ready(())
     }
+}
 
-    fn detach(&self, runtime: &Handle) {
-        let inline = self.0.lock().take();
-        if let Some((future, caller)) = inline {
-            runtime.spawn(future);
-            caller.wake();
+impl Drop for Inline {
+    fn drop(&mut self) {
+        if let Some(command) = &self.0 {
+            detach(command.lock());
         }
     }
 }
 
 impl InlineCommands {
-    /// Runs `future` to its end, whatever the caller does after its first poll. Returns when it is done or
-    /// detached. A panic ends only `future`, as in a task.
-    pub fn run(
+    /// Has `future` run to its end, whatever becomes of the caller. A panic ends only `future`, as in a task.
+    pub fn begin(
         &self,
         future: impl Future<Output = ()> + Send + 'static,
-    ) -> impl Future<Output = ()> {
+        may_run_inline: bool,
+    ) -> Inline {
         let future = AssertUnwindSafe(future).catch_unwind().map(drop).boxed();
-        let command = Arc::new(Command(Mutex::new(Some((future, Waker::noop().clone())))));
-        let mut is_new = true;
-        poll_fn(move |context| {
-            if take(&mut is_new) && !self.watch(&command) {
-                command.detach(&Handle::current());
-            }
-            command.poll(context)
-        })
-    }
-
-    /// Returns whether a watchdog will detach the command.
-    fn watch(&self, command: &Arc<Command>) -> bool {
         let mut watched = self.watched.lock();
-        if watched.watchdogs == 0 || watched.current.len() == MAX_WATCHED_COMMANDS {
-            return false;
+        match watched.runtime.clone() {
+            Some(runtime) if may_run_inline && watched.current.len() < MAX_WATCHED_COMMANDS => {
+                if watched.current.is_empty() && watched.previous.is_empty() {
+                    self.begun.notify_one();
+                }
+                let command = Arc::new(Mutex::new(Some(Running { future, runtime, caller: None })));
+                watched.current.push(Arc::clone(&command));
+                Inline(Some(command))
+            }
+            runtime => {
+                drop(watched);
+                runtime.unwrap_or_else(Handle::current).spawn(future);
+                Inline(None)
+            }
         }
-        if watched.current.is_empty() && watched.previous.is_empty() {
-            self.begun.notify_one();
-        }
-        watched.current.push(Arc::clone(command));
-        true
     }
 
     /// Never completes. When it is dropped, all commands are detached.
     pub async fn run_watchdog(&self) {
-        let watchdog = Watchdog::new(self);
+        self.watched.lock().runtime = Some(Handle::current());
+        let watchdog = Watchdog(&self.watched);
         loop {
             sleep(WATCHDOG_INTERVAL).await;
             if !watchdog.end_interval() {
@@ -110,34 +128,27 @@ impl InlineCommands {
     }
 }
 
-struct Watchdog<'a> {
-    watched: &'a Mutex<Watched>,
-    runtime: Handle,
-}
+struct Watchdog<'a>(&'a Mutex<Watched>);
 
-impl<'a> Watchdog<'a> {
-    fn new(commands: &'a InlineCommands) -> Self {
-        commands.watched.lock().watchdogs += 1;
-        Watchdog { watched: &commands.watched, runtime: Handle::current() }
-    }
-
-    /// Detaches the commands of the interval before. Returns whether others are left.
+impl Watchdog<'_> {
+    /// Detaches the commands of the interval before. Returns whether any are left to watch.
     fn end_interval(&self) -> bool {
-        let mut watched = self.watched.lock();
+        let mut watched = self.0.lock();
         let current = take(&mut watched.current);
-        let has_others = !current.is_empty();
-        let overdue = replace(&mut watched.previous, current);
+        let mut overdue = replace(&mut watched.previous, current);
         drop(watched);
-        overdue.iter().for_each(|command| command.detach(&self.runtime));
-        has_others
+        // One that is being polled may wait for the disk, and must not hold up the others.
+        overdue.retain(|command| command.try_lock().map(detach).is_none());
+        let mut watched = self.0.lock();
+        watched.previous.append(&mut overdue);
+        !watched.previous.is_empty() || !watched.current.is_empty()
     }
 }
 
 impl Drop for Watchdog<'_> {
     fn drop(&mut self) {
-        self.watched.lock().watchdogs -= 1;
-        self.end_interval();
-        self.end_interval();
+        let Watched { current, previous, .. } = take(&mut *self.0.lock());
+        previous.iter().chain(&current).for_each(|command| detach(command.lock()));
     }
 }
 
@@ -145,6 +156,7 @@ impl Drop for Watchdog<'_> {
 mod tests {
     use std::pin::pin;
 
+    use tokio::runtime::Builder;
     use tokio::sync::oneshot;
     use tokio::task::{self, JoinHandle, yield_now};
     use tokio::time::{Instant, timeout};
@@ -178,40 +190,77 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_short_command_ends_in_its_callers_task() {
         let ((commands, _watchdog), (future, ended)) = (with_watchdog().await, command());
-        commands.run(future).await;
+        commands.begin(future, true).await;
         assert!(!ends_detached(ended).await);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_command_ends_although_its_caller_stalls_or_goes_away() {
+    async fn a_command_ends_although_its_caller_stalls() {
         let (commands, _watchdog) = with_watchdog().await;
         let (future, ended) = command();
-        let mut stalled = pin!(commands.run(future));
+        let mut stalled = pin!(commands.begin(future, true));
         assert!(stalled.as_mut().now_or_never().is_none());
         assert!(ends_detached(ended).await);
         assert!(stalled.now_or_never().is_some());
+    }
 
-        let (future, ended) = command();
-        assert!(commands.run(future).now_or_never().is_none());
+    #[tokio::test(start_paused = true)]
+    async fn a_command_whose_caller_is_gone_goes_on_at_once() {
+        let ((commands, _watchdog), (future, ended)) = (with_watchdog().await, command());
+        let began = Instant::now();
+        assert!(commands.begin(future, true).now_or_never().is_none());
         assert!(ends_detached(ended).await);
+        assert_eq!(began.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    #[expect(clippy::await_holding_lock, reason = "it stands for a poll on another thread")]
+    async fn a_command_that_is_being_polled_holds_up_no_other_and_is_detached_later() {
+        let (commands, _watchdog) = with_watchdog().await;
+        let [(busy, busy_ended), (other, other_ended)] = [command(), command()];
+        let (busy, _other) = (commands.begin(busy, true), commands.begin(other, true));
+        let polled = busy.0.as_ref().unwrap().lock();
+        assert!(ends_detached(other_ended).await);
+        drop(polled);
+        assert!(ends_detached(busy_ended).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_command_outlives_its_callers_runtime() {
+        let (commands, _watchdog) = with_watchdog().await;
+        for may_run_inline in [true, false] {
+            let (done, ended) = oneshot::channel();
+            let future = async move {
+                sleep(WATCHDOG_INTERVAL).await;
+                let _ = done.send(task::try_id());
+            };
+            let caller = || {
+                let runtime = Builder::new_current_thread().enable_time().build().unwrap();
+                runtime.block_on(async { commands.begin(future, may_run_inline).now_or_never() });
+            };
+            std::thread::scope(|scope| scope.spawn(caller).join().unwrap());
+            assert!(ends_detached(ended).await);
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_waiting_caller_is_woken_when_its_command_is_detached() {
         let ((commands, _watchdog), began) = (with_watchdog().await, Instant::now());
-        timeout(100 * WATCHDOG_INTERVAL, commands.run(std::future::pending())).await.unwrap();
+        timeout(100 * WATCHDOG_INTERVAL, commands.begin(std::future::pending(), true))
+            .await
+            .unwrap();
         assert!((WATCHDOG_INTERVAL..3 * WATCHDOG_INTERVAL).contains(&began.elapsed()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn all_commands_are_detached_without_a_watchdog() {
         let ((commands, watchdog), (future, ended)) = (with_watchdog().await, command());
-        assert!(commands.run(future).now_or_never().is_none());
+        let _stalled = commands.begin(future, true);
         watchdog.abort();
         assert!(ends_detached(ended).await);
 
         let (future, ended) = command();
-        commands.run(future).await;
+        commands.begin(future, true).await;
         assert!(ends_detached(ended).await);
     }
 
@@ -219,9 +268,9 @@ mod tests {
     async fn a_command_above_the_bound_is_detached_at_once() {
         let ((commands, _watchdog), (future, ended)) = (with_watchdog().await, command());
         for _ in 0..MAX_WATCHED_COMMANDS {
-            commands.run(async {}).await;
+            commands.begin(async {}, true).await;
         }
-        commands.run(future).await;
+        commands.begin(future, true).await;
         assert!(ends_detached(ended).await);
     }
 
@@ -233,7 +282,7 @@ mod tests {
             let _done = done;
             panic!("a command has failed");
         };
-        commands.run(future).await;
+        commands.begin(future, true).await;
         assert!(ended.now_or_never().is_some_and(|ended| ended.is_err()));
     }
 }

@@ -132,7 +132,7 @@ impl Storage {
         let permit = self.reserve_command(target, &keys, needs).await?;
         let context = RequestContext { replica_read: false, tag: None, ..target.context };
         let (storage, target) = (self.clone(), Target { context, ..target });
-        let is_inline = keys.len() <= MAX_INLINE_KEYS;
+        let may_run_inline = keys.len() <= MAX_INLINE_KEYS;
         let (mut done, output) = oneshot::channel();
         let command = metrics::scoped(async move {
             let outcome =
@@ -140,12 +140,7 @@ impl Storage {
             drop((permit, storage));
             let _ = done.send(outcome);
         });
-        // Either way it outlives a caller that goes away while the write is in flight.
-        if is_inline {
-            self.txn().scheduler.inline.run(command).await;
-        } else {
-            tokio::spawn(command);
-        }
+        self.txn().scheduler.inline.begin(command, may_run_inline).await;
         output.await.unwrap_or_else(|_| Err(RequestError::Undetermined(target.region).into()))
     }
 

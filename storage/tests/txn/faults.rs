@@ -58,7 +58,12 @@ fn a_caller_that_ceases_to_poll_holds_up_no_other_on_its_key() {
     let prewrite = c.begin("k").one_phase(&[put("k", "2")]);
     let request = PrewriteRequest { context: Some(s.context.clone()), ..prewrite };
     let mut stalled = c.storage(1).handle(request.into(), Caller::default());
-    assert!(c.run(async { (&mut stalled).now_or_never() }).is_none());
+    c.run(async {
+        let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+        let before = tasks();
+        assert!((&mut stalled).now_or_never().is_none());
+        assert_eq!(tasks(), before, "it runs inline");
+    });
     c.env.release();
     c.until("its write is applied", || c.stored(1, Cf::Write).len() == 2);
 
