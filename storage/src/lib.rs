@@ -105,7 +105,7 @@ impl Storage {
 
     /// What a store does for its data without being asked: it ends deadlocks, closes timestamps, and removes old
     /// versions and expired values. It never completes, and is to be dropped before the store stops. Without it,
-    /// each command of a transaction costs a task.
+    /// each command of a transaction is a task of its caller's runtime, which must outlive the command's write.
     pub async fn run_background_tasks(self) {
         join3(self.maintain_data(), self.run_feeds(), self.watch_inline_commands()).await;
     }

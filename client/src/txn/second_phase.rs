@@ -43,8 +43,8 @@ struct Batch {
 }
 
 impl TxnClient {
-    /// Has the keys of a transaction committed whose commit `took` so long, in the background if a
-    /// permit is free.
+    /// Has the keys of a committed transaction committed, in the background if a permit is free.
+    /// `took` is the duration of its commit so far.
     pub(super) async fn commit_secondaries(
         &self,
         request: CommitRequest,

@@ -5,7 +5,8 @@
 //! command's latches must neither go nor stay with it. So a command whose caller is gone, or that is not
 //! done after one or two [`WATCHDOG_INTERVAL`]s, is *detached*: it goes on in a task of its own.
 //!
-//! An embedded caller's runtime may end at any time. So tasks and timers are those of the watchdog's.
+//! An embedded caller's runtime may end at any time. So tasks and timers use the watchdog's runtime.
+//! Without a watchdog, each command is a task of its caller's runtime, and ends with that.
 
 use std::mem::{replace, take};
 use std::panic::AssertUnwindSafe;
@@ -37,7 +38,7 @@ pub(super) struct InlineCommands {
 
 #[derive(Default)]
 struct Watched {
-    /// The watchdog's. Without one, nothing runs inline.
+    /// The watchdog's runtime. Without one, nothing runs inline.
     runtime: Option<Handle>,
     /// The commands of this interval and of the one before, done or not.
     current: Vec<Arc<Command>>,
@@ -90,7 +91,7 @@ impl Drop for Inline {
 }
 
 impl InlineCommands {
-    /// Has `future` run to its end, whatever becomes of the caller. A panic ends only `future`, as in a task.
+    /// Has `future` run to its end, also if the caller stalls or goes away. A panic ends only `future`, as in a task.
     pub fn begin(
         &self,
         future: impl Future<Output = ()> + Send + 'static,
