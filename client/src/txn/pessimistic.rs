@@ -227,8 +227,11 @@ impl Locks {
         // A lock request is a read. One ahead of placement would make a store commit above the timestamp of the
         // next transaction that begins, which would miss that commit.
         if self.is_ahead && call.since == Since::Now {
-            self.for_update = self.for_update.max(self.client.timestamp().await?);
-            self.is_ahead = false;
+            let now = self.client.timestamp().await?;
+            if now < self.for_update {
+                self.commit_wait(&call.left[0]).await?;
+            }
+            (self.for_update, self.is_ahead) = (self.for_update.max(now), false);
         }
         let as_of = if call.since == Since::Start { self.start } else { self.for_update };
         // The lock is written when the wait is over, and must live until the first heartbeat.

@@ -481,6 +481,31 @@ async fn get_for_update_returns_a_commit_only_when_later_transactions_see_it() -
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn get_for_update_waits_for_the_commit_that_another_key_was_locked_past() -> Outcome {
+    let world = World::start().await;
+    let keys = &spread("k")[..2];
+    let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
+    let mut txn = client.begin_pessimistic().await?;
+    let commit = world.write(keys, "new").await;
+    let ahead = report_ahead_of_placement(&tap, commit);
+    txn.put(keys[0].clone(), "newer").await?;
+    // The second key is locked as of that commit, so its store reports no conflict. Nor does it wait for the time.
+    *tap.edit.lock() = Box::new(|_| {});
+    *tap.rule.lock() = Box::new(move |request| {
+        if let Request::PessimisticLock(lock) = request {
+            (lock.for_update_ts, lock.min_commit_ts) = (commit.0, commit.next().0);
+        }
+        Delivery::Arrives
+    });
+    assert_eq!(txn.get_for_update(keys[1].clone()).await?, some("new"));
+    let next = world.client.timestamp().await?;
+    assert!(ahead <= next, "a transaction at {next} would miss the commit at {ahead}");
+    txn.rollback().await?;
+    world.stop().await;
+    Ok(())
+}
+
 /// A store applies a commit before its commit wait. A read below it would cache the value that it has replaced,
 /// and a write that depends on that would lose the update.
 #[tokio::test(flavor = "multi_thread")]
