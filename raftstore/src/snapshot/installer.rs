@@ -124,6 +124,9 @@ impl Installer {
             Job::Destroy(destroy) => self.destroy(*destroy)?,
             Job::Clear { region, range } => {
                 clear_range(&self.kv, &range)?;
+                // Before another region may take the range. After a crash, a replay of the split would not know of
+                // a later peer that was only in memory, and would create the child.
+                self.kv.persist()?;
                 self.notify(region, Event::Cleared { range });
             }
             Job::Stop => return Ok(false),

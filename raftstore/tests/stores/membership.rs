@@ -502,6 +502,49 @@ fn a_split_that_is_applied_late_does_not_take_the_place_of_a_later_replica_and_o
 }
 
 #[test]
+fn a_crash_does_not_create_the_replica_that_a_late_split_has_left_out() {
+    let mut cluster = Cluster::new(3);
+    let child = split_while_a_snapshot_is_in_flight(&mut cluster);
+    cluster.transfer(child, 1);
+    remove(&mut cluster, child, 3);
+    let new_peer = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
+    cluster.admin(child, &Admin::ChangePeers(vec![PeerChange::AddVoter(new_peer)]));
+    // A pre-vote creates the later peer, and leaves nothing on the disk.
+    let region = cluster.region_on(2, child).unwrap();
+    let [from, to] = [2, 3].map(|store| *region.peer_on(StoreId(store)).unwrap());
+    let term = cluster.status(2, child).unwrap().term;
+    let (last_index, last_term) = (LogIndex(5), term);
+    let body = MessageBody::PreVote { last_index, last_term, commit: CommitPoint::default() };
+    let message = Message { group: GroupId(child), from: from.id, to: to.id, term, body };
+    let creates = Some(region.range.clone());
+    let consensus = Consensus { message, applied: LogIndex(0), creates };
+    let address = Address { region: region.id, from, to, epoch: region.epoch };
+    cluster.store(3).handle.raft_message(address.with(Content::Consensus(Box::new(consensus))));
+    cluster.settle();
+
+    // An empty part, whose snapshot flushes nothing.
+    let parts = cluster.split(child, &["a"]);
+    let grandchild = parts.iter().find(|part| part.id.0 != child).unwrap().id.0;
+    let is_for_child = move |address: &Address| address.region.0 == child && address.to == to;
+    cluster.heal();
+    cluster.slow_snapshots.insert(RegionId(grandchild));
+    cluster.lose(move |it| is_for_child(&it.address) || it.address.region.0 == grandchild);
+    apply_the_split_on_store_3(&mut cluster);
+    assert_eq!(cluster.region_on(3, child), None);
+    cluster.slow_snapshots.clear();
+    cluster.lose(move |it| is_for_child(&it.address));
+    cluster.run_until("store 3 has a part of the new region", |cluster| {
+        cluster.region_on(3, grandchild).is_some()
+    });
+
+    cluster.crash(3);
+    cluster.start(StoreId(3));
+    assert_eq!(cluster.region_on(3, child), None, "the removed replica is back");
+    cluster.heal();
+    cluster.await_agreement(&[1, 2, 3]);
+}
+
+#[test]
 fn a_crash_in_the_middle_of_a_split_or_a_membership_change_is_taken_up_again() {
     let mut cluster = Cluster::replicated();
     for n in 0..20 {
