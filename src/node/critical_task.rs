@@ -3,7 +3,8 @@
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
 
-use futures_util::FutureExt;
+use futures_util::future::maybe_done;
+use futures_util::{FutureExt, poll};
 use tokio::task::JoinHandle;
 
 /// Spawns a task that the node cannot run without. A node without its scheduler, its port or its
@@ -17,6 +18,16 @@ pub(super) fn spawn(
         eprintln!("esker: {what} stops: an invariant of its own is broken: {panic}");
         std::process::abort();
     })))
+}
+
+/// The same for a task that must have run up to its first wait when this returns.
+pub(super) async fn start(
+    what: &'static str,
+    task: impl Future<Output = ()> + Send + 'static,
+) -> JoinHandle<()> {
+    let mut task = Box::pin(maybe_done(task));
+    let _ = poll!(&mut task);
+    spawn(what, task)
 }
 
 /// Runs a task. If the task panics, calls `ends` with the panic's message.
@@ -33,7 +44,22 @@ fn text(panic: &(dyn Any + Send)) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tokio::sync::oneshot;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_started_task_has_begun_and_goes_on_after_its_first_wait() {
+        let ((begin, mut begun), (resume, resumed)) = (oneshot::channel(), oneshot::channel());
+        let task = async move {
+            begin.send(()).unwrap();
+            resumed.await.unwrap()
+        };
+        let task = start("a task", task).now_or_never().expect("it does not wait");
+        assert_eq!(begun.try_recv(), Ok(()));
+        resume.send(()).unwrap();
+        task.await.unwrap();
+    }
 
     #[tokio::test]
     async fn a_panic_in_a_critical_task_is_reported() {

@@ -625,10 +625,12 @@ async fn open_store(
     let limits = builder.config.reads();
     let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits)
         .with_volatile_locks(builder.has_volatile_locks);
-    let maintenance = critical_task::spawn(
+    // Before the service opens. Until then, a command would end with its caller's runtime.
+    let maintenance = critical_task::start(
         "the maintenance of the store's data",
         storage.clone().run_background_tasks(),
-    );
+    )
+    .await;
     let maintenance_handle = maintenance.abort_handle();
     node.tasks.push(maintenance);
     node.store_service.open(Arc::new(storage.clone()));
