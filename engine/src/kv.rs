@@ -36,7 +36,7 @@ use crate::options::EngineOptions;
 use crate::pacer::Pacer;
 use crate::partitioner::Regions;
 use crate::sequential::Detector;
-use crate::snapshot::KvSnapshot;
+use crate::snapshot::{KvSnapshot, NewestSnapshot};
 use crate::stamp::Stamp;
 use crate::statistics::EngineStatistics;
 
@@ -67,6 +67,7 @@ pub(crate) struct KvShared {
     memtables: Memtables,
     pacer: Arc<Pacer>,
     pub sequential: Detector,
+    pub newest_snapshot: NewestSnapshot,
     /// Taken to write while files are taken in, which holds up every other write.
     pub ingests: RwLock<()>,
 }
@@ -103,6 +104,7 @@ impl KvEngine {
                 memtables,
                 pacer,
                 sequential: Detector::default(),
+                newest_snapshot: NewestSnapshot::default(),
                 ingests: RwLock::new(()),
             }),
         })
@@ -161,7 +163,7 @@ impl KvEngine {
     }
 
     /// How many handles, SST builders and snapshots keep the engine open, this handle included. A
-    /// snapshot's clones and iterators count as one with it.
+    /// snapshot's clones and iterators count as one with it, and so may other snapshots of the same moment.
     pub fn holders(&self) -> usize {
         Arc::strong_count(&self.shared)
     }
@@ -259,7 +261,7 @@ impl KvEngine {
 
     /// A consistent view of all families as they are now.
     pub fn snapshot(&self) -> KvSnapshot {
-        KvSnapshot::new(Arc::clone(&self.shared))
+        KvSnapshot::latest(&self.shared)
     }
 
     /// Flushes all families together and waits: every write that returned before

@@ -6,8 +6,9 @@
 //! a request or a transfer, not for longer.
 
 use std::mem;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use parking_lot::RwLock;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, Snapshot};
 
@@ -41,8 +42,27 @@ struct SnapshotShared {
     engine: Arc<KvShared>,
 }
 
+/// An engine's newest snapshot while it is open, and the engine's sequence number from before it was taken.
+#[derive(Default)]
+pub(crate) struct NewestSnapshot(RwLock<(u64, Weak<SnapshotShared>)>);
+
 impl KvSnapshot {
-    pub(crate) fn new(engine: Arc<KvShared>) -> KvSnapshot {
+    /// RocksDB takes and releases a snapshot under the mutex of the whole database, which many cores would queue
+    /// for. So concurrent readers share one until the next write. Nobody waits in order to share.
+    pub(crate) fn latest(engine: &Arc<KvShared>) -> KvSnapshot {
+        let (newest, sequence) = (&engine.newest_snapshot.0, engine.db.latest_sequence_number());
+        let current = newest.try_read().filter(|newest| newest.0 == sequence);
+        if let Some(shared) = current.and_then(|current| current.1.upgrade()) {
+            return KvSnapshot { shared };
+        }
+        let snapshot = KvSnapshot::new(Arc::clone(engine));
+        if let Some(mut newest) = newest.try_write() {
+            *newest = (sequence, Arc::downgrade(&snapshot.shared));
+        }
+        snapshot
+    }
+
+    fn new(engine: Arc<KvShared>) -> KvSnapshot {
         let snapshot = engine.db.snapshot();
         // Safety: the snapshot borrows the database inside `engine`, which the
         // Arc keeps at one address and alive until after the snapshot's drop.

@@ -138,6 +138,45 @@ fn a_deleted_range_without_end_reaches_the_last_key_and_a_reversed_one_deletes_n
 }
 
 #[test]
+fn open_snapshots_are_shared_until_the_next_write() {
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
+        let before = [engine.snapshot(), engine.snapshot()];
+        assert_eq!(engine.holders(), 2);
+        put(&engine, Cf::Default, b"a", b"1");
+        let after = engine.snapshot();
+        assert_eq!(after.get(Cf::Default, b"a").expect("a read"), Some(b"1".to_vec()));
+        assert_eq!(before[1].get(Cf::Default, b"a").expect("a read"), None);
+        drop((before, after));
+        assert_eq!(engine.holders(), 1);
+    });
+}
+
+#[test]
+fn a_snapshot_has_the_last_write_while_other_threads_take_snapshots() {
+    on_disk_and_in_memory(|fixture| {
+        let engine = &fixture.kv();
+        let write_and_read = |key: u8| {
+            let mut open = Vec::new();
+            for value in (0..2_000_u32).map(u32::to_be_bytes) {
+                put(engine, Cf::Default, &[key], &value);
+                let snapshot = engine.snapshot();
+                assert_eq!(
+                    snapshot.get(Cf::Default, &[key]).expect("a read"),
+                    Some(value.to_vec())
+                );
+                open.push(snapshot);
+            }
+        };
+        std::thread::scope(|scope| {
+            for key in 0..4 {
+                scope.spawn(move || write_and_read(key));
+            }
+        });
+    });
+}
+
+#[test]
 fn a_snapshot_and_its_iterators_outlive_the_handle_and_see_no_later_write() {
     on_disk_and_in_memory(|fixture| {
         let engine = fixture.kv();
