@@ -229,7 +229,10 @@ impl Locks {
         if self.is_ahead && call.since == Since::Now {
             let now = self.client.timestamp().await?;
             if now < self.for_update {
+                // Until this call returns, so that the transaction cannot commit after a failure.
+                self.unread = Some(call.left[0].clone());
                 self.commit_wait(&call.left[0]).await?;
+                self.unread = None;
             }
             (self.for_update, self.is_ahead) = (self.for_update.max(now), false);
         }
