@@ -14,10 +14,7 @@ pub(super) fn spawn(
     what: &'static str,
     task: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
-    tokio::spawn(metrics::scoped(watch(task, move |panic| {
-        eprintln!("esker: {what} stops: an invariant of its own is broken: {panic}");
-        std::process::abort();
-    })))
+    tokio::spawn(abort_on_panic(what, task))
 }
 
 /// The same for a task that must have run up to its first wait when this returns.
@@ -25,9 +22,16 @@ pub(super) async fn start(
     what: &'static str,
     task: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
-    let mut task = Box::pin(maybe_done(task));
+    let mut task = Box::pin(maybe_done(abort_on_panic(what, task)));
     let _ = poll!(&mut task);
-    spawn(what, task)
+    tokio::spawn(task)
+}
+
+fn abort_on_panic(what: &'static str, task: impl Future<Output = ()>) -> impl Future<Output = ()> {
+    metrics::scoped(watch(task, move |panic| {
+        eprintln!("esker: {what} stops: an invariant of its own is broken: {panic}");
+        std::process::abort();
+    }))
 }
 
 /// Runs a task. If the task panics, calls `ends` with the panic's message.

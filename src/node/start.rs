@@ -625,7 +625,7 @@ async fn open_store(
     let limits = builder.config.reads();
     let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits)
         .with_volatile_locks(builder.has_volatile_locks);
-    // Before the service opens. Until then, a command would end with its caller's runtime.
+    // The command watchdog must run before the service opens. Without it, a command ends with its caller's runtime.
     let maintenance = critical_task::start(
         "the maintenance of the store's data",
         storage.clone().run_background_tasks(),
