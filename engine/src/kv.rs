@@ -67,7 +67,7 @@ pub(crate) struct KvShared {
     memtables: Memtables,
     pacer: Arc<Pacer>,
     pub sequential: Detector,
-    pub newest_snapshot: NewestSnapshot,
+    pub newest_snapshot: RwLock<NewestSnapshot>,
     /// Taken to write while files are taken in, which holds up every other write.
     pub ingests: RwLock<()>,
 }
@@ -104,7 +104,7 @@ impl KvEngine {
                 memtables,
                 pacer,
                 sequential: Detector::default(),
-                newest_snapshot: NewestSnapshot::default(),
+                newest_snapshot: RwLock::default(),
                 ingests: RwLock::new(()),
             }),
         })

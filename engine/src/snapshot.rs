@@ -8,7 +8,6 @@
 use std::mem;
 use std::sync::{Arc, Weak};
 
-use parking_lot::RwLock;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, Snapshot};
 
@@ -42,22 +41,26 @@ struct SnapshotShared {
     engine: Arc<KvShared>,
 }
 
-/// An engine's newest snapshot while it is open, and the engine's sequence number from before it was taken.
+/// An engine's newest snapshot, while it is open.
 #[derive(Default)]
-pub(crate) struct NewestSnapshot(RwLock<(u64, Weak<SnapshotShared>)>);
+pub(crate) struct NewestSnapshot {
+    /// The engine's sequence number from before the snapshot was taken.
+    sequence: u64,
+    shared: Weak<SnapshotShared>,
+}
 
 impl KvSnapshot {
     /// RocksDB takes and releases a snapshot under the mutex of the whole database, which many cores would queue
     /// for. So concurrent readers share one until the next write. Nobody waits in order to share.
     pub(crate) fn latest(engine: &Arc<KvShared>) -> KvSnapshot {
-        let (newest, sequence) = (&engine.newest_snapshot.0, engine.db.latest_sequence_number());
-        let current = newest.try_read().filter(|newest| newest.0 == sequence);
-        if let Some(shared) = current.and_then(|current| current.1.upgrade()) {
+        let (newest, sequence) = (&engine.newest_snapshot, engine.db.latest_sequence_number());
+        let current = newest.try_read().filter(|newest| newest.sequence == sequence);
+        if let Some(shared) = current.and_then(|current| current.shared.upgrade()) {
             return KvSnapshot { shared };
         }
         let snapshot = KvSnapshot::new(Arc::clone(engine));
         if let Some(mut newest) = newest.try_write() {
-            *newest = (sequence, Arc::downgrade(&snapshot.shared));
+            *newest = NewestSnapshot { sequence, shared: Arc::downgrade(&snapshot.shared) };
         }
         snapshot
     }

@@ -34,7 +34,7 @@ use crate::worker::wakeup::WorkerSender;
 pub(crate) enum Job {
     Install(Box<Install>),
     Destroy(Box<Destroy>),
-    /// Removes what a split of the region left to no region of the store. The region itself goes on.
+    /// Removes what a split of the region left to no region of the store, and flushes. The region itself goes on.
     Clear {
         region: RegionId,
         range: KeyRange,
@@ -124,8 +124,8 @@ impl Installer {
             Job::Destroy(destroy) => self.destroy(*destroy)?,
             Job::Clear { region, range } => {
                 clear_range(&self.kv, &range)?;
-                // Before another region may take the range. After a crash, a replay of the split would not know of
-                // a later peer that was only in memory, and would create the child.
+                // The split must be durable before another region takes the range. Its replay would not know of a
+                // later peer that was only in memory, and would create the child.
                 self.kv.persist()?;
                 self.notify(region, Event::Cleared { range });
             }
