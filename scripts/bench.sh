@@ -15,7 +15,7 @@ readonly BASELINE=256785e
 readonly CARGO=${CARGO:-cargo}
 readonly ARGUMENTS=" $* "
 # The parts that measure ESKER, and those that cargo builds.
-readonly PROGRAM_PARTS="cluster soak go-ycsb tls watch import backup console etcd etcd-capacity"
+readonly PROGRAM_PARTS="cluster write-tags soak go-ycsb tls watch import backup console etcd etcd-capacity"
 readonly CARGO_PARTS="micro processes idle memory gc-space raft-memory placement"
 export PYTHONDONTWRITEBYTECODE=1
 
@@ -54,7 +54,11 @@ measure() {
     case $1 in
     # It builds ESKER too. `cargo build` has other features, and would compile everything once more.
     build) "$CARGO" bench --bench cluster --no-run ;;
-    cluster) cluster --esker "$ESKER" ;;
+    cluster) cluster --esker "$ESKER" --goals ;;
+    write-tags)
+        "$CARGO" bench --bench cluster -- --esker "$ESKER" --rounds 2 --only esker --seconds 60 \
+            --load '16 B, 300 regions' --json "${TMPDIR:-/tmp}/esker-write-tags.json"
+        ;;
     soak)
         "$CARGO" bench --bench cluster -- --esker "$ESKER" --rounds 0 --only esker --soak 30 \
             --json "${TMPDIR:-/tmp}/esker-soak.json"
@@ -73,7 +77,7 @@ measure() {
     processes) system_tests processes 10 ;;
     idle) system_tests idle 17 ;;
     memory) system_tests memory 20 ;;
-    gc-space) system_tests gc_space 60 ;;
+    gc-space) system_tests gc_space 10 ;;
     raft-memory) "$CARGO" test -p esker-raft --test memory -- --nocapture ;;
     placement) "$CARGO" test --release -p esker-placement-simulator a_large -- --ignored --nocapture ;;
     esac

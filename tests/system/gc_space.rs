@@ -3,9 +3,8 @@
 //! live data.
 //!
 //! The short form sets `gc-life-time` to a second and overwrites at full speed. With `ESKER_TEST_SCALE=n`
-//! the load lasts `n` minutes, and the cluster gets no command at all. The versions of the last ten minutes must stay then, so each key is
-//! overwritten once in a quarter of an hour: after an hour the disk would hold five times the live data without
-//! collection.
+//! the load lasts `n` minutes, which are six life times, and overwrites each key four times. Without collection
+//! the disk would then hold five times the live data. An hour has the default life time, and needs no command.
 #![cfg(target_os = "linux")]
 
 use std::collections::BTreeMap;
@@ -23,6 +22,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 const KEYS: u64 = 1_000;
 const WRITERS: u64 = 8;
+const DEFAULT_LIFE_TIME_S: u64 = 600;
 
 /// How often the disk is measured.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,10 +80,7 @@ async fn keys_that_are_overwritten_take_no_more_than_three_times_their_size() {
     let long = (scale > 1).then(|| Duration::from_secs(60 * scale));
     // The smallest quota for logs is more than the short load has of live data, so there they do not count.
     let (load, buffer_mib) = match long {
-        Some(lasts) => {
-            let round = Duration::from_secs(15 * 60);
-            (Load { value_bytes: 256 << 10, round, lasts, rounds: 1 }, 16)
-        }
+        Some(lasts) => (Load { value_bytes: 256 << 10, round: lasts / 4, lasts, rounds: 1 }, 16),
         None => {
             let round = Duration::from_secs(1);
             (Load { value_bytes: 8 << 10, round, lasts: Duration::ZERO, rounds: 8 }, 1)
@@ -92,8 +89,9 @@ async fn keys_that_are_overwritten_take_no_more_than_three_times_their_size() {
     let settings = format!("write-buffer-mib = {buffer_mib}\nlog-mib = 64\n");
     let cluster = Cluster::of(Nodes::new(3, 1).with_settings(&settings)).await;
     let client = TxnClient::new(cluster.operator.kv().clone());
-    if long.is_none() {
-        cluster.nodes.json(&words("config set gc-life-time 1s".to_owned())).await;
+    let life_time_s = long.map_or(1, |lasts| lasts.as_secs() / 6);
+    if life_time_s != DEFAULT_LIFE_TIME_S {
+        cluster.nodes.json(&words(format!("config set gc-life-time {life_time_s}s"))).await;
     }
 
     let live = KEYS * load.value_bytes as u64;
