@@ -57,7 +57,7 @@ pub(super) struct Locks {
     pub(super) held: BTreeMap<Bytes, Timestamp>,
     /// Keys that were asked for, and may or may not be locked.
     ambiguous: Vec<Bytes>,
-    /// A key that is locked past a newer version, whose value could not be read.
+    /// A key whose newer version could not be read, or whose commit wait has not ended.
     unread: Option<Bytes>,
     /// Whether `for_update` is that of a commit, which placement may not have handed out yet.
     is_ahead: bool,
