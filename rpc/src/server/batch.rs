@@ -1,13 +1,16 @@
 //! One `BatchCommands` stream: many requests at once, with responses in the order in which they finish.
 //!
 //! The response stream owns the request stream and all unfinished work. The connection polls it.
-//! When the client hangs up, the connection drops it, and the work with it.
+//! When the client hangs up, the connection drops it, and the work with it. When the client stops
+//! reading, the `watchdog` has the work go on.
 //!
 //! A lease read is served as it is begun. The responses to the first half of a long message leave
 //! before the second half is begun. Otherwise the client and the store would take turns, each idle
 //! while the other works.
 
-use std::future::ready;
+mod watchdog;
+
+use std::future::{pending, ready};
 use std::iter::Zip;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,6 +30,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{self, Sleep, sleep, sleep_until};
 use tonic::Status;
 
+pub(crate) use self::watchdog::Watched;
 use super::chunked::{CHUNK_BYTES, Message};
 use super::in_flight::InFlight;
 use super::repoll::wake_after_others;
@@ -113,12 +117,27 @@ enum Work {
     Store {
         id: u64,
         response: ResponseFuture,
+        /// Whether it runs in a task of its own.
+        is_detached: bool,
         region_error: fn(errorpb::Error) -> Reply,
         /// The permit of its message, if that is large, and until when the request may hold it.
         permit: Option<(Arc<RequestPermit>, time::Instant)>,
     },
     /// No request to the store.
     Other(BoxFuture<'static, Done>),
+}
+
+impl Work {
+    /// Moves a request to a task of its own. Returns whether it had none.
+    fn detach(&mut self) -> bool {
+        let Work::Store { response, is_detached: is_detached @ false, .. } = self else {
+            return false;
+        };
+        let inline = std::mem::replace(response, pending().boxed());
+        (*response, *is_detached) =
+            (Spawned(tokio::spawn(metrics::scoped(inline))).into_response(), true);
+        true
+    }
 }
 
 impl Future for Work {
@@ -370,10 +389,7 @@ where
             || is_long
             || command_keys(&request) > MAX_INLINE_KEYS;
         let caller = Caller { connection: self.connection.clone(), ..Caller::default() };
-        let mut response = auth::handle(&*self.service, request, caller, &self.access);
-        if is_long {
-            response = Spawned(tokio::spawn(response)).into_response();
-        }
+        let response = auth::handle(&*self.service, request, caller, &self.access);
         let permit = match &self.admitted {
             Admitted::Large(permit) => {
                 let until = time::Instant::now() + RESPONSE_TIMEOUT;
@@ -382,7 +398,11 @@ where
             }
             Admitted::Small | Admitted::Refused => None,
         };
-        Work::Store { id, response, region_error, permit }
+        let mut work = Work::Store { id, response, is_detached: false, region_error, permit };
+        if is_long {
+            work.detach();
+        }
+        work
     }
 
     /// Ends the requests that have held the permit of a large message for [`RESPONSE_TIMEOUT`].

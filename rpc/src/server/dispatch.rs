@@ -18,7 +18,7 @@ use tonic_prost::ProstCodec;
 use tower::{Service, service_fn};
 
 use super::admit::AdmissionService;
-use super::batch::Responses;
+use super::batch::{Responses, Watched};
 use super::chunked::{Chunked, respond};
 use super::tikv::{TikvService, connection_quota};
 use super::unserved::{Batch, Refusal, Unserved};
@@ -107,8 +107,13 @@ where
                 let connection = connection_quota(request.extensions());
                 let slot = request.extensions().get::<AdmissionSlot>().cloned().unwrap_or_default();
                 let (store, access) = (Arc::clone(&store), Access::of(request.extensions()));
-                let responses =
-                    Responses::new(store, access, connection, slot, request.into_inner());
+                let responses = Watched::new(Responses::new(
+                    store,
+                    access,
+                    connection,
+                    slot,
+                    request.into_inner(),
+                ));
                 ready(Ok::<_, Status>(respond(stream::empty::<Result<(), Status>>(), responses)))
             });
             return Box::pin(async move { Ok(grpc::<(), Batch>().streaming(open, call).await) });

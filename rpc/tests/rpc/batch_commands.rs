@@ -154,6 +154,32 @@ async fn a_client_that_hangs_up_drops_the_work_of_its_stream() {
 }
 
 #[tokio::test]
+async fn the_work_of_a_client_that_stops_reading_ends_and_its_responses_wait() {
+    let store = Gated::new();
+    let (server, _) = start(&store).await;
+    let endpoint = Channel::from_shared(server.url()).unwrap().initial_stream_window_size(16 << 10);
+    let mut client = TikvClient::new(endpoint.connect().await.expect("the server listens"));
+    let mut working = store.working.subscribe();
+    let mut stream = open(&mut client).await;
+    // Each response is larger than the window and the server's buffers.
+    let key = [&b"slow"[..], &vec![0; 512 << 10]].concat().into();
+    let get = Request { cmd: Some(Command::RawGet(RawGetRequest { key, ..Default::default() })) };
+    let (requests, request_ids) = (vec![get; 9], (0..9).collect());
+    let batch = BatchCommandsRequest { requests, request_ids, ..Default::default() };
+    stream.0.send(batch).await.expect("open");
+    soon("all are begun", working.wait_for(|count| *count == 9)).await.expect("alive");
+    store.open.add_permits(8);
+    soon("eight end", working.wait_for(|count| *count == 1)).await.expect("alive");
+    let mut ids: Vec<u64> = read(&mut stream, 8).await.into_iter().map(|(id, _)| id).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    assert_eq!(ids.len(), 8);
+    drop(stream);
+    soon("the last is dropped", working.wait_for(|count| *count == 0)).await.expect("alive");
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn a_client_that_cancels_a_single_call_drops_its_work() {
     let store = Gated::new();
     let (server, mut client) = start(&store).await;
