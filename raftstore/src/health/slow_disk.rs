@@ -213,12 +213,21 @@ impl SlowDiskDetector {
         let (takes, last) = (state.takes.as_secs_f64(), took.as_secs_f64());
         let weight = if last > takes { weight(took) } else { weight(elapsed) };
         state.takes = Duration::from_secs_f64(takes + (last - takes) * weight);
-        let is_overdue = state.shed_at.is_some_and(|at| now >= at + MAX_HYSTERESIS_TIME);
-        let healthy =
-            if is_overdue { HEALTHY_DISK_LATENCY.max(self.slow) } else { HEALTHY_DISK_LATENCY };
+        let healthy = self.healthy_latency(&state, now);
         if took >= healthy && state.takes >= healthy && !state.was_paused {
             state.healthy_since = now;
         }
+    }
+
+    /// The latency below which the store leads again. It rises with time: all disks of the cluster may be slow, and
+    /// a store that leads nothing cannot compare.
+    fn healthy_latency(&self, state: &State, now: Time) -> Duration {
+        let tolerated = match state.shed_at {
+            Some(at) if now >= at + MAX_SHEDDING_TIME => self.slow.max(self.stalled),
+            Some(at) if now >= at + MAX_HYSTERESIS_TIME => self.slow,
+            _ => Duration::ZERO,
+        };
+        HEALTHY_DISK_LATENCY.max(tolerated)
     }
 
     /// How long the disk has not completed.
@@ -255,7 +264,7 @@ impl SlowDiskDetector {
             state.samples = state.samples.saturating_add(1);
             state.seen_at = now;
         }
-        if waits >= HEALTHY_DISK_LATENCY.max(self.slow) && !state.was_paused {
+        if waits >= self.healthy_latency(&state, now).max(self.slow) && !state.was_paused {
             state.healthy_since = now;
         }
         if !self.is_slow() {
@@ -329,9 +338,11 @@ impl SlowDiskDetector {
     }
 }
 
-/// After shedding leaders for so long, a disk need only be too fast to make the store shed them. All disks of the
-/// cluster may take longer than [`HEALTHY_DISK_LATENCY`], and a store that leads nothing cannot compare.
+/// After shedding leaders for so long, a disk need only be too fast to make the store shed them.
 const MAX_HYSTERESIS_TIME: Duration = Duration::from_secs(600);
+
+/// After so long, it need only respond. If it still trails the others, the store sheds its leaders again in seconds.
+const MAX_SHEDDING_TIME: Duration = Duration::from_secs(1_800);
 
 /// After so long without, the store sheds its leaders for as short as the first time.
 const BACKOFF_RESET_TIME: Duration = Duration::from_secs(3_600);
@@ -490,6 +501,22 @@ mod tests {
             assert!(bench.now < began + 620_000);
         }
         assert!(bench.now >= began + 600_000);
+    }
+
+    #[test]
+    fn a_slow_disk_is_compared_with_the_others_again_after_half_an_hour() {
+        for (behind, still_trails) in [(0, false), (140, true)] {
+            let mut bench = Bench::new();
+            bench.until_it_sheds(400, 250).expect("it is slow");
+            let began = bench.now;
+            while bench.disk.is_shedding_leaders() {
+                bench.write(150, 0);
+                assert!(bench.now < began + 1_820_000);
+            }
+            assert!(bench.now >= began + 1_800_000);
+            let sheds_again = bench.until_it_sheds(150, behind);
+            assert_eq!(sheds_again.is_some_and(|within| within <= 2_000), still_trails);
+        }
     }
 
     #[test]
