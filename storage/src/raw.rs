@@ -12,11 +12,12 @@ pub mod scan;
 pub(crate) mod ttl;
 
 use std::slice;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use esker_engine::Cf;
-use esker_model::{Feature, KeyRange, RegionId};
+use esker_model::{Feature, KeyRange};
 use esker_mutants::bug;
 use esker_raftstore::raw_value::{MalformedRawValue, RawValue};
 use esker_raftstore::{CompareAndSwap, Mutation, RequestError, Swap, WriteResult};
@@ -27,6 +28,7 @@ use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
 use tokio::time::{Instant, sleep};
 
+use self::ttl::PendingExpiry;
 use crate::target::Target;
 use crate::txn::raw_writes::RawWrite;
 use crate::{Storage, StorageError};
@@ -96,15 +98,18 @@ async fn found(
     Ok(is_live.then_some((value, now_s)))
 }
 
+/// What lasts until the region has responded to a write, also if its caller is gone.
+type WriteGuard = (Option<RawWrite>, Option<Arc<PendingExpiry>>);
+
 async fn write(
     storage: &Storage,
     target: &Target,
     mutations: Vec<Mutation>,
-    registration: Option<RawWrite>,
+    guard: WriteGuard,
 ) -> Result<WriteResult, StorageError> {
     storage.shared.bulk.pause.admit(target.region).await;
     let request = storage.shared.store.write(target.region, target.context, mutations);
-    Ok(request.with_guard(registration).await?)
+    Ok(request.with_guard(guard).await?)
 }
 
 /// As [`write`], but returns the index at which the log decided the write, for a client that sent a
@@ -113,9 +118,9 @@ async fn write_tagged(
     storage: &Storage,
     target: &Target,
     mutations: Vec<Mutation>,
-    registration: Option<RawWrite>,
+    guard: WriteGuard,
 ) -> Result<u64, StorageError> {
-    let result = write(storage, target, mutations, registration).await?;
+    let result = write(storage, target, mutations, guard).await?;
     Ok(target.context.tag.map_or(0, |_| result.index.0))
 }
 
@@ -173,13 +178,6 @@ pub(crate) async fn key_ttl(
     })
 }
 
-/// Has a value that was written removed when it expires.
-fn record_expiry(storage: &Storage, region: RegionId, at_s: Option<u64>) {
-    if let Some(at_s) = at_s {
-        storage.shared.expiries.record(region, at_s);
-    }
-}
-
 async fn delete_keys(
     storage: &Storage,
     context: Option<&Context>,
@@ -193,7 +191,7 @@ async fn delete_keys(
         .map(|key| Ok(Mutation::Delete { cf, key: target.layout.stored(key)? }))
         .collect::<Result<_, RequestError>>()?;
     storage.check_raw_deletes(cf, target.layout, keys)?;
-    write_tagged(storage, &target, mutations, None).await
+    write_tagged(storage, &target, mutations, WriteGuard::default()).await
 }
 
 pub(crate) async fn delete(
@@ -231,8 +229,8 @@ pub(crate) async fn delete_range(
         Some(replica) => target.layout.clip(range, &replica.descriptor()),
         None => range,
     };
-    let applied_index =
-        write_tagged(storage, &target, vec![Mutation::DeleteRange { cf, range }], None).await?;
+    let mutations = vec![Mutation::DeleteRange { cf, range }];
+    let applied_index = write_tagged(storage, &target, mutations, WriteGuard::default()).await?;
     Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
 }
 
@@ -267,10 +265,13 @@ pub(crate) async fn compare_and_swap(
         },
         now_s,
     };
-    let result =
-        write(storage, &target, vec![Mutation::CompareAndSwap(swap)], registration).await?;
+    let expiry = PendingExpiry::new(storage, target.region, expires_at);
+    let guard = (registration, expiry.clone());
+    let result = write(storage, &target, vec![Mutation::CompareAndSwap(swap)], guard).await?;
     let swap = result.swap.expect("a compare-and-swap returns its result");
-    record_expiry(storage, target.region, expires_at.filter(|_| swap.swapped));
+    if let Some(expiry) = expiry.filter(|_| !swap.swapped) {
+        expiry.cancel();
+    }
     let previous = swap.previous.map(|previous| previous.value);
     let size = previous.as_ref().map_or(0, quota_bytes);
     if !reservation.try_reserve(size) {

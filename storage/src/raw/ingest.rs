@@ -12,7 +12,8 @@ use esker_raftstore::raw_value::RawValue;
 use esker_rpc::proto::bulkpb::{Entry, Family, RawIngestRequest, RawIngestResponse};
 
 use super::export::family_of;
-use super::{record_expiry, writable_family, write_tagged};
+use super::ttl::PendingExpiry;
+use super::{writable_family, write_tagged};
 use crate::keys::KeyLayout;
 use crate::target::Target;
 use crate::txn::holds_records;
@@ -50,8 +51,8 @@ pub(crate) async fn ingest(
         return Ok(RawIngestResponse::default());
     }
     let registration = check_key_modes(storage, target, put_keys).await?;
-    let applied_index = write_tagged(storage, &target, mutations, registration).await?;
-    record_expiry(storage, target.region, first_expiry);
+    let guard = (registration, PendingExpiry::new(storage, target.region, first_expiry));
+    let applied_index = write_tagged(storage, &target, mutations, guard).await?;
     Ok(RawIngestResponse { applied_index, ..Default::default() })
 }
 

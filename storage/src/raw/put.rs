@@ -8,7 +8,8 @@ use esker_raftstore::raw_value::RawValue;
 use esker_raftstore::{Mutation, RequestError, WriteResult};
 use esker_rpc::proto::kvrpcpb::{Context, RawBatchPutRequest, RawPutRequest};
 
-use super::{await_family, expires_at, family, record_expiry};
+use super::ttl::PendingExpiry;
+use super::{WriteGuard, await_family, expires_at, family};
 use crate::target::Target;
 use crate::txn::raw_writes::RawWrite;
 use crate::{Storage, StorageError};
@@ -76,10 +77,8 @@ impl Put {
         await_family(storage, self.cf).await?;
         let registration = storage.begin_raw_write(self.cf, &self.target, &self.keys).await?;
         storage.shared.bulk.pause.admit(self.target.region).await;
-        let (region, is_tagged) = (self.target.region, self.target.context.tag.is_some());
-        let first_expiry = self.first_expiry;
+        let is_tagged = self.target.context.tag.is_some();
         let result = self.into_request(storage, registration).await?;
-        record_expiry(storage, region, first_expiry);
         Ok(if is_tagged { result.index.0 } else { 0 })
     }
 
@@ -92,6 +91,8 @@ impl Put {
         registration: Option<RawWrite>,
     ) -> impl Future<Output = Result<WriteResult, RequestError>> {
         let Target { region, context, .. } = self.target;
-        storage.shared.store.write(region, context, self.mutations).with_guard(registration)
+        let guard: WriteGuard =
+            (registration, PendingExpiry::new(storage, region, self.first_expiry));
+        storage.shared.store.write(region, context, self.mutations).with_guard(guard)
     }
 }

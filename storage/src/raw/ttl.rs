@@ -8,6 +8,7 @@
 //! ten minutes.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -57,6 +58,37 @@ impl ExpiryTracker {
             .entry(region)
             .and_modify(|first| *first = at_s.min(*first))
             .or_insert(at_s);
+    }
+}
+
+/// The first expiry among the values of a write, which is recorded when this is dropped. It travels with the
+/// proposal, because the caller may be gone when the write is applied, and an earlier sweep would miss the value.
+pub(super) struct PendingExpiry {
+    tracker: Arc<ExpiryTracker>,
+    region: RegionId,
+    at_s: u64,
+    is_cancelled: AtomicBool,
+}
+
+impl PendingExpiry {
+    /// `None` also for a region that is not here, or requests could fill the tracker with such.
+    pub fn new(storage: &Storage, region: RegionId, at_s: Option<u64>) -> Option<Arc<Self>> {
+        let at_s = at_s.filter(|_| storage.store().delegates().get(region).is_some())?;
+        let tracker = Arc::clone(&storage.shared.expiries);
+        Some(Arc::new(PendingExpiry { tracker, region, at_s, is_cancelled: false.into() }))
+    }
+
+    /// The write has stored no value, so no sweep is needed.
+    pub fn cancel(&self) {
+        self.is_cancelled.store(true, Relaxed);
+    }
+}
+
+impl Drop for PendingExpiry {
+    fn drop(&mut self) {
+        if !*self.is_cancelled.get_mut() {
+            self.tracker.record(self.region, self.at_s);
+        }
     }
 }
 

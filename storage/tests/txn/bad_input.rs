@@ -75,19 +75,6 @@ fn a_raw_write_waits_for_a_transaction_in_flight_and_is_refused() {
 }
 
 #[test]
-fn a_raw_write_whose_client_stops_reading_holds_up_no_commit() {
-    let (c, s) = Stores::three();
-    let txn = c.begin("k");
-    c.env.hold(1);
-    let prewrite = s.propose(txn.prewrite(&[put("k", "1")]));
-    let _stalled = s.stall(raw_put("k", 0));
-    c.env.release();
-    prewrite.ok();
-    s.ok(txn.commit(&["k"], c.ts()));
-    assert_eq!(s.value("k", c.ts()), "1");
-}
-
-#[test]
 fn raw_writes_to_lock_and_write_are_refused_while_an_older_node_may_run() {
     let (_c, s) =
         Stores::with(1, |config| config.features = FeatureGate::new(ClusterVersion::V0_1));
@@ -96,18 +83,6 @@ fn raw_writes_to_lock_and_write_are_refused_while_an_older_node_may_run() {
     let get = RawGetRequest { cf: "lock".into(), key: bytes("k"), ..Default::default() };
     assert!(s.ok(get).not_found);
     s.ok(raw_put("k", 0));
-}
-
-#[test]
-fn a_cancelled_raw_write_keeps_transactions_off_its_key_until_it_is_applied() {
-    let (c, s) = Stores::three();
-    c.env.hold(1);
-    s.propose(raw_put("k", 0)).cancel();
-    let commit = c.begin("k").one_phase(&[put("k", "1")]);
-    assert!(s.refuses(commit.clone()).server_is_busy.is_some());
-    c.env.release();
-    c.until("it is applied", || c.stored(1, Cf::Default) == ["k"]);
-    s.aborts(commit, "use a raw client");
 }
 
 #[test]

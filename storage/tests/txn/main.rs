@@ -6,6 +6,7 @@
 mod bad_input;
 mod bugs;
 mod bulk;
+mod callers;
 mod commit_and_resolve;
 mod faults;
 mod feed;
