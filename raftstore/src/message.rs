@@ -92,7 +92,7 @@ pub(crate) type Guard = Arc<dyn Any + Send + Sync>;
 #[derive(Debug)]
 pub struct Reply<T> {
     to: Recipient<T>,
-    _guard: Option<Guard>,
+    guard: Option<Guard>,
 }
 
 #[derive(Debug)]
@@ -103,15 +103,20 @@ pub(crate) enum Recipient<T> {
     Retrying(oneshot::Sender<Response<T>>),
 }
 
-/// A response, and the write if it was refused and is kept to be sent again.
-pub(crate) type Response<T> = (Result<T, RequestError>, Option<Box<UnsentWrite>>);
+/// A response, and what a request takes back after a transient refusal, to be sent again.
+#[derive(Debug)]
+pub(crate) struct Response<T> {
+    pub result: Result<T, RequestError>,
+    pub retained: Option<Box<UnsentWrite>>,
+    pub guard: Option<Guard>,
+}
 
 /// Where it comes out: to be awaited, or checked from time to time.
 pub type ResponseReceiver<T> = oneshot::Receiver<Result<T, RequestError>>;
 
 impl<T> Reply<T> {
     pub(crate) fn new(to: Recipient<T>, guard: Option<Guard>) -> Reply<T> {
-        Reply { to, _guard: guard }
+        Reply { to, guard }
     }
 
     /// Responds. A write that is to be retried must be refused through `RetryPools::refuse` instead.
@@ -119,7 +124,7 @@ impl<T> Reply<T> {
     /// # Errors
     /// The response, when the caller has gone.
     pub fn send(self, response: Result<T, RequestError>) -> Result<(), Result<T, RequestError>> {
-        self.send_with((response, None))
+        self.send_with(response, None)
     }
 
     pub(crate) fn is_retried(&self) -> bool {
@@ -129,13 +134,21 @@ impl<T> Reply<T> {
     /// Responds with an error, and gives the caller its write back.
     pub(crate) fn refuse(self, error: RequestError, retained: Option<UnsentWrite>) {
         // A caller that is gone needs no response.
-        let _ = self.send_with((Err(error), retained.map(Box::new)));
+        let _ = self.send_with(Err(error), retained.map(Box::new));
     }
 
-    fn send_with(self, response: Response<T>) -> Result<(), Result<T, RequestError>> {
+    fn send_with(
+        self,
+        result: Result<T, RequestError>,
+        retained: Option<Box<UnsentWrite>>,
+    ) -> Result<(), Result<T, RequestError>> {
         match self.to {
-            Recipient::Once(to) => to.send(response.0),
-            Recipient::Retrying(to) => to.send(response).map_err(|response| response.0),
+            Recipient::Once(to) => to.send(result),
+            Recipient::Retrying(to) => {
+                let is_transient = result.as_ref().is_err_and(|error| error.transient().is_some());
+                let guard = self.guard.filter(|_| is_transient);
+                to.send(Response { result, retained, guard }).map_err(|response| response.result)
+            }
         }
     }
 }

@@ -201,6 +201,25 @@ async fn a_region_that_finds_no_leader_says_so() {
 }
 
 #[tokio::test]
+async fn a_guard_lasts_through_the_retries_of_its_write() {
+    let running = store(3).start().expect("threads");
+    let guard = Arc::new(());
+    let write = running.handle().write(REGION, to_the_region(), Vec::new());
+    let (mut write, mut polls) = (write.with_guard(Arc::clone(&guard)), 0);
+    let written = std::future::poll_fn(|context| {
+        assert_eq!(Arc::strong_count(&guard), 2, "after {polls} polls");
+        polls += 1;
+        Pin::new(&mut write).poll(context)
+    })
+    .await;
+    assert_eq!(written, Err(RequestError::NotLeader { region: REGION, leader: None }));
+    assert!(polls > 2, "it was not retried");
+    drop(write);
+    assert_eq!(Arc::strong_count(&guard), 1);
+    running.stop();
+}
+
+#[tokio::test]
 async fn a_store_that_stops_says_that_it_does_not_lead_and_never_that_it_is_busy() {
     let running = full().start().expect("threads");
     let handle = running.handle().clone();

@@ -65,6 +65,7 @@ pub struct Request<'a, C: Call> {
     call: C,
     retry: Retry,
     at: At<C::Response>,
+    /// Nothing while the request is with the region's worker, or a caller that stalls would keep it.
     guard: Option<Guard>,
 }
 
@@ -109,7 +110,9 @@ impl<'a, C: Call> Request<'a, C> {
     fn send(&mut self, to: Recipient<C::Response>) -> Result<(), RequestError> {
         let (store, region) = (self.store, self.region);
         let input = self.call.input(store, region, Reply::new(to, self.guard.clone()))?;
-        store.deliver(region, input)
+        store.deliver(region, input)?;
+        self.guard = None;
+        Ok(())
     }
 
     /// How long to wait before a request that was refused so is sent again; nothing when its client
@@ -161,8 +164,11 @@ impl<C: Call> Future for Request<'_, C> {
                     }
                 }
                 At::Sent(response) => match ready!(Pin::new(response).poll(cx)) {
-                    Ok((Ok(response), _)) => return Poll::Ready(Ok(response)),
-                    Ok((Err(refused), retained)) => (refused, retained),
+                    Ok(Response { result: Ok(response), .. }) => return Poll::Ready(Ok(response)),
+                    Ok(Response { result: Err(refused), retained, guard }) => {
+                        this.guard = guard;
+                        (refused, retained)
+                    }
                     Err(_) => (this.no_response(), None),
                 },
                 At::Held(sleep) => {

@@ -48,3 +48,14 @@ fn a_raw_write_whose_client_stops_reading_holds_up_no_commit() {
     s.ok(txn.commit(&["k"], c.ts()));
     assert_eq!(s.value("k", c.ts()), "1");
 }
+
+#[test]
+fn a_stalled_raw_write_frees_its_key_when_it_is_applied() {
+    let (c, s) = Stores::three();
+    c.env.hold(1);
+    let _stalled = s.stall(raw_put("k", 0));
+    c.env.release();
+    c.until("it is applied", || c.stored(1, Cf::Default) == ["k"]);
+    s.ok(RawDeleteRequest { key: bytes("k"), ..Default::default() });
+    c.put("k", "1");
+}
