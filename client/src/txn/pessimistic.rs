@@ -95,12 +95,12 @@ impl Locks {
 
     /// Fails if the transaction cannot commit any more.
     pub(super) fn check(&self) -> Result<(), ClientError> {
-        let (key, reason) =
-            match (&self.deadlock_key, self.ambiguous.first().or(self.unread.as_ref())) {
-                (Some(key), _) => (key, "it was aborted to break a deadlock"),
-                (None, Some(key)) => (key, "a lock request got no response"),
-                (None, None) => return Ok(()),
-            };
+        let (key, reason) = match (&self.deadlock_key, self.ambiguous.first(), &self.unread) {
+            (Some(key), ..) => (key, "it was aborted to break a deadlock"),
+            (_, Some(key), _) => (key, "a lock request got no response"),
+            (.., Some(key)) => (key, "a read of the locked key failed or was cancelled"),
+            (None, None, None) => return Ok(()),
+        };
         Err(ClientError::RolledBack { key: display_key(key), reason: reason.to_owned() })
     }
 
