@@ -24,6 +24,8 @@ pub(super) struct InFlight<F> {
     free: Vec<usize>,
     /// Slots that were taken from `woken`, and are not polled yet.
     due: VecDeque<usize>,
+    /// Whether `due` was refilled since [`take_progress`](Self::take_progress).
+    has_progressed: bool,
     woken: Arc<Woken>,
 }
 
@@ -66,6 +68,7 @@ impl<F: Future + Unpin> InFlight<F> {
             slots: Vec::new(),
             free: Vec::new(),
             due: VecDeque::new(),
+            has_progressed: false,
             woken: Arc::default(),
         }
     }
@@ -106,6 +109,7 @@ impl<F: Future + Unpin> InFlight<F> {
         let mut has_refilled = false;
         loop {
             if self.due.is_empty() && !std::mem::replace(&mut has_refilled, true) {
+                self.has_progressed = true;
                 self.woken.task.register(context.waker());
                 std::mem::swap(&mut self.due, &mut *self.woken.slots.lock());
             }
@@ -130,6 +134,12 @@ impl<F: Future + Unpin> InFlight<F> {
                 return polled;
             }
         }
+    }
+
+    /// Whether the set has worked off a round of woken futures since the last call. Single polls are no progress,
+    /// because a future may wait behind thousands.
+    pub fn take_progress(&mut self) -> bool {
+        std::mem::take(&mut self.has_progressed)
     }
 
     /// Has no future wake the task until the next [`poll_next`](Self::poll_next).

@@ -1,6 +1,7 @@
 //! Tests of one stream, without a socket.
 
 use std::future::{pending, poll_fn};
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use esker_model::StoreId;
 use futures_util::stream;
@@ -98,4 +99,39 @@ async fn requests_of_a_large_message_end_undetermined_after_the_response_timeout
     let cmd = Some(BatchedReply::RawPut(RawPutResponse { region_error, ..Default::default() }));
     let responses: Vec<_> = messages.into_iter().flat_map(|message| message.responses).collect();
     assert_eq!(responses, vec![Response { cmd }; 1_000]);
+}
+
+/// Responds to every request after a moment, with a message's worth of bytes, and counts that.
+#[derive(Default)]
+struct Verbose(Arc<AtomicUsize>);
+
+impl StoreService for Verbose {
+    fn store_id(&self) -> StoreId {
+        StoreId(1)
+    }
+
+    fn handle(&self, _: Request, _: Caller) -> ResponseFuture {
+        let (ended, moment) = (Arc::clone(&self.0), sleep(Duration::from_millis(1)));
+        Box::pin(async move {
+            moment.await;
+            ended.fetch_add(1, SeqCst);
+            let error = "x".repeat(MAX_RESPONSE_BATCH_BYTES);
+            Ok(Reply::RawPut(RawPutResponse { error, ..Default::default() }).into())
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_requests_of_a_slow_reader_end_within_a_second() {
+    let store = Arc::new(Verbose::default());
+    let requests = Batch::decode(&batch(100).encode_to_vec()[..]).expect("a batch");
+    let (incoming, slot) = (stream::iter([Ok(requests)]), AdmissionSlot::default());
+    let responses = Responses::new(Arc::clone(&store), Access::default(), None, slot, incoming);
+    let mut responses = Watched::new(responses);
+    for _ in 0..20 {
+        assert!(responses.next().await.is_some_and(|message| message.is_ok()));
+        sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(store.0.load(SeqCst), 100);
+    assert_eq!(responses.count().await, 80);
 }

@@ -1,10 +1,11 @@
-//! The watchdog of a `BatchCommands` stream, which ensures that its requests end although its client reads nothing.
+//! The watchdog of a `BatchCommands` stream, which ensures that its requests end although its client reads little.
 //!
 //! The connection does not poll a stream that has no flow-control window. A request that is not polled keeps what it
 //! holds or is granted: a snapshot, a share of a quota, a key that transactions wait for. So the requests of a stream
-//! that is not polled for a [`WATCHDOG_INTERVAL`] get tasks of their own. Only their responses wait for the client.
+//! that makes no progress for a [`WATCHDOG_INTERVAL`] get tasks of their own. Their responses still wait for the
+//! client, and keep their permits.
 
-use std::mem::{replace, take};
+use std::mem::replace;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -18,22 +19,20 @@ use tonic::Status;
 use super::{Batch, Message, Responses, Work};
 use crate::service::StoreService;
 
-/// A stall is noticed within two of these. Other requests wait for four before they are refused.
-const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
+/// A woken request is polled or detached within three of these. Others wait a second for it before they are refused.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A stream with a watchdog, which is a task only while the stream is active.
 pub(crate) struct Watched<S, I>(Arc<Mutex<State<S, I>>>);
 
 struct State<S, I> {
     responses: Responses<S, I>,
-    /// In the watchdog's present interval.
-    was_polled: bool,
     has_watchdog: bool,
 }
 
 impl<S, I> Watched<S, I> {
     pub fn new(responses: Responses<S, I>) -> Self {
-        Watched(Arc::new(Mutex::new(State { responses, was_polled: false, has_watchdog: false })))
+        Watched(Arc::new(Mutex::new(State { responses, has_watchdog: false })))
     }
 }
 
@@ -47,7 +46,6 @@ where
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut state = self.0.lock();
         let polled = state.responses.poll_next_unpin(context);
-        state.was_polled = true;
         if !state.responses.in_flight.is_empty() && !replace(&mut state.has_watchdog, true) {
             tokio::spawn(metrics::scoped(watch(Arc::downgrade(&self.0))));
         }
@@ -61,7 +59,7 @@ async fn watch<S, I>(stream: Weak<Mutex<State<S, I>>>) {
         let Some(stream) = stream.upgrade() else { return };
         // One that is locked is being polled.
         let Some(mut state) = stream.try_lock() else { continue };
-        if !take(&mut state.was_polled) {
+        if !state.responses.in_flight.take_progress() {
             state.has_watchdog = false;
             state.responses.in_flight.update(Work::detach);
             return;
