@@ -12,7 +12,6 @@ pub mod scan;
 pub(crate) mod ttl;
 
 use std::slice;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -98,18 +97,19 @@ async fn found(
     Ok(is_live.then_some((value, now_s)))
 }
 
-/// What lasts until the region has responded to a write, also if its caller is gone.
-type WriteGuard = (Option<RawWrite>, Option<Arc<PendingExpiry>>);
-
 async fn write(
     storage: &Storage,
     target: &Target,
     mutations: Vec<Mutation>,
-    guard: WriteGuard,
+    registration: Option<RawWrite>,
+    first_expiry: Option<u64>,
 ) -> Result<WriteResult, StorageError> {
     storage.shared.bulk.pause.admit(target.region).await;
     let request = storage.shared.store.write(target.region, target.context, mutations);
-    Ok(request.with_guard(guard).await?)
+    let expiry = PendingExpiry::new(storage, target.region, first_expiry);
+    let result = request.with_guard((registration, expiry.clone())).await;
+    expiry.inspect(|expiry| expiry.on_result(&result));
+    Ok(result?)
 }
 
 /// As [`write`], but returns the index at which the log decided the write, for a client that sent a
@@ -118,9 +118,10 @@ async fn write_tagged(
     storage: &Storage,
     target: &Target,
     mutations: Vec<Mutation>,
-    guard: WriteGuard,
+    registration: Option<RawWrite>,
+    first_expiry: Option<u64>,
 ) -> Result<u64, StorageError> {
-    let result = write(storage, target, mutations, guard).await?;
+    let result = write(storage, target, mutations, registration, first_expiry).await?;
     Ok(target.context.tag.map_or(0, |_| result.index.0))
 }
 
@@ -191,7 +192,7 @@ async fn delete_keys(
         .map(|key| Ok(Mutation::Delete { cf, key: target.layout.stored(key)? }))
         .collect::<Result<_, RequestError>>()?;
     storage.check_raw_deletes(cf, target.layout, keys)?;
-    write_tagged(storage, &target, mutations, WriteGuard::default()).await
+    write_tagged(storage, &target, mutations, None, None).await
 }
 
 pub(crate) async fn delete(
@@ -230,7 +231,7 @@ pub(crate) async fn delete_range(
         None => range,
     };
     let mutations = vec![Mutation::DeleteRange { cf, range }];
-    let applied_index = write_tagged(storage, &target, mutations, WriteGuard::default()).await?;
+    let applied_index = write_tagged(storage, &target, mutations, None, None).await?;
     Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
 }
 
@@ -265,13 +266,9 @@ pub(crate) async fn compare_and_swap(
         },
         now_s,
     };
-    let expiry = PendingExpiry::new(storage, target.region, expires_at);
-    let guard = (registration, expiry.clone());
-    let result = write(storage, &target, vec![Mutation::CompareAndSwap(swap)], guard).await?;
+    let mutations = vec![Mutation::CompareAndSwap(swap)];
+    let result = write(storage, &target, mutations, registration, expires_at).await?;
     let swap = result.swap.expect("a compare-and-swap returns its result");
-    if let Some(expiry) = expiry.filter(|_| !swap.swapped) {
-        expiry.cancel();
-    }
     let previous = swap.previous.map(|previous| previous.value);
     let size = previous.as_ref().map_or(0, quota_bytes);
     if !reservation.try_reserve(size) {

@@ -12,7 +12,6 @@ use esker_raftstore::raw_value::RawValue;
 use esker_rpc::proto::bulkpb::{Entry, Family, RawIngestRequest, RawIngestResponse};
 
 use super::export::family_of;
-use super::ttl::PendingExpiry;
 use super::{writable_family, write_tagged};
 use crate::keys::KeyLayout;
 use crate::target::Target;
@@ -51,8 +50,8 @@ pub(crate) async fn ingest(
         return Ok(RawIngestResponse::default());
     }
     let registration = check_key_modes(storage, target, put_keys).await?;
-    let guard = (registration, PendingExpiry::new(storage, target.region, first_expiry));
-    let applied_index = write_tagged(storage, &target, mutations, guard).await?;
+    let applied_index =
+        write_tagged(storage, &target, mutations, registration, first_expiry).await?;
     Ok(RawIngestResponse { applied_index, ..Default::default() })
 }
 

@@ -2,6 +2,8 @@
 //! three copies of it for as long as the write is in flight. With thousands in flight, a future has left the
 //! processor's caches when its response comes, so its size is a cost of every put.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_raftstore::raw_value::RawValue;
@@ -9,7 +11,7 @@ use esker_raftstore::{Mutation, RequestError, WriteResult};
 use esker_rpc::proto::kvrpcpb::{Context, RawBatchPutRequest, RawPutRequest};
 
 use super::ttl::PendingExpiry;
-use super::{WriteGuard, await_family, expires_at, family};
+use super::{await_family, expires_at, family};
 use crate::target::Target;
 use crate::txn::raw_writes::RawWrite;
 use crate::{Storage, StorageError};
@@ -78,8 +80,11 @@ impl Put {
         let registration = storage.begin_raw_write(self.cf, &self.target, &self.keys).await?;
         storage.shared.bulk.pause.admit(self.target.region).await;
         let is_tagged = self.target.context.tag.is_some();
-        let result = self.into_request(storage, registration).await?;
-        Ok(if is_tagged { result.index.0 } else { 0 })
+        let expiry = PendingExpiry::new(storage, self.target.region, self.first_expiry);
+        let result = self.into_request(storage, (registration, expiry.clone())).await;
+        expiry.inspect(|expiry| expiry.on_result(&result));
+        let index = result?.index;
+        Ok(if is_tagged { index.0 } else { 0 })
     }
 
     /// The box is freed while it is in the processor's cache. The request has copies of the keys, and the
@@ -88,11 +93,9 @@ impl Put {
     fn into_request(
         self: Box<Self>,
         storage: &Storage,
-        registration: Option<RawWrite>,
+        guard: (Option<RawWrite>, Option<Arc<PendingExpiry>>),
     ) -> impl Future<Output = Result<WriteResult, RequestError>> {
         let Target { region, context, .. } = self.target;
-        let guard: WriteGuard =
-            (registration, PendingExpiry::new(storage, region, self.first_expiry));
         storage.shared.store.write(region, context, self.mutations).with_guard(guard)
     }
 }

@@ -17,7 +17,7 @@ use esker_engine::Cf;
 use esker_model::{RegionId, Term};
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::state::bounds;
-use esker_raftstore::{CompareAndSwap, Mutation, RegionSnapshot, Swap};
+use esker_raftstore::{CompareAndSwap, Mutation, RegionSnapshot, RequestError, Swap, WriteResult};
 use futures_util::TryFutureExt;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
@@ -78,9 +78,13 @@ impl PendingExpiry {
         Some(Arc::new(PendingExpiry { tracker, region, at_s, is_cancelled: false.into() }))
     }
 
-    /// The write has stored no value, so no sweep is needed.
-    pub fn cancel(&self) {
-        self.is_cancelled.store(true, Relaxed);
+    /// Cancels the expiry of a write that has stored nothing for certain.
+    pub fn on_result(&self, result: &Result<WriteResult, RequestError>) {
+        let may_be_stored = match result {
+            Ok(written) => written.swap.as_ref().is_none_or(|swap| swap.swapped),
+            Err(error) => matches!(error, RequestError::Undetermined(_)),
+        };
+        self.is_cancelled.store(!may_be_stored, Relaxed);
     }
 }
 
