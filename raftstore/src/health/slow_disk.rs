@@ -515,7 +515,7 @@ mod tests {
             }
             assert!(bench.now >= began + 1_800_000);
             let sheds_again = bench.until_it_sheds(150, behind);
-            assert_eq!(sheds_again.is_some_and(|within| within <= 2_000), still_trails);
+            assert_eq!(sheds_again.map(|within| within <= 2_000), still_trails.then_some(true));
         }
     }
 
