@@ -43,6 +43,9 @@ RUST
     echo "esker: building the baseline $1, once for this machine" >&2
     (
         cd "$sources"
+        # Cargo would store these crates under the names of the checkout's, if they have its version, and then
+        # take them for the checkout's. A wrapper gives them other names, and leaves dependencies shared.
+        export RUSTC_WORKSPACE_WRAPPER=env
         CARGO_BUILD_BUILD_DIR=$build_dir CARGO_TARGET_DIR=$sources/target \
             "${CARGO:-cargo}" build --release --locked --bin esker --example driver >&2
     )
