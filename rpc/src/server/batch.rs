@@ -30,7 +30,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{self, Sleep, sleep, sleep_until};
 use tonic::Status;
 
-pub(crate) use self::watchdog::Watched;
+pub(crate) use self::watchdog::WithWatchdog;
 use super::chunked::{CHUNK_BYTES, Message};
 use super::in_flight::InFlight;
 use super::repoll::wake_after_others;

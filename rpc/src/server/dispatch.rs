@@ -18,7 +18,7 @@ use tonic_prost::ProstCodec;
 use tower::{Service, service_fn};
 
 use super::admit::AdmissionService;
-use super::batch::{Responses, Watched};
+use super::batch::{Responses, WithWatchdog};
 use super::chunked::{Chunked, respond};
 use super::tikv::{TikvService, connection_quota};
 use super::unserved::{Batch, Refusal, Unserved};
@@ -107,7 +107,7 @@ where
                 let connection = connection_quota(request.extensions());
                 let slot = request.extensions().get::<AdmissionSlot>().cloned().unwrap_or_default();
                 let (store, access) = (Arc::clone(&store), Access::of(request.extensions()));
-                let responses = Watched::new(Responses::new(
+                let responses = WithWatchdog::new(Responses::new(
                     store,
                     access,
                     connection,

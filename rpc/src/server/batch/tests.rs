@@ -127,7 +127,7 @@ async fn the_requests_of_a_slow_reader_end_within_a_second() {
     let requests = Batch::decode(&batch(100).encode_to_vec()[..]).expect("a batch");
     let (incoming, slot) = (stream::iter([Ok(requests)]), AdmissionSlot::default());
     let responses = Responses::new(Arc::clone(&store), Access::default(), None, slot, incoming);
-    let mut responses = Watched::new(responses);
+    let mut responses = WithWatchdog::new(responses);
     for _ in 0..20 {
         assert!(responses.next().await.is_some_and(|message| message.is_ok()));
         sleep(Duration::from_millis(50)).await;

@@ -23,20 +23,20 @@ use crate::service::StoreService;
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A stream with a watchdog, which is a task only while the stream is active.
-pub(crate) struct Watched<S, I>(Arc<Mutex<State<S, I>>>);
+pub(crate) struct WithWatchdog<S, I>(Arc<Mutex<State<S, I>>>);
 
 struct State<S, I> {
     responses: Responses<S, I>,
     has_watchdog: bool,
 }
 
-impl<S, I> Watched<S, I> {
+impl<S, I> WithWatchdog<S, I> {
     pub fn new(responses: Responses<S, I>) -> Self {
-        Watched(Arc::new(Mutex::new(State { responses, has_watchdog: false })))
+        WithWatchdog(Arc::new(Mutex::new(State { responses, has_watchdog: false })))
     }
 }
 
-impl<S, I> Stream for Watched<S, I>
+impl<S, I> Stream for WithWatchdog<S, I>
 where
     S: StoreService,
     I: Stream<Item = Result<Batch, Status>> + Send + Unpin + 'static,
