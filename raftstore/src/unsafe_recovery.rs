@@ -22,7 +22,8 @@
 //!
 //! A witness may be the survivor that is told, if its log ends last. It then brings the others up to date.
 //! One of them must have data: a region of which only witnesses are left is lost with all its keys. A witness
-//! that has forgotten what all of them lack is removed first, and is no survivor.
+//! that has forgotten what all of them lack is removed first, and is no survivor. So is a new one whose log has
+//! yet to reach its descriptor: it would skip the entries that remove the lost peers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -46,7 +47,7 @@ use crate::message::RegionStatus;
 use crate::region::{ChangeError, changed, conf_change, configuration, left_joint};
 use crate::router::StoreHandle;
 use crate::snapshot::ReceivedSnapshot;
-use crate::state::{decode_entry, raft_state};
+use crate::state::{decode_entry, descriptor_index, raft_state};
 use crate::store::recovery::term_at;
 
 /// How long one region may take. Most take milliseconds.
@@ -224,6 +225,18 @@ impl StoreHandle {
     /// When the log cannot be read.
     pub fn truncated_term(&self, region: RegionId) -> Result<Term, StoreError> {
         Ok(raft_state(&self.log, region)?.map_or(Term(0), |stored| stored.truncated.1))
+    }
+
+    /// The last entry that has taken effect on the replica here. A new witness gets its descriptor first, and the
+    /// log that leads up to it later, so this entry may lie beyond its log. Reads the disk.
+    ///
+    /// # Errors
+    /// When the disk fails, or the record is corrupt.
+    pub fn last_effective_index(&self, status: &RegionStatus) -> Result<LogIndex, StoreError> {
+        if !status.peer.witness {
+            return Ok(status.applied);
+        }
+        Ok(status.applied.max(descriptor_index(&self.kv, status.region.id)?))
     }
 
     /// The term of an entry of a region's log here, or of the last that was dropped from it. Reads the disk.

@@ -181,7 +181,7 @@ impl Admin for AdminService {
                 last_index: end.index.0,
                 first_index: status.first.0,
                 truncated_term: store.truncated_term(status.region.id).unwrap_or_default().0,
-                applied_index: status.applied.0,
+                applied_index: store.last_effective_index(&status).unwrap_or(status.applied).0,
             }
         };
         // The ends of the logs are on the disk.

@@ -53,8 +53,9 @@ pub struct LostMajority {
     pub applied: LogIndex,
     /// All stores that still have a replica, in ascending order.
     pub survivors: Vec<StoreId>,
-    /// The stores of witnesses whose logs continue that of no survivor with data, or that are leaving the region.
-    /// Nobody can use such a log, so these witnesses are removed, and are not among the survivors.
+    /// The stores of witnesses whose logs continue that of no survivor with data, or are older than their descriptors,
+    /// or that are leaving the region. Nobody can use such a log, so these witnesses are removed, and are not among
+    /// the survivors.
     pub useless_witnesses: Vec<StoreId>,
 }
 
@@ -99,6 +100,13 @@ impl Replica {
     /// Whether this is no witness.
     fn has_data(&self) -> bool {
         !self.region.has_witness_on(self.store)
+    }
+
+    /// Whether its descriptor is newer than its last log entry, as a new witness's is at first.
+    fn is_ahead_of_its_log(&self) -> bool {
+        let (_, last) = self.last;
+        // Zero stands for a log that could not be read.
+        last > LogIndex(0) && self.applied > last
     }
 
     /// Whether this is a witness that leaves the region when its joint configuration ends.

@@ -352,6 +352,43 @@ fn a_survivor_that_lacks_what_the_witness_has_forgotten_goes_on_without_the_witn
 }
 
 #[test]
+fn a_new_witness_shows_that_it_is_ahead_of_its_log_and_the_region_goes_on_without_it() {
+    let mut cluster = Cluster::new(5);
+    cluster.await_leader(1);
+    for store in 2..=4 {
+        cluster.add_replica(1, store);
+    }
+    cluster.put("a", "1");
+    cluster.await_agreement(&[1, 2, 3, 4]);
+    cluster.slow_snapshots.insert(RegionId(1));
+    cluster.isolate(4);
+    cluster.add_witness(1, 5);
+    cluster.run(Duration::from_secs(1));
+    cluster.lose(|message| {
+        let Content::Consensus(consensus) = &message.content else { return false };
+        let is_append = matches!(consensus.message.body, MessageBody::Append { .. });
+        is_append && message.address.to.store == StoreId(5)
+    });
+    cluster.slow_snapshots.clear();
+    cluster.run_until("store 5 has the witness", |cluster| cluster.region_on(5, 1).is_some());
+    lose(&mut cluster, &[1, 2, 3]);
+    let [is_data_ahead, is_witness_ahead] = [4, 5].map(|store| {
+        let (status, handle) = (cluster.status(store, 1).unwrap(), &cluster.store(store).handle);
+        handle.last_effective_index(&status).unwrap() > handle.log_end(&status).unwrap().index
+    });
+    assert!(is_witness_ahead && !is_data_ahead);
+
+    let handle = cluster.store(5).handle.clone();
+    let removed = drive(&mut cluster, TIMEOUT, handle.remove_witnesses(&[RegionId(1)]));
+    removed.expect("the command ends").unwrap();
+    recover(&mut cluster, 1, &[4]);
+    assert_eq!(cluster.get("a").as_deref(), Some("1"));
+    cluster.add_replica(1, 5);
+    cluster.put("b", "after");
+    cluster.await_agreement(&[4, 5]);
+}
+
+#[test]
 fn a_witness_gives_its_log_to_a_learner_where_no_other_data_is_left() {
     let mut cluster = Cluster::new(4);
     cluster.await_leader(1);

@@ -54,7 +54,7 @@ struct RecoveredRegion {
     last_index: u64,
     applied_index: u64,
     survivors: Vec<u64>,
-    /// Stores whose witnesses are removed with their logs, which no survivor's log leads up to.
+    /// Stores whose witnesses are removed with their logs, which no survivor can use.
     removed_witnesses: Vec<u64>,
 }
 
@@ -191,8 +191,8 @@ impl Recovery {
         for lost in &self.regions {
             for store in &lost.removed_witnesses {
                 text += &format!(
-                    "\nregion {}: the witness on store {store} has later writes, which no other replica can take. \
-                     It is removed, and THESE WRITES ARE LOST",
+                    "\nregion {}: the witness on store {store} may have later writes, which no other replica can \
+                     take. It is removed, and THESE WRITES ARE LOST",
                     lost.id
                 );
             }

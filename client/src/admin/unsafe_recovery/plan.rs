@@ -75,7 +75,8 @@ fn newest_of<'a>(replicas: impl IntoIterator<Item = &'a Replica>) -> Option<&'a 
 
 /// Takes out the witnesses that can bring no replica with data up to date, where a region has lost its majority.
 /// A witness keeps what each majority needs, and fewer are left. It has no snapshot to give, and would vote for
-/// none of the others, so the region would never have a leader. Returns the stores of these witnesses.
+/// none of the others, so the region would never have a leader. One that is ahead of its log would skip the entries
+/// of the recovery. Returns the stores of these witnesses.
 fn take_unusable_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
     let stores: Vec<StoreId> = replicas.iter().map(|replica| replica.store).collect();
     let is_lost = newest_of(&*replicas).is_some_and(|newest| !has_quorum(newest, &stores));
@@ -90,7 +91,7 @@ fn take_unusable_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
         let connects = |(term, index): &(Term, LogIndex)| {
             index.next() >= witness.first && *term >= witness.truncated_term
         };
-        !witness.has_data() && !ends.iter().any(connects)
+        !witness.has_data() && (witness.is_ahead_of_its_log() || !ends.iter().any(connects))
     };
     replicas.extract_if(.., is_unusable).map(|replica| replica.store).collect()
 }
@@ -261,6 +262,23 @@ pub(super) mod tests {
         // A region with a majority is never touched.
         let left = vec![replica(&five, 1, (6, 40)), replica(&five, 2, (6, 40)), witness(42)];
         assert_eq!(found(&plan_recovery(left)), []);
+    }
+
+    #[test]
+    fn a_new_witness_whose_log_has_not_reached_its_descriptor_is_removed() {
+        let before = region(1, ("", ""), &[1, 2, 3, 4]);
+        let mut after = region(1, ("", ""), &[1, 2, 3, 4, 5]);
+        (after.peers[4].witness, after.epoch.conf_ver) = (true, 2);
+        let plan = |last| {
+            let witness = Replica { applied: LogIndex(60), ..replica(&after, 5, (6, last)) };
+            plan_recovery(vec![replica(&before, 4, (6, 40)), witness]).regions.remove(0)
+        };
+        for last in [30, 59] {
+            let LostMajority { region, store, survivors, useless_witnesses, .. } = plan(last);
+            assert_eq!((region, store), (before.clone(), StoreId(4)));
+            assert_eq!((survivors, useless_witnesses), (vec![StoreId(4)], vec![StoreId(5)]));
+        }
+        assert_eq!(plan(60).store, StoreId(5));
     }
 
     #[test]
