@@ -242,7 +242,7 @@ impl Storage {
                 txn::reads::mvcc_info::by_start_ts(&self, request, caller)
             ),
             Request::Prewrite(request) => {
-                reply!(Prewrite, commands::prewrite::prewrite(&self, request))
+                large_reply!(Prewrite, commands::prewrite::prewrite(&self, request, caller))
             }
             Request::Commit(request) => reply!(Commit, commands::commit::commit(&self, &request)),
             Request::BatchRollback(request) => {
@@ -259,14 +259,14 @@ impl Storage {
                 reply!(TxnHeartBeat, commands::txn_heart_beat::heart_beat(&self, request))
             }
             Request::CheckTxnStatus(request) => {
-                reply!(
+                large_reply!(
                     CheckTxnStatus,
                     commands::check_txn_status::check_txn_status(&self, request, caller)
                 )
             }
-            Request::CheckSecondaryLocks(request) => reply!(
+            Request::CheckSecondaryLocks(request) => large_reply!(
                 CheckSecondaryLocks,
-                commands::check_secondary_locks::check_secondary_locks(&self, request)
+                commands::check_secondary_locks::check_secondary_locks(&self, request, caller)
             ),
             Request::ResolveLock(request) => {
                 reply!(ResolveLock, commands::resolve_lock::resolve_lock(&self, request))

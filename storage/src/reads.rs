@@ -23,6 +23,7 @@ use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::{RegionSnapshot, RequestError, ScanMode};
 use esker_rpc::admission::responses::{
     ConnectionQuota, DEFAULT_RESPONSE_QUOTA_BYTES, Reservation, ResponsePermit, ResponseQuota,
+    SMALL_VALUE_BYTES,
 };
 use esker_rpc::proto::kvrpcpb::KvPair;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -233,6 +234,16 @@ pub(crate) fn check_response_size(
          response-quota-mib",
         reservation.max_bytes() >> 20
     )))
+}
+
+/// Grows the reservation of a command's response. A command holds latches, so it cannot wait for quota.
+pub(crate) fn reserve_now(reservation: &mut Reservation, bytes: usize) -> Result<(), StorageError> {
+    check_response_size(reservation, bytes)?;
+    if bytes <= SMALL_VALUE_BYTES || reservation.try_reserve(bytes) {
+        Ok(())
+    } else {
+        Err(StorageError::QuotaExceeded)
+    }
 }
 
 /// What comes of a time slice: the response, or nothing yet.

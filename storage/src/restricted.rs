@@ -273,7 +273,8 @@ impl Restricted {
             rollback_if_not_exist: true,
             ..Default::default()
         };
-        let Reply::CheckTxnStatus(status) = self.check_status(check).await?.reply else {
+        let StoreResponse { reply, permit } = self.check_status(check).await?;
+        let Reply::CheckTxnStatus(status) = reply else {
             unreachable!("a reply has the name of its request");
         };
         let locked = |lock| Box::new(KeyError { locked: Some(lock), ..Default::default() });
@@ -282,7 +283,7 @@ impl Restricted {
             error: status.error.or(status.lock_info.map(locked)),
             commit_version: status.commit_version,
         };
-        Ok(Reply::Cleanup(response).into())
+        Ok(StoreResponse { reply: Reply::Cleanup(response), permit })
     }
 
     async fn resolve(

@@ -11,6 +11,7 @@ pub mod pessimistic_lock;
 pub mod pessimistic_rollback;
 pub mod prewrite;
 pub mod resolve_lock;
+mod response_quota;
 pub mod rollback;
 pub mod txn_heart_beat;
 

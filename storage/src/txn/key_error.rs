@@ -5,6 +5,7 @@ use esker_model::Timestamp;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
+use prost::Message as _;
 
 use super::key::Key;
 use super::record::Lock;
@@ -18,7 +19,12 @@ impl From<KeyError> for StorageError {
 }
 
 pub(super) fn locked(key: &Bytes, lock: &Lock) -> KeyError {
-    KeyError { locked: Some(Box::new(lock.info(key))), ..KeyError::default() }
+    KeyError { locked: Some(Box::new(lock.brief_info(key))), ..KeyError::default() }
+}
+
+/// The approximate memory of a lock in a response.
+pub(super) fn lock_bytes(lock: &LockInfo) -> usize {
+    size_of::<LockInfo>() + size_of_val(&lock.secondaries[..]) + lock.encoded_len()
 }
 
 /// The transaction that meets a conflict.

@@ -15,6 +15,10 @@ const FORMAT: u8 = 0x80;
 /// with one lookup instead of two.
 pub(super) const MAX_SHORT_VALUE_BYTES: usize = 2 << 10;
 
+/// The most secondaries that an error lists: the default limits of async commit in client-go and in Esker's client.
+const MAX_BRIEF_SECONDARIES: usize = 256;
+const MAX_BRIEF_SECONDARY_BYTES: usize = 4 << 10;
+
 /// What a lock is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LockKind {
@@ -124,6 +128,19 @@ impl Lock {
 
     /// As clients see it, on the key that they know as `key`.
     pub fn info(&self, key: &Bytes) -> LockInfo {
+        self.info_with(key, &self.secondaries)
+    }
+
+    /// The same for an error, which has no memory permit. So it omits a long list of secondaries. Whoever resolves
+    /// the lock gets them from `CheckTxnStatus`.
+    pub fn brief_info(&self, key: &Bytes) -> LockInfo {
+        let bytes: usize = self.secondaries.iter().map(Bytes::len).sum();
+        let is_short =
+            self.secondaries.len() <= MAX_BRIEF_SECONDARIES && bytes <= MAX_BRIEF_SECONDARY_BYTES;
+        self.info_with(key, if is_short { &self.secondaries } else { &[] })
+    }
+
+    fn info_with(&self, key: &Bytes, secondaries: &[Bytes]) -> LockInfo {
         // The parts of a lock that was read share their memory with its value.
         let own = |part: &Bytes| Bytes::copy_from_slice(part);
         LockInfo {
@@ -136,7 +153,7 @@ impl Lock {
             lock_for_update_ts: self.for_update_ts.0,
             use_async_commit: self.is_async,
             min_commit_ts: self.min_commit_ts.0,
-            secondaries: self.secondaries.iter().map(own).collect(),
+            secondaries: secondaries.iter().map(own).collect(),
             ..LockInfo::default()
         }
     }

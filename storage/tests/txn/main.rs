@@ -18,6 +18,7 @@ mod model;
 mod pessimistic_lock;
 mod prewrites;
 mod ranges;
+mod response_quota;
 mod rounded_boundaries;
 mod scans;
 mod stale_reads;

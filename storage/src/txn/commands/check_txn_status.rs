@@ -19,6 +19,7 @@
 //! one that lacks a lock, and rolls back one of a single key. So for them the store ends an expired one first.
 
 use esker_model::Timestamp;
+use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::{Caller, ScanQuirk};
 
@@ -27,7 +28,7 @@ use crate::txn::key::Key;
 use crate::txn::key_error::txn_not_found;
 use crate::txn::reader::Outcome;
 use crate::txn::record::Lock;
-use crate::txn::scheduler::{CommandContext, Needs};
+use crate::txn::scheduler::CommandContext;
 use crate::{Storage, StorageError};
 
 #[derive(Clone, Copy)]
@@ -45,7 +46,7 @@ pub(crate) async fn check_txn_status(
     storage: &Storage,
     request: CheckTxnStatusRequest,
     caller: Caller,
-) -> Result<CheckTxnStatusResponse, StorageError> {
+) -> Result<(CheckTxnStatusResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let start_ts = if request.rollback_if_not_exist {
         storage.checked_for_rollback(target.region, request.lock_ts).await?
@@ -65,18 +66,33 @@ pub(crate) async fn check_txn_status(
         storage.txn().lock_table.raise(ts);
     }
     let primary = Key::new(&target, &request.primary_key)?;
-    let run_check = || {
-        storage.execute(target, [primary.clone()], Needs::default(), move |mut cx| {
-            check.decide(&mut cx)
-        })
+    let scans = caller.scans;
+    let run_check = |is_first: bool| {
+        storage.execute_listing_locks(
+            target,
+            [primary.clone()].into(),
+            &caller,
+            move |cx, listed| {
+                let mut status = check.decide(cx)?;
+                match status.lock_info.as_deref_mut() {
+                    // It is not sent, and the store's resolver needs the quota to ask for them.
+                    Some(lock) if is_first && check.is_left_to_store(lock, scans) => {
+                        lock.secondaries = Vec::new();
+                    }
+                    Some(lock) => listed.add(lock)?,
+                    None => {}
+                }
+                Ok(status)
+            },
+        )
     };
-    let status = run_check().await?;
+    let (status, permit) = run_check(true).await?;
     match status.lock_info {
-        Some(lock) if check.is_left_to_store(&lock, &caller) => {
+        Some(lock) if check.is_left_to_store(&lock, scans) => {
             storage.end_async_commit(target, *lock).await?;
-            run_check().await
+            run_check(false).await
         }
-        _ => Ok(status),
+        _ => Ok((status, permit)),
     }
 }
 
@@ -96,8 +112,8 @@ fn alive(key: &Key, lock: &Lock, action: Action) -> CheckTxnStatusResponse {
 
 impl Check {
     /// Whether this is the lock of an expired async commit, and the caller may be one that cannot decide it.
-    fn is_left_to_store(&self, lock: &LockInfo, caller: &Caller) -> bool {
-        let is_version_0_4 = caller.scans == ScanQuirk::StopsOrWraps;
+    fn is_left_to_store(&self, lock: &LockInfo, scans: ScanQuirk) -> bool {
+        let is_version_0_4 = scans == ScanQuirk::StopsOrWraps;
         // SurrealDB's fork has no headers of its own. It asks only when it cleans up, and then so.
         let may_be_fork = !self.verifies_primary
             && self.rolls_back_missing
@@ -114,7 +130,8 @@ impl Check {
         };
         let is_other = self.verifies_primary && lock.primary != key.plain;
         if is_other && (!lock.is_pessimistic() || self.met_pessimistic) {
-            let mismatch = PrimaryMismatch { lock_info: Some(Box::new(lock.info(&key.plain))) };
+            let mismatch =
+                PrimaryMismatch { lock_info: Some(Box::new(lock.brief_info(&key.plain))) };
             return Err(KeyError { primary_mismatch: Some(mismatch), ..KeyError::default() }.into());
         }
         if is_other || lock.with_conflict && cx.reader.outcome(key, self.start_ts)? != Outcome::Open

@@ -23,15 +23,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_rpc::admission::responses::{
-    ConnectionQuota, Reservation, ResponsePermit, SMALL_VALUE_BYTES,
-};
+use esker_rpc::admission::responses::{ConnectionQuota, Reservation, ResponsePermit};
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::{Caller, ScanQuirk};
 use tokio::time::Instant;
 
-use crate::reads::check_response_size;
+use crate::reads::reserve_now;
 use crate::target::Target;
 use crate::txn::key::Key;
 use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
@@ -271,20 +269,10 @@ impl Locking {
         for ((key, own), must_be_new) in cx.keys.iter().zip(own).zip(&self.must_be_new) {
             let got = self.lock_key(&mut cx, key, own, *must_be_new)?;
             bytes += got.value.as_ref().map_or(0, Bytes::len);
-            check_response_size(&reservation, bytes)?;
-            if bytes > SMALL_VALUE_BYTES && !reservation.try_reserve(bytes) {
-                return Err(StorageError::QuotaExceeded);
-            }
+            reserve_now(&mut reservation, bytes)?;
             all.push(got);
         }
-        Ok(Attempt::Locked(
-            all,
-            if bytes > SMALL_VALUE_BYTES {
-                reservation.finish(bytes)
-            } else {
-                ResponsePermit::default()
-            },
-        ))
+        Ok(Attempt::Locked(all, reservation.finish(bytes)))
     }
 
     fn lock_key(

@@ -21,14 +21,17 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
+use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::prewrite_request::PessimisticAction;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
+use esker_rpc::service::Caller;
 use tokio::sync::oneshot;
 
+use crate::reads::reserve_now;
 use crate::target::Target;
 use crate::txn::key::Key;
-use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
+use crate::txn::key_error::{Loser, abort, aborted, already_exists, lock_bytes, locked, too_old};
 use crate::txn::key_mode;
 use crate::txn::reader::{Outcome, Versions};
 use crate::txn::record::{Lock, LockKind, MAX_SHORT_VALUE_BYTES, WriteKind};
@@ -36,7 +39,7 @@ use crate::txn::scheduler::{CommandContext, Needs};
 use crate::txn::straddling::check_fence;
 use crate::{Storage, StorageError};
 
-/// Locks of others that one response names.
+/// Locks of others that one response names. It names one while the response quota is exhausted.
 const MAX_REPORTED_LOCKS: usize = 256;
 
 /// With so many computed commits in flight, a commit wait follows its write. One timestamp then
@@ -87,6 +90,25 @@ enum Found {
 }
 
 pub(crate) async fn prewrite(
+    storage: &Storage,
+    request: PrewriteRequest,
+    caller: Caller,
+) -> Result<(PrewriteResponse, ResponsePermit), StorageError> {
+    let mut response = prewrite_and_wait(storage, request).await?;
+    if response.errors.len() <= 1 {
+        return Ok((response, ResponsePermit::default()));
+    }
+    let locks = response.errors.iter().filter_map(|error| error.locked.as_deref());
+    let bytes = locks.map(lock_bytes).sum();
+    let mut reservation = storage.reserve_response(caller.connection);
+    // The client learns of the other locks when it has resolved the first.
+    if reserve_now(&mut reservation, bytes).is_err() {
+        response.errors.truncate(1);
+    }
+    Ok((response, reservation.finish(bytes)))
+}
+
+async fn prewrite_and_wait(
     storage: &Storage,
     request: PrewriteRequest,
 ) -> Result<PrewriteResponse, StorageError> {

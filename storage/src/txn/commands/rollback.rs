@@ -92,7 +92,7 @@ pub(crate) async fn cleanup(
                 Some(lock) if now != Timestamp::ZERO && !lock.has_expired(now) => {
                     Err(locked(&key.plain, &lock).into())
                 }
-                Some(lock) if lock.is_async => Ok(Err(lock.info(&key.plain))),
+                Some(lock) if lock.is_async => Ok(Err(lock.brief_info(&key.plain))),
                 _ => roll_back(&mut cx, key, start_ts, true).map(Ok),
             }
         })

@@ -16,6 +16,7 @@ use esker_rpc::service::Caller;
 use crate::reads::{Read, TimeSlice};
 use crate::target::Target;
 use crate::txn::key::{self, Key};
+use crate::txn::key_error::lock_bytes;
 use crate::txn::lock_table::Span;
 use crate::txn::record::Lock;
 use crate::{Storage, StorageError};
@@ -49,10 +50,7 @@ impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
             let behind = slice.charge(locks.value().len()).then(|| key.at(Timestamp::ZERO));
             if (self.wanted)(&lock) {
                 let info = lock.info(&key.plain);
-                slice.add_pair(
-                    2 * key.stored.len(),
-                    size_of::<LockInfo>() + prost::Message::encoded_len(&info),
-                )?;
+                slice.add_pair(2 * key.stored.len(), lock_bytes(&info))?;
                 self.found.push((key, info));
             }
             if let Some(behind) = behind {

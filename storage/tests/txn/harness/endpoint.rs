@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use esker_model::{LogIndex, Region};
 use esker_raftstore::RegionStatus;
+use esker_rpc::admission::responses::{ConnectionQuota, ResponsePermit};
 use esker_rpc::proto::bulkpb::{
     ExportResponse, IngestResponse, RawExportResponse, RawIngestResponse, RawPinResponse,
 };
@@ -206,15 +207,26 @@ impl Endpoint {
         self.status().expect("the region is there").last
     }
 
-    fn spawn(&self, request: Request) -> JoinHandle<Reply> {
-        let pending =
-            self.storage().handle(request, Caller { scans: self.quirk, connection: None });
+    fn spawn(
+        &self,
+        request: Request,
+        connection: Option<Arc<ConnectionQuota>>,
+    ) -> JoinHandle<Reply> {
+        let pending = self.storage().handle(request, Caller { scans: self.quirk, connection });
         self.runtime.spawn(async { pending.await.expect("a response").reply })
     }
 
-    pub fn start<P: Procedure>(&self, mut request: P) -> Pending<P> {
+    pub fn start<P: Procedure>(&self, request: P) -> Pending<P> {
+        self.start_on(request, None)
+    }
+
+    pub fn start_on<P: Procedure>(
+        &self,
+        mut request: P,
+        connection: Option<Arc<ConnectionQuota>>,
+    ) -> Pending<P> {
         request.set_context(self.context.clone());
-        Pending(self.runtime.clone(), self.spawn(request.into()), PhantomData)
+        Pending(self.runtime.clone(), self.spawn(request.into(), connection), PhantomData)
     }
 
     /// Runs a request for as long as it can, and then no more, as a stream does whose client has stopped reading.
@@ -226,6 +238,21 @@ impl Endpoint {
         let mut pending = self.storage().handle(request.into(), caller);
         assert!((&mut pending).now_or_never().is_none(), "it did not wait");
         pending
+    }
+
+    /// The response to a client that does not read it. It keeps its permit until that is dropped.
+    #[track_caller]
+    pub fn unread<P: Procedure>(
+        &self,
+        mut request: P,
+        connection: &Arc<ConnectionQuota>,
+    ) -> (P::Response, ResponsePermit) {
+        request.set_context(self.context.clone());
+        let caller = Caller { scans: self.quirk, connection: Some(connection.clone()) };
+        let handled =
+            async { timeout(TIMEOUT, self.storage().handle(request.into(), caller)).await };
+        let served = self.runtime.block_on(handled).expect("a response").unwrap();
+        (P::response(served.reply).expect("the response to its request"), served.permit)
     }
 
     /// Returns when the request has an entry in the log.
