@@ -323,13 +323,32 @@ fn a_witness_with_the_most_complete_log_gives_it_to_a_survivor_with_data() {
     assert!(cluster.contents(4).is_empty());
 }
 
-#[test]
-fn a_survivor_that_lacks_what_the_witness_has_forgotten_goes_on_without_the_witness() {
+/// Region 1 on four stores, and a fifth store for a witness.
+fn four_of_five() -> Cluster {
     let mut cluster = Cluster::new(5);
     cluster.await_leader(1);
     for store in 2..=4 {
         cluster.add_replica(1, store);
     }
+    cluster
+}
+
+/// Removes the witness on store 5, and checks that the region goes on from store 4 with its data.
+#[track_caller]
+fn recover_without_the_witness(cluster: &mut Cluster) {
+    let handle = cluster.store(5).handle.clone();
+    let removed = drive(cluster, TIMEOUT, handle.remove_witnesses(&[RegionId(1)]));
+    removed.expect("the command ends").unwrap();
+    recover(cluster, 1, &[4]);
+    assert_eq!(cluster.get("a").as_deref(), Some("1"));
+    cluster.add_replica(1, 5);
+    cluster.put("b", "after");
+    cluster.await_agreement(&[4, 5]);
+}
+
+#[test]
+fn a_survivor_that_lacks_what_the_witness_has_forgotten_goes_on_without_the_witness() {
+    let mut cluster = four_of_five();
     cluster.add_witness(1, 5);
     cluster.put("a", "1");
     cluster.await_agreement(&[1, 2, 3, 4]);
@@ -341,23 +360,12 @@ fn a_survivor_that_lacks_what_the_witness_has_forgotten_goes_on_without_the_witn
         cluster.status(5, 1).unwrap().first > cluster.status(4, 1).unwrap().last.next()
     });
     lose(&mut cluster, &[1, 2, 3]);
-    let handle = cluster.store(5).handle.clone();
-    let removed = drive(&mut cluster, TIMEOUT, handle.remove_witnesses(&[RegionId(1)]));
-    removed.expect("the command ends").unwrap();
-    recover(&mut cluster, 1, &[4]);
-    assert_eq!(cluster.get("a").as_deref(), Some("1"));
-    cluster.add_replica(1, 5);
-    cluster.put("b", "after");
-    cluster.await_agreement(&[4, 5]);
+    recover_without_the_witness(&mut cluster);
 }
 
 #[test]
 fn a_new_witness_shows_that_it_is_ahead_of_its_log_and_the_region_goes_on_without_it() {
-    let mut cluster = Cluster::new(5);
-    cluster.await_leader(1);
-    for store in 2..=4 {
-        cluster.add_replica(1, store);
-    }
+    let mut cluster = four_of_five();
     cluster.put("a", "1");
     cluster.await_agreement(&[1, 2, 3, 4]);
     cluster.slow_snapshots.insert(RegionId(1));
@@ -378,14 +386,7 @@ fn a_new_witness_shows_that_it_is_ahead_of_its_log_and_the_region_goes_on_withou
     });
     assert!(is_witness_ahead && !is_data_ahead);
 
-    let handle = cluster.store(5).handle.clone();
-    let removed = drive(&mut cluster, TIMEOUT, handle.remove_witnesses(&[RegionId(1)]));
-    removed.expect("the command ends").unwrap();
-    recover(&mut cluster, 1, &[4]);
-    assert_eq!(cluster.get("a").as_deref(), Some("1"));
-    cluster.add_replica(1, 5);
-    cluster.put("b", "after");
-    cluster.await_agreement(&[4, 5]);
+    recover_without_the_witness(&mut cluster);
 }
 
 #[test]

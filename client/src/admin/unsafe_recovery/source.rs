@@ -69,7 +69,8 @@ async fn first_with_applied_entries<'a, F: Future<Output = FoundTerm>>(
     others: &[&Replica],
     term_at: &impl Fn(StoreId, LogIndex) -> F,
 ) -> Result<Option<&'a Replica>, ClientError> {
-    // Such a witness is left only where another log could not be read. It cannot tell the term of that entry.
+    // A witness that is ahead of its log cannot tell the term of its applied index. The plan keeps one only where
+    // another log could not be read.
     let others = others.iter().filter(|other| !other.is_ahead_of_its_log());
     let Some(furthest) = others.max_by_key(|other| other.applied) else { return Ok(None) };
     for &candidate in candidates {
