@@ -108,6 +108,8 @@ pub struct Group<R> {
     outbox: Outbox,
     last_ready: ReadyNumber,
     persisted_ready: ReadyNumber,
+    /// The Readies since the last durable one that count towards [`crate::MAX_REPLY_READIES`].
+    reply_readies: u8,
     reported_state: HardState,
     /// The Ready that carried the term and vote of `reported_state`.
     vote_ready: ReadyNumber,
@@ -226,6 +228,7 @@ impl<R: LogReader> Group<R> {
             outbox: Outbox::default(),
             last_ready: ReadyNumber(0),
             persisted_ready: ReadyNumber(0),
+            reply_readies: 0,
             reported_state: hard_state,
             vote_ready: ReadyNumber(0),
             reported_role: RoleChange { role: RoleKind::Follower, term, leader: None },
@@ -268,7 +271,9 @@ impl<R: LogReader> Group<R> {
             self.last_ready.0
         );
         self.advance(now);
-        self.persisted_ready = self.persisted_ready.max(ready);
+        if ready > self.persisted_ready {
+            (self.persisted_ready, self.reply_readies) = (ready, 0);
+        }
         self.log.write_finished(ready.0);
         self.count_own_vote();
         self.count_own_log();

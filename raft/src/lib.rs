@@ -198,7 +198,7 @@ pub use message::{AppendOutcome, CommitPoint, Message, MessageBody, Stamp};
 pub use peer_set::PeerSet;
 pub use progress::{Progress, ProgressState};
 pub use read::{MAX_PENDING_READS, MAX_READ_ROUNDS, ReadError};
-pub use ready::{Ready, ReadyNumber, RoleChange, RoleKind};
+pub use ready::{MAX_REPLY_READIES, Ready, ReadyNumber, RoleChange, RoleKind};
 pub use snapshot::SnapshotMeta;
 pub use types::{
     ChangeStep, ConfChange, Entry, GroupId, HardState, Identity, LeaveJoint, LogIndex,

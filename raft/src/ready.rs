@@ -8,6 +8,10 @@ use crate::message::Message;
 use crate::snapshot::SnapshotMeta;
 use crate::types::{HardState, LogIndex, PeerId, Term};
 
+/// How many Readies that need no sync may have [`Ready::messages_after_persist`], until the next is reported durable.
+/// Further such messages are dropped, and their peers ask again. Otherwise they would pile up behind a disk that hangs.
+pub const MAX_REPLY_READIES: u8 = 32;
+
 /// Readies are numbered from 1, without gaps, for as long as the group lives.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ReadyNumber(pub u64);

@@ -3,7 +3,7 @@
 use super::Group;
 use crate::log::{LogReadError, LogReader};
 use crate::message::{AppendOutcome, Message, MessageBody, Stamp};
-use crate::ready::{Ready, ReadyNumber, RoleChange};
+use crate::ready::{MAX_REPLY_READIES, Ready, ReadyNumber, RoleChange};
 use crate::snapshot::SnapshotMeta;
 use crate::types::{LogIndex, PeerId};
 
@@ -73,6 +73,15 @@ impl Outbox {
 
     pub fn log_failed(&mut self, failure: LogReadError) {
         self.pending().log_failure = Some(failure);
+    }
+
+    /// Counts the next Ready in `readies` if messages of it would wait for the disk, or drops those at the limit.
+    fn limit_replies(&mut self, readies: &mut u8) {
+        match &mut self.0 {
+            Some(pending) if *readies == MAX_REPLY_READIES => pending.after_persist.clear(),
+            Some(pending) if !pending.after_persist.is_empty() => *readies += 1,
+            _ => {}
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -158,6 +167,11 @@ impl<R: LogReader> Group<R> {
         let snapshot_due = self.installing.as_ref().is_some_and(|one| one.data.is_some());
         let unwritten = self.log.has_unwritten();
         let emittable = !frozen && !self.holds_committed && self.log.has_emittable();
+        let reported = self.reported_state;
+        let vote_changed = (self.term, self.vote) != (reported.term, reported.vote);
+        if !(unwritten || vote_changed) {
+            self.outbox.limit_replies(&mut self.reply_readies);
+        }
         if !(state_changed || role_changed || snapshot_due || unwritten || emittable)
             && self.outbox.is_empty()
         {
@@ -172,12 +186,10 @@ impl<R: LogReader> Group<R> {
             self.log.take_unwritten(&mut ready.entries);
         }
         if state_changed {
-            let reported = self.reported_state;
             assert!(
                 hard_state.term >= reported.term && hard_state.commit >= reported.commit,
                 "the term and the commit index never fall: {reported:?} to {hard_state:?}"
             );
-            let vote_changed = (self.term, self.vote) != (reported.term, reported.vote);
             if vote_changed {
                 self.vote_ready = number;
             }

@@ -3,6 +3,7 @@
 
 mod bad_input;
 mod fuzz;
+mod hung_disk;
 mod paused_follower;
 mod properties;
 mod traces;
