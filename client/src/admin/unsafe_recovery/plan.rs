@@ -82,16 +82,18 @@ fn take_unusable_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
     let is_lost = newest_of(&*replicas).is_some_and(|newest| !has_quorum(newest, &stores));
     let with_data = replicas.iter().filter(|replica| replica.has_data());
     let ends: Vec<(Term, LogIndex)> = with_data.map(|replica| replica.last).collect();
-    // A log that could not be read says nothing about the witness, which may have the only copy of some writes.
-    if !is_lost || ends.is_empty() || ends.iter().any(|(_, index)| *index == LogIndex(0)) {
+    if !is_lost || ends.is_empty() {
         return Vec::new();
     }
+    // A log that could not be read may connect, and the witness may have the only copy of some writes.
+    let has_unreadable_log = ends.iter().any(|(_, index)| *index == LogIndex(0));
     let is_unusable = |witness: &mut Replica| {
         // The end of a deposed leader's log may be far enough, and yet be of a term that was replaced.
         let connects = |(term, index): &(Term, LogIndex)| {
             index.next() >= witness.first && *term >= witness.truncated_term
         };
-        !witness.has_data() && (witness.is_ahead_of_its_log() || !ends.iter().any(connects))
+        let may_connect = has_unreadable_log || ends.iter().any(connects);
+        !witness.has_data() && (witness.is_ahead_of_its_log() || !may_connect)
     };
     replicas.extract_if(.., is_unusable).map(|replica| replica.store).collect()
 }
@@ -279,6 +281,14 @@ pub(super) mod tests {
             assert_eq!((survivors, useless_witnesses), (vec![StoreId(4)], vec![StoreId(5)]));
         }
         assert_eq!(plan(60).store, StoreId(5));
+
+        let mut after = region(1, ("", ""), &[1, 2, 3, 4, 5, 6, 7]);
+        after.peers[6].witness = true;
+        let witness = Replica { applied: LogIndex(60), ..replica(&after, 7, (6, 59)) };
+        let unreadable = replica(&after, 6, (0, 0));
+        let lost =
+            &plan_recovery(vec![replica(&after, 5, (6, 40)), unreadable, witness]).regions[0];
+        assert_eq!((lost.store, &lost.useless_witnesses), (StoreId(5), &vec![StoreId(7)]));
     }
 
     #[test]

@@ -69,10 +69,7 @@ async fn first_with_applied_entries<'a, F: Future<Output = FoundTerm>>(
     others: &[&Replica],
     term_at: &impl Fn(StoreId, LogIndex) -> F,
 ) -> Result<Option<&'a Replica>, ClientError> {
-    // A witness that is ahead of its log cannot tell the term of its applied index. The plan keeps one only where
-    // another log could not be read.
-    let others = others.iter().filter(|other| !other.is_ahead_of_its_log());
-    let Some(furthest) = others.max_by_key(|other| other.applied) else { return Ok(None) };
+    let Some(furthest) = others.iter().max_by_key(|other| other.applied) else { return Ok(None) };
     for &candidate in candidates {
         if has_applied_entries(candidate, furthest, term_at).await? {
             return Ok(Some(candidate));
@@ -200,16 +197,6 @@ mod tests {
         assert_eq!(plan(&[(&[1, 3, 3], 1), witness], true, truncated), (1, vec![2]));
         assert_eq!(plan(&[(&[1, 2, 3], 1), witness], true, truncated), (2, vec![]));
         assert_eq!(plan(&[(&[], 1), witness], true, truncated), (2, vec![]));
-    }
-
-    #[test]
-    fn a_witness_that_is_ahead_of_its_log_does_not_hide_what_others_have_applied() {
-        let logs: [Log; 4] = [(&[1, 2], 2), (&[1, 3], 1), (&[], 1), (&[1], 9)];
-        let one_of_nine = |replica: &mut Replica| {
-            replica.region.peers[3].witness = true;
-            replica.region.peers.extend(region(1, ("", ""), &[8, 9]).peers);
-        };
-        assert_eq!(plan(&logs, true, one_of_nine), (1, vec![]));
     }
 
     #[test]
