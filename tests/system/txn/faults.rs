@@ -269,11 +269,16 @@ async fn locks_that_name_each_other_as_primary_are_resolved() -> Outcome {
         }
         if request.name() == "Commit" { Delivery::IsLost } else { Delivery::Arrives }
     });
-    let ended = begin(&client, options(false, false, false), &keys).await.expect("no panic");
-    assert!(matches!(ended, Err(ClientError::OutcomeUnknown { .. })), "{ended:?}");
-    world.client.resolve_locks(world.client.timestamp().await?).await?;
-    assert_eq!(world.client.locks("", "", 10).await?, []);
-    assert_eq!(world.read(&keys).await, [None, None, None]);
+    for is_async in [false, true] {
+        let ended = begin(&client, options(is_async, false, false), &keys).await.expect("no panic");
+        let is_unknown = matches!(ended, Err(ClientError::OutcomeUnknown { .. }));
+        assert!(if is_async { ended.is_ok() } else { is_unknown }, "{ended:?}");
+        let locks = world.client.locks("", "", 10).await?;
+        assert_eq!(Vec::from_iter(locks.iter().map(|lock| lock.async_commit)), [is_async; 3]);
+        world.client.resolve_locks(world.client.timestamp().await?).await?;
+        assert_eq!(world.client.locks("", "", 10).await?, []);
+        assert_eq!(world.read(&keys).await, vec![some("new").filter(|_| is_async); 3]);
+    }
     world.stop().await;
     Ok(())
 }
