@@ -313,7 +313,12 @@ impl TxnClient {
                 {
                     hops += 1;
                     request.primary_key = next.primary_lock.clone();
-                    request.verify_is_primary = hops < MAX_PRIMARY_HOPS;
+                    if hops == MAX_PRIMARY_HOPS {
+                        request.verify_is_primary = false;
+                        // Without a caller, a store would take an eviction for the request of a client that cannot
+                        // decide an async commit, and hand the lock back to this resolver, without end.
+                        request.caller_start_ts = request.caller_start_ts.max(request.lock_ts);
+                    }
                     continue;
                 }
                 Some(error) => {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use esker::model::{Timestamp, memcomparable};
 use esker::{Bytes, ClientError, TxnClient, TxnOptions};
+use esker_rpc::proto::kvrpcpb::CheckTxnStatusRequest;
 use esker_rpc::service::{Reply, Request};
 use futures_util::future::join_all;
 use tokio::task::JoinHandle;
@@ -257,18 +258,43 @@ async fn an_unknown_outcome_is_settled_permanently_by_any_key_of_its_transaction
     Ok(())
 }
 
+/// A client that never commits, and whose lock on each of three keys names the key at that place of `primaries`.
+fn with_primaries(world: &World, keys: &[Bytes], primaries: [usize; 3]) -> TxnClient {
+    let keys = keys.to_vec();
+    let rule = move |request: &mut Request| {
+        if let Request::Prewrite(prewrite) = request {
+            let at = keys.iter().position(|key| *key == prewrite.mutations[0].key).expect("a key");
+            prewrite.primary_lock = keys[primaries[at]].clone();
+        }
+        if request.name() == "Commit" { Delivery::IsLost } else { Delivery::Arrives }
+    };
+    world.tapped(SHORT_DEADLINE, rule).0
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_follows_a_chain_of_primaries_for_a_client_that_cannot_decide() -> Outcome {
+    let world = World::start().await;
+    let keys = spread("k");
+    let client = with_primaries(&world, &keys, [1, 2, 2]);
+    begin(&client, options(true, false, false), &keys).await.expect("no panic")?;
+    let cleanup = CheckTxnStatusRequest {
+        primary_key: keys[1].clone(),
+        lock_ts: world.client.locks("", "", 1).await?[0].start_ts.0,
+        current_ts: Timestamp::MAX.0,
+        rollback_if_not_exist: true,
+        ..Default::default()
+    };
+    let status = world.client.check_txn_status(cleanup).await?;
+    assert_ne!(status.commit_version, 0, "{status:?}");
+    world.stop().await;
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_that_name_each_other_as_primary_are_resolved() -> Outcome {
     let world = World::start().await;
     let keys = spread("k");
-    let (client, _) = world.tapped(SHORT_DEADLINE, |request| {
-        if let Request::Prewrite(prewrite) = request {
-            let keys = spread("k");
-            let at = keys.iter().position(|key| *key == prewrite.mutations[0].key).expect("a key");
-            prewrite.primary_lock = keys[(at + 1) % 3].clone();
-        }
-        if request.name() == "Commit" { Delivery::IsLost } else { Delivery::Arrives }
-    });
+    let client = with_primaries(&world, &keys, [1, 2, 0]);
     for is_async in [false, true] {
         let ended = begin(&client, options(is_async, false, false), &keys).await.expect("no panic");
         let is_unknown = matches!(ended, Err(ClientError::OutcomeUnknown { .. }));

@@ -115,9 +115,7 @@ impl Check {
     fn is_left_to_store(&self, lock: &LockInfo, scans: ScanQuirk) -> bool {
         let is_version_0_4 = scans == ScanQuirk::StopsOrWraps;
         // SurrealDB's fork has no headers of its own. It asks only when it cleans up, and then so.
-        // The store's own resolver asks likewise in a cycle of primaries, where no lock names itself.
         let may_be_fork = !self.verifies_primary
-            && lock.primary_lock == lock.key
             && self.rolls_back_missing
             && (self.caller, self.now) == (Timestamp::ZERO, Timestamp::MAX);
         let has_expired = self.now == Timestamp::MAX
