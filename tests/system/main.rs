@@ -29,6 +29,7 @@ mod histories;
 mod http;
 mod idle;
 mod import_export;
+mod java_client;
 mod large_region;
 mod logs;
 mod manual;

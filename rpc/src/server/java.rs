@@ -1,5 +1,6 @@
 //! Errors in the forms that the Java client recovers from, or shows. It sends only unary calls.
 
+use esker_model::StoreId;
 use tonic::{Code, Status};
 
 use crate::boundaries;
@@ -12,24 +13,31 @@ use crate::service::{Reply, Request, StoreResponse, is_refusal};
 pub(super) struct JavaCall {
     is_raw: bool,
     has_keyspace: bool,
-    /// For a scan of a transaction: the region and the peer that the client means.
-    scan_target: Option<NotLeader>,
+    /// The region and the peer that a misdirected request names.
+    redirect: Option<NotLeader>,
     reply_with: fn(errorpb::Error) -> Reply,
 }
 
 impl JavaCall {
-    /// `None` for the call of another client.
-    pub fn of(user_agent: &str, request: &Request) -> Option<Self> {
+    /// Prepares a request that has reached the store `here`. `None` for the call of another client.
+    pub fn begin(user_agent: &str, request: &mut Request, here: StoreId) -> Option<Self> {
         if !user_agent.contains("grpc-java") {
             return None;
         }
+        let redirect = misdirected(request, here);
+        // After `NotLeader` the lock resolver repeats its request unchanged, so a redirect to a former
+        // leader would go to and fro. Without a peer, the request is served by whichever leads.
+        if redirect.is_some()
+            && let Request::ResolveLock(resolve) = request
+            && let Some(context) = &mut resolve.context
+        {
+            context.peer = None;
+        }
         let context = boundaries::context(request);
-        let scan_context = context.filter(|_| matches!(request, Request::Scan(_)));
         Some(JavaCall {
             is_raw: request.name().starts_with("Raw"),
             has_keyspace: context.is_some_and(|context| context.api_version() == ApiVersion::V2),
-            scan_target: scan_context
-                .map(|context| NotLeader { region_id: context.region_id, leader: context.peer }),
+            redirect,
             reply_with: request.region_error(),
         })
     }
@@ -51,13 +59,23 @@ impl JavaCall {
             if let Some(mismatch) = error.epoch_not_match.as_mut().filter(|_| self.has_keyspace) {
                 mismatch.current_regions.clear();
             }
-            // A scan looks its region up again after an error, but stays connected to the same store.
-            // Only `NotLeader` makes it connect to another.
-            if error.store_not_match.is_some() && self.scan_target.is_some() {
-                error.store_not_match = None;
-                error.not_leader = self.scan_target;
+            let names_no_leader = error.store_not_match.is_some()
+                || error.region_not_found.is_some()
+                || error.not_leader.is_some_and(|not_leader| not_leader.leader.is_none());
+            if names_no_leader && self.redirect.is_some() {
+                (error.store_not_match, error.region_not_found) = (None, None);
+                error.not_leader = self.redirect;
             }
         }
         Ok(served)
     }
+}
+
+/// The target of a scan or lock resolution that names another store than `here`. For these two the client
+/// looks its region up again, but stays connected to the same store. Only `NotLeader` makes it connect to another.
+fn misdirected(request: &Request, here: StoreId) -> Option<NotLeader> {
+    let context = boundaries::context(request)?;
+    let peer = context.peer.filter(|peer| ![0, here.0].contains(&peer.store_id))?;
+    matches!(request, Request::Scan(_) | Request::ResolveLock(_))
+        .then_some(NotLeader { region_id: context.region_id, leader: Some(peer) })
 }

@@ -49,8 +49,9 @@ impl<S: StoreService> TikvService<S> {
         let admitted = admitted(request.extensions());
         let access = Access::of(request.extensions());
         let (headers, _, request) = request.into_parts();
-        let request: service::Request = request.into();
-        let java = JavaCall::of(header(&headers, "user-agent"), &request);
+        let mut request: service::Request = request.into();
+        let here = self.service.store_id();
+        let java = JavaCall::begin(header(&headers, "user-agent"), &mut request, here);
         // These clients would take a status for a failure of the store, and retry.
         let retries_status = access.identity().is_some() && {
             let agent = header(&headers, "user-agent");

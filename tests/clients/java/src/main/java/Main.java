@@ -54,7 +54,7 @@ public final class Main {
     for (int round = 0; round < rounds; round++) {
       after("splits", this::split);
       after("a change of placement's leader", () -> cluster.control("transfer-placement"));
-      after("a change of all regions' leaders", () -> cluster.control("transfer-leaders"));
+      after("a change of all regions' leaders", this::transferLeaders);
       if (full) {
         after("placement's leader is killed", () -> cluster.control("kill-placement-leader"));
         after("its restart", () -> cluster.control("restart"));
@@ -74,6 +74,14 @@ public final class Main {
       workload.split();
       workload.split();
     }
+  }
+
+  /** Each region's next request goes to its former leader, and then finds a lock at the new one. */
+  private void transferLeaders() throws Exception {
+    for (Workload workload : workloads) {
+      workload.leaveLocks();
+    }
+    cluster.control("transfer-leaders");
   }
 
   private void after(String name, Event event) throws Exception {

@@ -3,10 +3,11 @@ import java.util.Random;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
+import java.util.function.Consumer;
 import org.tikv.common.BytePairWrapper;
 import org.tikv.common.ByteWrapper;
 import org.tikv.common.TiConfiguration.ApiVersion;
-import org.tikv.common.exception.TiBatchWriteException;
+import org.tikv.common.exception.KeyException;
 import org.tikv.common.exception.TiClientInternalException;
 import org.tikv.common.util.BackOffFunction.BackOffFuncType;
 import org.tikv.common.util.BackOffer;
@@ -45,9 +46,25 @@ final class TxnWorkload extends Workload {
     return ConcreteBackOffer.newCustomBackOff(Cluster.OPERATION_TIMEOUT_MS);
   }
 
-  /** For a request that must fail: the client retries even a conflict for as long as it may. */
-  private static BackOffer briefBackOffer() {
-    return ConcreteBackOffer.newCustomBackOff(50);
+  /**
+   * The key error of a request that must fail. The client retries even a conflict for as long as it
+   * may, so the request gets a brief backoff, and is repeated if region errors have used that up.
+   */
+  private static KeyException refusal(String what, Consumer<BackOffer> request) {
+    BackOffer backOffer = backOffer();
+    while (true) {
+      try {
+        request.accept(ConcreteBackOffer.newCustomBackOff(50));
+        throw new AssertionError(what + " was not refused");
+      } catch (RuntimeException failure) {
+        for (Throwable cause = failure; cause != null; cause = cause.getCause()) {
+          if (cause instanceof KeyException refused) {
+            return refused;
+          }
+        }
+        backOffer.doBackOff(BackOffFuncType.BoRegionMiss, failure);
+      }
+    }
   }
 
   /** A transaction that writes these keys. The first is its primary. An empty value deletes. */
@@ -96,18 +113,24 @@ final class TxnWorkload extends Workload {
       commitPrimary();
       commitSecondaries();
     }
+
+    /** Its client dies after the commit of the primary. Readers and writers have to finish it. */
+    void abandon() throws Exception {
+      prewrite(LONG_TTL_MS, SHORT_TTL_MS);
+      commitPrimary();
+    }
+  }
+
+  @Override
+  void leaveLocks() throws Exception {
+    new Transaction(allKeys()).abandon();
   }
 
   @Override
   void step() throws Exception {
     switch (random.nextInt(10)) {
       case 0, 1, 2 -> new Transaction(keys()).run();
-      case 3 -> {
-        // Its client dies after the commit of the primary. Readers and writers have to finish it.
-        Transaction abandoned = new Transaction(keys());
-        abandoned.prewrite(LONG_TTL_MS, SHORT_TTL_MS);
-        abandoned.commitPrimary();
-      }
+      case 3 -> new Transaction(keys()).abandon();
       case 4 -> conflict();
       case 5 -> {
         read(earlier, earlierModel);
@@ -123,12 +146,10 @@ final class TxnWorkload extends Workload {
     Transaction loser = new Transaction(keys);
     new Transaction(keys).run();
     try (TwoPhaseCommitter committer = new TwoPhaseCommitter(session, loser.start)) {
-      committer.prewritePrimaryKey(briefBackOffer(), loser.primary, new byte[1]);
-    } catch (TiBatchWriteException refused) {
-      expectCause(refused, "conflict");
-      return;
+      Consumer<BackOffer> prewrite =
+          brief -> committer.prewritePrimaryKey(brief, loser.primary, new byte[1]);
+      expectCause(refusal("a conflicting write of " + keys, prewrite), "conflict");
     }
-    throw new AssertionError("a write conflict went unnoticed on " + keys);
   }
 
   private String get(String key, long version) {
@@ -201,11 +222,9 @@ final class TxnWorkload extends Workload {
     Thread.sleep(3 * SHORT_TTL_MS);
     expect("a read after a dead one", model.getOrDefault(secondary, ""), get(secondary, now()));
     try (TwoPhaseCommitter committer = new TwoPhaseCommitter(session, dead.start)) {
-      committer.commitPrimaryKey(briefBackOffer(), dead.primary, now());
-    } catch (RuntimeException refused) {
-      compareAll();
-      return;
+      refusal(
+          "a commit after a rollback", brief -> committer.commitPrimaryKey(brief, dead.primary, now()));
     }
-    throw new AssertionError("a transaction committed after it was rolled back");
+    compareAll();
   }
 }

@@ -52,6 +52,9 @@ abstract class Workload {
   /** Checks what has a time to live: raw values, or locks. */
   abstract void checkExpiry() throws Exception;
 
+  /** Leaves locks for the next operations to resolve, if the client has transactions. */
+  void leaveLocks() throws Exception {}
+
   /** Splits a region among the keys, without the client's knowledge. */
   void split() throws Exception {
     String key = key();
