@@ -10,6 +10,9 @@ mod release_1db0ae6;
 #[allow(dead_code, deprecated, unused, clippy::all)]
 #[rustfmt::skip]
 mod release_256785e;
+#[allow(dead_code, deprecated, unused, clippy::all)]
+#[rustfmt::skip]
+mod release_0_2_0;
 
 mod aliases;
 mod deprecated;

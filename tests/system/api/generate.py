@@ -5,9 +5,9 @@ In a checkout of the release, write rustdoc's JSON. Then name the folder that ho
 
     export RUSTDOCFLAGS='-Z unstable-options --output-format json --document-hidden-items'
     RUSTC_BOOTSTRAP=1 cargo doc --workspace --no-deps --lib
-    tests/system/api/generate.py COMMIT target/doc > tests/system/api/release_COMMIT.rs
+    tests/system/api/generate.py 0.2.0 target/doc > tests/system/api/release_0_2_0.rs
 
-The macros of the output are in macros.rs. A file COMMIT.txt beside this script lists what a later
+The macros of the output are in macros.rs. A file RELEASE.txt beside this script lists what a later
 release contradicts or has moved.
 """
 
@@ -23,8 +23,8 @@ Json = Any
 # The path at which an item is defined, and its kind: the same in the JSON of every crate.
 Key = tuple[str, str]
 
-# Public for the simulator alone, without a promise.
-UNSTABLE = {"esker::parts"}
+# Public for Esker's other crates alone, without a promise.
+UNSTABLE = {"esker::parts", "esker::client::txn::ForeignReader"}
 # Traits that a program cannot name on stable Rust.
 INTERNAL_TRAITS = {"Freeze", "StructuralPartialEq", "TrivialClone", "UnsafeUnpin"}
 PRELUDE = re.compile(
@@ -50,6 +50,7 @@ EXTERNAL = {
     "serde_core::de::Deserialize": "serde::Deserialize",
     "clap_builder::derive::ValueEnum": "clap::ValueEnum",
     "futures_core::future::BoxFuture": "futures_util::future::BoxFuture",
+    "futures_core::stream::Stream": "futures_util::Stream",
     "tokio::sync::mpsc::bounded::Receiver": "tokio::sync::mpsc::Receiver",
 }
 
@@ -111,6 +112,7 @@ class Release:
                 elif value["crate_id"] == 0 and id in crate["paths"]:
                     self.defined[item.key(int(id))] = item
         self.public = self.paths("esker", roots["esker"])
+        self.all_paths = {path for paths in self.public.values() for path in paths}
         # Types in public signatures that only the crate which defines them can name.
         self.indirect = {
             key: paths[0]
@@ -141,7 +143,7 @@ class Release:
             for child, key in sorted(self.children(module)):
                 if (path := f"{prefix}::{child}") not in UNSTABLE:
                     found[key].append(path)
-                    if key[1] == "module":
+                    if key[1] == "module" and key in self.defined:
                         modules.append((path, self.defined[key]))
         return dict(found)
 
@@ -175,7 +177,9 @@ class Writer:
             return EXTERNAL[path]
         crate, module = path.split("::")[:2]
         if crate in ("core", "alloc", "std"):
-            return last if PRELUDE.fullmatch(last) and module != "io" else f"std::{module}::{last}"
+            is_shadowed = f"{self.module}::{last}" in self.release.all_paths
+            is_in_scope = PRELUDE.fullmatch(last) and module != "io" and not is_shadowed
+            return last if is_in_scope else f"std::{module}::{last}"
         return path
 
     def path(self, item: Item, path: Json) -> str:
@@ -266,7 +270,7 @@ class Writer:
                     receiver, output, params = f"&'s {receiver[1:]}", tied, ["'s", *params]
             inputs[0] = ("this", receiver)
         names = [
-            name if name.isidentifier() and name != "_" else f"a{at}"
+            name if name.isidentifier() and name not in ("_", path) else f"a{at}"
             for at, (name, _) in enumerate(inputs)
         ]
         arguments = ", ".join(f"{name}: {it}" for name, (_, it) in zip(names, inputs))
@@ -362,7 +366,7 @@ class Writer:
                     sides = []
                     for side in (signature["inputs"][1][1], signature["output"]):
                         keys = list(mentioned(method, side))
-                        message = self.name(next(key for key in keys if key in self.release.public))
+                        message = self.name(next(key for key in keys if key[0].startswith("esker")))
                         is_stream = any(
                             "Streaming" in key[0] for key in keys if key[0].startswith("tonic")
                         )
@@ -386,7 +390,11 @@ class Writer:
             case "static":
                 yield f"const _: fn() -> &'static {self.type(item, item.inner['type'])} = || &{self.owner};"
             case "type_alias":
-                yield f"same! {{ {self.owner}, {self.type(item, item.inner['type'])} }}"
+                target = self.type(item, item.inner["type"])
+                if params := ", ".join(self.generics(item)[0]):
+                    yield f"fn same<{params}>(it: {self.owner}<{params}>) -> {target} {{ it }}"
+                else:
+                    yield f"same! {{ {self.owner}, {target} }}"
             case other:
                 sys.exit(f"{path} is a kind of item that this script does not know: {other}")
 
@@ -464,11 +472,11 @@ def raw(name: str) -> str:
 def main() -> None:
     if len(sys.argv) != 3:
         sys.exit(__doc__)
-    commit, folder = sys.argv[1:]
-    notes = Path(__file__).with_name(f"{commit}.txt")
+    name, folder = sys.argv[1:]
+    notes = Path(__file__).with_name(f"{name}.txt")
     writer = Writer(Release(Path(folder)), notes.read_text().splitlines() if notes.exists() else [])
     print(
-        f"//! The public items of release {commit}, as generate.py wrote them. Never edit this file:"
+        f"//! The public items of release {name}, as generate.py wrote them. Never edit this file:"
     )
     print("//! an error in it is an error in the programs of that release's users.\n\nprelude!();")
     print("\n".join(writer.lines()))
