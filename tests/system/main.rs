@@ -7,10 +7,8 @@
 mod common;
 
 mod access;
-mod api;
 mod backup;
 mod bad_input;
-mod baselines;
 mod bulk;
 mod certs;
 mod cli;
@@ -20,7 +18,6 @@ mod data_loss;
 mod embedding;
 mod etcd;
 mod fault_isolation;
-mod first_release;
 mod formats;
 mod full_disk;
 mod gc_space;

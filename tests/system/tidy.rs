@@ -27,11 +27,10 @@ const RELEASED: &str = "
     retire_store RetireStoreRequest RetireStoreResponse Seat stands_by unread_answers_mib
 ";
 
-/// Every Rust source with its text, except the tests of the released interface.
+/// Every Rust source with its text.
 fn sources() -> impl Iterator<Item = (PathBuf, String)> {
-    let mut paths = files(".", "rs");
+    let paths = files(".", "rs");
     assert!(paths.contains(&PathBuf::from("./src/lib.rs")), "not in the repository's root");
-    paths.retain(|path| !path.to_string_lossy().contains("tests/system/api/"));
     paths.into_iter().map(|path| (path.clone(), read(path)))
 }
 
