@@ -1,5 +1,5 @@
-# docker build --build-arg ESKER_COMMIT=$(git rev-parse --short HEAD) -t esker:0.2.0 .
-# docker run -p 127.0.0.1:2379:2379 -v esker-data:/var/lib/esker esker:0.2.0
+# docker build --build-arg ESKER_COMMIT=$(git rev-parse --short HEAD) -t esker:0.3.0 .
+# docker run -p 127.0.0.1:2379:2379 -v esker-data:/var/lib/esker esker:0.3.0
 
 FROM gcc:16-trixie AS build
 ENV RUSTUP_HOME=/usr/local/rustup CARGO_HOME=/usr/local/cargo PATH=/usr/local/cargo/bin:$PATH CC=gcc CXX=g++

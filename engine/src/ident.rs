@@ -5,6 +5,7 @@
 //! | 1 | `1db0ae6` | opens only through a migration |
 //! | 2 | `256785e` and later | `256785e` can open it |
 //! | 3 | 0.2.0 and later | the layout of format 2, with content that `256785e` must not read |
+//! | 4 | 0.3.0 and later | the same layout, with content that 0.2.0 must not read |
 //!
 //! The file consists of lines `name = value`. Every release ignores the lines that it does not know,
 //! and every later format keeps the lines `format` and `version`, so that a refusal can name both.
@@ -23,7 +24,7 @@ use crate::stamp::{Ident, Stamp};
 /// The format of a new directory: the oldest that opens without a migration.
 pub(crate) const BASE_FORMAT: u64 = 2;
 /// The newest format that this version reads.
-pub(crate) const NEWEST_FORMAT: u64 = 3;
+pub(crate) const NEWEST_FORMAT: u64 = 4;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// No version of this program writes a longer `IDENT`.
 const MAX_IDENT_BYTES: u64 = 4 << 10;

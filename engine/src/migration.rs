@@ -4,7 +4,7 @@
 //! 1. stage     kv/migration/    hard links to the SST files of kv/, converted in place
 //!              log/migration/   a second log
 //!              migration/       the small files, and both IDENTs that follow
-//! 2. commit    IDENT says format 3 and `migrating-from = 1`: one rename
+//! 2. commit    IDENT says format 4 and `migrating-from = 1`: one rename
 //! 3. install   the staged files replace the old ones; the final IDENT comes last
 //! 4. clean up  the three staging folders are removed
 //! ```

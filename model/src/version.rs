@@ -20,8 +20,10 @@ impl ClusterVersion {
     pub const V0_1: ClusterVersion = ClusterVersion::new(0, 1);
     /// The first version that placement stores.
     pub const V0_2: ClusterVersion = ClusterVersion::new(0, 2);
+    /// The first version whose stores enforce who owns a key.
+    pub const V0_3: ClusterVersion = ClusterVersion::new(0, 3);
     /// The newest version that this release supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::V0_2;
+    pub const LATEST: ClusterVersion = ClusterVersion::V0_3;
 
     const fn new(major: u16, minor: u16) -> ClusterVersion {
         ClusterVersion(((major as u32) << 16) | minor as u32)

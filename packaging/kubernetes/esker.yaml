@@ -85,7 +85,7 @@ spec:
                     app.kubernetes.io/name: esker
       containers:
         - name: esker
-          image: esker:0.2.0
+          image: esker:0.3.0
           args:
             - start
             - --config=/etc/esker/esker.toml

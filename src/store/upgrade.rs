@@ -18,7 +18,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// For each cluster version, the directory format that no older release reads. Oldest first.
-const SEALED_FORMATS: [(ClusterVersion, u64); 1] = [(ClusterVersion::V0_2, 3)];
+const SEALED_FORMATS: [(ClusterVersion, u64); 2] =
+    [(ClusterVersion::V0_2, 3), (ClusterVersion::V0_3, 4)];
 const _: () = assert!(
     SEALED_FORMATS[SEALED_FORMATS.len() - 1].0.to_bits() == ClusterVersion::LATEST.to_bits(),
     "a new cluster version needs a directory format"

@@ -121,7 +121,7 @@ class ManyRegions:
             listener.listen()
             threading.Thread(target=self.hang_up, args=[listener], daemon=True).start()
             labels = [{"key": "zone", "value": label}]
-            described = {"id": store, "address": address, "version": "0.2.0", "labels": labels}
+            described = {"id": store, "address": address, "version": "0.3.0", "labels": labels}
             if not self.reports:
                 first = {"id": self.ids[0], "peers": [{"id": self.ids[1], "store_id": store}]}
                 first["region_epoch"] = {"conf_ver": 1, "version": 1}

@@ -64,7 +64,7 @@ async fn a_migrated_playground_keeps_its_data_through_transactions_and_a_restart
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_directory_of_a_newer_format_refuses_the_start_and_changes_no_file() {
-    for (release, format) in releases().into_iter().zip(4..) {
+    for (release, format) in releases().into_iter().zip(5..) {
         let root = tempfile::tempdir().unwrap();
         Fixture::new(&release, "playground").unpack(root.path());
         let ident = format!("format = {format}\nversion = 0.7.0\nowner = unknown\n");

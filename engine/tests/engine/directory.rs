@@ -311,7 +311,7 @@ fn a_corrupt_ident_or_one_of_another_format_is_refused() {
         error
     };
     assert!(matches!(
-        with(b"format = 4\nowner = someone\n"),
+        with(b"format = 5\nowner = someone\n"),
         DirError::UnknownFormat { found: 4, .. }
     ));
     for corrupt in [
@@ -365,7 +365,7 @@ fn a_directory_keeps_format_2_until_a_rollback_is_forbidden() {
 fn a_newer_format_is_refused_with_the_version_that_wrote_it() {
     let folder = folder();
     used(folder.path(), 1);
-    for format in [4, 5] {
+    for format in [5, 6] {
         let text = format!("format = {format}\nversion = 0.9.1\n");
         fs::write(folder.path().join("IDENT"), text).expect("an ident");
         fs::write(folder.path().join("DISCARD"), "").expect("a file");
