@@ -312,7 +312,7 @@ fn a_corrupt_ident_or_one_of_another_format_is_refused() {
     };
     assert!(matches!(
         with(b"format = 5\nowner = someone\n"),
-        DirError::UnknownFormat { found: 4, .. }
+        DirError::UnknownFormat { found: 5, .. }
     ));
     for corrupt in [
         b"".as_slice(),
