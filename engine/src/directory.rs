@@ -16,7 +16,7 @@
 //! directory with an `IDENT` must have both engines, and a directory without one was never used.
 
 use std::ffi::OsStr;
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -26,9 +26,9 @@ use thiserror::Error;
 use crate::atomic_file::replace_file;
 use crate::error::EngineError;
 use crate::ident::{self, IdentFile};
-use crate::migration;
 use crate::stamp::{Ident, Part, Stamp, StampMismatch};
 use crate::watermark::WATERMARK;
+use crate::{migration, private};
 
 const LOCK: &str = "LOCK";
 /// Written last when a directory gets an owner.
@@ -223,8 +223,8 @@ impl Drop for DataDir {
 
 impl DataDir {
     /// Opens a directory and locks it. The directory and its parents are made where they are
-    /// missing. After an error everything is as it was before, and also when the directory is
-    /// dropped before it was used.
+    /// missing, and the directory is made private. After an error everything is as it was before.
+    /// What was made is also removed when the directory is dropped before it was used.
     ///
     /// # Errors
     /// See [`DirError`]. A directory that was used is refused when a part of it is missing or
@@ -260,6 +260,11 @@ impl DataDir {
         }
         for name in [KV, LOG, SNAP] {
             create_dirs(&path.join(name), created).map_err(|source| make_error(path, source))?;
+        }
+        for folder in [path.to_owned(), path.join(KV), path.join(LOG), path.join(SNAP)] {
+            if let Err(error) = private::make_private(&folder) {
+                tracing::warn!(path = %folder.display(), %error, "a folder cannot be made private");
+            }
         }
         Ok(stamp)
     }
@@ -543,7 +548,7 @@ fn create_dirs(path: &Path, created: &mut Created) -> io::Result<()> {
         .take_while(|ancestor| !ancestor.as_os_str().is_empty() && !ancestor.exists())
         .collect();
     for folder in missing.into_iter().rev() {
-        match fs::create_dir(folder) {
+        match private::create_dir(folder) {
             Ok(()) => {
                 created.paths.push(folder.to_path_buf());
                 // Data that is acknowledged later lies in this folder, so its name must outlive a
@@ -582,12 +587,7 @@ pub(crate) fn lock(path: &Path, created: &mut Created) -> Result<(), DirError> {
     let locked = || DirError::Locked { path: path.to_path_buf() };
     let failed = |source| DirError::Io { path: path.to_path_buf(), what: "locking it", source };
     let existed = name.exists();
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&name)
-        .map_err(|source| make_error(path, source))?;
+    let file = private::file().open(&name).map_err(|source| make_error(path, source))?;
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => return Err(locked()),

@@ -1,5 +1,5 @@
-// The file system of engines on a disk: RocksDB's own, with cheaper syncs of the WAL and paced SST
-// files. See file_system.rs.
+// The file system of engines on a disk: RocksDB's own, with private files, cheaper syncs of the WAL and
+// paced SST files. See file_system.rs.
 
 #include <fcntl.h>
 #include <sys/stat.h>
@@ -8,6 +8,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <cerrno>
 #include <chrono>
 #include <cstdlib>
 #include <cstring>
@@ -265,6 +266,76 @@ class PacedInput final : public FSRandomAccessFileOwnerWrapper {
   }
 };
 
+#ifdef F_FULLFSYNC
+// On macOS `fsync` leaves data in the drive's cache, and librocksdb-sys builds RocksDB without the call that
+// flushes it. This makes that call after each of RocksDB's syncs.
+class DriveCache {
+ public:
+  explicit DriveCache(const std::string& path) : descriptor_(open(path.c_str(), O_RDONLY | O_CLOEXEC)) {}
+  DriveCache(const DriveCache&) = delete;
+  ~DriveCache() {
+    if (descriptor_ >= 0) close(descriptor_);
+  }
+
+  IOStatus FlushAfter(IOStatus synced) const {
+    if (!synced.ok() || fcntl(descriptor_, F_FULLFSYNC) == 0) return synced;
+    return IOStatus::IOError("while fcntl(F_FULLFSYNC)", std::strerror(errno));
+  }
+
+ private:
+  const int descriptor_;
+};
+
+class DurableFile final : public FSWritableFileOwnerWrapper {
+ public:
+  DurableFile(std::unique_ptr<FSWritableFile> file, const std::string& path)
+      : FSWritableFileOwnerWrapper(std::move(file)), cache_(path) {}
+
+  IOStatus Sync(const IOOptions& options, IODebugContext* debug) override {
+    return cache_.FlushAfter(target()->Sync(options, debug));
+  }
+
+  IOStatus Fsync(const IOOptions& options, IODebugContext* debug) override {
+    return cache_.FlushAfter(target()->Fsync(options, debug));
+  }
+
+ private:
+  const DriveCache cache_;
+};
+
+class DurableDirectory final : public FSDirectoryWrapper {
+ public:
+  DurableDirectory(std::unique_ptr<FSDirectory> directory, const std::string& path)
+      : FSDirectoryWrapper(std::move(directory)), cache_(path) {}
+
+  IOStatus Fsync(const IOOptions& options, IODebugContext* debug) override {
+    return cache_.FlushAfter(FSDirectoryWrapper::Fsync(options, debug));
+  }
+
+  IOStatus FsyncWithDirOptions(const IOOptions& options, IODebugContext* debug,
+                               const DirFsyncOptions& reason) override {
+    return cache_.FlushAfter(FSDirectoryWrapper::FsyncWithDirOptions(options, debug, reason));
+  }
+
+ private:
+  const DriveCache cache_;
+};
+#endif
+
+// Makes a sync of the file reach the medium, on systems where RocksDB's own does not.
+void MakeDurable([[maybe_unused]] std::unique_ptr<FSWritableFile>* file, [[maybe_unused]] const std::string& path) {
+#ifdef F_FULLFSYNC
+  *file = std::make_unique<DurableFile>(std::move(*file), path);
+#endif
+}
+
+// RocksDB creates files that all users may read. Their folder is private, so nobody opens one before this, and a
+// file system without modes is no reason to fail.
+IOStatus MakePrivate(IOStatus created, const std::string& path) {
+  if (created.ok()) chmod(path.c_str(), S_IRUSR | S_IWUSR);
+  return created;
+}
+
 // Takes over the descriptor of a deleted file. See deleter.rs.
 using CloseDeleted = void (*)(int);
 
@@ -290,13 +361,34 @@ class Files final : public FileSystemWrapper {
     if (!status.ok() && std::exchange(options.use_direct_writes, false)) {
       status = target()->NewWritableFile(path, options, file, debug);
     }
-    if (status.ok() && is_wal) {
+    if (!status.ok()) return status;
+    MakeDurable(file, path);
+    if (is_wal) {
       *file = std::make_unique<Wal>(std::move(*file), path, 0);
-    } else if (status.ok() && path.ends_with(".sst")) {
+    } else if (path.ends_with(".sst")) {
       *file = std::make_unique<PacedFile>(std::move(*file), path);
     }
+    return MakePrivate(status, path);
+  }
+
+  IOStatus NewLogger(const std::string& path, const IOOptions& options, std::shared_ptr<Logger>* logger,
+                     IODebugContext* debug) override {
+    return MakePrivate(target()->NewLogger(path, options, logger, debug), path);
+  }
+
+  IOStatus LockFile(const std::string& path, const IOOptions& options, FileLock** lock,
+                    IODebugContext* debug) override {
+    return MakePrivate(target()->LockFile(path, options, lock, debug), path);
+  }
+
+#ifdef F_FULLFSYNC
+  IOStatus NewDirectory(const std::string& path, const IOOptions& options, std::unique_ptr<FSDirectory>* directory,
+                        IODebugContext* debug) override {
+    const IOStatus status = target()->NewDirectory(path, options, directory, debug);
+    if (status.ok()) *directory = std::make_unique<DurableDirectory>(std::move(*directory), path);
     return status;
   }
+#endif
 
   // Only WALs are recycled. Whatever keeps one from that, it is deleted and a new file takes its place.
   IOStatus ReuseWritableFile(const std::string& path, const std::string& old_path, const FileOptions& given,
@@ -312,6 +404,7 @@ class Files final : public FileSystemWrapper {
         status = target()->ReuseWritableFile(path, old_path, options, file, debug);
       }
       if (status.ok()) {
+        MakeDurable(file, path);
         *file = std::make_unique<Wal>(std::move(*file), path, old.st_size);
         return status;
       }

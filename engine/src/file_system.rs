@@ -15,6 +15,9 @@
 //! and pauses between its writes while it outruns the WALs. Most flushes and compactions also wait for the
 //! [pacer](crate::pacer), and the [deleter] frees the space of large files. An SST file preallocates nothing,
 //! because the disk may have to discard what it leaves unused.
+//!
+//! Only the owner may read a file. On macOS a sync also flushes the drive's cache, which RocksDB as
+//! `librocksdb-sys` builds it does not do.
 
 use std::ffi::c_int;
 use std::fs::File;

@@ -61,7 +61,13 @@ impl SstBuilder {
             Some(file) => file,
             None => {
                 let options = self.engine.options.kv_family(self.cf);
-                self.open.insert(OpenFile::create(options, &self.path)?)
+                let file = OpenFile::create(options, &self.path)?;
+                if let Environment::Disk = self.engine.options.environment {
+                    // The writer uses RocksDB's own file system. The folder protects a file
+                    // whose mode cannot be changed.
+                    let _ = crate::private::restrict(&self.path);
+                }
+                self.open.insert(file)
             }
         };
         file.writer.put(key, value).map_err(error)?;

@@ -42,7 +42,7 @@ fn sync_path(path: &Path) -> io::Result<()> {
 /// Makes new staging folders, with a copy of the key-value engine.
 pub(super) fn create(directory: &Path) -> io::Result<()> {
     remove(directory)?;
-    folders(directory).iter().rev().try_for_each(fs::create_dir)?;
+    folders(directory).iter().rev().try_for_each(|folder| crate::private::create_dir(folder))?;
     let kv = directory.join(KV);
     for file in files(&kv)? {
         let copy = within(&kv.join(STAGING), &file);
