@@ -136,6 +136,8 @@ const GC_SAFE_POINT: &[u8] = b"pd/gc/safe_point";
 const GC_REQUESTED: &[u8] = b"pd/gc/requested";
 /// No version is older than this. A cluster without it is older than automatic collection.
 const GC_HISTORY_START: &[u8] = b"pd/gc/history_start";
+/// The time, in milliseconds, before which automatic collection does not run.
+const GC_PAUSED_UNTIL: &[u8] = b"pd/gc/paused_until";
 const GC_SERVICE: &[u8] = b"pd/gc/service/";
 const STORE: &[u8] = b"pd/store/";
 /// What operators have set of a store. A release that does not know it leaves it as it is.
@@ -227,6 +229,7 @@ pub struct DurableState {
     pub gc_safe_point: u64,
     pub gc_requested: u64,
     pub gc_history_start: Option<u64>,
+    pub gc_paused_until_ms: u64,
     pub services: Vec<(Vec<u8>, ServiceSafePoint)>,
     pub stores: Vec<metapb::Store>,
     /// By the stores' ids.
@@ -258,6 +261,8 @@ pub enum Fact {
     GcSafePoint(u64),
     GcRequested(u64),
     GcHistoryStart(u64),
+    /// Milliseconds.
+    GcPausedUntil(u64),
     Service(Vec<u8>, ServiceSafePoint),
     ServiceGone(Vec<u8>),
     Store(Box<metapb::Store>),
@@ -290,6 +295,7 @@ impl Fact {
             Self::GcSafePoint(point) => put(GC_SAFE_POINT, &point.to_be_bytes()),
             Self::GcRequested(point) => put(GC_REQUESTED, &point.to_be_bytes()),
             Self::GcHistoryStart(start) => put(GC_HISTORY_START, &start.to_be_bytes()),
+            Self::GcPausedUntil(ms) => put(GC_PAUSED_UNTIL, &ms.to_be_bytes()),
             Self::Service(id, point) => {
                 let mut value = point.safe_point.to_be_bytes().to_vec();
                 value.extend(point.expires_at_s.to_be_bytes());
@@ -375,6 +381,7 @@ impl DurableState {
             GC_SAFE_POINT => self.gc_safe_point = number(payload)?,
             GC_REQUESTED => self.gc_requested = number(payload)?,
             GC_HISTORY_START => self.gc_history_start = Some(number(payload)?),
+            GC_PAUSED_UNTIL => self.gc_paused_until_ms = number(payload)?,
             RULES => {
                 self.rules = wire::PlacementRules::decode(Bytes::copy_from_slice(payload))
                     .map_err(|error| error.to_string())?;
@@ -431,6 +438,9 @@ impl DurableState {
 pub(crate) const LOST_WINDOW_IDS: u64 = 1_000_000_000;
 /// The same for timestamps, in milliseconds: more than the clocks of two machines differ.
 const LOST_WINDOW_MS: u64 = 60_000;
+/// How long automatic collection pauses after that. The lost members may have known a longer life time or
+/// a barrier, which an operator needs time to set again.
+const RECOVERY_GC_PAUSE_MS: u64 = 24 * 3_600_000;
 
 /// What a member must write before it goes on alone, because the majority of its group is
 /// permanently lost. `pairs` is its state under [`PREFIX`]. It may lack the newest windows of ids
@@ -442,8 +452,12 @@ pub fn skip_lost_windows(pairs: Pairs, wall_ms: u64) -> Result<Vec<StateWrite>, 
     let timestamps = known.timestamp_bound.unwrap_or(0).max(wall_ms).saturating_add(LOST_WINDOW_MS);
     let keyspaces = Keyspaces::resume(known.keyspaces).with_min_id(known.min_keyspace_id);
     let keyspace = keyspaces.next_id().saturating_add(MAX_KEYSPACES as u32);
-    let facts =
-        [Fact::IdBound(ids), Fact::TimestampBound(timestamps), Fact::MinKeyspaceId(keyspace)];
+    let facts = [
+        Fact::IdBound(ids),
+        Fact::TimestampBound(timestamps),
+        Fact::MinKeyspaceId(keyspace),
+        Fact::GcPausedUntil(timestamps.saturating_add(RECOVERY_GC_PAUSE_MS)),
+    ];
     Ok(facts.into_iter().map(Fact::into_write).collect())
 }
 
@@ -485,6 +499,7 @@ mod tests {
             Fact::GcSafePoint(6),
             Fact::GcRequested(7),
             Fact::GcHistoryStart(2),
+            Fact::GcPausedUntil(3),
             Fact::Service(b"backup".to_vec(), point.clone()),
             Fact::Store(Box::new(store.clone())),
             Fact::StoreSettings(4, settings.clone()),
@@ -515,6 +530,7 @@ mod tests {
             gc_safe_point: 6,
             gc_requested: 7,
             gc_history_start: Some(2),
+            gc_paused_until_ms: 3,
             services: vec![(b"backup".to_vec(), point)],
             stores: vec![store],
             store_settings: vec![(4, settings)],
@@ -544,6 +560,7 @@ mod tests {
         assert!(next.id_bound > Some(ids + 1_000_000), "{next:?}");
         assert!(next.timestamp_bound > Some(ms + 30_000), "{next:?}");
         assert!(next.min_keyspace_id as usize >= MAX_KEYSPACES, "{next:?}");
+        assert!(next.gc_paused_until_ms > ms + RECOVERY_GC_PAUSE_MS, "{next:?}");
     }
 
     #[test]

@@ -9,6 +9,8 @@ use crate::gc::AutoGc;
 #[derive(Default)]
 pub(crate) struct GcState {
     pub automatic: Mutex<AutoGc>,
+    /// After an unsafe recovery of placement, automatic collection waits until this time.
+    pub paused_until_ms: u64,
     /// Why the last round did not reach its target.
     pub obstacle: Mutex<Option<String>>,
     pub requested: Notify,
@@ -17,7 +19,7 @@ pub(crate) struct GcState {
 }
 
 impl GcState {
-    pub fn new(automatic: AutoGc) -> Self {
-        GcState { automatic: Mutex::new(automatic), ..GcState::default() }
+    pub fn new(automatic: AutoGc, paused_until_ms: u64) -> Self {
+        GcState { automatic: Mutex::new(automatic), paused_until_ms, ..GcState::default() }
     }
 }

@@ -234,7 +234,10 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
         })),
         etcd: Arc::new(EtcdPairs::resume(durable.etcd).into()),
         splitting: tokio::sync::Mutex::default(),
-        gc: GcState::new(AutoGc::new(history_start, !durable.bootstrapped)),
+        gc: GcState::new(
+            AutoGc::new(history_start, !durable.bootstrapped),
+            durable.gc_paused_until_ms,
+        ),
         features: FeatureGate::new(durable.versions.current),
         upgrade: UpgradeState::new(durable.versions.floor),
         streams: Mutex::default(),

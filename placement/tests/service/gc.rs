@@ -223,6 +223,31 @@ async fn automatic_collection_waits_for_the_cluster_version() {
     assert_eq!(Timestamp(worker.scan().await.0).physical(), NOON + HOUR_MS - 600_000);
 }
 
+#[tokio::test]
+async fn automatic_collection_waits_for_the_pause_after_an_unsafe_recovery() {
+    let (group, clock) = (Group::default(), TestClock::new(NOON));
+    let until = [&[1][..], &(NOON + 2 * HOUR_MS).to_be_bytes()].concat();
+    group.damage(b"pd/gc/paused_until", &until);
+    let (mut listening, members) = listeners(1).await;
+    group.introduce(members);
+    let mut pd = Served::start(listening.remove(0), 1, group.member(1), clock.clone()).await;
+    group.elect(1);
+    pd.server.serving().await;
+    assert_eq!(pd.alloc(3).await, 3);
+    assert_eq!(error_of(&pd.bootstrap(1, 2, 3).await.header), None);
+    let mut worker = Worker::of(&pd);
+    clock.advance_moment(HOUR_MS);
+    clock.set_wall_ms(NOON + HOUR_MS);
+    assert_eq!(published(&mut pd).await, 0);
+    while !status(&mut pd).await.held_by.contains("unsafe recovery") {
+        assert!(worker.scans.is_empty(), "a round has begun");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    clock.advance_moment(HOUR_MS);
+    clock.set_wall_ms(NOON + 2 * HOUR_MS);
+    assert!(Timestamp(worker.scan().await.0).physical() >= NOON + HOUR_MS - 600_000);
+}
+
 /// Two members over the state that an earlier release has left, with these numbers under these keys.
 async fn upgraded(stored: &[(&str, &[u64])]) -> (Group, Served, Served) {
     let (group, clock) = (Group::default(), TestClock::new(NOON));

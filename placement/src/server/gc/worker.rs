@@ -93,6 +93,8 @@ pub(super) fn target(leader_state: &LeaderState, facts: &Facts) -> (u64, Option<
         && point > 0
     {
         (point, held_by) = (0, Some(format!("the cluster version, {}", unavailable.version)));
+    } else if point > 0 && leader_state.time_ms() < leader_state.gc.paused_until_ms {
+        (point, held_by) = (0, Some("the day's pause after an unsafe recovery".to_owned()));
     } else if let Some(oldest) = automatic.oldest_hold().filter(|oldest| oldest.0 <= point) {
         // A transaction that began exactly at the safe point could not write.
         point = oldest.previous().0;
