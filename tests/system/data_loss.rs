@@ -12,6 +12,7 @@ use crate::common::eventually;
 use crate::common::http::try_fetch;
 use crate::common::operator::Operator;
 use crate::common::process::{MAX_WAIT, run};
+use esker_rpc::proto::esker::StoreLiveness;
 use esker_rpc::proto::metapb::StoreState;
 
 /// Starts `count` nodes, of which the first `members` are placement members.
@@ -158,6 +159,35 @@ async fn a_copy_of_yesterday_is_refused_and_a_lost_store_is_replaced() {
     copy(&yesterday, &folder);
     let line = refusal(&nodes[lost], &[]).await;
     assert!(line.contains(&format!("store {old} was removed")), "{line}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_a_region_needs_is_not_replaced_and_returns_with_its_disk() {
+    let (mut nodes, operator) = start(3, 1).await;
+    operator.whole(3, MAX_WAIT).await;
+    operator.kv().put("key", "value").await.expect("a write");
+    nodes[1].kill().await;
+    nodes[2].kill().await;
+    eventually("placement misses both stores", MAX_WAIT, async || {
+        let states = operator.placement().store_states().await.map_err(|it| it.to_string())?;
+        let silent = states.iter().filter(|it| it.liveness() == StoreLiveness::Disconnected);
+        if silent.count() == 2 { Ok(()) } else { Err(format!("{states:?}")) }
+    })
+    .await;
+
+    let unmounted = nodes.root().join("unmounted");
+    let disk = std::mem::replace(&mut nodes[2].data_dir, unmounted);
+    let line = refusal(&nodes[2], &["--replace"]).await;
+    assert!(line.contains("is not replaced") && line.contains("no majority"), "{line}");
+
+    nodes[2].data_dir = disk;
+    nodes[2].start();
+    eventually("the key is served again", MAX_WAIT, async || {
+        let value = operator.kv().get("key").await.map_err(|error| error.to_string())?;
+        assert_eq!(value.as_deref(), Some(&b"value"[..]));
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,6 +7,7 @@
 use esker_model::{RegionId, RegionReport, ReplicaKind, StoreId};
 use thiserror::Error;
 
+use super::replicas::audit;
 use super::{View, placeholder_peer, replicas};
 use crate::map::{PutStoreError, Store, StoreState};
 use crate::operator::{OperatorLimits, OperatorSet};
@@ -132,7 +133,8 @@ pub fn plan(view: &View<'_>, store: StoreId, how: RemovalMode) -> Result<DrainPl
     if !is_responsive {
         check_majorities(view, store)?;
     }
-    match stranded(view, store, MAX_CHECKED_REGIONS) {
+    // The removal of a dead store is accepted without a spare one, so that the repair begins as soon as one joins.
+    match find_stranded(view, store, MAX_CHECKED_REGIONS, |report| report.down.is_empty()) {
         Some(region) => Err(LeaveError::Stranded { region }),
         None => Ok(draining(successor)),
     }
@@ -159,7 +161,7 @@ fn successor(
 }
 
 /// Checks that every region with a replica on a store can decide without it.
-fn check_majorities(view: &View<'_>, store: StoreId) -> Result<(), LeaveError> {
+pub(crate) fn check_majorities(view: &View<'_>, store: StoreId) -> Result<(), LeaveError> {
     if !view.regions.covers_all_keys() {
         return Err(LeaveError::Unheard);
     }
@@ -182,8 +184,17 @@ fn check_majorities(view: &View<'_>, store: StoreId) -> Result<(), LeaveError> {
 }
 
 /// A region whose replica on a store could go nowhere if the store is to leave. Asks the replica checker about some of
-/// the store's regions, as if nothing else were to be done. One with a replica that is down is not asked.
+/// the store's regions, as if nothing else were to be done.
 pub fn stranded(view: &View<'_>, store: StoreId, most: usize) -> Option<RegionId> {
+    find_stranded(view, store, most, |_| true)
+}
+
+fn find_stranded(
+    view: &View<'_>,
+    store: StoreId,
+    most: usize,
+    is_examined: impl Fn(&RegionReport) -> bool,
+) -> Option<RegionId> {
     let mut stores = view.stores.clone();
     stores.set_state(store, StoreState::Offline, view.now);
     let operators = OperatorSet::new(OperatorLimits::default());
@@ -192,11 +203,14 @@ pub fn stranded(view: &View<'_>, store: StoreId, most: usize) -> Option<RegionId
     let regions = &view.regions.load(store)?.replicas;
     let every = regions.len() / most + 1;
     regions.iter().copied().step_by(every).find(|region| {
-        view.regions.get(*region).is_some_and(|report| {
+        view.regions.get(*region).filter(|report| is_examined(report)).is_some_and(|report| {
+            if !report.down.is_empty() {
+                // The checker may only be waiting for the replica to come back.
+                return audit::verdict(&later, report, &mut 0) == audit::Verdict::Stranded;
+            }
             // The checker would wait for a replica that lags, as each does after a change of leader.
             let caught_up = RegionReport { pending: Vec::new(), ..RegionReport::clone(report) };
-            report.down.is_empty()
-                && replicas::check(&later, &caught_up, &mut placeholder_peer).is_none()
+            replicas::check(&later, &caught_up, &mut placeholder_peer).is_none()
         })
     })
 }
@@ -283,6 +297,18 @@ mod tests {
         let voters = [(ReplicaKind::Voter, 3, constraints("disk"))];
         scene.config.rules.set(rule("fast", "", "", &voters)).unwrap();
         assert_eq!(scene.plan(THREE, Drain), stranded);
+    }
+
+    #[test]
+    fn the_removal_of_a_dead_store_without_a_spare_one_is_accepted_and_shown_as_stranded() {
+        for (count, expected) in [(3, Some(RegionId(1))), (4, None)] {
+            let scene = Scene::new(count, three().down(3, 30)).silent(&[3]);
+            assert_eq!(scene.plan(THREE, RemovalMode::Remove), offline(None));
+            let operators = OperatorSet::new(OperatorLimits::default());
+            let Scene { stores, regions, config } = &scene;
+            let view = View { stores, regions, operators: &operators, config, now: NOW };
+            assert_eq!(stranded(&view, THREE, 16), expected, "{count} stores");
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::cluster::Decision;
 use crate::leader::{Facts, LeaderState};
 use crate::map::{PutStoreError, Store, StoreDescriptor, StoreState};
 use crate::schedule::settings::MAX_REPLICAS;
+use crate::schedule::{View, drain};
 use crate::state::{Fact, ServiceSafePoint};
 
 /// Stores whose stamp is made durable in one write.
@@ -134,6 +135,23 @@ impl From<PutStoreError> for Refusal {
     }
 }
 
+/// The tombstone of the store whose address a new one takes. A store that a region needs is not replaced,
+/// because its disk may only be unmounted, and a tombstone can never return.
+fn check_replace(
+    view: &View<'_>,
+    new: &StoreDescriptor,
+) -> Result<Option<StoreDescriptor>, Refusal> {
+    let Some(old) = view.stores.check_replace(new, view.now)? else { return Ok(None) };
+    match drain::check_majorities(view, old.id) {
+        Ok(()) => Ok(Some(old)),
+        // The new store tries again for some seconds after this type of error.
+        Err(why) => Err(Refusal::header(
+            pdpb::ErrorType::DuplicatedEntry,
+            format!("store {} is not replaced: {why}", old.id),
+        )),
+    }
+}
+
 pub async fn put_store(
     leader_state: Arc<LeaderState>,
     request: pdpb::PutStoreRequest,
@@ -145,7 +163,7 @@ pub async fn put_store(
     let store = named_store(&leader_state, request.store)?;
     let now = leader_state.clock.awake();
     let replaced = if request.esker_replace {
-        leader_state.cluster.read().stores.check_replace(&store, now)?
+        check_replace(&leader_state.cluster.read().view(now), &store)?
     } else {
         None
     };

@@ -57,6 +57,7 @@ fn left(store: StoreId, state: &wire::StoreState) -> String {
             "store {store}: nothing is left on it; it is unreachable, and is removed after 10 s \
              without a heartbeat"
         ),
+        (1, _) => format!("store {store}: 1 replica is left ({})", HumanBytes(state.bytes)),
         (replicas, _) => {
             format!("store {store}: {replicas} replicas are left ({})", HumanBytes(state.bytes))
         }
@@ -70,10 +71,11 @@ fn progress_line(store: StoreId, state: &wire::StoreState, all: &[wire::StoreSta
     silent.retain(|other| *other != store.0);
     match silent_stores(&silent).filter(|_| state.replicas > 0) {
         Some(silent) => format!("{}; {silent}", left(store, state)),
-        // Placement does not find out whether the replicas of a silent store are stranded.
-        None if state.replicas > 0 && state.liveness() != wire::StoreLiveness::Alive => {
-            format!("{}; each needs a store without its region", left(store, state))
-        }
+        None if state.stranded_region_id != 0 => format!(
+            "{}; no other store can take that of region {}",
+            left(store, state),
+            state.stranded_region_id
+        ),
         None => left(store, state),
     }
 }
@@ -158,9 +160,10 @@ mod tests {
             progress_line(StoreId(5), &all[1], &all[1..]),
             "store 5: 7 replicas are left (0 B)"
         );
+        all[0].stranded_region_id = 2;
         assert_eq!(
             progress_line(StoreId(4), &all[0], &all),
-            "store 4: 7 replicas are left (0 B); each needs a store without its region"
+            "store 4: 7 replicas are left (0 B); no other store can take that of region 2"
         );
         all.push(known(7, Up, Disconnected));
         assert_eq!(
