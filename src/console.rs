@@ -17,6 +17,7 @@ mod cache;
 mod census;
 mod certificates;
 mod heat;
+mod hosts;
 mod node;
 pub mod peers;
 mod regions;

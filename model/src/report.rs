@@ -29,6 +29,11 @@ pub struct Traffic {
     /// one, and so is a scan. Each counts for more where it is large. `None` where that is not known,
     /// as for some seconds after a split: then the region may be in use as much as any.
     pub requests_per_second: Option<u64>,
+    /// The requests that were served, counted once each however large they are.
+    pub requests: u64,
+    /// The time in which the requests, bytes and keys were counted. Zero if they may belong to another
+    /// leader or key range. `None` from a store of release 0.2.0, which does not count `requests`.
+    pub interval_ms: Option<u64>,
 }
 
 impl Traffic {

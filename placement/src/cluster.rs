@@ -321,6 +321,7 @@ impl Cluster {
         let from = KeyRange::from(self.patrol_from.clone());
         let part = self.regions.scan(&from, PATROL_BATCH_REGIONS);
         self.regions.detect_silent(&part);
+        part.iter().for_each(|report| self.flows.expire(report.region.id, now));
         self.patrol_from =
             part.last().and_then(|last| last.region.range.end().cloned()).unwrap_or_default();
         // A command may have been lost, and of a quiescent region the next report comes minutes later.

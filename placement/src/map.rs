@@ -19,7 +19,7 @@ mod stores;
 
 pub use conflicts::Conflict;
 pub use descriptor::{Label, StoreDescriptor, StoreSettings, StoreStamp, StoreState};
-pub use flows::{BUSY_THRESHOLD, Flow, Flows};
+pub use flows::{BUSY_THRESHOLD, Flow, Flows, MeasuredFlows, Measurement};
 pub use loads::StoreLoad;
 pub use location::{Place, Proximity, Site, SiteError};
 pub use region_cache::{RegionCache, bare};

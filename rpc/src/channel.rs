@@ -92,7 +92,7 @@ pub fn bare(url: &str) -> &str {
 }
 
 /// The host of an address that may have a scheme and a port, without the brackets of IPv6.
-pub(crate) fn host(address: &str) -> &str {
+pub fn host(address: &str) -> &str {
     let address = bare(address);
     if let Some(bracketed) = address.strip_prefix('[') {
         return bracketed.split_once(']').map_or(bracketed, |(host, _)| host);

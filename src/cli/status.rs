@@ -99,6 +99,9 @@ fn render(status: &Status, address: &str, certs_flag: Option<&str>) -> String {
         parts.push(table(&headers, status.stores.iter().map(store)));
     }
     let regions = match status.regions {
+        Some(regions) if regions.holes > 0 => {
+            format!("{} reported, and no region is known for some keys", regions.total)
+        }
         Some(regions) => format!(
             "{}, of which {} unavailable and {} under-replicated; {} of data",
             regions.total,
@@ -152,6 +155,7 @@ fn member(member: &Member) -> Vec<String> {
 
 fn store(store: &Store) -> Vec<String> {
     let state = match store.state {
+        StoreState::Draining if store.stranded_region.is_some() => "draining (blocked)",
         StoreState::Up if store.is_full => "up (disk full)",
         StoreState::Up if store.is_slow => "up (slow)",
         StoreState::Up => "up",

@@ -1,7 +1,7 @@
 //! The census: one pass over all regions, which counts the faulty ones and keeps the first of them.
 //! Its result serves all requests for a time that grows with its cost.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,15 +10,19 @@ use esker_placement::cluster::{Availability, Cluster};
 use esker_placement::leader::LeaderState;
 use esker_placement::map::CLAIM_MS;
 use esker_placement::schedule::View;
+use esker_placement::schedule::replicas::{self, audit};
 use serde::Serialize;
 
-use super::Leader;
+use super::hosts::Hosts;
 use super::status::RegionCounts;
+use super::{Leader, printable};
 
 /// Regions that are examined while heartbeats wait for the map.
 const BATCH_REGIONS: usize = 256;
 /// Regions that are kept of each fault.
 const MAX_LISTED_REGIONS: usize = 50;
+/// How often one census compares all stores for a region that violates its rule.
+const MAX_RULE_SEARCHES: usize = 64;
 /// A census is served for so many times its duration, which bounds its share of a thread.
 const REUSE_FACTOR: u32 = 20;
 /// The longest time for which it is served, however long it took.
@@ -43,8 +47,37 @@ pub struct Census {
     /// The stores whose replicas of under-replicated regions are reported as down. Leaders report that
     /// before placement misses a store, and also of a store that reaches only placement.
     pub reported_down: BTreeSet<StoreId>,
+    pub misplaced: Misplaced,
     pub suspects: Suspects,
     expires: Instant,
+}
+
+/// The regions that have all their replicas, but on the wrong stores.
+#[derive(Clone, Debug, Default)]
+pub struct Misplaced {
+    /// How many regions have a majority of their voters on each host.
+    pub majorities: BTreeMap<String, usize>,
+    pub host_count: usize,
+    /// One region that violates its rule, and that no store could mend.
+    pub unmet_rule: Option<RegionId>,
+    /// How often all stores were compared to find that one.
+    searches: usize,
+}
+
+impl Misplaced {
+    fn examine(&mut self, view: &View<'_>, hosts: &Hosts, report: &RegionReport) {
+        if let Some(host) = hosts.with_majority_of(&report.region) {
+            *self.majorities.entry(printable(host)).or_default() += 1;
+        }
+        if self.unmet_rule.is_none()
+            && self.searches < MAX_RULE_SEARCHES
+            && view.config.rules.of(&report.region.range).is_some()
+            && !replicas::meets_rule(view, report)
+            && audit::verdict(view, report, &mut self.searches) == audit::Verdict::Stranded
+        {
+            self.unmet_rule = Some(report.region.id);
+        }
+    }
 }
 
 /// What a region's report does not show.
@@ -127,11 +160,17 @@ async fn take(state: &LeaderState, unreachable: BTreeSet<StoreId>) -> Census {
     let mut reported_down = BTreeSet::new();
     let map_faults = state.cluster.read().map_faults(state.clock.awake());
     let suspects = Suspects { unreachable, has_leaderless: !map_faults.leaderless.is_empty() };
+    let hosts = Hosts::of(&state.cluster.read().stores);
+    let mut misplaced = Misplaced { host_count: hosts.count, ..Misplaced::default() };
     scan(state, |cluster, batch| {
         let view = cluster.view(state.clock.awake());
         for report in batch {
             counts.data_bytes = counts.data_bytes.saturating_add(report.approximate_size);
-            let Some(fault) = fault(&view, report, &suspects) else { continue };
+            let fault = fault(&view, report, &suspects);
+            if matches!(fault, None | Some(Fault::Lagging)) {
+                misplaced.examine(&view, &hosts, report);
+            }
+            let Some(fault) = fault else { continue };
             if fault == Fault::UnderReplicated {
                 let down = report.down.iter().filter_map(|down| report.region.peer(down.peer));
                 reported_down.extend(down.map(|peer| peer.store));
@@ -163,6 +202,7 @@ async fn take(state: &LeaderState, unreachable: BTreeSet<StoreId>) -> Census {
             .take(MAX_LISTED_REGIONS)
             .collect(),
         reported_down,
+        misplaced,
         suspects,
         expires: Instant::now() + MAX_AGE.min(began.elapsed() * REUSE_FACTOR),
     }

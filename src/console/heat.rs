@@ -1,39 +1,43 @@
 //! The heat map: traffic by key range over time.
 //!
-//! The leader samples the regions' flows into columns. A column is by key range, because regions
-//! split and merge. Its segments are single busy regions, or runs of quiet ones. A view lays the
-//! columns of a period on common rows. The history is in memory, and starts anew with each leader.
+//! The leader samples the regions' measured rates into columns. A column is by key range, because
+//! regions split and merge. Its segments are single busy regions, or runs of quiet ones, and idle
+//! keys have none. A view lays the columns of a period on common rows. The history is in memory, and
+//! starts anew with each leader.
+
+mod grid;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
+use esker_model::KeyRange;
 use esker_model::limits::KEYS_TOP;
 use esker_placement::leader::LeaderState;
-use esker_placement::map::Flow;
+use esker_placement::map::{Flow, RegionMap};
 use serde_json::{Value, json};
 
+use self::grid::{Grid, Span};
 use super::api::{Query, ViewResult, invalid};
 use super::regions::{MAX_LISTED_KEY_BYTES, bound};
 use super::{Leader, census, wall_ms};
 
 /// The figures of a segment, as a request names them.
 const METRICS: [&str; 5] = ["requests", "read_bytes", "written_bytes", "read_keys", "written_keys"];
-/// A segment ends when it has this part of the regions, or of the traffic.
+/// A segment ends when it has this part of the regions in use, or of the traffic.
 const SEGMENT_SHARE: usize = 96;
 /// Segments of a column, whatever changes while it is sampled.
 const MAX_SEGMENTS: usize = 4 * SEGMENT_SHARE;
 /// Columns are kept for so long. Those older than [`FINE_PERIOD_MS`] are thinned to one in
-/// [`COARSE_STEP_MS`], which loses little: flows are averages over half a minute.
+/// [`COARSE_STEP_MS`].
 const MAX_AGE_MS: u64 = 6 * 60 * 60_000;
 const FINE_PERIOD_MS: u64 = 20 * 60_000;
 const COARSE_STEP_MS: u64 = 60_000;
 /// Columns that are kept, whatever the clock does.
 const MAX_COLUMNS: usize = 512;
-/// The size of a view.
+/// The columns of a view.
 const MAX_SHOWN_COLUMNS: usize = 120;
-const MAX_SHOWN_ROWS: usize = 160;
 
 type Rates = [f32; METRICS.len()];
 
@@ -42,10 +46,16 @@ fn rates(flow: Flow) -> Rates {
         .map(|rate| rate as f32)
 }
 
-/// The keys from `start` up to the next segment.
+/// The end of a range, where the empty region above all keys does not count.
+fn end_of(range: &KeyRange) -> Option<&Bytes> {
+    range.end().filter(|end| end[..] != KEYS_TOP[..])
+}
+
+/// The traffic of some adjacent regions.
 #[derive(Debug)]
 struct Segment {
     start: Bytes,
+    end: Option<Bytes>,
     rates: Rates,
 }
 
@@ -60,6 +70,17 @@ impl Column {
     pub fn is_idle(&self) -> bool {
         self.segments.is_empty()
     }
+
+    fn requests(&self) -> f32 {
+        self.segments.iter().map(|segment| segment.rates[0]).sum()
+    }
+
+    /// The segments that have some of one metric.
+    fn spans(&self, metric: usize) -> Vec<Span<'_>> {
+        let used = self.segments.iter().filter(|segment| segment.rates[metric] > 0.0);
+        used.map(|it| Span { start: &it.start, end: it.end.as_ref(), rate: it.rates[metric] })
+            .collect()
+    }
 }
 
 /// Folds regions, which come in key order, into segments.
@@ -69,49 +90,70 @@ struct Folder {
     segments: Vec<Segment>,
     /// Of the last segment: its regions, and its share of the traffic.
     open: (usize, f32),
+    /// How many more segments may end early because idle keys follow.
+    gaps_left: usize,
 }
 
 impl Folder {
-    fn new(regions: usize, totals: Rates) -> Self {
-        let regions_per_segment = regions.div_ceil(SEGMENT_SHARE);
-        Folder { totals, regions_per_segment, segments: Vec::new(), open: (0, 0.0) }
+    fn new(used_regions: usize, totals: Rates) -> Self {
+        Folder {
+            totals,
+            regions_per_segment: used_regions.div_ceil(SEGMENT_SHARE),
+            segments: Vec::new(),
+            open: (0, 0.0),
+            gaps_left: SEGMENT_SHARE,
+        }
     }
 
-    fn push(&mut self, start: &Bytes, rates: Rates) {
+    fn push(&mut self, range: &KeyRange, rates: Rates) {
+        let (start, last_end) = (range.start(), self.segments.last().map(|last| last.end.as_ref()));
+        // A scan meets keys twice if their regions merge meanwhile.
+        let is_repeated = last_end.is_some_and(|end| end.is_none_or(|end| start < end));
+        if is_repeated || rates == Rates::default() {
+            return;
+        }
         let shares = rates.iter().zip(self.totals).map(|(rate, total)| rate / total.max(1.0));
         let share = shares.sum::<f32>() / METRICS.len() as f32;
         let is_full = self.open.0 >= self.regions_per_segment
             || self.open.1 + share > 1.0 / SEGMENT_SHARE as f32;
-        if self.segments.is_empty() || is_full && self.segments.len() < MAX_SEGMENTS {
-            self.segments.push(Segment { start: start.clone(), rates: Rates::default() });
+        let ends_at_gap = !is_full && self.gaps_left > 0 && last_end != Some(Some(start));
+        self.gaps_left -= usize::from(ends_at_gap);
+        if last_end.is_none() || (is_full || ends_at_gap) && self.segments.len() < MAX_SEGMENTS {
+            self.segments.push(Segment {
+                start: start.clone(),
+                end: None,
+                rates: Rates::default(),
+            });
             self.open = (0, 0.0);
         }
         self.open = (self.open.0 + 1, self.open.1 + share);
         if let Some(last) = self.segments.last_mut() {
+            last.end = end_of(range).cloned();
             last.rates.iter_mut().zip(rates).for_each(|(sum, rate)| *sum += rate);
         }
     }
 }
 
-/// Samples the regions' flows. An idle cluster costs no pass over its regions.
+/// Samples the regions' rates. An idle cluster costs no pass over its regions.
 pub async fn sample(state: &LeaderState, at_ms: u64) -> Column {
     let mut folder = {
         let (cluster, mut totals) = (state.cluster.read(), Rates::default());
+        let measured = cluster.flows.measured();
         for store in cluster.stores.iter() {
-            let led = rates(cluster.flows.led_by(store.descriptor.id));
+            let led = rates(measured.led_by(store.descriptor.id));
             totals.iter_mut().zip(led).for_each(|(total, rate)| *total += rate);
         }
-        Folder::new(cluster.regions.len(), totals)
+        Folder::new(measured.max_used_regions(), totals)
     };
     if folder.totals.iter().any(|total| *total > 0.0) {
         census::scan(state, |cluster, batch| {
-            let view = cluster.view(state.clock.awake());
-            for report in batch.iter().filter(|it| it.region.range.start()[..] != KEYS_TOP[..]) {
-                // The last figures of a dead leader would glow for ever.
-                let is_stale = view.is_silent(report.leader.store);
-                let flow =
-                    if is_stale { Flow::default() } else { cluster.flows.of(report.region.id) };
-                folder.push(report.region.range.start(), rates(flow));
+            let (view, measured) = (cluster.view(state.clock.awake()), cluster.flows.measured());
+            for report in batch {
+                let (id, range) = (report.region.id, &report.region.range);
+                // With many regions, a dead leader's last rates take minutes to expire.
+                if !view.is_silent(report.leader.store) && range.start()[..] != KEYS_TOP[..] {
+                    folder.push(range, rates(measured.of(id)));
+                }
             }
         })
         .await;
@@ -120,65 +162,59 @@ pub async fn sample(state: &LeaderState, at_ms: u64) -> Column {
     Column { at_ms, segments: folder.segments }
 }
 
+/// Keeps the busiest of the columns in each step of time, so that a burst stays visible.
+fn thinned(columns: &[Arc<Column>], step_ms: u64) -> impl Iterator<Item = Arc<Column>> {
+    let steps = columns.chunk_by(move |one, next| one.at_ms / step_ms == next.at_ms / step_ms);
+    steps
+        .filter_map(|step| {
+            step.iter().max_by(|one, other| one.requests().total_cmp(&other.requests()))
+        })
+        .cloned()
+}
+
 /// The columns, oldest first.
 #[derive(Default)]
 pub struct HeatHistory(VecDeque<Arc<Column>>);
 
 impl HeatHistory {
     pub fn push(&mut self, column: Column) {
-        let (now_ms, mut last_step) = (column.at_ms, None);
-        self.0.retain(|kept| {
-            let (age_ms, step) = (now_ms.saturating_sub(kept.at_ms), kept.at_ms / COARSE_STEP_MS);
-            let is_first_of_step = last_step.replace(step) != Some(step);
-            kept.at_ms < now_ms
-                && age_ms < MAX_AGE_MS
-                && (age_ms < FINE_PERIOD_MS || is_first_of_step)
-        });
+        let now_ms = column.at_ms;
+        self.0.retain(|kept| kept.at_ms < now_ms && now_ms - kept.at_ms < MAX_AGE_MS);
+        let coarse_count = self.0.partition_point(|kept| now_ms - kept.at_ms >= FINE_PERIOD_MS);
+        let (coarse, fine) = self.0.make_contiguous().split_at(coarse_count);
+        self.0 = thinned(coarse, COARSE_STEP_MS).chain(fine.iter().cloned()).collect();
         if self.0.len() == MAX_COLUMNS {
             self.0.pop_front();
         }
         self.0.push_back(Arc::new(column));
     }
 
-    /// The columns from a time on, about evenly spaced.
+    /// The columns from a time on, about evenly spaced. The latest is always among them.
     fn since(&self, from_ms: u64) -> Vec<Arc<Column>> {
-        let mut columns: Vec<_> = self.0.iter().filter(|it| it.at_ms >= from_ms).cloned().collect();
-        if let [first, .., last] = &columns[..]
-            && columns.len() > MAX_SHOWN_COLUMNS
-        {
-            let step_ms = (last.at_ms - first.at_ms) / (MAX_SHOWN_COLUMNS as u64 - 2) + 1;
-            columns.dedup_by_key(|column| column.at_ms / step_ms);
+        let columns: Vec<_> = self.0.iter().filter(|it| it.at_ms >= from_ms).cloned().collect();
+        match columns.split_last() {
+            Some((last, earlier)) if columns.len() > MAX_SHOWN_COLUMNS => {
+                let step_ms = (last.at_ms - earlier[0].at_ms) / (MAX_SHOWN_COLUMNS as u64 - 3) + 1;
+                thinned(earlier, step_ms).chain([Arc::clone(last)]).collect()
+            }
+            _ => columns,
         }
-        columns
     }
 }
 
-/// Lays columns on common rows. Returns the rows' starts, and each column's rate in each row. A
-/// segment that spans several rows is divided among them.
-fn grid(columns: &[Arc<Column>], metric: usize) -> (Vec<Bytes>, Vec<Vec<f32>>) {
-    let starts = columns.iter().flat_map(|column| &column.segments).map(|segment| &segment.start);
-    let mut bounds: Vec<&Bytes> = starts.collect();
-    bounds.sort_unstable();
-    bounds.dedup();
-    let rows = bounds.len().min(MAX_SHOWN_ROWS);
-    let row_of = |bound: usize| bound * rows / bounds.len();
-    let position = |segment: &Segment| bounds.partition_point(|bound| **bound < segment.start);
-    let cells = columns.iter().map(|column| {
-        let mut cells = vec![0.0; rows];
-        for (index, segment) in column.segments.iter().enumerate() {
-            let end = column.segments.get(index + 1).map_or(bounds.len(), position);
-            let start = position(segment);
-            let part = segment.rates[metric] / end.saturating_sub(start).max(1) as f32;
-            (start..end.max(start + 1)).for_each(|bound| cells[row_of(bound)] += part);
-        }
-        cells
-    });
-    let cells = cells.collect();
-    let firsts = (0..rows).map(|row| bounds[(row * bounds.len()).div_ceil(rows)].clone());
-    (firsts.collect(), cells)
+/// For each row, the region that has its first key now, and the first row that this region does not
+/// wholly contain. The page links by these, because a displayed key is shortened and decoded.
+fn current_regions(regions: &RegionMap, rows: &[Bytes]) -> Vec<Option<(u64, usize)>> {
+    let current = |start: &Bytes| {
+        let region = &regions.by_key(start)?.region;
+        let end_row = end_of(&region.range)
+            .map_or(rows.len(), |end| rows.partition_point(|start| start <= end) - 1);
+        Some((region.id.0, end_row))
+    };
+    rows.iter().map(current).collect()
 }
 
-/// The view `heat`.
+/// The view `heat`. A cell is its first row, the row after its last, and its rate.
 pub(super) async fn view(leader: &Leader, query: &Query) -> ViewResult {
     let name = query.bytes("metric").unwrap_or(METRICS[0].as_bytes());
     let metric = METRICS.iter().position(|known| known.as_bytes() == name);
@@ -186,14 +222,16 @@ pub(super) async fn view(leader: &Leader, query: &Query) -> ViewResult {
         metric.ok_or_else(|| invalid(format!("`metric` is one of {}", METRICS.join(", "))))?;
     let period_ms = query.number("minutes")?.unwrap_or(60).saturating_mul(60_000);
     let columns = leader.term.heat.lock().since(wall_ms().saturating_sub(period_ms));
+    let state = Arc::clone(&leader.state);
     let draw = move || {
-        let (starts, cells) = grid(&columns, metric);
-        let rounded =
-            |cells: &Vec<f32>| cells.iter().map(|it| it.round() as u64).collect::<Value>();
+        let spans: Vec<_> = columns.iter().map(|column| column.spans(metric)).collect();
+        let Grid { rows, cells } = Grid::of(&spans);
+        let regions = current_regions(&state.cluster.read().regions, &rows);
         json!({
             "times_ms": columns.iter().map(|column| column.at_ms).collect::<Value>(),
-            "rows": starts.iter().map(|it| bound(Some(it), MAX_LISTED_KEY_BYTES)).collect::<Value>(),
-            "columns": cells.iter().map(rounded).collect::<Value>(),
+            "rows": rows.iter().map(|it| bound(Some(it), MAX_LISTED_KEY_BYTES)).collect::<Value>(),
+            "regions": regions,
+            "cells": cells,
         })
     };
     let drawn = tokio::task::spawn_blocking(draw).await;
@@ -202,47 +240,78 @@ pub(super) async fn view(leader: &Leader, query: &Query) -> ViewResult {
 
 #[cfg(test)]
 mod tests {
+    use esker_model::{Epoch, Peer, PeerId, Region, RegionId, StoreId};
+    use esker_placement::map::bare;
+
     use super::*;
 
-    fn column(at_ms: u64, regions: &[(Bytes, f32)]) -> Column {
-        let total: f32 = regions.iter().map(|(_, rate)| rate).sum();
-        let mut folder = Folder::new(regions.len(), [total; 5]);
-        regions.iter().for_each(|(start, rate)| folder.push(start, [*rate; 5]));
+    fn key(at: u32) -> Bytes {
+        Bytes::from(at.to_be_bytes().to_vec())
+    }
+
+    fn range(at: u32) -> KeyRange {
+        KeyRange::new(key(at), Some(key(at + 1))).expect("the keys ascend")
+    }
+
+    fn column(at_ms: u64, regions: u32, rate: impl Fn(u32) -> f32) -> Column {
+        let used = (0..regions).filter(|at| rate(*at) > 0.0).count();
+        let mut folder = Folder::new(used, [(0..regions).map(&rate).sum(); 5]);
+        (0..regions).for_each(|at| folder.push(&range(at), [rate(at); 5]));
         Column { at_ms, segments: folder.segments }
     }
 
     #[test]
     fn a_hot_region_stands_alone_among_a_hundred_thousand() {
-        let key = |at: u32| Bytes::from(at.to_be_bytes().to_vec());
-        let rate = |at: u32| if at == 54_321 { 50_000.0 } else { 1.0 };
-        let regions: Vec<_> = (0..100_000).map(|at| (key(at), rate(at))).collect();
-        let segments = column(0, &regions).segments;
+        let rate = |at| if at == 54_321 { 50_000.0 } else { 1.0 };
+        let segments = column(0, 100_000, rate).segments;
         assert!(segments.len() < MAX_SEGMENTS, "{}", segments.len());
-        let hot = segments.iter().position(|it| it.start == key(54_321)).expect("it has a segment");
-        assert_eq!((segments[hot].rates[0], &segments[hot + 1].start), (50_000.0, &key(54_322)));
+        let hot = segments.iter().find(|it| it.start == key(54_321)).expect("it has a segment");
+        assert_eq!((hot.rates[0], &hot.end), (50_000.0, &Some(key(54_322))));
     }
 
     #[test]
-    fn a_range_keeps_its_rows_across_a_split() {
-        let regions = |all: &[(&'static str, f32)]| -> Vec<_> {
-            all.iter().map(|(start, rate)| (Bytes::from(*start), *rate)).collect()
-        };
-        let before = column(0, &regions(&[("", 2.0), ("m", 100.0)]));
-        let after = column(1, &regions(&[("", 2.0), ("m", 30.0), ("t", 70.0)]));
-        let idle = Column { at_ms: 2, segments: Vec::new() };
-        let (rows, cells) = grid(&[before, after, idle].map(Arc::new), 0);
-        assert_eq!(rows, ["", "m", "t"]);
-        assert_eq!(cells, [[2.0, 50.0, 50.0], [2.0, 30.0, 70.0], [0.0; 3]]);
+    fn idle_keys_between_two_used_ranges_are_in_no_segment() {
+        let rate = |at| if (500..9_000).contains(&at) { 0.0 } else { 1.0 };
+        let column = column(0, 10_000, rate);
+        assert_eq!(column.requests(), 1_500.0);
+        for Segment { start, end, .. } in &column.segments {
+            assert!(*end <= Some(key(500)) || *start >= key(9_000), "{start:?} to {end:?}");
+        }
     }
 
     #[test]
-    fn a_day_of_columns_is_thinned_to_six_hours() {
+    fn a_day_of_columns_is_thinned_to_six_hours_and_keeps_a_burst_and_the_latest() {
         let mut history = HeatHistory::default();
-        for at in 1..=8_640 {
-            history.push(Column { at_ms: at * 10_000, segments: Vec::new() });
+        let burst_ms = 80_030_000;
+        for at_ms in (1..=8_640).map(|at| at * 10_000) {
+            history.push(column(at_ms, 1, |_| if at_ms == burst_ms { 9.0 } else { 1.0 }));
         }
         let oldest_ms = 86_400_000 - history.0[0].at_ms;
         assert!(history.0.len() < MAX_COLUMNS && oldest_ms >= MAX_AGE_MS - COARSE_STEP_MS);
-        assert!((100..=MAX_SHOWN_COLUMNS).contains(&history.since(0).len()));
+        let shown: Vec<_> = history.since(0).iter().map(|column| column.at_ms).collect();
+        assert!((100..=MAX_SHOWN_COLUMNS).contains(&shown.len()), "{}", shown.len());
+        assert!(shown.contains(&burst_ms) && shown.last() == Some(&86_400_000));
+    }
+
+    #[test]
+    fn a_row_leads_to_the_region_that_has_its_keys_now() {
+        let mut regions = RegionMap::default();
+        let top = Bytes::from_static(&KEYS_TOP);
+        for (id, start, end) in [(7, key(0), key(5)), (8, key(5), top)] {
+            let peer = Peer::voter(PeerId(10 + id), StoreId(1));
+            let region = Region {
+                id: RegionId(id),
+                range: KeyRange::new(start, Some(end)).expect("the keys ascend"),
+                epoch: Epoch { conf_ver: 1, version: 2 },
+                peers: vec![peer],
+            };
+            regions.report(bare(region, peer)).expect("the regions do not overlap");
+        }
+        // The third row has been split since, and no region is known for the first.
+        let rows = [Bytes::new(), key(1), key(3), key(6)];
+        assert_eq!(
+            current_regions(&regions, &rows),
+            [None, Some((7, 2)), Some((7, 2)), Some((8, 4))]
+        );
     }
 }

@@ -41,6 +41,8 @@ pub struct OwnStore {
     pub leaders: usize,
     pub capacity: u64,
     pub available: u64,
+    #[serde(default)]
+    pub disk_id: u64,
 }
 
 pub(super) fn info(console: &Console) -> NodeInfo {
@@ -52,7 +54,8 @@ pub(super) fn info(console: &Console) -> NodeInfo {
             leaders += usize::from(region.leads());
         });
         let (id, space) = (storage.store().store_id().0, disk_space(&parts.directory));
-        OwnStore { id, replicas, leaders, capacity: space.total, available: space.available }
+        let (capacity, available) = (space.total, space.available);
+        OwnStore { id, replicas, leaders, capacity, available, disk_id: space.id }
     });
     NodeInfo {
         address: parts.address.clone(),

@@ -2,14 +2,13 @@
 //! or id, and one region with the progress of its replicas.
 
 use std::cmp::Reverse;
-
 use std::sync::Arc;
 
 use axum::http::StatusCode;
 use esker_model::limits::KEYS_TOP;
 use esker_model::{KeyRange, Peer, RegionId, RegionReport, Role, StoreId, Time, memcomparable};
 use esker_placement::cluster::Cluster;
-use esker_placement::map::Flow;
+use esker_placement::map::Measurement;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::admin_client::AdminClient;
 use esker_rpc::proto::esker::{RegionDetailRequest, RegionDetailResponse};
@@ -31,10 +30,14 @@ const MAX_BUSIEST: usize = 10;
 pub const MAX_LISTED_KEY_BYTES: usize = 96;
 const MAX_DETAILED_KEY_BYTES: usize = 1_024;
 
-/// A key as text of bounded length.
+/// A key as text of bounded length. A long key keeps both ends, because neighbouring keys often differ
+/// only in their last bytes.
 pub fn key_text(key: &[u8], max_bytes: usize) -> String {
-    let shown = printable(&key[..key.len().min(max_bytes)]);
-    if key.len() > max_bytes { shown + "…" } else { shown }
+    if key.len() <= max_bytes {
+        return printable(key);
+    }
+    let half = max_bytes / 2;
+    format!("{}…{}", printable(&key[..half]), printable(&key[key.len() - half..]))
 }
 
 /// A bound of a range; `None` is the end of all keys. One in the stored form of transactions is
@@ -55,7 +58,8 @@ pub fn bound(bound: Option<&[u8]>, max_bytes: usize) -> Value {
 /// All that a row shows. It is copied under the map's lock, and formatted afterwards.
 struct Row {
     report: Arc<RegionReport>,
-    flow: Flow,
+    measurement: Option<Measurement>,
+    now: Time,
     fault: Option<Fault>,
     /// The stores of its replicas that do not respond.
     silent: Vec<StoreId>,
@@ -68,7 +72,8 @@ impl Row {
         let stores = report.region.peers.iter().map(|peer| peer.store);
         Some(Row {
             report: Arc::clone(report),
-            flow: cluster.flows.of(id),
+            measurement: cluster.flows.measured().last(id),
+            now,
             fault: census::fault(&view, report, suspects),
             silent: stores.filter(|it| dead.contains(it) || view.is_silent(*it)).collect(),
         })
@@ -97,6 +102,10 @@ impl Row {
         let region = &self.report.region;
         let mut peers: Vec<_> = region.peers.iter().collect();
         peers.sort_unstable_by_key(|peer| peer.store);
+        let flow = self.measurement.map(|it| it.flow).unwrap_or_default();
+        let measured = self.measurement.map(
+            |it| json!({ "interval_ms": it.interval_ms, "age_ms": self.now.millis_since(it.at) }),
+        );
         json!({
             "id": region.id.0,
             "start": bound(Some(region.range.start()), max_key_bytes),
@@ -107,9 +116,10 @@ impl Row {
             "is_quiescent": self.report.rests,
             "bytes": self.report.approximate_size,
             "keys": self.report.approximate_keys,
-            "requests": self.flow.requests,
-            "read_bytes": self.flow.bytes_read,
-            "written_bytes": self.flow.bytes_written,
+            "requests": flow.requests,
+            "read_bytes": flow.bytes_read,
+            "written_bytes": flow.bytes_written,
+            "measured": measured,
         })
     }
 }
@@ -131,8 +141,9 @@ fn matches(cluster: &Cluster, key: &[u8]) -> Vec<(&'static str, RegionId)> {
 
 fn busiest(cluster: &Cluster) -> Vec<RegionId> {
     let stores = cluster.stores.iter().map(|store| store.descriptor.id);
-    let mut regions: Vec<_> = stores.flat_map(|it| cluster.flows.busiest_led(it)).collect();
-    regions.sort_by_cached_key(|region| Reverse(cluster.flows.of(*region).requests));
+    let measured = cluster.flows.measured();
+    let mut regions: Vec<_> = stores.flat_map(|store| measured.busiest_led(store)).collect();
+    regions.sort_by_cached_key(|region| Reverse(measured.of(*region).requests));
     regions.truncate(MAX_BUSIEST);
     regions
 }
@@ -265,6 +276,6 @@ mod tests {
         assert_eq!(bound(Some(&KEYS_TOP[..]), 8), json!({ "kind": "top", "text": "" }));
         let encoded = memcomparable::encode(b"a\x1b");
         assert_eq!(bound(Some(&encoded), 8), json!({ "kind": "txn", "text": "a\\x1B" }));
-        assert_eq!(bound(Some(&[b'k'; 10_000]), 4)["text"], "kkkk…");
+        assert_eq!(bound(Some(&[&[b'k'; 10_000][..], b"7"].concat()), 4)["text"], "kk…k7");
     }
 }

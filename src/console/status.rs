@@ -7,6 +7,7 @@ use std::time::Duration;
 use esker_model::{StoreId, Timestamp};
 use esker_placement::map::{self, Liveness, StoreMap};
 use esker_placement::operator::OperatorKind;
+use esker_placement::schedule::drain;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,10 @@ use super::{Console, Leader, census, certificates, peers, printable, transaction
 
 /// Stores whose port is tried for one status: those that have been silent for longest.
 const MAX_PROBED_STORES: usize = 64;
+/// For one status, so many stores are examined for a replica that can go nowhere, and so many regions
+/// of each.
+const MAX_EXAMINED_STORES: usize = 16;
+const MAX_EXAMINED_REGIONS: usize = 16;
 /// How long a new leader may lack regions' reports before their keys count as unavailable.
 const LEARNING_PERIOD: Duration = Duration::from_secs(20);
 
@@ -34,6 +39,9 @@ pub struct Status {
     pub members: Vec<Member>,
     /// Without a leader: only the stores on this node and on the members that respond.
     pub stores: Vec<Store>,
+    /// The disks of the stores that respond. One that several stores share is listed once.
+    #[serde(default)]
+    pub disks: Vec<Disk>,
     /// `None` without a leader.
     pub regions: Option<RegionCounts>,
     /// `None` without a leader, and for a cluster that has never been backed up.
@@ -41,6 +49,14 @@ pub struct Status {
     pub last_backup: Option<LastBackup>,
     #[serde(default)]
     pub unfinished_restores: Vec<UnfinishedRestore>,
+}
+
+/// A file system, and the stores on it.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Disk {
+    pub stores: Vec<u64>,
+    pub capacity: u64,
+    pub available: u64,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -132,6 +148,9 @@ pub struct Store {
     /// Bytes of its disk; 0 until it has reported.
     pub capacity: u64,
     pub available: u64,
+    /// Equal for stores that share a disk; 0 until it has reported.
+    #[serde(skip)]
+    pub disk_id: u64,
     /// Bytes of its replicas, as their leaders estimate them.
     pub data_bytes: u64,
     pub requests_per_second: u64,
@@ -143,6 +162,13 @@ pub struct Store {
     pub is_slow: bool,
     /// Whether an operator has evicted its leaders.
     pub is_evicted: bool,
+    /// Whether an operator has begun its removal. `state` shows that only while it responds.
+    #[serde(default)]
+    pub is_leaving: bool,
+    /// A region whose replica no other store can take. It is sought only on stores that are leaving,
+    /// silent or slow.
+    #[serde(default)]
+    pub stranded_region: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
@@ -181,6 +207,7 @@ pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
         is_learning: leader.term.began.elapsed() < LEARNING_PERIOD,
         gc_delay: transactions::gc_delay(leader).await,
         reported_down: census.reported_down.iter().map(|store| store.0).collect(),
+        misplaced: census.misplaced.clone(),
         ..Context::default()
     };
     {
@@ -190,6 +217,7 @@ pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
         context.down_after_ms = cluster.config.stores.down_after_ms;
         let repairs = [OperatorKind::Replica, OperatorKind::Admin];
         context.is_repairing = cluster.operators.iter().any(|it| repairs.contains(&it.kind));
+        context.are_repairs_off = cluster.operators.limits.schedule.replica == 0;
         let paused = cluster.config.tuning.paused.keys();
         let paused = paused.filter(|it| cluster.config.tuning.is_paused(**it, now));
         context.paused = paused.map(|scheduler| scheduler.name()).collect();
@@ -203,6 +231,7 @@ pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
         cluster_id: Some(leader.state.cluster_id.to_string()),
         cluster_version: Some(leader.state.features.version().to_string()),
         members,
+        disks: disks(&stores),
         stores,
         regions: Some(census.counts),
         ..Status::default()
@@ -253,6 +282,7 @@ pub(super) async fn without_leader(console: &Console) -> Status {
         reported_by: parts.address.clone(),
         cluster_id: cluster_id.map(|id| id.to_string()),
         members,
+        disks: disks(&stores),
         stores,
         ..Status::default()
     };
@@ -269,8 +299,24 @@ fn own_store(node: NodeInfo) -> Option<Store> {
         leaders: store.leaders,
         capacity: store.capacity,
         available: store.available,
+        disk_id: store.disk_id,
         ..Store::default()
     })
+}
+
+fn disks(stores: &[Store]) -> Vec<Disk> {
+    let mut disks = BTreeMap::new();
+    for store in stores.iter().filter(|store| store.state.is_live() && store.capacity > 0) {
+        // A store that does not name its disk is taken to have its own.
+        let key = (store.disk_id, (store.disk_id == 0).then_some(store.id));
+        let (capacity, available) = (store.capacity, store.available);
+        let disk = disks.entry(key).or_insert(Disk { stores: Vec::new(), capacity, available });
+        disk.stores.push(store.id);
+        disk.available = disk.available.min(available);
+    }
+    let mut disks: Vec<_> = disks.into_values().collect();
+    disks.sort_unstable_by_key(|disk| disk.stores[0]);
+    disks
 }
 
 async fn probe(console: &Console, members: Vec<MemberAddress>) -> Vec<Member> {
@@ -311,7 +357,21 @@ async fn stores(leader: &Leader) -> Vec<Store> {
         });
     }
     join_all(probes).await;
+    find_stranded(leader, &mut stores);
     stores
+}
+
+/// Examines the stores whose removal has begun, and then those whose removal the verdict may suggest.
+fn find_stranded(leader: &Leader, stores: &mut [Store]) {
+    let may_leave = |store: &&mut Store| store.state != StoreState::Up || store.is_slow;
+    let mut stores: Vec<_> = stores.iter_mut().filter(may_leave).collect();
+    stores.sort_by_key(|store| !store.is_leaving);
+    for store in stores.into_iter().take(MAX_EXAMINED_STORES) {
+        let cluster = leader.state.cluster.read();
+        let view = cluster.view(leader.state.clock.awake());
+        let region = drain::stranded(&view, StoreId(store.id), MAX_EXAMINED_REGIONS);
+        store.stranded_region = region.map(|region| region.0);
+    }
 }
 
 impl StoreState {
@@ -346,9 +406,10 @@ pub(super) fn reported_stores(leader: &Leader) -> Vec<Store> {
             leaders: cluster.regions.leader_count(id),
             capacity: stats.capacity,
             available: stats.available,
+            disk_id: stats.disk_id,
             data_bytes: cluster.regions.load(id).map_or(0, |load| load.size),
             requests_per_second: if state.is_live() {
-                cluster.flows.led_by(id).requests
+                cluster.flows.measured().led_by(id).requests
             } else {
                 0
             },
@@ -357,7 +418,37 @@ pub(super) fn reported_stores(leader: &Leader) -> Vec<Store> {
             is_low_on_space: !view.has_free_disk(store),
             is_slow: view.is_slow(store),
             is_evicted: cluster.config.tuning.store(id).leads_nothing,
+            is_leaving: drain::is_draining(store),
+            stranded_region: None,
         }
     };
     stores.map(row).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shared_disk_counts_once_and_that_of_a_dead_store_not_at_all() {
+        let store = |id, disk_id, available| Store {
+            id,
+            disk_id,
+            capacity: 100,
+            available,
+            ..Store::default()
+        };
+        let dead = Store { state: StoreState::Down, ..store(6, 8, 50) };
+        let stores = [
+            store(1, 9, 41),
+            store(2, 7, 60),
+            store(3, 9, 40),
+            store(4, 0, 1),
+            store(5, 0, 1),
+            dead,
+        ];
+        let found: Vec<_> =
+            disks(&stores).into_iter().map(|it| (it.stores, it.available)).collect();
+        assert_eq!(found, [(vec![1, 3], 40), (vec![2], 60), (vec![4], 1), (vec![5], 1)]);
+    }
 }

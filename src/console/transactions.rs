@@ -65,9 +65,10 @@ pub(super) async fn of_node(console: &Console) -> ViewResult {
 /// By how many milliseconds the safe point is long overdue, and what holds it.
 pub(super) async fn gc_delay(leader: &Leader) -> Option<(u64, String)> {
     let gc = gc_report(&leader.state).await;
-    let age_ms = leader.state.time_ms().saturating_sub(gc.safe_point.physical());
+    let kept_from = gc.safe_point.max(gc.history_start);
+    let age_ms = leader.state.time_ms().saturating_sub(kept_from.physical());
     let delay_ms = age_ms.saturating_sub(gc.life_time_ms);
-    let is_overdue = gc.life_time_ms > 0 && gc.safe_point.0 > 0 && delay_ms > MAX_GC_DELAY_MS;
+    let is_overdue = gc.life_time_ms > 0 && kept_from.0 > 0 && delay_ms > MAX_GC_DELAY_MS;
     gc.held_by.filter(|_| is_overdue).map(|holder| (delay_ms, printable(holder)))
 }
 

@@ -1,6 +1,12 @@
 //! The verdict: the facts of a status flow in, and what is wrong and how to mend it flows out. It is
 //! the only place that judges a cluster, for the console and for `esker status` alike.
 
+#[cfg(test)]
+mod tests;
+
+use esker_placement::OperatorLimits;
+
+use super::census::Misplaced;
 use super::certificates::CertificateFaults;
 use super::status::{Member, Problem, RegionCounts, Severity, Status, Store, StoreState, Verdict};
 
@@ -30,10 +36,15 @@ pub struct Context {
     pub reported_down: Vec<u64>,
     /// Whether an operator runs that may add a missing replica.
     pub is_repairing: bool,
+    /// Whether `replica-schedule-limit` is 0, so that no replica is repaired or drained.
+    pub are_repairs_off: bool,
     pub paused: Vec<&'static str>,
     /// By how many milliseconds the safe point is overdue, and what holds it.
     pub gc_delay: Option<(u64, String)>,
     pub certificates: CertificateFaults,
+    pub misplaced: Misplaced,
+    /// The nodes whose clocks are wrong, and by how many milliseconds each is ahead.
+    pub clock_skews: Vec<(String, i64)>,
 }
 
 /// The problems that were found, with commands for one cluster.
@@ -64,10 +75,14 @@ pub fn judge(mut status: Status, context: &Context) -> Status {
     let mut found = Findings { problems: Vec::new(), flag };
     match status.regions {
         Some(regions) => {
-            store_failures(&mut found, &status.stores, context);
+            repairs_off(&mut found, context);
+            store_failures(&mut found, regions, &status.stores, context);
             member_failures(&mut found, &status.members, context);
-            disks(&mut found, &status.stores);
+            drains(&mut found, &status.stores);
+            disks(&mut found, &status.stores, context);
             region_faults(&mut found, regions, &status.stores, context);
+            misplaced(&mut found, &context.misplaced);
+            clocks(&mut found, &status, &context.clock_skews);
             notices(&mut found, &status.stores, context);
             backups(&mut found, &status);
         }
@@ -182,7 +197,23 @@ fn member_failures(found: &mut Findings, members: &[Member], context: &Context) 
     found.add((Severity::Warning, "member_silent"), what, &todo, &command);
 }
 
-fn store_failures(found: &mut Findings, stores: &[Store], context: &Context) {
+/// Comes before the other warnings, because the repairs that they promise do not happen.
+fn repairs_off(found: &mut Findings, context: &Context) {
+    if context.are_repairs_off {
+        let what =
+            "no replica is repaired or drained, because replica-schedule-limit is 0".to_owned();
+        let limit = OperatorLimits::default().schedule.replica;
+        let command = format!("config set replica-schedule-limit {limit}");
+        found.add((Severity::Warning, "repairs_off"), what, "To restore the default:", &command);
+    }
+}
+
+fn store_failures(
+    found: &mut Findings,
+    regions: RegionCounts,
+    stores: &[Store],
+    context: &Context,
+) {
     if stores.is_empty() {
         let todo = "Start a node with the role of a store: `esker start --help` shows how.";
         found.add((Severity::Critical, "no_stores"), "no store has joined".to_owned(), todo, "");
@@ -194,20 +225,33 @@ fn store_failures(found: &mut Findings, stores: &[Store], context: &Context) {
     };
     if let Some(group) = Group::of(stores, is_silent) {
         let addresses = named(group.0.iter().map(|store| store.address.clone()));
-        let live = stores.iter().filter(|store| store.state.is_live()).count();
-        let repair = if live < context.max_replicas {
-            "Too few other stores are left to take its replicas.".to_owned()
-        } else if group.0.iter().all(|store| store.state == StoreState::Down) {
-            "Placement replaces its replicas where another store can take them.".to_owned()
+        let first = group.0[0];
+        let (repair, command) = if regions.unavailable > 0 {
+            // A removal is refused, and an empty directory would discard data that is needed.
+            (
+                "Keep its directory: a region without a majority cannot be repaired.".to_owned(),
+                String::new(),
+            )
+        } else if !can_be_emptied(first, stores, context) {
+            let repair = "No other store can take its replicas. If its disk is lost, start it on an \
+                          empty directory with --replace.";
+            (repair.to_owned(), String::new())
+        } else if first.is_leaving {
+            ("Placement is replacing its replicas.".to_owned(), String::new())
         } else {
-            format!("Placement replaces its replicas after {}.", duration(context.down_after_ms))
+            let when = match first.state {
+                StoreState::Down => "now".to_owned(),
+                _ => format!("after {}", duration(context.down_after_ms)),
+            };
+            let repair = format!(
+                "Placement replaces its replicas {when}. If its disk is lost, start it with \
+                 --replace, or remove it:"
+            );
+            (repair, format!("store remove {}", first.id))
         };
-        let todo = format!(
-            "Start the node at {addresses}, or read its log if it runs. {repair} If its disk is \
-             lost, start it with --replace, or have another store ready and remove this one now:"
-        );
-        let (what, id) = (group.says("does not respond", "do not respond"), group.0[0].id);
-        found.add((Severity::Warning, "store_silent"), what, &todo, &format!("store remove {id}"));
+        let todo = format!("Start the node at {addresses}, or read its log if it runs. {repair}");
+        let what = group.says("does not respond", "do not respond");
+        found.add((Severity::Warning, "store_silent"), what, &todo, &command);
     }
     if let Some(group) = Group::of(stores, |store| store.state == StoreState::Corrupt) {
         let what = group.says("has stopped on corrupt data", "have stopped on corrupt data");
@@ -218,7 +262,34 @@ fn store_failures(found: &mut Findings, stores: &[Store], context: &Context) {
     }
 }
 
-fn disks(found: &mut Findings, stores: &[Store]) {
+/// Whether other stores can take this one's replicas. Placement takes a store for a possible target
+/// until it misses its heartbeats, so the stores that respond are counted too.
+fn can_be_emptied(store: &Store, stores: &[Store], context: &Context) -> bool {
+    let targets = stores.iter().filter(|it| it.id != store.id && it.state == StoreState::Up);
+    store.stranded_region.is_none() && targets.count() >= context.max_replicas
+}
+
+fn drains(found: &mut Findings, stores: &[Store]) {
+    let blocked = stores.iter().filter(|store| store.is_leaving);
+    let blocked = blocked.filter_map(|store| Some((store.id, store.stranded_region?)));
+    for (store, region) in blocked.take(MAX_NAMED) {
+        let what = format!(
+            "store {store} cannot be removed, because no other store can take its replica of region \
+             {region}"
+        );
+        let todo = "Start another store, or find the rule that forbids the move with `esker rule \
+                    check`. To keep the store instead:";
+        let command = format!("store drain {store} --cancel");
+        found.add((Severity::Warning, "drain_blocked"), what, todo, &command);
+    }
+    if let Some(group) = Group::of(stores, |it| it.is_leaving && it.stranded_region.is_none()) {
+        let what = group.says("is being drained", "are being drained");
+        let command = format!("store show {}", group.0[0].id);
+        found.add((Severity::Notice, "draining"), what, "Follow the progress:", &command);
+    }
+}
+
+fn disks(found: &mut Findings, stores: &[Store], context: &Context) {
     let live = |is_meant: fn(&Store) -> bool| {
         Group::of(stores, |store| store.state.is_live() && is_meant(store))
     };
@@ -246,9 +317,13 @@ fn disks(found: &mut Findings, stores: &[Store]) {
     }
     if let Some(group) = live(|store| store.is_slow) {
         let what = group.says("has a slow disk and sheds its leaders", "have slow disks");
-        let todo = "Check the disk and what else uses it. To move the data off the store:";
-        let command = format!("store drain {}", group.0[0].id);
-        found.add((Severity::Warning, "disk_slow"), what, todo, &command);
+        let (todo, command) = if can_be_emptied(group.0[0], stores, context) {
+            ("To move the data off the store:", format!("store drain {}", group.0[0].id))
+        } else {
+            ("No other store can take its data.", String::new())
+        };
+        let todo = format!("Check the disk and what else uses it. {todo}");
+        found.add((Severity::Warning, "disk_slow"), what, &todo, &command);
     }
 }
 
@@ -287,8 +362,12 @@ fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], 
     }
     let what = count(regions.under_replicated, "region lacks", "regions lack") + " a replica";
     let kind = (Severity::Warning, "under_replicated");
-    if !lost.is_empty() {
+    let is_repairable =
+        |store: &Store| !store.state.is_live() && can_be_emptied(store, stores, context);
+    if stores.iter().any(is_repairable) {
         found.add(kind, what, "Bring the stores back, or watch the repair:", "operator list");
+    } else if !lost.is_empty() {
+        found.add(kind, what, "Bring the stores back, or start another store for the repair.", "");
     } else if let Some(group) = Group::of(stores, |it| context.reported_down.contains(&it.id)) {
         let cause = group.says("does not respond to leaders", "do not respond to leaders");
         let addresses = named(group.0.iter().map(|store| store.address.clone()));
@@ -311,12 +390,55 @@ fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], 
     }
 }
 
-fn notices(found: &mut Findings, stores: &[Store], context: &Context) {
-    if let Some(group) = Group::of(stores, |store| store.state == StoreState::Draining) {
-        let what = group.says("is being drained", "are being drained");
-        let command = format!("store drain {}", group.0[0].id);
-        found.add((Severity::Notice, "draining"), what, "Follow the progress:", &command);
+fn misplaced(found: &mut Findings, misplaced: &Misplaced) {
+    if let Some(region) = misplaced.unmet_rule {
+        let what =
+            format!("region {region} violates its placement rule, and no store fits the rule");
+        let todo = "Start or label a store that fits, or change the rule:";
+        found.add((Severity::Warning, "rule_unmet"), what, todo, "rule check");
     }
+    if misplaced.majorities.is_empty() {
+        return;
+    }
+    let regions = count(misplaced.majorities.values().sum(), "region has", "regions have");
+    let hosts = named(misplaced.majorities.keys().cloned());
+    let what = format!("{regions} a majority of voters on one host ({hosts})");
+    if misplaced.host_count == 2 {
+        let todo = "With two hosts, one must hold a majority. Start a store on a third, so that any \
+                    host may fail.";
+        found.add((Severity::Notice, "shared_host"), what, todo, "");
+    } else {
+        let todo = "The failure of a host would stop them. Placement moves replicas apart where rules, \
+                    labels and free space allow it:";
+        found.add((Severity::Warning, "shared_host"), what, todo, "rule check");
+    }
+}
+
+fn clocks(found: &mut Findings, status: &Status, skews: &[(String, i64)]) {
+    let Some((address, ahead_ms)) = skews.iter().max_by_key(|(_, ms)| ms.unsigned_abs()) else {
+        return;
+    };
+    let direction = if *ahead_ms > 0 { "ahead" } else { "behind" };
+    let mut what =
+        format!("the clock of {address} is {} {direction}", duration(ahead_ms.unsigned_abs()));
+    if skews.len() > 1 {
+        let others = skews.iter().map(|(other, _)| other.clone()).filter(|other| other != address);
+        what += &format!(", and the time is also wrong at {}", named(others));
+    }
+    let stores = status.stores.iter().map(|store| &store.address);
+    let is_alone =
+        stores.chain(status.members.iter().map(|it| &it.address)).all(|it| it == address);
+    let todo = if is_alone {
+        "Set the clock right, and keep it so with NTP. If it is right, restart the node: a lone clock is \
+         believed only at a start."
+    } else {
+        "Set the clock right, and keep it so with NTP. Values do not expire by it, unless most clocks go \
+         wrong."
+    };
+    found.add((Severity::Warning, "clock_skew"), what, todo, "");
+}
+
+fn notices(found: &mut Findings, stores: &[Store], context: &Context) {
     if let Some(group) = Group::of(stores, |store| store.is_evicted) {
         let what = group.says("may lead no region", "may lead no region");
         let command = format!("store allow-leaders {}", group.0[0].id);
@@ -398,139 +520,9 @@ fn count(number: usize, one: &str, many: &str) -> String {
 
 fn duration(ms: u64) -> String {
     match (ms / 60_000) as usize {
-        minutes @ 0..120 => count(minutes, "minute", "minutes"),
+        0 => count(ms as usize / 1_000, "second", "seconds"),
+        minutes @ 1..120 => count(minutes, "minute", "minutes"),
         minutes @ 120..2_880 => count(minutes / 60, "hour", "hours"),
         minutes => count(minutes / 1_440, "day", "days"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn cluster(stores: u64) -> (Status, Context) {
-        let member = |id: u64| Member {
-            name: format!("placement-{id}"),
-            address: format!("m{id}:2379"),
-            responds: true,
-            is_waiting: false,
-            leads: id == 1,
-        };
-        let store = |id| Store { id, address: format!("s{id}:2379"), ..Store::default() };
-        let status = Status {
-            members: (1..=3).map(member).collect(),
-            stores: (1..=stores).map(store).collect(),
-            regions: Some(RegionCounts { total: 100_000, ..RegionCounts::default() }),
-            ..Status::default()
-        };
-        (status, Context { max_replicas: 3, stores_ever: stores as usize, ..Context::default() })
-    }
-
-    #[test]
-    fn a_notice_leaves_the_cluster_healthy() {
-        let (mut status, context) = cluster(1);
-        status.regions.as_mut().expect("it has a leader").under_replicated = 100_000;
-        let status = judge(status, &context);
-        assert_eq!(status.summary, "The cluster is healthy: 1 store serves 100,000 regions.");
-        assert_eq!(status.problems[0].kind, "few_stores");
-    }
-
-    #[test]
-    fn a_notice_of_disk_space_says_how_little_is_free() {
-        let (mut status, context) = cluster(3);
-        for (store, available) in status.stores.iter_mut().zip([9_900, 10_000, 7_500]) {
-            (store.capacity, store.available) = (100_000, available);
-        }
-        assert_eq!(
-            judge(status, &context).problems[0].message,
-            "stores 1 and 3 are running out of disk space, the fullest with 7 % free"
-        );
-    }
-
-    #[test]
-    fn the_gravest_problem_decides_and_its_command_reaches_the_cluster() {
-        let (mut status, context) = cluster(3);
-        status.stores[1].state = StoreState::Unreachable;
-        let degraded = judge(status.clone(), &context);
-        assert_eq!(degraded.summary, "The cluster is degraded: store 2 does not respond.");
-        status.stores[2].state = StoreState::Down;
-        status.regions.as_mut().expect("it has a leader").unavailable = 7;
-        let status = judge(status, &context);
-        assert_eq!(status.verdict, Verdict::Unavailable);
-        let command = "esker region recover --lost-stores 2,3 --placement m1:2379";
-        assert_eq!(status.problems[0].command.as_deref(), Some(command));
-        assert_eq!(status.problems[1].message, "stores 2 and 3 do not respond");
-    }
-
-    #[test]
-    fn a_missing_replica_is_explained_by_a_repair_a_silent_store_or_the_rules() {
-        let (mut status, mut context) = cluster(3);
-        let regions = status.regions.as_mut().expect("it has a leader");
-        // Transfers of leaders, which repair nothing.
-        (regions.under_replicated, regions.operators) = (215, 5);
-        let problem = |context: &Context| judge(status.clone(), context).problems.remove(0);
-        assert!(problem(&context).remedy.starts_with("No repair runs."));
-        context.is_repairing = true;
-        assert!(problem(&context).remedy.starts_with("Placement is adding replicas."));
-        // Too few stores do not excuse it.
-        (context.reported_down, context.max_replicas) = (vec![3], 5);
-        let silent = problem(&context);
-        assert_eq!(
-            silent.message,
-            "215 regions lack a replica, and store 3 does not respond to leaders"
-        );
-        assert_eq!(silent.command.as_deref(), Some("esker store show 3 --placement m1:2379"));
-    }
-
-    #[test]
-    fn a_node_that_is_not_trusted_is_not_taken_for_one_that_has_stopped() {
-        let (mut status, mut context) = cluster(3);
-        (status.stores[1].state, status.members[2].responds) = (StoreState::Disconnected, false);
-        status.members[2].address.clone_from(&status.stores[1].address);
-        context.certificates.untrusted = vec![("s2:2379".into(), "it expired".into())];
-        context.certificates.expiring = vec![("s1:2379".into(), 1 << 30), ("s3:2379".into(), 9)];
-        let problems = judge(status.clone(), &context).problems;
-        assert_eq!(
-            problems.iter().map(|problem| &problem.message).collect::<Vec<_>>(),
-            [
-                "the node at s2:2379 is not trusted: it expired",
-                "the certificate of s3:2379, or its CA, expires in 1 minute, and 1 other soon after"
-            ]
-        );
-        status.regions.as_mut().expect("it has a leader").unavailable = 7;
-        let without_leader =
-            Status { regions: None, members: vec![status.members[2].clone()], ..status.clone() };
-        for status in [status, without_leader].map(|status| judge(status, &context)) {
-            assert!(status.summary.starts_with("The cluster is unavailable: the node at s2"));
-            assert!(status.problems.iter().all(|problem| problem.command.is_none()), "no recovery");
-        }
-    }
-
-    #[test]
-    fn an_election_is_told_from_a_lost_quorum() {
-        let (mut status, context) = cluster(3);
-        status.regions = None;
-        (status.members[0].responds, status.members[0].leads) = (false, false);
-        assert_eq!(judge(status.clone(), &context).problems[0].kind, "no_leader");
-        status.members[1].responds = false;
-        let problem = &judge(status, &context).problems[0];
-        assert_eq!(problem.message, "placement has no quorum, because 1 of 3 members responds");
-        assert!(problem.remedy.starts_with("Start the members at m1:2379 and m2:2379."));
-    }
-
-    #[test]
-    fn holes_are_a_failure_only_when_the_leader_has_had_time() {
-        let (mut status, context) = cluster(3);
-        status.regions.as_mut().expect("it has a leader").holes = 1;
-        assert_eq!(judge(status.clone(), &context).verdict, Verdict::Unavailable);
-        let context = Context { is_learning: true, ..context };
-        assert_eq!(judge(status, &context).verdict, Verdict::Degraded);
-    }
-
-    #[test]
-    fn lists_are_bounded_and_names_are_safe_to_paste() {
-        assert_eq!(named((1..=9).map(|it: u8| it.to_string())), "1, 2, 3, 4 and 5 more");
-        assert_eq!(count(1_234_567, "", "keys"), "1,234,567 keys");
-        assert_eq!(quoted("a'; b"), r"'a'\''; b'");
     }
 }

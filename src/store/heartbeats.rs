@@ -196,6 +196,7 @@ fn statistics(store: &StoreHandle, space: DiskSpace, started: u64) -> StoreStats
     StoreStats {
         store_id: store.store_id().0,
         capacity: space.total,
+        esker_disk_id: space.id,
         // Placement gives it nothing then.
         available: if store.is_full() { 0 } else { space.available },
         used_size: used,

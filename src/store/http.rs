@@ -1,7 +1,9 @@
 //! The HTTP endpoints of a node: its metrics, its status and its probes, for programs and for curl.
 
+use std::hash::{BuildHasher, RandomState};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::Json;
 use axum::Router;
@@ -14,6 +16,7 @@ use serde::Serialize;
 
 use super::store_slot::StoreSlot;
 use crate::monitoring::Monitor;
+use crate::node::tag_of;
 use crate::placement_member::join::MemberSlot;
 
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -25,8 +28,24 @@ pub fn disk_space(directory: &Path) -> DiskSpace {
         |space| DiskSpace {
             total: space.f_blocks.saturating_mul(space.f_frsize),
             available: space.f_bavail.saturating_mul(space.f_frsize),
+            id: disk_id(directory, space.f_fsid).unwrap_or(0),
         },
     )
+}
+
+/// Machines that were cloned from one image have equal file system ids, so the host is part of a
+/// disk's id. The kernel's boot id names a host, and is the same in all its containers.
+fn disk_id(directory: &Path, file_system_id: u64) -> Option<u64> {
+    static HOST: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let boot_id = std::fs::read("/proc/sys/kernel/random/boot_id");
+        // Without one, only the stores of this process are known to share a host.
+        boot_id.unwrap_or_else(|_| RandomState::new().hash_one(()).to_le_bytes().to_vec())
+    });
+    let file_system = match file_system_id {
+        0 => directory.metadata().ok()?.dev(),
+        id => id,
+    };
+    Some(tag_of([&HOST[..], &file_system.to_le_bytes()].concat()))
 }
 
 #[derive(Serialize)]

@@ -20,8 +20,12 @@ from playwright.sync_api import expect, sync_playwright
 MARKUP = "<img src=x onerror=alert(1)>"
 REGIONS = 100_000
 CONSOLES = 100
-DESKTOP = {"width": 1360, "height": 860}
+DESKTOP = {"width": 1280, "height": 860}
 PHONE = {"width": 375, "height": 760}
+HIDDEN_CELLS = """[...document.querySelectorAll("td:not(details:not([open]) td)")].filter((cell) => {
+    const [box, frame] = [cell, cell.closest(".scroll")].map((it) => it.getBoundingClientRect());
+    return cell.textContent && (!box.width || box.right > frame.right + 1);
+}).map((cell) => cell.dataset.label)"""
 
 
 class Console:
@@ -53,12 +57,13 @@ class Console:
         assert not self.faults, self.faults
 
     def check_layout(self, name: str) -> None:
-        """Nothing is wider than the window, in light and dark and on a phone."""
+        """Nothing is wider than the window and no cell is hidden, in light and dark and on a phone."""
         for size, scheme, suffix in [(PHONE, "dark", "phone"), (DESKTOP, "light", "light")]:
             self.tab.set_viewport_size(size)
             self.tab.emulate_media(color_scheme=scheme)
             self.tab.evaluate("new Promise((r) => requestAnimationFrame(() => setTimeout(r, 50)))")
             assert self.tab.evaluate("document.documentElement.scrollWidth") <= size["width"], name
+            assert not (hidden := self.tab.evaluate(HIDDEN_CELLS)), (name, size, hidden)
             if self.screenshots:
                 self.tab.screenshot(path=self.screenshots / f"{name}-{suffix}.png", full_page=True)
 
@@ -126,6 +131,10 @@ def use_keyboard(console: Console) -> None:
     keys.press("Enter")
     console.shows("Matches", "raw key")
     expect(console.tab.locator("#search")).to_be_focused()
+    keys.press("Escape")
+    expect(console.main).to_be_focused()
+    console.check_layout("matches")
+    keys.press("/")
     keys.press("Tab")
     expect(console.main.locator("a.id").first).to_be_focused()
     keys.press("Enter")
@@ -200,6 +209,72 @@ def failures(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None
         expect(console.main).to_contain_text("This node does not respond")
         console.check_layout("offline")
         console.tab.close()
+
+
+def hot_ranges(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
+    """One transactional key is read, among boundaries that are longer than what is shown."""
+    with Nodes(esker, 1) as nodes:
+        nodes.start(1, lambda _: [])
+        address = nodes.addresses[0]
+
+        def region_of(key: str) -> int:
+            found = get(address, f"/console/api/regions?key={key}")
+            return int(found["matches"][found["matched_as"].index("txn")]["id"])
+
+        eventually("a region is known", lambda: get(address, "/console/api/regions")["regions"])
+        keys = ["a", "txn/" + "k" * 120 + "1", "txn/" + "k" * 120 + "2", "z"]
+        nodes.run("region", "split", str(region_of("a")), "--txn", *(f"--key={k}" for k in keys))
+        hot = region_of("txn/user")
+        load = ["--mode", "txn", "--workload", "c", "--records", "1", "--threads", "1"]
+        ycsb = nodes.spawn("ycsb", "all", *load, "--seconds", "600", "--placement", address)
+        console = Console(browser, address, screenshots)
+        title = console.main.locator("h1")
+        console.show("heat", "Hottest ranges", "kkk2")
+        console.check_layout("hot-heat")
+        console.main.get_by_role("link", name="Show").first.click()
+        expect(title).to_have_text(f"Region {hot}")
+        console.shows("Average over")
+
+        ycsb.kill()
+        console.show("heat", "Requests by key range")
+        expect(console.main).not_to_contain_text("Hottest ranges")
+        figure = console.tab.locator("esker-heat")
+        figure.focus()
+        console.tab.keyboard.press("ArrowDown")
+        cell = figure.locator(".frame").bounding_box()
+        console.tab.keyboard.press("Enter")
+        expect(title).to_have_text(f"Region {hot}")
+        console.show("heat", "Requests by key range")
+        console.tab.mouse.click(cell["x"] + 2, cell["y"] + cell["height"] / 2)
+        expect(title).to_have_text(f"Region {hot}")
+
+        console.show(f"regions?from={hot}", "3 of 6 regions")
+        console.show("transactions", "Collection has not begun")
+        refresh_with_other_views(console, address)
+        console.close()
+
+
+def refresh_with_other_views(console: Console, address: str) -> None:
+    """Serves the page changed copies of real views, for states that last only moments."""
+    listing, status = (get(address, f"/console/api/{view}") for view in ["regions", "status"])
+    console.tab.route("**/api/regions?*", lambda route: route.fulfill(json=listing))
+    console.tab.route("**/api/status", lambda route: route.fulfill(json=status))
+    regions = listing["regions"][:3]
+    listing.update(busiest=regions, faulty=[])
+    console.show("regions", "Busiest")
+    busiest = console.main.locator("[data-key=Busiest] a.id")
+    busiest.last.focus()
+    for order, faulty in [([2, 0, 1], regions), ([1, 0, 2], []), ([0, 1], [])]:
+        listing.update(busiest=[regions[at] for at in order], faulty=faulty)
+        expect(busiest).to_have_text([str(regions[at]["id"]) for at in order])
+        expect(console.tab.locator(":focus")).to_have_text(str(regions[2]["id"]))
+
+    status["regions"].update(total=0, holes=1, under_replicated=0)
+    status["disks"] = [{"stores": [1, 2, 3], "capacity": 252 << 30, "available": 63 << 30}]
+    console.show("", "Not all have reported", "63 GiB free of 252 GiB on 1 disk", "Stores 1, 2, 3")
+    blocked = {"severity": "warning", "kind": "drain_blocked", "message": "store 3 cannot"}
+    status["problems"] = [blocked]
+    console.show("placement", "No operator runs", "Store 3 cannot")
 
 
 def poll_as_consoles(address: str, seconds: int) -> None:
@@ -282,7 +357,7 @@ def scale(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
 
 
 def main() -> None:
-    tests = {"failures": failures, "scale": scale}
+    tests = {"failures": failures, "hot-ranges": hot_ranges, "scale": scale}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("esker")
     parser.add_argument("--screenshots", type=pathlib.Path, help="saves every view there")

@@ -161,6 +161,7 @@ class ManyRegions:
             region={**described, "peers": peers, "region_epoch": {"conf_ver": 3, "version": 9}},
             leader=peers[index % 3],
             approximate_size=96 << 20,
-            esker_requests_per_second=requests,
+            esker_requests=requests * 10,
+            esker_interval_ms=10_000,
         )
         self.reports[index % 3].put(request.SerializeToString())

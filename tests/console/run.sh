@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Tests the console in headless Chromium.
 #
-#   tests/console/run.sh ESKER [--screenshots DIR] [--only failures|scale]
+#   tests/console/run.sh ESKER [--screenshots DIR] [--only failures|hot-ranges|scale]
 #
 # Takes `chromium` from the PATH, or installs Debian's package, which needs root. Playwright and gRPC
 # come from PyPI, and are kept outside the clone.
 set -euo pipefail
 
 if (($# < 1)); then
-    echo "usage: tests/console/run.sh ESKER [--screenshots DIR] [--only failures|scale]" >&2
+    echo "usage: tests/console/run.sh ESKER [--screenshots DIR] [--only failures|hot-ranges|scale]" >&2
     exit 2
 fi
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/esker/console

@@ -1,11 +1,16 @@
 //! `esker status`, `esker debug bundle`, the console's views and the guard against web pages. A
 //! browser tests the console itself, by `tests/console/run.sh`.
 
+use std::time::Duration;
+
+use esker_client::AdminClient;
+use esker_model::StoreId;
+use esker_rpc::proto::esker::Retirement;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::common::cluster::{Cluster, Nodes};
+use crate::common::cluster::{Cluster, Nodes, words};
 use crate::common::eventually;
 use crate::common::http::fetch;
 use crate::common::process::{self, Finished, MAX_WAIT, free_address};
@@ -78,6 +83,91 @@ async fn every_node_gives_the_verdict_from_health_to_the_loss_of_the_quorum() {
     );
     assert!(written["missing"][0]["reason"].is_string(), "{written}");
     assert!(content.contains("esker_build_info") && content.contains("no_quorum"));
+}
+
+#[tokio::test]
+async fn a_removal_without_a_spare_store_is_a_warning_until_it_is_cancelled() {
+    let mut cluster = Cluster::start(3).await;
+    let (address, store) = (cluster.nodes[0].address.clone(), cluster.stores[2]);
+    eventually("the stores' one disk is listed once", MAX_WAIT, async || {
+        let disks = view(&address, "status").await["disks"].take();
+        let count = disks[0]["stores"].as_array().map(Vec::len);
+        if count == Some(3) && disks[1].is_null() { Ok(()) } else { Err(disks.to_string()) }
+    })
+    .await;
+
+    cluster.nodes[2].kill().await;
+    let status = status_at(&address, 4, &format!("store {store} does not respond")).await;
+    assert!(!status.to_string().contains("store remove"), "it could not finish: {status}");
+    // It is accepted once the leaders report the store's replicas as down.
+    let admin = AdminClient::new(cluster.operator.placement().clone());
+    eventually("the removal begins", MAX_WAIT, async || {
+        let begun = admin.decommission_store(StoreId(store), Retirement::Remove, None).await;
+        begun.map(drop).map_err(|error| error.to_string())
+    })
+    .await;
+    let status = view(&address, "status").await;
+    assert!(status["problems"].to_string().contains("drain_blocked"), "{status}");
+
+    cluster.nodes[2].start();
+    let blocked = format!("degraded: store {store} cannot be removed, because no other store");
+    let status = status_at(&address, 4, &blocked).await;
+    let command = status["problems"][0]["command"].as_str().expect("it has a remedy");
+    let cancelled = process::run(&command.split(' ').skip(1).collect::<Vec<_>>()).await;
+    assert!(cancelled.status.success(), "{cancelled:?}");
+    status_at(&address, 0, "healthy").await;
+}
+
+#[tokio::test]
+async fn rates_follow_the_load_and_the_heat_map_leads_to_its_region() {
+    const READS_PER_S: u64 = 50;
+    let mut nodes = Nodes::new(1, 1);
+    nodes.start_all();
+    let (operator, address) = (nodes.connect().await, &nodes[0].address);
+    operator.whole(1, MAX_WAIT).await;
+    // The boundaries are longer than what the console shows of a key.
+    let key = |last: &str| format!("{}{last}", "k".repeat(120));
+    let region_id = async || {
+        let found = view(address, &format!("regions?key={}", key("b1"))).await;
+        found["matches"][0]["id"].clone()
+    };
+    let keys = ["a", "b", "c"].map(|last| format!("--key {}", key(last))).join(" ");
+    nodes.json(&words(format!("region split {} {keys}", region_id().await))).await;
+    let id = region_id().await;
+    let has_rate = async |expected: u64| {
+        let region = view(address, &format!("region?id={id}")).await["region"].take();
+        let rate = region["requests"].as_u64().expect("a region has a rate");
+        if rate.abs_diff(expected) <= expected / 10 { Ok(()) } else { Err(region.to_string()) }
+    };
+
+    let load = async {
+        let mut pace = tokio::time::interval(Duration::from_millis(1_000 / READS_PER_S));
+        loop {
+            pace.tick().await;
+            operator.kv().get(key("b1")).await.expect("the node serves reads");
+        }
+    };
+    let observe = async {
+        eventually("the rate is shown", MAX_WAIT, async || has_rate(READS_PER_S).await).await;
+        eventually("the heat map has the load", MAX_WAIT, async || {
+            let heat = view(address, "heat").await;
+            let latest = heat["cells"].as_array().and_then(|columns| columns.last()?.as_array());
+            if latest.is_some_and(|cells| cells.len() == 1) {
+                Ok(heat)
+            } else {
+                Err(heat.to_string())
+            }
+        })
+        .await
+    };
+    let heat =
+        tokio::select! { heat = observe => heat, () = load => unreachable!("the load never ends") };
+    let cell =
+        &heat["cells"].as_array().and_then(|columns| columns.last()).expect("it was seen")[0];
+    let first_row = cell[0].as_u64().expect("a cell begins at a row") as usize;
+    assert_eq!(heat["regions"][first_row], serde_json::json!([id, cell[1]]), "{heat}");
+    assert!(heat["rows"][first_row]["text"].as_str().is_some_and(|text| text.ends_with("kb")));
+    eventually("the rate ends", Duration::from_secs(30), async || has_rate(0).await).await;
 }
 
 #[tokio::test]

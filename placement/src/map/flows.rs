@@ -4,16 +4,21 @@
 //! region in a second, the sums for each store, and the regions of a store with most of it. All of this is
 //! kept up to date with each report, so that no scheduler has to examine all regions.
 //!
-//! Leaders report what was read and written since their last report. From that comes an average over about
-//! [`AVERAGING_WINDOW_MS`]: a burst of some seconds is no reason to move a region.
+//! Leaders report what was read and written since their last report. Schedulers get an exponential moving
+//! average of that, because a burst of some seconds is no reason to move a region. It lags the load by minutes,
+//! so operators are shown the exact rates of the last report instead: see [`measured`].
 //!
 //! A region's leader does all that clients ask for. What is written, every replica with data writes.
+
+mod measured;
 
 use std::collections::{BTreeMap, HashMap};
 
 use esker_model::{RegionId, RegionReport, StoreId, Time};
 
-/// The time over which averages are taken, in milliseconds.
+pub use self::measured::{MeasuredFlows, Measurement};
+
+/// The time constant of the moving average, in milliseconds.
 const AVERAGING_WINDOW_MS: u64 = 30_000;
 /// Regions with most traffic that are kept for each store.
 const MAX_BUSIEST: usize = 32;
@@ -135,6 +140,7 @@ impl AtStores {
 #[derive(Clone, Debug)]
 struct Known {
     flow: Flow,
+    measurement: Option<Measurement>,
     leader: StoreId,
     /// The stores that have its data.
     holders: Box<[StoreId]>,
@@ -149,6 +155,8 @@ pub struct Flows {
     /// whenever it grows.
     regions: BTreeMap<RegionId, Known>,
     stores: AtStores,
+    /// The sums of the measurements.
+    measured_stores: AtStores,
 }
 
 impl Flows {
@@ -163,12 +171,13 @@ impl Flows {
             let traffic = report.traffic;
             let counts = [
                 traffic.requests_per_second.unwrap_or(0),
+                traffic.requests,
                 traffic.bytes_read,
                 traffic.keys_read,
                 traffic.bytes_written,
                 traffic.keys_written,
             ];
-            if counts == [0; 5] {
+            if counts == [0; 6] {
                 return;
             }
             // Nothing had happened to it until then.
@@ -177,6 +186,7 @@ impl Flows {
             }
         }
         self.take(report, now);
+        self.measure(report, before, now);
     }
 
     /// Takes in a report that the map has accepted.
@@ -201,7 +211,9 @@ impl Flows {
             self.stores.count(region, known, before, known.flow);
             return;
         }
-        let flow = match self.remove(region) {
+        let known = self.remove(region);
+        let measurement = known.as_ref().and_then(|known| known.measurement);
+        let flow = match known {
             Some(known) if known.leader == leader => {
                 averaged(known.flow, report, now.millis_since(known.heard))
             }
@@ -209,7 +221,8 @@ impl Flows {
             Some(known) => known.flow,
             None => Flow::default(),
         };
-        self.insert(region, Known { flow, leader, holders: holders.collect(), heard: now });
+        let holders = holders.collect();
+        self.insert(region, Known { flow, measurement, leader, holders, heard: now });
     }
 
     /// A region has been split, and this is the first that is heard of a part of it. Nothing is known of what happens
@@ -217,7 +230,9 @@ impl Flows {
     /// seem to be idle, and get the load of others.
     pub fn on_split(&mut self, whole: RegionId, part: &RegionReport, now: Time) {
         let Some(known) = self.remove(whole) else { return };
-        let remainder = Known { flow: known.flow.with(known.flow, |all, _| all / 2), ..known };
+        let flow = known.flow.with(known.flow, |all, _| all / 2);
+        // Half is a guess, which operators are not shown.
+        let remainder = Known { flow, measurement: None, ..known };
         let new = Known { leader: part.leader.store, heard: now, ..remainder.clone() };
         self.insert(whole, remainder);
         self.insert(part.region.id, new);
@@ -231,12 +246,14 @@ impl Flows {
     fn remove(&mut self, region: RegionId) -> Option<Known> {
         let known = self.regions.remove(&region)?;
         self.stores.count(region, &known, known.flow, Flow::default());
+        self.measured_stores.count(region, &known, known.measured(), Flow::default());
         Some(known)
     }
 
     /// Takes in a region that is not known.
     fn insert(&mut self, region: RegionId, known: Known) {
         self.stores.count(region, &known, Flow::default(), known.flow);
+        self.measured_stores.count(region, &known, Flow::default(), known.measured());
         self.regions.insert(region, known);
     }
 

@@ -16,6 +16,8 @@ pub struct StoreStats {
     /// Bytes of its disk. Zero if the store does not know.
     pub capacity: u64,
     pub available: u64,
+    /// Equal for stores that share a file system. Zero if the store does not know.
+    pub disk_id: u64,
     pub used_size: u64,
     pub region_count: u32,
     pub sending_snapshots: u32,

@@ -368,9 +368,9 @@ impl fmt::Display for Step {
             Self::LeaveJoint => f.write_str("leave the joint configuration"),
             Self::Remove(location) => write!(f, "remove {location}"),
             Self::TransferLeader { from, to } => {
-                write!(f, "move the leader from store {from} to {to}")
+                write!(f, "move the leader from store {from} to store {}", to.store)
             }
-            Self::MoveLeader(location) => write!(f, "move the leader to {location}"),
+            Self::MoveLeader(location) => write!(f, "move the leader to store {}", location.store),
             Self::SplitByLoad => f.write_str("split it by load"),
             Self::Merge { into } => write!(f, "merge into region {into}"),
         }

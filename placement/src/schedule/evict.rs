@@ -129,8 +129,8 @@ mod tests {
         let full = StoreStats { capacity: 1_000, ..StoreStats::default() };
         let moved = |why: &str| {
             [
-                format!("region 1: store 1 {why}: move the leader from store 1 to 102 on store 2"),
-                format!("region 2: store 1 {why}: move the leader from store 1 to 203 on store 3"),
+                format!("region 1: store 1 {why}: move the leader from store 1 to store 2"),
+                format!("region 2: store 1 {why}: move the leader from store 1 to store 3"),
             ]
         };
         let nothing: [String; 0] = [];
@@ -154,7 +154,7 @@ mod tests {
         let full = StoreStats { capacity: 1_000, ..StoreStats::default() };
         assert_eq!(
             evicted_with(&[usual, asked, standby], full, region()),
-            ["region 1: store 1 has a full disk: move the leader from store 1 to 103 on store 3"]
+            ["region 1: store 1 has a full disk: move the leader from store 1 to store 3"]
         );
         assert!(evicted_with(&[asked, asked, standby], StoreStats::default(), region()).is_empty());
     }

@@ -392,7 +392,7 @@ mod tests {
     fn what_clients_ask_moves_to_stores_without_replicas_if_all_others_are_as_busy() {
         let moved = described(&on_three_of_five(2_000));
         assert!(moved.contains("add learner 7777 on store 4"), "{moved}");
-        assert!(moved.contains("move the leader to 7777 on store 4"), "{moved}");
+        assert!(moved.contains("move the leader to store 4"), "{moved}");
         // Ten of these are no reason to copy anything.
         assert_eq!(described(&on_three_of_five(400)), "");
     }

@@ -127,6 +127,12 @@ fn operator(view: &View<'_>, report: &RegionReport, why: &str, steps: Vec<Step>)
     Operator::plan(report, OperatorKind::Replica, reason, steps, view.now)
 }
 
+/// The reason for an operator that changes the number of replicas of one kind.
+fn mismatch(kind: ReplicaKind, present: usize, wanted: usize) -> String {
+    let verb = if wanted == 1 { "is" } else { "are" };
+    format!("{} where {wanted} {verb} wanted", kind.counted(present))
+}
+
 fn location(peer: &Peer) -> PeerLocation {
     PeerLocation { peer: peer.id, store: peer.store }
 }
@@ -312,7 +318,7 @@ impl<'a> Replicas<'a> {
         }
         let mut steps = self.lead_elsewhere(chosen)?;
         steps.push(Step::Remove(location(&chosen.peer)));
-        let why = format!("{} voters where {} are wanted", self.voters.len(), self.wanted);
+        let why = mismatch(ReplicaKind::Voter, self.voters.len(), self.wanted);
         Some(operator(self.view, self.report, &why, steps))
     }
 
@@ -353,7 +359,7 @@ impl<'a> Replicas<'a> {
         }
         let promote = location(&learner.peer);
         if lacks_voter {
-            let why = format!("{} voters where {} are wanted", self.voters.len(), self.wanted);
+            let why = mismatch(ReplicaKind::Voter, self.voters.len(), self.wanted);
             return Some(operator(self.view, self.report, &why, vec![Step::Promote(promote)]));
         }
         let bad = bad?;
@@ -416,18 +422,18 @@ impl<'a> Replicas<'a> {
         let (bad, lacks_data) = (self.bad_voter(), self.lacks_data());
         let location = PeerLocation { store: self.choose_store(kind, bad)?, peer: fresh_peer()? };
         if kind == ReplicaKind::Witness {
-            let why = format!("{} voters where {} are wanted", self.voters.len(), self.wanted);
+            let why = mismatch(ReplicaKind::Voter, self.voters.len(), self.wanted);
             return Some(operator(self.view, self.report, &why, vec![Step::AddWitness(location)]));
         }
         let mut steps = vec![Step::AddLearner(location)];
         let why = if lacks_data {
             steps.push(Step::Promote(location));
-            format!("{} voters where {} are wanted", self.voters.len(), self.wanted)
+            mismatch(ReplicaKind::Voter, self.voters.len(), self.wanted)
         } else if let Some(bad) = bad {
             steps.extend(self.replace(bad, location));
             self.why(bad)
         } else {
-            format!("{} learners where {} are wanted", self.learners.len(), self.wanted_learners)
+            mismatch(ReplicaKind::Learner, self.learners.len(), self.wanted_learners)
         };
         Some(operator(self.view, self.report, &why, steps))
     }
@@ -460,7 +466,7 @@ impl<'a> Replicas<'a> {
             ReplicaKind::Witness => vec![Step::AddWitness(location)],
             _ => vec![Step::AddLearner(location), Step::Promote(location)],
         };
-        let why = format!("{witnesses} of its voters are witnesses, where {wanted} are wanted");
+        let why = mismatch(ReplicaKind::Witness, witnesses, wanted);
         Some(operator(self.view, self.report, &why, steps))
     }
 

@@ -238,7 +238,7 @@ mod tests {
         wanted.leaders = constraints("zone=c");
         scene.config.rules.set(wanted).unwrap();
         let moved = "region 1: the rule `near` wants its leader elsewhere than on store 1: move the leader from \
-                     store 1 to 103 on store 3";
+                     store 1 to store 3";
         assert_eq!(scene.described(), [moved]);
         scene.carry_out();
         assert_eq!(scene.described(), [""; 0]);

@@ -156,6 +156,7 @@ pub fn stats(message: &pdpb::StoreStats) -> Result<StoreStats, Malformed> {
         corruption: message.esker_damage.chars().take(validation::MAX_TEXT_BYTES).collect(),
         start: message.esker_start,
         generation: message.esker_generation,
+        disk_id: message.esker_disk_id,
         log_write_us: message.esker_log_write_us,
         clock_s: message.interval.as_ref().map_or(0, |interval| interval.end_timestamp),
     };

@@ -164,6 +164,8 @@ pub struct GcReport {
     pub life_time_ms: u64,
     /// The point that stores collect up to.
     pub safe_point: Timestamp,
+    /// No version is older than this. Zero if that is not known.
+    pub history_start: Timestamp,
     /// What keeps it from moving on.
     pub held_by: Option<String>,
     /// The oldest first.
@@ -190,7 +192,9 @@ pub async fn gc_report(leader_state: &LeaderState) -> GcReport {
         point: Timestamp(point.safe_point),
         ttl_s: (point.expires_at_s != NEVER_EXPIRES).then(|| point.expires_at_s - now_s),
     };
+    let history_start = leader_state.gc.automatic.lock().history_start();
     GcReport {
+        history_start,
         life_time_ms: worker::life_time_ms(leader_state),
         safe_point: Timestamp(facts.gc_safe_point),
         held_by: obstacle.or_else(|| worker::target(leader_state, &facts).1),

@@ -59,14 +59,15 @@ pub fn region(region: &Region) -> Result<(), Malformed> {
 pub fn report(report: &mut RegionReport) -> Result<(), Malformed> {
     region(&report.region)?;
     let wrong = |what| Err(Malformed::Region { region: report.region.id.0, what });
-    let Traffic { bytes_written, bytes_read, keys_written, keys_read, requests_per_second } =
+    let Traffic { bytes_written, bytes_read, keys_written, keys_read, requests, .. } =
         report.traffic;
     let numbers = [
         bytes_written,
         bytes_read,
         keys_written,
         keys_read,
-        requests_per_second.unwrap_or(0),
+        requests,
+        report.traffic.requests_per_second.unwrap_or(0),
         report.approximate_size,
         report.approximate_keys,
     ];

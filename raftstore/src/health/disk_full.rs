@@ -42,6 +42,8 @@ pub struct DiskSpace {
     pub total: u64,
     /// What this process may still write.
     pub available: u64,
+    /// Tells this file system from those of all other hosts and disks. Zero if it is not known.
+    pub id: u64,
 }
 
 /// What changed.
@@ -159,7 +161,8 @@ mod tests {
     #[test]
     fn a_disk_is_full_below_its_reserve_and_recovers_a_quarter_above_it() {
         let space = DiskFullTracker::new(100 * MIB);
-        let see = |available| space.observe(DiskSpace { total: GIB, available: available * MIB });
+        let see =
+            |available| space.observe(DiskSpace { total: GIB, available: available * MIB, id: 0 });
         assert_eq!(see(100), None);
         assert_eq!(see(99), Some(Change::Full { reserve: 100 * MIB }));
         assert!(space.is_full());
@@ -199,7 +202,7 @@ mod tests {
         let space = DiskFullTracker::new(100 * MIB);
         let at = |ms: u64| Time(ms * 1_000_000);
         assert!(!space.take_announcement(at(5_000)));
-        space.observe(DiskSpace { total: GIB, available: 0 });
+        space.observe(DiskSpace { total: GIB, available: 0, id: 0 });
         let said =
             (0..60_u64).filter(|tick| space.take_announcement(at(5_000 + tick * 50))).count();
         assert_eq!(said, 3);

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use esker_model::{DownPeer, Peer as PeerMeta, Region, RegionId, RegionReport, Traffic};
+use esker_model::{DownPeer, Epoch, Peer as PeerMeta, Region, RegionId, RegionReport, Traffic};
 use esker_raft::{Group, LogIndex, PeerId, ProgressState, Time};
 use esker_rpc::backoff::Backoff;
 
@@ -26,6 +26,10 @@ const ACTIVITY_REPORT_DELAY: Duration = Duration::from_secs(10);
 const MAX_CAUGHT_UP_LAG_ENTRIES: u64 = 256;
 /// How soon a leader reports again when the size of its region was not known.
 const SIZE_REPORT_DELAY: Duration = Duration::from_secs(1);
+/// How soon a leader reports a busy region again when its last report did not show the current rates.
+const RATE_REPORT_DELAY: Duration = Duration::from_secs(1);
+/// The requests in one report from which a region counts as busy for that.
+const MIN_BUSY_REQUESTS: u64 = 100;
 /// Writes below one part in so many of a region's target size hardly change its size.
 const SMALL_WRITES_SHARE: u64 = 4_096;
 /// After such writes, so many reports in a row keep the size. Deletions and compactions change it too.
@@ -56,6 +60,8 @@ pub struct Reports {
     /// long as another leads, that is another's to report.
     written_bytes: u64,
     written_keys: u64,
+    /// The start of the interval that the next report covers. `None` until this leader's first report.
+    interval_start: Option<IntervalStart>,
     /// Bytes written here since the region's size was last asked for.
     grown_by: u64,
     /// Whether it was told sooner once that the size was not known.
@@ -66,12 +72,23 @@ pub struct Reports {
     merged: VecDeque<(Time, RegionId)>,
 }
 
+/// The state of a region at a report.
+#[derive(Clone, Copy)]
+struct IntervalStart {
+    at: Time,
+    epoch: Epoch,
+    requests_served: u64,
+    is_quiescent: bool,
+}
+
 /// A region as its leader sees it.
 pub struct LeaderView<'a> {
     pub group: &'a Group<GroupLog>,
     pub descriptor: &'a Region,
     pub applied: LogIndex,
     pub requests_per_second: Option<u64>,
+    /// All requests that this replica has served.
+    pub requests_served: u64,
     /// It is quiescent, and whoever is not quiescent with it is on a store that does not respond.
     pub stays_quiescent: bool,
 }
@@ -90,6 +107,7 @@ impl Reports {
             reported_pending: Vec::new(),
             written_bytes: 0,
             written_keys: 0,
+            interval_start: None,
             grown_by: 0,
             awaited_size: false,
             skipped_size_scans: 0,
@@ -144,6 +162,7 @@ impl Reports {
     pub fn begin_to_lead(&mut self) {
         self.written_bytes = 0;
         self.written_keys = 0;
+        self.interval_start = None;
         self.awaited_size = false;
     }
 
@@ -235,6 +254,21 @@ impl Reports {
         pending
     }
 
+    /// Ends the interval that a report covers. Returns its requests and its length.
+    fn end_interval(&mut self, now: Time, region: &LeaderView<'_>) -> (u64, Duration) {
+        let (epoch, requests_served) = (region.descriptor.epoch, region.requests_served);
+        let next =
+            IntervalStart { at: now, epoch, requests_served, is_quiescent: self.is_quiescent };
+        let Some(start) = self.interval_start.replace(next) else { return (0, Duration::ZERO) };
+        let requests = requests_served.saturating_sub(start.requests_served);
+        let is_same_range = start.epoch.is_same_range(epoch);
+        // The counts are of other keys, or spread over minutes of quiescence.
+        if requests >= MIN_BUSY_REQUESTS && (!is_same_range || start.is_quiescent) {
+            self.report_by(now + RATE_REPORT_DELAY);
+        }
+        (requests, if is_same_range { now - start.at } else { Duration::ZERO })
+    }
+
     /// The report, with the size as far as it is known. The counts of what was written begin again.
     pub fn report(
         &mut self,
@@ -253,6 +287,7 @@ impl Reports {
         self.reported_down = !down.is_empty();
         self.reported_pending.clone_from(&pending);
         self.merged.retain(|(at, _)| now - *at < MERGE_REPORT_TTL);
+        let (requests, interval) = self.end_interval(now, region);
         RegionReport {
             region: region.descriptor.clone(),
             leader,
@@ -265,6 +300,8 @@ impl Reports {
                 keys_written: std::mem::take(&mut self.written_keys),
                 keys_read,
                 requests_per_second: region.requests_per_second,
+                requests,
+                interval_ms: Some(interval.as_millis() as u64),
             },
             // Zero stands for one that is not known yet.
             approximate_size: approximate_size.unwrap_or(0),

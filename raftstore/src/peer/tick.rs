@@ -116,6 +116,7 @@ impl Peer {
             descriptor: &self.descriptor,
             applied: self.applied.index,
             requests_per_second: self.delegate.load().per_second(),
+            requests_served: self.delegate.load().served(),
             stays_quiescent: self.stays_quiescent(now, liveness),
         };
         if !self.reports.take_due(now, &region, config.region_report_interval) {

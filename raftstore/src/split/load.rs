@@ -32,6 +32,8 @@ const NEVER: u64 = u64::MAX;
 pub struct RegionLoad {
     /// So far.
     requests: AtomicU64,
+    /// The part of `requests` that large ones have added for their size.
+    extra_weight: AtomicU64,
     /// The first request that reaches this count is kept. [`NEVER`] while none are.
     keep_at: AtomicU64,
     kept: Mutex<Samples>,
@@ -58,6 +60,7 @@ impl RegionLoad {
         let never = || AtomicU64::new(NEVER);
         RegionLoad {
             requests: AtomicU64::new(0),
+            extra_weight: AtomicU64::new(0),
             keep_at: never(),
             kept: Mutex::default(),
             seen: never(),
@@ -100,10 +103,18 @@ impl RegionLoad {
         Some(self.per_second.load(Relaxed)).filter(|requests| *requests != NEVER)
     }
 
+    /// The requests so far, counted once each however large they are.
+    pub fn served(&self) -> u64 {
+        self.requests.load(Relaxed).saturating_sub(self.extra_weight.load(Relaxed))
+    }
+
     /// Counts a request that read or wrote so many bytes. Few requests are asked for their `keys`.
     pub fn count(&self, bytes: u64, keys: impl FnOnce() -> KeyRange) {
         let weight = 1 + bytes / LARGE_REQUEST_BYTES;
         let count = self.requests.fetch_add(weight, Relaxed) + weight;
+        if weight > 1 {
+            self.extra_weight.fetch_add(weight - 1, Relaxed);
+        }
         if count >= self.keep_at.load(Relaxed) {
             self.keep(count, keys);
         }
@@ -203,7 +214,7 @@ mod tests {
         let load = RegionLoad::unknown();
         assert_eq!(load.poll(SECOND), None, "since when?");
         load.count(3 * LARGE_REQUEST_BYTES, || key(1));
-        assert_eq!(load.poll(SECOND), Some(4));
+        assert_eq!((load.poll(SECOND), load.served()), (Some(4), 1));
         (0..400).for_each(|_| load.count(0, || key(1)));
         assert_eq!((load.poll(SECOND), load.per_second()), (Some(103), Some(103)));
         for _ in 0..20 {

@@ -16,7 +16,7 @@ const TOTAL: u64 = 100 << 30;
 /// Leaves the store so much of its disk, and everybody the time to hear of it.
 fn leave(cluster: &mut Cluster, store: u64, available: u64) {
     let machine = cluster.machines.get_mut(&StoreId(store)).unwrap();
-    machine.space = Some(DiskSpace { total: TOTAL, available });
+    machine.space = Some(DiskSpace { total: TOTAL, available, id: 0 });
     cluster.run(SECOND);
 }
 

@@ -11,7 +11,11 @@ use crate::cluster::{Cluster, TICK, config, value};
 /// What the last report of a store said was read and written of region 1, if it made one.
 fn reported(cluster: &Cluster, store: u64) -> Option<Traffic> {
     let reports = cluster.machines[&StoreId(store)].sent.reports.lock();
-    reports.get(&1).map(|report| Traffic { requests_per_second: None, ..report.traffic })
+    reports.get(&1).map(|report| Traffic {
+        requests_per_second: None,
+        interval_ms: None,
+        ..report.traffic
+    })
 }
 
 #[test]
@@ -32,7 +36,7 @@ fn a_new_leader_reports_what_was_written_and_read_since_it_leads() {
     cluster.run_until("store 2 reports", |cluster| reported(cluster, 2).is_some());
     assert_eq!(reported(&cluster, 2), Some(Traffic::default()), "its predecessor's traffic");
     cluster.put("key-50", "value");
-    let own = Traffic { bytes_written: 11, keys_written: 1, ..Traffic::default() };
+    let own = Traffic { bytes_written: 11, keys_written: 1, requests: 1, ..Traffic::default() };
     cluster.run_until("its own is reported", |cluster| reported(cluster, 2) == Some(own));
 }
 

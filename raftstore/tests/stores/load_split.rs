@@ -62,6 +62,8 @@ fn a_hot_region_is_split_by_load_and_its_parts_are_not() {
     assert_eq!((hot.region.0, hot.percent), (1, 100));
     let traffic = cluster.machines[&StoreId(1)].sent.reports.lock()[&1].traffic;
     assert!(!traffic.is_below(500) && traffic.is_below(1_100), "{traffic:?}");
+    let interval_ms = traffic.interval_ms.expect("a report says what time it covers");
+    assert!((900..=1_100).contains(&(traffic.requests * 1_000 / interval_ms)), "{traffic:?}");
     let split_at = String::from_utf8(hot.key.to_vec()).unwrap();
     assert!((key(KEYS / 3)..key(KEYS * 2 / 3)).contains(&split_at), "{split_at}");
     let parts = cluster.split(1, &[&split_at]);

@@ -151,7 +151,11 @@ function navigate() {
 
 function onKey(event) {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
-  if (event.target instanceof HTMLInputElement) return;
+  if (event.target instanceof HTMLInputElement) {
+    if (event.key !== "Escape") return;
+    event.preventDefault();
+    return element("main").focus({ preventScroll: true });
+  }
   if (event.key === "/") {
     event.preventDefault();
     if (state.view !== regions) {

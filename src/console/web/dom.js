@@ -28,19 +28,40 @@ export function svg(tag, props, ...children) {
   return build(document.createElementNS(SVG, tag), props, children);
 }
 
-/** Gives `parent` the children in place, so that focus, selection and scrolling outlast a refresh. */
+/**
+ * Gives `parent` the children in place, so that focus, selection and scrolling outlast a refresh.
+ * An element with `data-key` stays with its key when its siblings come, go or change their order.
+ */
 export function update(parent, ...children) {
+  const focused = parent.contains(document.activeElement) ? document.activeElement : null;
   patchChildren(parent, build(document.createDocumentFragment(), null, children));
+  if (focused && !focused.isConnected) {
+    // Its row has left the list. Another list may have a link to the same place.
+    const twin = [...parent.querySelectorAll("a")].find((link) => link.href === focused.href);
+    (twin ?? parent).focus({ preventScroll: true });
+  }
 }
 
 function patchChildren(parent, wanted) {
-  const [present, fresh] = [[...parent.childNodes], [...wanted.childNodes]];
-  fresh.forEach((node, at) => (at < present.length ? patch(present[at], node) : parent.append(node)));
-  present.slice(fresh.length).forEach((node) => node.remove());
+  const keyOf = (node) => node.dataset?.key;
+  const unused = Map.groupBy(parent.childNodes, keyOf);
+  const nodes = [...wanted.childNodes].map((fresh) => {
+    const present = unused.get(keyOf(fresh))?.shift();
+    if (present?.nodeName !== fresh.nodeName) return fresh;
+    patch(present, fresh);
+    return present;
+  });
+  const kept = new Set(nodes);
+  for (const node of [...parent.childNodes]) if (!kept.has(node)) node.remove();
+  // A node that moves loses the focus, so the others move around the one that has it.
+  let next = parent.firstChild;
+  for (const node of nodes) {
+    if (node === next || node.contains(document.activeElement)) next = node.nextSibling;
+    else parent.insertBefore(node, next);
+  }
 }
 
 function patch(node, wanted) {
-  if (node.nodeName !== wanted.nodeName) return node.replaceWith(wanted);
   if (node.nodeType === Node.TEXT_NODE) {
     if (node.data !== wanted.data) node.data = wanted.data;
     return;
@@ -70,10 +91,7 @@ export class Figure extends HTMLElement {
       this.cursor = cursor;
       this.redraw();
     };
-    const point = (event) => {
-      const { left, top } = this.getBoundingClientRect();
-      move(this.cursorAt(event.clientX - left, event.clientY - top));
-    };
+    const point = (event) => move(this.cursorOf(event));
     this.addEventListener("pointermove", point);
     this.addEventListener("pointerdown", point);
     this.addEventListener("pointerleave", (event) => event.pointerType === "mouse" && move(null));
@@ -85,6 +103,12 @@ export class Figure extends HTMLElement {
       event.preventDefault();
       move(this.cursorAfter(...step.map((by) => by * (event.shiftKey ? 10 : 1))));
     });
+  }
+
+  /** The cursor at a pointer event. */
+  cursorOf(event) {
+    const { left, top } = this.getBoundingClientRect();
+    return this.cursorAt(event.clientX - left, event.clientY - top);
   }
 
   get model() {

@@ -1,8 +1,10 @@
 // The heat map: time to the right, keys downwards, and colour for traffic.
+//
+// A cell is `[first row, row after its last, rate]`. A column has cells only where there was traffic.
 
 import { Figure, clamp, h, svg, update } from "./dom.js";
 import { boundText, byteRate, clock, compact, timeTicks } from "./format.js";
-import { bound, card, choice, empty, route, table } from "./widgets.js";
+import { bound, card, choice, empty, keyRange, route, table } from "./widgets.js";
 
 const perSecond = (value) => `${compact(value)}/s`;
 const METRICS = [
@@ -25,7 +27,15 @@ const MAX_HOTTEST = 5;
 const selected = (options, value, fallback) => options.find(([it]) => it === value) ?? options[fallback];
 const selection = (parameters) => [selected(METRICS, parameters.get("metric"), 0), selected(PERIODS, parameters.get("minutes"), 1)];
 const label = (row) => row.text || boundText(row);
-const endOf = (rows, row) => rows[row + 1] ?? { kind: "max" };
+const boundAt = (rows, row) => rows[row] ?? { kind: "max" };
+const hottestFirst = (cells) => cells.toSorted((one, other) => other[2] - one[2]);
+
+/** The address of the region that has a cell's keys now, or of the list of its parts if it has been split. */
+function regionRoute({ regions }, [first, end]) {
+  if (!regions[first]) return route("regions");
+  const [id, regionEnd] = regions[first];
+  return end <= regionEnd ? route("region", { id }) : route("regions", { from: id });
+}
 
 /** Keeps both ends of a text, because neighbouring keys often differ only in the last characters. */
 function shorten(text, length) {
@@ -38,6 +48,15 @@ class HeatMap extends Figure {
   #overlay = h("div");
   #painted = [];
 
+  constructor() {
+    super();
+    const open = (cursor) => {
+      if (cursor) location.hash = regionRoute(this.model, this.#locate(cursor).cell);
+    };
+    this.addEventListener("click", (event) => open(this.cursorOf(event)));
+    this.addEventListener("keydown", (event) => event.key === "Enter" && open(this.cursor ?? this.cursorAfter(0, 0)));
+  }
+
   #layout() {
     const { times_ms: times, rows } = this.model;
     const longest = Math.max(...rows.map((row) => label(row).length));
@@ -48,21 +67,31 @@ class HeatMap extends Figure {
     return { left, width, height, from, to, x, edge: (column) => x(times[column - 1] ?? from), y: (row) => Math.round((row / rows.length) * height) };
   }
 
+  /** The cursor is a time and a row. A column's number would change as old columns are dropped. */
   cursorAt(pointerX, pointerY) {
     const { left, height, x } = this.#layout();
     if (pointerX < left || pointerY < 0 || pointerY >= height) return null;
-    const column = this.model.times_ms.findIndex((time) => x(time) >= pointerX - left);
-    return column < 0 ? null : [column, Math.floor((pointerY / height) * this.model.rows.length)];
+    const time = this.model.times_ms.find((it) => x(it) >= pointerX - left);
+    return time == null ? null : [time, Math.floor((pointerY / height) * this.model.rows.length)];
   }
 
+  /** The cursor begins at the hottest cell of the latest column that has traffic. */
   cursorAfter(right, down) {
-    const { columns } = this.model;
-    const last = columns.at(-1);
-    return this.cursor ? this.#within(this.cursor[0] + right, this.cursor[1] + down) : [columns.length - 1, last.indexOf(Math.max(...last))];
+    const { cells, times_ms: times, rows } = this.model;
+    if (!this.cursor) {
+      const column = cells.findLastIndex((it) => it.length);
+      return [times[column], hottestFirst(cells[column])[0][0]];
+    }
+    const { column, cell: [first, end] } = this.#locate(this.cursor);
+    const row = down > 0 ? end - 1 + down : down < 0 ? first + down : this.cursor[1];
+    return [times[clamp(column + right, 0, times.length - 1)], clamp(row, 0, rows.length - 1)];
   }
 
-  #within(column, row) {
-    return [clamp(column, 0, this.model.columns.length - 1), clamp(row, 0, this.model.rows.length - 1)];
+  /** The column and the cell at a cursor. */
+  #locate([time, wantedRow]) {
+    const { cells, times_ms: times, rows } = this.model;
+    const [column, row] = [times.findIndex((it) => it >= Math.min(time, times.at(-1))), Math.min(wantedRow, rows.length - 1)];
+    return { column, cell: cells[column].find(([first, end]) => first <= row && row < end) ?? [row, row + 1, 0] };
   }
 
   /** The colour of a share of the highest value. The square root keeps lesser traffic visible. */
@@ -87,15 +116,17 @@ class HeatMap extends Figure {
     Object.assign(canvas.style, { left: `${left}px`, width: `${width}px`, height: `${height}px` });
     const context = canvas.getContext("2d");
     context.scale(scale, scale);
-    this.model.columns.forEach((cells, column) => cells.forEach((value, row) => {
-      context.fillStyle = colour(value / this.model.max);
-      context.fillRect(edge(column), y(row), edge(column + 1) - edge(column), y(row + 1) - y(row));
+    context.fillStyle = colour(0);
+    context.fillRect(0, 0, width, height);
+    this.model.cells.forEach((cells, column) => cells.forEach(([first, end, rate]) => {
+      context.fillStyle = colour(rate / this.model.max);
+      context.fillRect(edge(column), y(first), edge(column + 1) - edge(column), y(end) - y(first));
     }));
   }
 
   draw(fullWidth, fullHeight) {
     if (!this.firstChild) this.append(this.#canvas, this.#overlay);
-    const { rows, columns, times_ms: times, format } = this.model;
+    const { rows, times_ms: times, format } = this.model;
     const layout = this.#layout();
     const { left, width, height, from, to, x, y, edge } = layout;
     this.#paint(layout);
@@ -111,13 +142,13 @@ class HeatMap extends Figure {
     ]);
     let [frame, tooltip] = [null, null];
     if (this.cursor) {
-      const [column, row] = this.#within(...this.cursor);
+      const { column, cell: [first, end, rate] } = this.#locate(this.cursor);
       const [cellX, cellWidth] = [left + edge(column), edge(column + 1) - edge(column)];
-      frame = svg("rect", { class: "frame", x: cellX, y: y(row), width: cellWidth, height: y(row + 1) - y(row) });
-      tooltip = this.tooltip(cellX + (cellX > fullWidth / 2 ? 0 : cellWidth), Math.min(y(row), height - 96),
-        h("div.row", null, h("b", null, format(columns[column][row])), h("span.muted", null, clock(times[column]))),
-        h("div.row", null, h("span.muted", null, "From"), bound(rows[row])),
-        h("div.row", null, h("span.muted", null, "Up to"), bound(endOf(rows, row))));
+      frame = svg("rect", { class: "frame", x: cellX, y: y(first), width: cellWidth, height: y(end) - y(first) });
+      tooltip = this.tooltip(cellX + (cellX > fullWidth / 2 ? 0 : cellWidth), Math.min(y(first), height - 96),
+        h("div.row", null, h("b", null, format(rate)), h("span.muted", null, clock(times[column]))),
+        h("div.row", null, h("span.muted", null, "From"), bound(rows[first])),
+        h("div.row", null, h("span.muted", null, "Up to"), bound(boundAt(rows, end))));
     }
     update(this.#overlay, svg("svg", { width: fullWidth, height: fullHeight, "aria-hidden": "true" }, svg("g", null, keys, axis), frame), tooltip);
   }
@@ -125,17 +156,16 @@ class HeatMap extends Figure {
 
 customElements.define("esker-heat", HeatMap);
 
-function hottest({ rows, columns }, name, format) {
-  const last = columns.at(-1);
-  const total = last.reduce((sum, value) => sum + value, 0);
-  const top = [...last.keys()].filter((row) => last[row]).sort((one, other) => last[other] - last[one]).slice(0, MAX_HOTTEST);
-  const find = ({ kind, text }) => route("regions", { key: kind === "min" ? "\\x00" : text });
-  return top.length > 0 && card({ title: "Hottest ranges", note: "In the latest column" }, table([
-    ["Keys", (row) => h("span.range", null, bound(rows[row]), h("span.muted", null, "→"), bound(endOf(rows, row))), "grow"],
-    [name, (row) => format(last[row]), "number"],
-    ["Share", (row) => `${Math.round((100 * last[row]) / total)} %`, "number wide fixed"],
-    ["Regions", (row) => h("a", { href: find(rows[row]) }, "Show"), "number"],
-  ], top));
+function hottest(heat, name, format) {
+  const { rows, cells, times_ms: times } = heat;
+  const total = cells.at(-1).reduce((sum, cell) => sum + cell[2], 0);
+  const top = hottestFirst(cells.at(-1)).slice(0, MAX_HOTTEST);
+  return top.length > 0 && card({ title: "Hottest ranges", note: `In the latest column, of ${clock(times.at(-1))}` }, table([
+    ["Keys", ([first, end]) => keyRange(rows[first], boundAt(rows, end)), "grow"],
+    [name, (cell) => format(cell[2]), "number"],
+    ["Share", (cell) => `${Math.round((100 * cell[2]) / total)} %`, "number fixed"],
+    ["Region", (cell) => h("a", { href: regionRoute(heat, cell) }, "Show"), "number"],
+  ], top, (cell) => regionRoute(heat, cell)));
 }
 
 export default {
@@ -153,15 +183,16 @@ export default {
   },
   render(heat, _, parameters) {
     const [[, name, format]] = selection(parameters);
-    const max = Math.max(0, ...heat.columns.map((cells) => Math.max(0, ...cells)));
+    if (!heat.cells) return card({ title: "Heat map" }, empty("Placement's leader runs an earlier release", "Open the console on that node."));
+    const max = Math.max(0, ...heat.cells.map((cells) => Math.max(0, ...cells.map((cell) => cell[2]))));
     const title = `${name} by key range`;
-    const note = "A line is a hot range; a diagonal is access in key order. The history starts anew with each placement leader.";
+    const note = "A line is a hot range; a diagonal is access in key order. A cell leads to its region. The history starts anew with each placement leader.";
     if (!max) {
       return card({ title, note }, empty("No traffic in this period",
         "A column is sampled every ten seconds. ", h("code", null, "esker ycsb all --workload a"), " makes some load."));
     }
     const scale = h("div.scale", null, h("span.ramp"), h("div", null, [0, max / 4, max].map((it) => h("span", null, format(it)))));
-    const description = `${title}. The arrow keys read the cells.`;
+    const description = `${title}. The arrow keys read the cells, and Enter opens the region.`;
     return [
       card({ title, note, actions: scale }, h("esker-heat", { model: { ...heat, max, format }, tabindex: 0, role: "group", "aria-label": description })),
       hottest(heat, name, format),

@@ -17,7 +17,7 @@ const period = (parameters) => PERIODS.find(([it]) => it === parameters.get("min
 
 function verdict(status) {
   const tone = TONES[status.verdict];
-  const problem = (it) => h(`li.${it.severity}`, null,
+  const problem = (it) => h(`li.${it.severity}`, { "data-key": it.kind },
     icon(it.severity),
     h("div", null, h("b", null, sentence(it.message)), h("p.muted", null, it.remedy), it.command && command(it.command)));
   return h(`section.card.verdict.${tone}`, null,
@@ -30,17 +30,20 @@ function tiles({ regions, stores }, traffic) {
   const [reads, writes] = [last("reads"), last("writes")];
   const live = stores.filter((it) => it.state === "up" || it.state === "draining").length;
   const faults = regions && [
+    regions.holes && "Not all have reported",
     regions.unavailable && `${integer(regions.unavailable)} unavailable`,
     regions.under_replicated && `${integer(regions.under_replicated)} under-replicated`,
   ].filter(Boolean).join(", ");
+  const scope = traffic?.scope === "node" ? " on this node" : "";
+  const replicas = plural(stores.reduce((sum, it) => sum + it.replicas, 0), "replica");
   const unknown = "Unknown without a leader";
   return h("div.tiles", null,
     tile("Requests a second", reads == null ? NONE : integer(reads + writes),
-      reads == null ? "No sample yet" : `${compact(reads)} reads, ${compact(writes)} writes`),
+      reads == null ? "No sample yet" : `${compact(reads)} reads, ${compact(writes)} writes${scope}`),
     tile("Write latency, p99", latency(last("write_p99")),
       last("read_p99") == null ? "No reads" : `Reads: ${latency(last("read_p99"))}`),
     regions
-      ? tile("Stores up", `${live} of ${stores.length}`, plural(stores.reduce((sum, it) => sum + it.replicas, 0), "replica"))
+      ? tile("Stores up", `${live} of ${stores.length}`, regions.holes ? `${replicas} reported` : replicas)
       : tile("Stores up", NONE, unknown),
     regions
       ? tile("Regions", integer(regions.total), faults || "All fully replicated")
@@ -77,17 +80,19 @@ function charts(traffic, minutes) {
     })));
 }
 
-function capacity({ stores, regions }) {
-  const percent = (store) => Math.round(100 * usedShare(store));
-  const known = stores.filter((it) => it.capacity).sort((one, other) => percent(other) - percent(one));
-  if (!known.length) return card({ title: "Capacity" }, empty("No disk is known", "Stores report theirs every five seconds."));
-  const sum = (name) => known.reduce((total, it) => total + it[name], 0);
-  const data = regions ? `; ${bytes(regions.data_bytes)} of data before replication` : "";
-  const disk = (it) => h("li", null,
-    h("span", null, "Store ", storeLink(it.id)), diskMeter(it), h("span.muted", null, `${bytes(it.available)} free`));
-  const actions = known.length > MAX_DISKS && h("a", { href: route("stores") }, "All stores");
-  return card({ title: "Capacity", note: `${bytes(sum("available"))} free of ${bytes(sum("capacity"))}${data}`, actions },
-    h("ul.disks", null, known.slice(0, MAX_DISKS).map(disk)));
+function capacity({ disks = [], stores, regions }) {
+  if (!disks.length) return card({ title: "Capacity" }, empty("No disk is known", "Stores report theirs every five seconds."));
+  const percent = (disk) => Math.round(100 * usedShare(disk));
+  const fullest = disks.toSorted((one, other) => percent(other) - percent(one)).slice(0, MAX_DISKS);
+  const sum = (name) => disks.reduce((total, it) => total + it[name], 0);
+  const data = regions && !regions.holes ? `; ${bytes(regions.data_bytes)} of data before replication` : "";
+  const disk = (it) => h("li", { "data-key": it.stores[0] },
+    h("span", null, it.stores.length > 1 ? "Stores " : "Store ", it.stores.map((id, at) => [at > 0 && ", ", storeLink(id)])),
+    diskMeter(it, stores.filter(({ id }) => it.stores.includes(id))),
+    h("span.muted", null, `${bytes(it.available)} free`));
+  const actions = disks.length > MAX_DISKS && h("a", { href: route("stores") }, "All stores");
+  const note = `${bytes(sum("available"))} free of ${bytes(sum("capacity"))} on ${plural(disks.length, "disk")}${data}`;
+  return card({ title: "Capacity", note, actions }, h("ul.disks", null, fullest.map(disk)));
 }
 
 export default {

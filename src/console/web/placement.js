@@ -2,10 +2,14 @@
 
 import { h } from "./dom.js";
 import { integer, plural, sentence } from "./format.js";
-import { badge, card, empty, operatorTable, table } from "./widgets.js";
+import { badge, card, empty, operatorTable, route, table } from "./widgets.js";
 
 /** Operators that are shown before the others are asked for. */
 const MAX_SHOWN = 8;
+/** The problems that leave work for placement, also while no operator runs. */
+const UNFINISHED_WORK = [
+  "regions_unavailable", "ranges_unknown", "learning", "repairs_off", "drain_blocked", "under_replicated", "rule_unmet", "shared_host", "draining",
+];
 
 function operators(list) {
   const more = list.slice(MAX_SHOWN);
@@ -13,6 +17,13 @@ function operators(list) {
     operatorTable(list.slice(0, MAX_SHOWN)),
     more.length > 0 && h("details", null, h("summary", null, `${more.length} more`), operatorTable(more)),
   ];
+}
+
+function withoutOperators({ problems }) {
+  const waiting = problems.find((it) => UNFINISHED_WORK.includes(it.kind));
+  return waiting
+    ? empty("No operator runs", `${sentence(waiting.message)}. `, h("a", { href: route("") }, "See what to do"))
+    : empty("Nothing to do", "No region is being repaired, moved, split or merged.");
 }
 
 function settingTable(settings) {
@@ -27,12 +38,12 @@ function settingTable(settings) {
 export default {
   title: "Placement",
   request: () => "placement",
-  render({ running, running_count, finished, schedulers, settings }) {
+  render({ running, running_count, finished, schedulers, settings }, status) {
     const changed = settings.filter((it) => it.value !== it.default);
     const shown = running_count > running.length ? `, of which ${running.length} are listed` : "";
     return [
       card({ title: "In progress", note: running_count > 0 && plural(running_count, "operator") + shown },
-        running.length ? operators(running) : empty("Nothing to do", "No region is being repaired, moved, split or merged.")),
+        running.length ? operators(running) : withoutOperators(status)),
       card({ title: "Recently finished", note: finished.length > 0 && "The latest first" },
         finished.length ? operators(finished) : empty("No recent operator", "None has ended lately under this leader.")),
       card({ title: "Schedulers", note: "Repairs run whatever is paused" }, table([

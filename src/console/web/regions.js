@@ -1,8 +1,8 @@
 // The list of regions with its search, and one region with its replicas.
 
 import { h } from "./dom.js";
-import { NONE, ago, byteRate, bytes, integer, plural, sentence } from "./format.js";
-import { badge, bound, card, empty, icon, meter, operatorTable, regionLink, route, storeLink, table, tile } from "./widgets.js";
+import { NONE, ago, byteRate, bytes, duration, integer, plural, sentence } from "./format.js";
+import { badge, bound, byId, card, empty, icon, keyRange, meter, operatorTable, regionLink, route, storeLink, table, tile } from "./widgets.js";
 
 /** Requests a second from which a region is hot, as in placement's HTTP API. */
 const HOT_REQUESTS = 1000;
@@ -43,19 +43,25 @@ function replicaChips({ replicas }) {
   return h("span.chips", null, replicas.map(chip));
 }
 
-function regionTable(regions, ...more) {
+/** `tags` gives what is shown below a region's keys. */
+function regionTable(regions, tags) {
   const rate = (name, format) => (it) => (it[name] ? format(it[name]) : h("span.muted", null, NONE));
   return table([
     ["Region", (it) => regionLink(it.id), "narrow"],
-    ["Keys", (it) => h("span.range", null, bound(it.start), h("span.muted", null, "→"), bound(it.end)), "grow"],
-    ...more,
-    ["State", state, "state"],
+    ["Keys", (it) => [keyRange(it.start, it.end), tags?.(it)], "grow"],
+    ["State", state, "state wide"],
     ["Stores", replicaChips, "wide"],
     ["Size", (it) => size(it.bytes), "number wide fixed"],
-    ["Requests/s", rate("requests", integer), "number wide fixed"],
+    ["Requests/s", rate("requests", integer), "number fixed"],
     ["Read", rate("read_bytes", byteRate), "number wide fixed"],
     ["Written", rate("written_bytes", byteRate), "number wide fixed"],
-  ], regions);
+  ], regions, byId);
+}
+
+/** The time that a region's rates cover. */
+function measuredInterval(measured) {
+  if (!measured) return "None reported lately";
+  return `Average over ${duration(Math.round(measured.interval_ms / 1000) * 1000)}, reported ${ago(measured.age_ms)}`;
 }
 
 function search(parameters) {
@@ -78,7 +84,7 @@ function matches(list) {
   const regions = list.matches.filter((it, at) => list.matches.findIndex(({ id }) => id === it.id) === at);
   const how = ({ id }) => list.matched_as.filter((_, at) => list.matches[at].id === id).map((it) => h("span.tag", null, names[it]));
   return card({ title: "Matches" }, regions.length
-    ? regionTable(regions, ["Found as", (it) => h("span.badges", null, how(it)), "wide"])
+    ? regionTable(regions, (it) => h("div.badges.labels.found", null, h("small.muted", null, "Found as"), how(it)))
     : empty("No region has this key", "No leader has reported its range to placement."));
 }
 
@@ -91,19 +97,21 @@ export const regions = {
     if (parameters.get("key")) query.push(`key=${encodeKey(parameters.get("key"))}`);
     return `regions?${query.join("&")}`;
   },
-  render(list, _, parameters) {
+  render(list, status, parameters) {
     const [key, store, from] = ["key", "store", "from"].map((name) => parameters.get(name));
     const link = (text, target) => h("a.button", { href: route("regions", target) }, text);
     const actions = h("div.buttons", null,
       from ? link("First", { store }) : (key || store) && link("All regions"),
       list.next && link(`Next ${list.limit}`, { store, from: list.next }));
-    const title = store ? `Regions on store ${store}` : key ? "Regions from this key on" : "All regions";
-    const note = `${plural(list.total, "region")}, in the order of their ${store ? "ids" : "keys"}`;
+    const title = store ? `Regions on store ${store}` : from ? `Regions from region ${from} on` : key ? "Regions from this key on" : "All regions";
+    const part = list.regions.length < list.total ? `${integer(list.regions.length)} of ` : "";
+    const unknown = status.regions.holes ? "; not all have reported" : "";
+    const note = `${part}${plural(list.total, "region")}, in the order of their ${store ? "ids" : "keys"}${unknown}`;
     const shown = list.faulty_count > list.faulty.length ? `, of which ${list.faulty.length} are shown` : "";
     return [
       key && matches(list),
       list.faulty.length > 0 && card({ title: "Need attention", note: plural(list.faulty_count, "region") + shown }, regionTable(list.faulty)),
-      list.busiest.length > 0 && card({ title: "Busiest", note: "Averages over half a minute" }, regionTable(list.busiest)),
+      list.busiest.length > 0 && card({ title: "Busiest", note: "Averages between a region's last two reports, usually 10 s apart" }, regionTable(list.busiest)),
       card({ title, note, actions }, list.regions.length ? regionTable(list.regions) : empty("No regions", "No leader has reported one here.")),
     ];
   },
@@ -127,16 +135,16 @@ function replicaTable(replicas) {
   const health = (it) => badge({ up: "good", pending: "notice", down: "warning" }[it.state], sentence(it.state));
   return table([
     ["Store", (it) => storeLink(it.store)],
-    ["Address", (it) => h("span.mono", null, it.address), "wide"],
+    ["Address", (it) => h("span.mono.address", null, it.address), "wide"],
     ["Role", (it) => (it.role === "leader" ? badge("accent", "Leader") : sentence(it.role))],
     ["State", health],
-    ["Progress", progress],
+    ["Progress", progress, "wide"],
     ["Flow", (it) => it.progress?.flow ?? NONE, "wide"],
     ["Term", index("term"), "number wide"],
     ["Last", index("last"), "number wide"],
     ["Committed", index("committed"), "number wide"],
     ["Applied", index("applied"), "number wide"],
-  ], replicas);
+  ], replicas, byId);
 }
 
 export const region = {
@@ -153,8 +161,8 @@ export const region = {
           h("dt", null, "From"), h("dd", null, bound(region.start)),
           h("dt", null, "Up to"), h("dd", null, bound(region.end)))),
       h("div.tiles", null,
-        tile("Size", size(region.bytes), `About ${plural(region.keys, "key")}`),
-        tile("Requests a second", integer(region.requests), "Average over half a minute"),
+        tile("Size", size(region.bytes), region.keys ? `About ${plural(region.keys, "key")}` : "As its leader estimates it"),
+        tile("Requests a second", integer(region.requests), measuredInterval(region.measured)),
         tile("Read", byteRate(region.read_bytes), "From its leader"),
         tile("Written", byteRate(region.written_bytes), "To each replica")),
       card({ title: "Replicas", note: "Positions in the Raft log, as each store reports them" }, replicaTable(region.replicas)),

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { NONE, ago, bytes, integer, plural } from "./format.js";
-import { card, diskMeter, empty, memberTable, storeLink, storeState, table } from "./widgets.js";
+import { byId, card, diskMeter, empty, memberTable, storeLink, storeState, table } from "./widgets.js";
 
 function storeTable({ stores, regions }) {
   const labels = (it) => Object.entries(it.labels).map(([name, value]) => h("span.tag", null, `${name}=${value}`));
@@ -13,7 +13,7 @@ function storeTable({ stores, regions }) {
   const isWell = (it) => it.state === "up" && !it.is_full && !it.is_slow;
   return table([
     ["Store", (it) => storeLink(it.id)],
-    ["Address", (it) => [h("div.mono", null, it.address), h("div.badges.labels", null, labels(it))], "grow"],
+    ["Address", (it) => [h("div.mono.address", null, it.address), h("div.badges.labels", null, labels(it))], "grow"],
     ["State", storeState],
     ["Leaders", (it) => integer(it.leaders), "number wide"],
     ["Replicas", (it) => integer(it.replicas), "number wide"],
@@ -21,8 +21,8 @@ function storeTable({ stores, regions }) {
     ["Requests/s", ofLeader((it) => integer(it.requests_per_second)), "number wide"],
     ["Disk", disk, "wide"],
     ["Version", (it) => it.version, "wide"],
-    ["Heartbeat", ofLeader((it) => ago(it.silent_ms)), "number wide fixed"],
-  ], stores.toSorted((one, other) => isWell(one) - isWell(other)));
+    ["Heartbeat", ofLeader((it) => ago(it.silent_ms)), "number wide"],
+  ], stores.toSorted((one, other) => isWell(one) - isWell(other)), byId);
 }
 
 export default {

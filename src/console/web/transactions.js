@@ -10,13 +10,24 @@ const OLD_LOCK_MS = 60_000;
 const key = (text) => bound({ kind: "raw", text });
 const timestamp = ({ ts }) => h("span.mono", null, ts);
 
-function lockCard({ locks, stores_missing }, { members }) {
+function collection({ life_time_ms: lifeTime, safe_point: point, held_by: holder }) {
+  if (!lifeTime) return "Automatic collection is off";
+  if (holder) return "Collection is held back";
+  return point ? "Collected automatically" : "Collection has not begun";
+}
+
+/** What an empty list of locks means. */
+const noLocks = ({ stores_missing }) => (stores_missing ? "None on the stores that respond" : "No key is locked");
+
+function lockCard(view, { members }) {
+  const { locks, stores_missing, max_listed } = view;
+  const more = locks.length >= max_listed ? `; only the ${max_listed} oldest are listed` : "";
   const missing = stores_missing ? `; ${plural(stores_missing, "store")} did not respond` : "";
   const leader = members.find((it) => it.leads)?.address;
   const hint = leader && locks[0]?.start.age_ms > OLD_LOCK_MS && h("div.hint", null,
     h("p.muted", null, "Readers resolve the locks of dead transactions. To resolve all that have expired now:"),
     command(`esker txn locks --resolve --placement ${leader}`));
-  return card({ title: "Oldest locks", note: `Of transactions that have not finished${missing}` }, hint, locks.length
+  return card({ title: "Oldest locks", note: `Of transactions that have not finished${more}${missing}` }, hint, locks.length
     ? table([
       ["Key", (it) => key(it.key), "grow"],
       ["Primary", (it) => key(it.primary), "wide"],
@@ -24,7 +35,7 @@ function lockCard({ locks, stores_missing }, { members }) {
       ["Time to live", (it) => duration(it.ttl_ms), "number wide fixed"],
       ["Age", (it) => duration(it.start.age_ms), "number fixed"],
     ], locks)
-    : empty("No locks", "No transaction holds a key."));
+    : empty("No locks", `${noLocks(view)}.`));
 }
 
 export default {
@@ -36,9 +47,9 @@ export default {
     return [
       h("div.tiles", null,
         tile("Safe point", point ? ago(point.age_ms) : NONE, point ? timestamp(point) : "Nothing was collected yet"),
-        tile("Versions are kept for", lifeTime ? duration(lifeTime) : "Ever", lifeTime ? "Collected automatically" : "Automatic collection is off"),
+        tile("Versions are kept for", lifeTime ? duration(lifeTime) : "Ever", collection(view)),
         tile("Barriers", integer(barrier_count), barriers.length ? `The oldest: ${ago(barriers[0].point.age_ms)}` : "None holds collection back"),
-        tile("Oldest lock", oldest == null ? NONE : duration(oldest), locks.length ? `Since ${clock(locks[0].start.at_ms)}` : "No key is locked")),
+        tile("Oldest lock", oldest == null ? NONE : duration(oldest), locks.length ? `Since ${clock(locks[0].start.at_ms)}` : noLocks(view))),
       holder && h("p.banner.notice", null, icon("notice"), h("span", null, h("b", null, "The safe point is held back. "), `${sentence(holder)}.`)),
       card({ title: "Barriers", note: "Points that garbage collection does not pass, set by backups and long reads" }, barriers.length
         ? table([

@@ -33,7 +33,7 @@ export const badge = (tone, text) => h(`span.badge.${tone}`, null, text);
 
 export function card({ title, note, actions }, ...content) {
   const heading = h("div", null, h("h2", null, title), note && h("p.muted", null, note));
-  return h("section.card", null, h("header", null, heading, actions), content);
+  return h("section.card", { "data-key": title }, h("header", null, heading, actions), content);
 }
 
 export function tile(label, value, detail, tone = "") {
@@ -42,13 +42,19 @@ export function tile(label, value, detail, tone = "") {
 
 export const empty = (title, ...detail) => h("div.empty", null, h("b", null, title), h("p", null, detail));
 
-/** `columns` are `[heading, cell of a row, classes]`. Class `number` aligns right; `wide` is hidden on a phone. */
-export function table(columns, rows) {
+/**
+ * `columns` are `[heading, cell of a row, classes]`. Class `number` aligns right, and `wide` goes to a second line
+ * where the table is too narrow. `keyOf` identifies a row across refreshes.
+ */
+export function table(columns, rows, keyOf) {
   const classes = (column) => (column[2] ?? "").replaceAll(" ", ".");
   const head = columns.map((column) => h(`th.${classes(column)}`, { scope: "col" }, column[0]));
-  const body = rows.map((row) => h("tr", null, columns.map((column) => h(`td.${classes(column)}`, null, column[1](row)))));
+  const cell = (row) => (column) => h(`td.${classes(column)}`, { "data-label": column[0] }, column[1](row));
+  const body = rows.map((row) => h("tr", { "data-key": keyOf?.(row) }, columns.map(cell(row))));
   return h("div.scroll", null, h("table", null, h("thead", null, h("tr", null, head)), h("tbody", null, body)));
 }
+
+export const byId = ({ id }) => id;
 
 export function meter(share, tone = "") {
   const percent = Math.round(Math.min(1, share || 0) * 1000) / 10;
@@ -78,21 +84,26 @@ export function bound(it) {
   return h("span.key", { title: boundText(it) }, h("bdi", null, it.text), it.kind === "txn" && h("small", null, "txn"));
 }
 
+export const keyRange = (start, end) => h("span.range", null, bound(start), h("span.muted", null, "→"), bound(end));
+
 export const regionLink = (id) => h("a.id", { href: route("region", { id }) }, String(id));
 
 export const storeLink = (id) => h("a.id", { href: route("regions", { store: id }), title: `The regions of store ${id}` }, String(id));
 
 export const usedShare = ({ capacity, available }) => (capacity ? 1 - available / capacity : 0);
 
-export function diskMeter(store) {
-  const share = usedShare(store);
-  return meter(share, store.is_full ? "critical" : share > 0.9 || store.is_low_on_space ? "warning" : "");
+/** `stores` are those on the disk. */
+export function diskMeter(disk, stores = [disk]) {
+  const share = usedShare(disk);
+  const isLow = share > 0.9 || stores.some((it) => it.is_low_on_space);
+  return meter(share, stores.some((it) => it.is_full) ? "critical" : isLow ? "warning" : "");
 }
 
 export function storeState(store) {
   const tone = { up: "good", draining: "notice", unreachable: "warning", disconnected: "warning" }[store.state];
   return h("span.badges", null,
     badge(tone ?? "critical", sentence(store.state)),
+    store.is_leaving && store.stranded_region != null && badge("warning", "Removal blocked"),
     store.is_full && badge("critical", "Disk full"),
     store.is_slow && badge("warning", "Slow"),
     store.is_evicted && badge("notice", "No leaders"));
@@ -106,7 +117,7 @@ export function memberTable(members) {
   };
   return table([
     ["Member", (it) => h("b", null, it.name || NONE)],
-    ["Address", (it) => h("span.mono", null, it.address)],
+    ["Address", (it) => h("span.mono.address", null, it.address)],
     ["State", state],
   ], members);
 }
@@ -128,5 +139,5 @@ export function operatorTable(operators) {
     ["State", state],
     ["Duration", (it) => duration(it.age_ms), "number wide"],
     ["Ended", (it) => (it.outcome ? ago(it.ended_ms) : NONE), "number wide"],
-  ], operators);
+  ], operators, (it) => it.region);
 }

@@ -79,7 +79,7 @@ impl Space {
     pub fn now(&self) -> DiskSpace {
         let available =
             if self.full_since().is_some() { AVAILABLE_WHEN_FULL_BYTES } else { AVAILABLE_BYTES };
-        DiskSpace { total: TOTAL_BYTES, available }
+        DiskSpace { total: TOTAL_BYTES, available, id: 0 }
     }
 }
 

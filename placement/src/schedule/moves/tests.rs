@@ -395,7 +395,7 @@ fn a_lost_replica_is_replaced_as_often_as_a_user_wants_it() {
     scene
         .config
         .choose(&KeyRange::all(), [Voter, Voter, Voter, Voter, Learner].into_iter().collect());
-    let added = "region 1: 0 learners where 1 are wanted: add learner 7777 on store 2";
+    let added = "region 1: 0 learners where 1 is wanted: add learner 7777 on store 2";
     assert_eq!(scene.checked().as_deref(), Some(added));
 }
 

@@ -83,13 +83,13 @@ fn every_defect_of_a_region_has_its_remedy() {
         (
             &[],
             region(),
-            "region 1: 1 voters where 3 are wanted: \
+            "region 1: 1 voter where 3 are wanted: \
              add learner 7777 on store 2, promote 7777 on store 2",
         ),
         (
             &[],
             region().with(2, Role::Learner),
-            "region 1: 1 voters where 3 are wanted: promote 102 on store 2",
+            "region 1: 1 voter where 3 are wanted: promote 102 on store 2",
         ),
         (
             &[],
@@ -118,7 +118,7 @@ fn every_defect_of_a_region_has_its_remedy() {
             &[(1, Offline)],
             region().voters(&[1, 2, 3]),
             "region 1: store 1 is being emptied: add learner 7777 on store 4, \
-             move the leader from store 1 to 102 on store 2, \
+             move the leader from store 1 to store 2, \
              promote 7777 on store 4 and demote 101 on store 1, \
              leave the joint configuration, remove 101 on store 1",
         ),
@@ -172,7 +172,7 @@ fn every_defect_of_a_region_has_its_remedy() {
             &[(1, Offline)],
             region().voters(&[1, 3, 2]).witness(2),
             "region 1: store 1 is being emptied: add learner 7777 on store 4, \
-             move the leader from store 1 to 103 on store 3, \
+             move the leader from store 1 to store 3, \
              promote 7777 on store 4 and demote 101 on store 1, \
              leave the joint configuration, remove 101 on store 1",
         ),
@@ -324,14 +324,14 @@ fn a_rule_says_where_which_replicas_are() {
         (
             &with_learner,
             region().voters(&[1, 2]),
-            "0 learners where 1 are wanted: add learner 7777 on store 5",
+            "0 learners where 1 is wanted: add learner 7777 on store 5",
         ),
         (&with_learner, region().voters(&[1, 2]).with(5, Role::Learner), "nothing"),
         (&with_witness, region().voters(&[1, 2]), "add witness 7777 on store 5"),
         (
             &with_witness,
             region().voters(&[1, 2, 3]),
-            "0 of its voters are witnesses, where 1 are wanted: add witness 7777 on store 5",
+            "0 witnesses where 1 is wanted: add witness 7777 on store 5",
         ),
         (&with_witness, region().voters(&[1, 2, 3]).witness(5), "remove 102 on store 2"),
     ];
@@ -351,7 +351,7 @@ fn a_region_loses_no_replica_to_a_rule_that_is_for_a_part_of_its_keys() {
     let few = rule_for("", "m", 1, 0);
     let region = |end: &str| report(1, "", end).voters(&[1, 2, 3]);
     assert_eq!(checked_by(&few, &stores, region("")), "nothing", "it is to be split");
-    let removed = "region 1: 3 voters where 1 are wanted: remove 103 on store 3";
+    let removed = "region 1: 3 voters where 1 is wanted: remove 103 on store 3";
     assert_eq!(checked_by(&few, &stores, region("m")), removed);
     let many = rule_for("m", "", 4, 1);
     let region = || report(1, "", "").voters(&[1, 2, 3, 4]).with(5, Role::Learner);

@@ -1,5 +1,5 @@
-//! The endpoints for hot regions and the load that they put on stores: as placement's schedulers see it, on average
-//! over half a minute.
+//! The endpoints for hot regions and the load that they put on stores: the rates in the regions'
+//! last reports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ fn hot_regions(
     let mut hot = Vec::new();
     for region in regions {
         let Some(report) = cluster.regions.get(region) else { continue };
-        let rates = rates(cluster.flows.of(region), are_writes);
+        let rates = rates(cluster.flows.measured().of(region), are_writes);
         let [bytes, keys, requests] = rates;
         if requests < MIN_HOT_REQUESTS_PER_S {
             continue;
@@ -89,9 +89,9 @@ fn hot(Extension(leader_state): LeaderExtension, are_writes: bool) -> Json<Value
     let [mut peers, mut leaders]: [BTreeMap<u64, Value>; 2] = Default::default();
     for store in cluster.stores.iter().map(|store| store.descriptor.id) {
         let busiest = if are_writes {
-            cluster.flows.busiest_held(store)
+            cluster.flows.measured().busiest_held(store)
         } else {
-            cluster.flows.busiest_led(store)
+            cluster.flows.measured().busiest_led(store)
         };
         let leads = |region: &RegionId| {
             cluster.regions.get(*region).is_some_and(|report| report.leader.store == store)
@@ -118,8 +118,11 @@ async fn stores(Extension(leader_state): LeaderExtension) -> Json<Value> {
     let all = |are_writes: bool, at: usize| -> BTreeMap<u64, u64> {
         let rate = |store: &Store| {
             let id = store.descriptor.id;
-            let flow =
-                if are_writes { cluster.flows.held_by(id) } else { cluster.flows.led_by(id) };
+            let flow = if are_writes {
+                cluster.flows.measured().held_by(id)
+            } else {
+                cluster.flows.measured().led_by(id)
+            };
             (id.0, rates(flow, are_writes)[at])
         };
         cluster.stores.iter().map(rate).collect()
