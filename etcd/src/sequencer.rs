@@ -61,7 +61,7 @@ pub trait Term: Send + Sync {
     /// Whether this member leads under a lease, right now.
     fn is_current(&self) -> bool;
 
-    /// The same, after a moment's wait for a lease that is late.
+    /// Whether no other member had been elected when this call began, by the word of a quorum.
     async fn confirm(&self) -> bool;
 
     /// Completes when the term is over.
@@ -140,7 +140,7 @@ impl Sequencer {
 
     /// Confirms what has been read from memory before this call.
     async fn confirm(&self) -> Result<()> {
-        let leads = self.term.is_current() || self.term.confirm().await;
+        let leads = self.term.confirm().await;
         if leads && !self.is_closed() { Ok(()) } else { Err(Error::LeaderChanged) }
     }
 

@@ -39,7 +39,11 @@ pub static CATALOG: &[Family] = &[
     )
     .by(&[("method", &[])]),
     counter("esker_reads_total", "Reads, by how the leader knew that it leads.")
-        .by(&[("path", &["lease", "confirmed"])]),
+        .by(&[("path", &["quorum", "lease", "confirmed"])]),
+    counter(
+        "esker_read_rounds_total",
+        "Rounds in which other stores confirmed this store's leaders.",
+    ),
     counter("esker_reads_long_total", "Reads moved to the threads for long reads."),
     counter("esker_reads_passed_pairs_total", "Expired or deleted pairs that scans skipped.")
         .by(&[("reason", &["expired", "deleted"])]),

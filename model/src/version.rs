@@ -73,6 +73,8 @@ pub enum Feature {
     /// Bulk export and ingest, which an older store does not serve. It also deletes ranges without the record
     /// that an incremental backup needs.
     BulkTransfer,
+    /// Rounds that confirm a leader for its reads, to which an older store does not reply.
+    QuorumReads,
 }
 
 impl Feature {
@@ -86,6 +88,7 @@ impl Feature {
             | Feature::ZeroStoreWeights
             | Feature::BulkTransfer
             | Feature::PeerStreams => ClusterVersion::V0_2,
+            Feature::QuorumReads => ClusterVersion::V0_3,
         }
     }
 }
@@ -100,6 +103,7 @@ impl fmt::Display for Feature {
             Feature::ZeroStoreWeights => "a store weight of 0",
             Feature::PeerStreams => "a peer stream",
             Feature::BulkTransfer => "a backup, restore, import or export",
+            Feature::QuorumReads => "confirming a read with a quorum",
         })
     }
 }

@@ -23,7 +23,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::{
-    Action, Clock, FeatureGate, PeerId, RegionReport, SchedulingCommand, StoreId, Time, Timestamp,
+    Action, Clock, Feature, FeatureGate, PeerId, RegionReport, SchedulingCommand, StoreId, Time,
+    Timestamp,
 };
 use esker_rpc::proto::pdpb;
 use metrics::Counter;
@@ -139,6 +140,8 @@ pub struct LeaderState {
     /// Counts the reports taken in. Lookups in a gap wait for the next one.
     heard: watch::Sender<u64>,
     bootstrapped: AtomicBool,
+    /// A copy of the setting `lease-reads`, so that timestamps never wait for the cluster map's lock.
+    pub(crate) lease_reads: AtomicBool,
     /// Read under the lock, and changed in a [`WriteGuard`].
     pub facts: Arc<tokio::sync::Mutex<Facts>>,
     /// The same for the pairs of etcd's protocol.
@@ -156,7 +159,8 @@ pub struct LeaderState {
 }
 
 impl LeaderState {
-    /// Whether this member leads in this term, right now.
+    /// Whether this member holds the lease of this term right now. A paused machine may be wrong about that,
+    /// so a response needs [`confirm`](Self::confirm).
     pub fn is_current(&self) -> bool {
         !*self.ended.borrow() && self.state.lease() == Some(self.term)
     }
@@ -171,6 +175,14 @@ impl LeaderState {
             tokio::time::sleep(LEASE_POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Succeeds if no other member had been elected when this call began.
+    pub async fn confirm(&self) -> Result<(), LeaderError> {
+        self.current().await?;
+        let trusts_lease =
+            self.lease_reads.load(Ordering::Relaxed) || !self.features.allows(Feature::QuorumReads);
+        if self.state.confirm(self.term, trusts_lease).await { Ok(()) } else { Err(self.deposed()) }
     }
 
     pub(crate) fn deposed(&self) -> LeaderError {
@@ -195,7 +207,7 @@ impl LeaderState {
     }
 
     /// Draws timestamps for several requests, in their order. Returns the last of each. So many requests
-    /// cost one check of the clocks, and one at the lease.
+    /// cost one check of the clocks, and one confirmation.
     pub async fn timestamps_for(&self, counts: &[u32]) -> Result<Vec<Timestamp>, LeaderError> {
         let mut given = Vec::with_capacity(counts.len());
         self.draw(|counters| {
@@ -211,6 +223,7 @@ impl LeaderState {
             Ok(())
         })
         .await?;
+        self.confirm().await?;
         TIMESTAMPS.increment(counts.iter().map(|count| u64::from(*count)).sum());
         Ok(given)
     }
@@ -497,6 +510,10 @@ mod tests {
             Vec::new()
         }
 
+        fn confirm(&self, term: u64, _: bool) -> BoxFuture<'static, bool> {
+            Box::pin(std::future::ready(self.lease() == Some(term)))
+        }
+
         fn lease(&self) -> Option<u64> {
             *self.lease.lock()
         }
@@ -521,6 +538,7 @@ mod tests {
             cluster_id: 7,
             state,
             began: clock.awake(),
+            lease_reads: AtomicBool::new(false),
             missed_stores: Mutex::default(),
             clock,
             counters: Mutex::new(Counters { timestamps, clock_guard, ids }),

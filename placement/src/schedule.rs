@@ -114,6 +114,8 @@ pub struct ScheduleConfig {
     pub merge_cooldown_ms: u64,
     /// For how many milliseconds old versions are kept. See [`crate::gc::life_time`].
     pub gc_life_time_ms: u64,
+    /// Whether leaders serve reads and timestamps under their leases alone.
+    pub lease_reads: bool,
     /// Stores split a region that has so many bytes.
     pub region_max: u64,
     /// A store that uses more than so many thousandths of its disk gets no replica.
@@ -153,6 +155,7 @@ impl Default for ScheduleConfig {
             merge_below: 20 << 20,
             merge_cooldown_ms: 60 * 60_000,
             gc_life_time_ms: crate::gc::life_time::DEFAULT_MS,
+            lease_reads: false,
             region_max: 144 << 20,
             low_space_permille: 950,
             tuning: Tuning::default(),

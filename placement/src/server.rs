@@ -184,7 +184,7 @@ impl Shared {
         let Some(leader_state) = leader_state else {
             return Err(self.not_leader());
         };
-        match leader_state.current().await {
+        match leader_state.confirm().await {
             Ok(()) => Ok(leader_state),
             Err(_) => Err(self.not_leader()),
         }

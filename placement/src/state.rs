@@ -98,11 +98,15 @@ pub trait ReplicatedState: Send + Sync + 'static {
     /// is replaced has another id and address from then on.
     fn members(&self) -> Vec<MemberInfo>;
 
-    /// The term in which this member leads *and* holds a valid lease at this moment, so that no
-    /// other member can have become leader. Called for everything that is handed out, so it must be
+    /// The term in which this member leads *and* holds a lease at this moment, so that no other
+    /// member has become leader unless a clock stood still. Called for everything that is handed out, so it must be
     /// cheap. It returns the term, because a member that was deposed and elected again in between
     /// has a lease, too, but its state from the earlier term is void.
     fn lease(&self) -> Option<u64>;
+
+    /// Whether this member led in `term` when the call began, by the word of a majority. If
+    /// `trusts_lease`, its lease is enough.
+    fn confirm(&self, term: u64, trusts_lease: bool) -> BoxFuture<'static, bool>;
 
     /// Asks another member to lead. Called when this one leads and has had no lease for long. A leader that
     /// has asked another member to take over gets no lease any more, also if that command was lost.

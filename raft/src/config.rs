@@ -19,6 +19,9 @@ pub const WITNESS_DELAY_TIMEOUTS: u32 = 1;
 pub struct Config {
     /// A follower campaigns after one to one and a half of these without a leader.
     pub election_timeout: Duration,
+    /// After a restart a peer elects nobody for this long, or for an election timeout if that is longer. It
+    /// covers a promise that the peer gave when its election timeout was another.
+    pub restart_promise: Duration,
     /// How often a leader sends heartbeats, unless every follower has replied to a newer message.
     pub heartbeat_interval: Duration,
     /// How far the clocks of two peers may differ in speed. While one clock measures a second, no
@@ -54,6 +57,7 @@ impl Default for Config {
     fn default() -> Self {
         Config {
             election_timeout: Duration::from_millis(1000),
+            restart_promise: Duration::ZERO,
             heartbeat_interval: Duration::from_millis(100),
             max_clock_drift: 0.1,
             max_entry_bytes: 64 << 20,

@@ -153,7 +153,8 @@ impl<R: LogReader> Group<R> {
             return Ok(group);
         }
         if !alone {
-            group.in_lease_until = now + group.config.election_timeout;
+            group.in_lease_until =
+                now + group.config.election_timeout.max(group.config.restart_promise);
         } else if let Role::Follower(follower) = &mut group.role {
             follower.deadline = now;
         }

@@ -298,12 +298,17 @@ impl SupportTracker {
         ends.flatten().min().map(|last| last + self.timeout)
     }
 
-    /// See [`Liveness::support_for`].
+    /// The epoch of this node's support for another, while it holds.
+    #[must_use]
+    pub fn granted_epoch(&self, node: u64, now: Time) -> Option<u64> {
+        let granted = self.remotes.get(&node)?.granted.as_ref()?;
+        (now < granted.heard + self.timeout).then_some(granted.epoch)
+    }
+
+    /// See [`Liveness::support_for`]. Without support, the other node is asked for heartbeats.
     pub fn support_for(&mut self, node: u64, now: Time) -> Option<u64> {
-        let remote = self.remotes.entry(node).or_default();
-        let holds = |granted: &&Granted| now < granted.heard + self.timeout;
-        let epoch = remote.granted.as_ref().filter(holds).map(|granted| granted.epoch);
-        remote.is_missed |= epoch.is_none();
+        let epoch = self.granted_epoch(node, now);
+        self.remotes.entry(node).or_default().is_missed |= epoch.is_none();
         epoch
     }
 

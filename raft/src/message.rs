@@ -192,7 +192,8 @@ impl MessageBody {
     }
 
     /// Whether it is a reply to something that was sent in its term.
-    pub(crate) fn is_reply(&self) -> bool {
+    #[must_use]
+    pub fn is_reply(&self) -> bool {
         matches!(
             self,
             MessageBody::PreVoteReply { .. }

@@ -77,14 +77,14 @@ pub use message::{
 };
 pub use quiesce::count::QuiesceCounts;
 pub use read::{
-    LeaderPosition, LeaderWatch, Position, ReadDelegate, ReadDelegates, RegionIter, RegionSnapshot,
-    ScanMode,
+    LeaderPosition, LeaderWatch, Position, ReadDelegate, ReadDelegates, ReadMode, ReadStart,
+    RegionIter, RegionSnapshot, ScanMode,
 };
 pub use region::configuration;
 pub use router::envelope::Envelope;
 pub use router::outbox::Outbox;
 
-pub use router::{Call, Request, StoreHandle};
+pub use router::{Call, Confirmation, Leaseholder, Request, StoreHandle};
 pub use router::{envelope, validation};
 pub use snapshot::installer::Installer;
 pub use snapshot::limiter::SnapshotProgress;

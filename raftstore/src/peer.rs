@@ -38,6 +38,7 @@ pub(crate) mod witness;
 pub(crate) mod writes;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use esker_model::{Peer as PeerMeta, Region, RegionId};
 use esker_raft::{
@@ -49,6 +50,7 @@ use self::membership::Members;
 use self::witness::WitnessState;
 use self::writes::Writes;
 use crate::apply::deferral::Deferral;
+use crate::config::StoreConfig;
 use crate::consistency::Check;
 use crate::error::{RequestError, StoreError};
 use crate::health::peer::PeerHealth;
@@ -131,6 +133,11 @@ pub struct Peer {
     /// The last commit index that was learned in an election. A tombstone may have named it without the
     /// term that committed it. Then a deposed leader's late append can contradict it, and nothing is lost.
     commit_from_vote: LogIndex,
+    /// The shortest election timeout that a follower has stated since the last change of leader, and at most the
+    /// longest lease.
+    shortest_promise: Duration,
+    /// This peer's own election timeout, if it is short enough to be stated.
+    short_timeout: Option<Duration>,
 
     pub(crate) health: PeerHealth,
     pub(crate) witness: WitnessState,
@@ -206,6 +213,9 @@ impl Peer {
             lifecycle: Lifecycle::Serving,
             is_stopped: false,
             commit_from_vote: LogIndex(0),
+            shortest_promise: shared.config.max_lease,
+            short_timeout: Some(shared.config.election_timeout)
+                .filter(|it| *it < shared.config.max_lease),
             health: PeerHealth::default(),
             witness: WitnessState::new(fresh, raft_state.last),
             load: PeerLoad::default(),
@@ -225,6 +235,7 @@ impl Peer {
         };
         peer.count_log();
         peer.publish_applied();
+        peer.delegate.publish_term(peer.term());
         Ok(peer)
     }
 
@@ -350,14 +361,15 @@ impl Peer {
     }
 
     /// Lets readers on other threads know until when they may read here.
-    fn publish_lease(&self) {
-        let lease = self.group.lease_until();
+    fn publish_lease(&self, config: &StoreConfig) {
+        self.delegate.publish_term(self.group.term());
+        let lease = self.group.quorum_acked_at();
         let is_splitting = self.writes.is_splitting();
         // Until an entry of this term is applied, what earlier leaders committed may not be
         // visible here.
         let sees_commits = self.applied.term == self.group.term();
         match lease {
-            Some(until)
+            Some(acked_at)
                 if !is_splitting
                     && self.merging.is_none()
                     && !self.is_installing()
@@ -366,7 +378,14 @@ impl Peer {
                     && sees_commits =>
             {
                 debug_assert!(self.is_leader(), "only a leader holds a lease");
-                self.delegate.publish_lease(self.applied.term, until);
+                let lease = |timeout: Duration| timeout.mul_f64(1.0 - config.max_clock_drift);
+                self.delegate
+                    .publish_lease(self.applied.term, acked_at + lease(config.election_timeout));
+                let members = self.group.configuration();
+                let is_sole_voter = members.voters.len() == 1 && !members.is_joint();
+                let promise = self.shortest_promise.min(config.election_timeout);
+                let acked_at = if is_sole_voter { Time(u64::MAX) } else { acked_at };
+                self.delegate.publish_acks(acked_at, lease(promise));
                 self.delegate.set_quiescent_lease(self.group.quiescent_lease());
             }
             _ => self.delegate.withdraw_lease(),

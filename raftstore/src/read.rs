@@ -1,6 +1,8 @@
-//! Reads: under a lease on the caller's thread ([`lease`]), by ReadIndex through the worker
-//! ([`read_index`]), and at a known log position ([`position`]). The first two are linearizable.
+//! Reads: under a lease on the caller's thread ([`lease`]) and confirmed by a quorum ([`confirm`]), by
+//! ReadIndex through the worker ([`read_index`]), and at a known log position ([`position`]). The
+//! first two are linearizable.
 
+pub(crate) mod confirm;
 mod delegates;
 mod lease;
 mod notifier;
@@ -9,6 +11,7 @@ mod quiescent_lease;
 pub(crate) mod read_index;
 mod watch;
 
+pub use self::confirm::{ReadMode, ReadStart};
 pub use self::delegates::{ReadDelegates, StoreLeaders};
 pub use self::lease::{ReadDelegate, RegionIter, RegionSnapshot, ScanMode};
 pub use self::position::Position;

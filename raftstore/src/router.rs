@@ -7,6 +7,7 @@
 pub mod envelope;
 mod ingress;
 pub(crate) mod outbox;
+mod reads;
 mod request;
 mod retry;
 pub mod validation;
@@ -19,14 +20,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::TrySendError;
-use esker_engine::{Cf, EngineError, KvEngine, LogEngine};
+use esker_engine::{KvEngine, LogEngine};
 use esker_model::{Clock, Epoch, FeatureGate, KeyRange, Peer, RegionId, StoreId};
 use esker_raft::{PeerId, Term};
 use esker_rpc::proto::esker::RaftMessage;
 use esker_rpc::quota::Quota;
 use tokio::sync::SetOnce;
 
-use self::request::{Administer, Check, LEASE_READS, Read, Status, Write};
+use self::request::{Administer, Check, Read, Status, Write};
 use crate::command::Mutation;
 use crate::config::{MAX_RECEIVED_SNAPSHOTS, RegionSizes};
 use crate::error::RequestError;
@@ -36,12 +37,14 @@ use crate::message::{Admin, Event, Input, RequestContext, WriteRequest};
 use crate::quiesce::count::QuiesceCounts;
 use crate::quiesce::liveness::{LivenessMessage, StoreLiveness};
 use crate::read::ReadDelegates;
+use crate::read::confirm::Confirmer;
 use crate::router::validation::{Checked, ValidatedMessage, ValidationError};
 use crate::snapshot::{ReceivedSnapshot, SnapshotReceiver};
 use crate::worker::range_index::RangeIndex;
 use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
 
+pub use reads::{Confirmation, Leaseholder};
 pub use request::{Call, Request};
 pub(crate) use retry::{RetryPools, UnsentWrite};
 
@@ -72,6 +75,8 @@ pub struct StoreHandle {
     pub(crate) disk: Arc<SlowDiskDetector>,
     pub(crate) space: Arc<DiskFullTracker>,
     pub(crate) liveness: Arc<StoreLiveness>,
+    pub(crate) confirmer: Arc<Confirmer>,
+    pub(crate) lease_reads: Arc<AtomicBool>,
     pub(crate) quiesce_counts: Arc<QuiesceCounts>,
     pub(crate) region_sizes: RegionSizes,
     pub(crate) features: FeatureGate,
@@ -331,28 +336,10 @@ impl StoreHandle {
         Request::new(self, region, Write::new(region, context, mutations))
     }
 
-    /// The region's data, linearizable: under a lease at once and on this thread,
-    /// otherwise after its leader has confirmed that it leads.
+    /// The region's data, linearizable: at once if that needs no message, and otherwise by ReadIndex, which
+    /// wakes the region. [`lease_snapshot`](Self::lease_snapshot) is the quicker way.
     pub fn snapshot(&self, region: RegionId, context: RequestContext) -> Request<'_, Read> {
-        Request::new(self, region, Read { context })
-    }
-
-    /// The value of one key, linearizable, where this store can tell it at once: while it leads the
-    /// region under a lease, and if the key is in the region. Otherwise `None`, and a
-    /// [`snapshot`](Self::snapshot) has the response, or tells why there is none.
-    pub fn lease_get(
-        &self,
-        region: RegionId,
-        context: &RequestContext,
-        cf: Cf,
-        key: &[u8],
-    ) -> Option<Result<Option<Vec<u8>>, EngineError>> {
-        let now = self.clock.now();
-        let found = self.delegates.lease_get(&self.kv, region, context, now, (cf, key));
-        if found.is_some() {
-            LEASE_READS.increment(1);
-        }
-        found
+        Request::new(self, region, Read { context, may_use_lease: true })
     }
 
     /// Splits, changes members, or moves the leadership; completes when it has taken effect here (a

@@ -47,6 +47,7 @@ use crate::message::{ApplyTask, Event, Input};
 use crate::quiesce::Quiescence;
 use crate::quiesce::liveness::StoreLiveness;
 use crate::read::ReadDelegates;
+use crate::read::confirm::{Confirmer, RoundDriver};
 use crate::router::StoreHandle;
 use crate::router::outbox::Outbox;
 use crate::snapshot::StoreSnapshots;
@@ -143,6 +144,15 @@ impl Store {
         let liveness =
             StoreLiveness::new(store, start, timeout, clock.clone(), &outbox, space.clone());
         let liveness = Arc::new(liveness);
+        let confirmer = Arc::new(Confirmer::new(
+            (store, start),
+            timeout / 2,
+            clock.clone(),
+            &outbox,
+            delegates.clone(),
+            liveness.clone(),
+            wakeups[0].clone(),
+        ));
         let (written_batches, spare_batches) = crossbeam_channel::bounded(MAX_SPARE_LOG_BATCHES);
         let log_writer = LogWriter {
             log: log.clone(),
@@ -202,6 +212,7 @@ impl Store {
                 Worker::new(shared.clone(), appliers.clone(), number, queues)
             })
             .collect();
+        workers[0].read_rounds = Some(RoundDriver::new(confirmer.clone()));
         let now = clock.now();
         for seed in restore(&shared, records_left, &snapshots)? {
             let id = seed.descriptor.id;
@@ -238,6 +249,8 @@ impl Store {
             disk,
             space: space.clone(),
             liveness,
+            confirmer,
+            lease_reads: Arc::new(AtomicBool::new(shared.config.lease_reads)),
             quiesce_counts: shared.quiescence.counts().clone(),
             region_sizes: shared.config.region_sizes,
             features: shared.config.features.clone(),

@@ -130,7 +130,7 @@ fn recovery_message(
         stamp: Stamp::default(),
     };
     let message = Message { group: GroupId(region.id.0), from: from.id, to: me.id, term, body };
-    let consensus = Consensus { message, applied: LogIndex(0), creates: None };
+    let consensus = Consensus { message, applied: LogIndex(0), creates: None, short_timeout: None };
     let address = Address { region: region.id, from, to: *me, epoch: region.epoch };
     Ok(Some(Envelope { address, content: Content::Consensus(Box::new(consensus)) }))
 }
@@ -346,7 +346,7 @@ impl StoreHandle {
         let body = MessageBody::InstallSnapshot { meta: Box::new(meta), data };
         let message = Message { group: GroupId(id.0), from: spare, to: to.id, term, body };
         let creates = Some(region.range.clone());
-        let consensus = Consensus { message, applied: LogIndex(0), creates };
+        let consensus = Consensus { message, applied: LogIndex(0), creates, short_timeout: None };
         let address =
             Address { region: id, from: Peer::voter(spare, store), to, epoch: region.epoch };
         let message = address.with(Content::Consensus(Box::new(consensus)));

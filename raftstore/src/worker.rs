@@ -40,6 +40,7 @@ use crate::message::{Adopted, ApplyResult, ApplyTask, Durable, Effect, Event, In
 use crate::peer::{Outputs, Peer};
 use crate::quiesce::elections;
 use crate::quiesce::worker::LivenessTimer;
+use crate::read::confirm::RoundDriver;
 use crate::store::shared::Shared;
 
 use self::backpressure::Backpressure;
@@ -67,6 +68,8 @@ pub struct Worker {
     backpressure: Backpressure,
     balancer: Balancer,
     pub(crate) liveness_timer: LivenessTimer,
+    /// Only the first worker has it.
+    pub(crate) read_rounds: Option<RoundDriver>,
     pub(crate) merged_logs: MergedLogs,
     pub(crate) stalls: stalls::Stalls,
     pub(crate) elections: elections::ElectionPacer,
@@ -103,6 +106,7 @@ impl Worker {
             backpressure: Backpressure::default(),
             balancer: Balancer::default(),
             liveness_timer: LivenessTimer::default(),
+            read_rounds: None,
             merged_logs: MergedLogs::default(),
             stalls: stalls::Stalls::default(),
             elections: elections::ElectionPacer::default(),
@@ -126,7 +130,8 @@ impl Worker {
         let heartbeat = self.begins_heartbeats().then_some(self.liveness_timer.deadline());
         let (elections, events) = (self.elections.deadline(), self.removal_notices.deadline());
         let (campaigns, rounds) = (self.campaigns.deadline(), self.rounds.deadline());
-        [regions, shedding, heartbeat, elections, campaigns, events, rounds]
+        let reads = self.read_rounds.as_ref().and_then(RoundDriver::deadline);
+        [regions, shedding, heartbeat, elections, campaigns, events, rounds, reads]
             .into_iter()
             .flatten()
             .min()
@@ -146,6 +151,9 @@ impl Worker {
         let now = clock.now();
         // Before anything shows what has happened meanwhile.
         self.detect_stall(now);
+        if let Some(read_rounds) = &mut self.read_rounds {
+            read_rounds.tick(now);
+        }
         self.prefetch(now, &inputs, &events);
         for event in events.drain(..) {
             self.on_event(now, event)?;
@@ -417,6 +425,7 @@ impl Worker {
             }
             Event::Stop => {
                 self.stopping = true;
+                self.read_rounds = None;
                 self.peers.values_mut().for_each(Peer::stop);
             }
         }

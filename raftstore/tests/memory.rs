@@ -110,7 +110,7 @@ impl Follower {
         let (from, to) = (Peer::voter(PeerId(2), StoreId(2)), Peer::voter(PeerId(1), StoreId(1)));
         let group = GroupId(region.0);
         let message = Message { group, from: from.id, to: to.id, term: TERM, body };
-        let consensus = Consensus { message, applied: LogIndex(0), creates };
+        let consensus = Consensus { message, applied: LogIndex(0), creates, short_timeout: None };
         let address = Address { region, from, to, epoch: EPOCH };
         let message = address.with(Content::Consensus(Box::new(consensus)));
         let rest = esker::Consensus { message: vec![0; BATCH].into(), ..Default::default() };

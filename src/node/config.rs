@@ -185,7 +185,7 @@ settings! {
     unread_answers_mib, "unread-answers-mib" renamed "response-quota-mib": Mib = 256 in 64..=1_048_576,
         "memory quota for responses that clients have not read yet";
     election_timeout_ms, "election-timeout-ms": Millis = 1_000 in 100..=60_000,
-        "a follower without a leader campaigns after 1 to 1.5 times this; also the length of a lease. Must be the same on all nodes";
+        "a follower without a leader campaigns after 1 to 1.5 times this";
     heartbeat_interval_ms, "heartbeat-interval-ms": Millis = 200 in 10..=30_000,
         "interval of heartbeats; at most half of the election timeout";
     idle_regions_rest, "idle-regions-rest" renamed "quiesce-idle-regions": Bool = 1 in 0..=1,

@@ -25,6 +25,7 @@ use esker_rpc::server::{self, TikvService};
 use esker_rpc::tls::TlsMode;
 use esker_rpc::transport::TransportService;
 use esker_storage::Storage;
+use futures_util::future::BoxFuture;
 use metrics::Registry;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -113,8 +114,8 @@ struct Starting {
 struct OwnOracle(LocalTimestamps);
 
 impl LocalOracle for OwnOracle {
-    fn timestamps(&self, cluster: u64, count: u32) -> Option<Timestamp> {
-        self.0.draw(cluster, count)
+    fn timestamps(&self, cluster: u64, count: u32) -> BoxFuture<'_, Option<Timestamp>> {
+        Box::pin(self.0.draw(cluster, count))
     }
 }
 

@@ -253,6 +253,13 @@ impl ReplicatedState for MemberSlot {
         self.leadership.subscribe()
     }
 
+    fn confirm(&self, term: u64, trusts_lease: bool) -> BoxFuture<'static, bool> {
+        match self.state.get() {
+            Some(state) => state.confirm(term, trusts_lease),
+            None => Box::pin(std::future::ready(false)),
+        }
+    }
+
     fn lease(&self) -> Option<u64> {
         self.state.get()?.lease()
     }

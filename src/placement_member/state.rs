@@ -17,7 +17,9 @@ use esker_placement::{
     Leadership, MemberId, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite,
 };
 use esker_raftstore::state::{RegionState, bootstrap_region, region_state};
-use esker_raftstore::{Admin, Mutation, RequestContext, RequestError, StoreConfig, StoreHandle};
+use esker_raftstore::{
+    Admin, Mutation, ReadMode, RequestContext, RequestError, StoreConfig, StoreHandle,
+};
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::{GroupMember, MemberMemory};
 use esker_rpc::repeat::Repeated;
@@ -50,8 +52,11 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// How a member's store runs.
 pub fn store_config() -> StoreConfig {
     StoreConfig {
-        // Nothing raises it: placement's own Raft group uses no gated feature.
-        features: FeatureGate::new(ClusterVersion::V0_1),
+        // Nothing raises it. Peer streams fall back to gRPC by themselves, and placement's leader decides
+        // for each read whether a quorum can confirm it.
+        features: FeatureGate::new(ClusterVersion::V0_2),
+        // No setting changes the members' election timeout.
+        max_lease: ELECTION_TIMEOUT,
         workers: 1,
         apply_workers: 1,
         election_timeout: ELECTION_TIMEOUT,
@@ -330,7 +335,8 @@ pub fn first_region(record: &GroupRecord) -> Region {
 
 /// The replicated state for the placement driver.
 pub struct MemberState {
-    store: StoreHandle,
+    /// Shared with the futures that it returns. A handle has many parts, and is slow to clone.
+    store: Arc<StoreHandle>,
     registry: Arc<MemberRegistry>,
     leadership: watch::Receiver<Leadership>,
     /// Whether it waits for the disk on the thread of its caller.
@@ -357,7 +363,13 @@ impl MemberState {
                 sender.send_replace(translate(&leaders.borrow_and_update()));
             }
         }));
-        MemberState { store, registry, leadership, on_one_thread: false, directory: None }
+        MemberState {
+            store: Arc::new(store),
+            registry,
+            leadership,
+            on_one_thread: false,
+            directory: None,
+        }
     }
 
     /// Waits for the disk on the calling thread, for a simulator that has only one.
@@ -471,6 +483,17 @@ impl ReplicatedState for MemberState {
 
     fn lease(&self) -> Option<u64> {
         self.store.lease_term(REGION).map(|term| term.0)
+    }
+
+    fn confirm(&self, term: u64, trusts_lease: bool) -> BoxFuture<'static, bool> {
+        let holder = self.store.leaseholder(REGION).filter(|holder| holder.term() == Term(term));
+        let mode = if trusts_lease { ReadMode::Lease } else { ReadMode::Quorum };
+        let confirmation = holder.map(|it| self.store.confirm(it, self.store.read_start_in(mode)));
+        let store = self.store.clone();
+        Box::pin(async move {
+            let Some(confirmation) = confirmation else { return false };
+            confirmation.wait(&store).await.is_ok()
+        })
     }
 
     fn seal(&self, floor: ClusterVersion) -> bool {

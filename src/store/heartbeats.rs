@@ -129,13 +129,14 @@ pub async fn run(
                 while tasks.try_join_next().is_some() {}
                 let (failures, left) = (Arc::clone(&failures), Arc::clone(&left));
                 let descriptor = descriptor.clone();
-                tasks.spawn(send_store_heartbeat(placement.clone(), descriptor, stats, failures, left));
+                tasks.spawn(send_store_heartbeat(store.clone(), placement.clone(), descriptor, stats, failures, left));
             }
         }
     }
 }
 
 async fn send_store_heartbeat(
+    store: StoreHandle,
     placement: PlacementClient,
     descriptor: Store,
     stats: StoreStats,
@@ -143,7 +144,9 @@ async fn send_store_heartbeat(
     left: Arc<Notify>,
 ) {
     let is_empty = stats.region_count == 0;
-    let mut response = placement.store_heartbeat(stats).await.map(drop);
+    let mut response = placement.store_heartbeat(stats).await.map(|response| {
+        store.set_lease_reads(response.esker_lease_reads);
+    });
     // Placement has gone on from a member that was away when this store was added.
     if let Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) = response {
         tracing::warn!("placement does not know this store, which registers again");

@@ -35,6 +35,7 @@ pub mod split;
 mod sweep;
 pub mod target;
 mod txn;
+mod view;
 
 use std::sync::Arc;
 

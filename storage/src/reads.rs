@@ -272,7 +272,8 @@ impl Storage {
         };
         loop {
             slice.response_bytes = 0;
-            let view = self.view(target).await?;
+            let (view, holder) = self.unconfirmed_view(target).await?;
+            let confirmation = self.begin_confirmation(&target, holder);
             let read = begin(view, self.now_s());
             let outcome;
             (slice, outcome) = self.attempt(target.region, read, slice, permit.take()).await?;
@@ -280,6 +281,7 @@ impl Storage {
             // for.
             match outcome {
                 Ok(Some(output)) => {
+                    confirmation.wait(self.store()).await?;
                     return Ok((output, slice.reservation.finish(slice.response_bytes)));
                 }
                 Err(StorageError::QuotaExceeded) => {
@@ -290,7 +292,10 @@ impl Storage {
                     slice.reservation.release();
                     permit = Some(self.shared.reads.admit_long_read().await?);
                 }
-                Err(error) => return Err(error),
+                Err(error) => {
+                    confirmation.wait(self.store()).await?;
+                    return Err(error);
+                }
             }
         }
     }

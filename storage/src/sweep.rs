@@ -50,8 +50,13 @@ impl Storage {
             if replica.leads() {
                 let region = replica.descriptor();
                 let context = RequestContext { epoch: region.epoch, ..RequestContext::default() };
-                let target =
-                    Target { region: region.id, context, layout: KeyLayout::Plain, stale: None };
+                let target = Target {
+                    region: region.id,
+                    context,
+                    layout: KeyLayout::Plain,
+                    stale: None,
+                    start: None,
+                };
                 led.push(LedRegion {
                     target,
                     term: replica.last_lease_term(),

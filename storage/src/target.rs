@@ -2,9 +2,8 @@
 //! flows in and is checked; views of the region flow out.
 
 use bytes::Bytes;
-use esker_engine::Cf;
-use esker_model::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId, Term, Timestamp};
-use esker_raftstore::{RegionSnapshot, RequestContext, RequestError, WriteTag};
+use esker_model::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId, Term};
+use esker_raftstore::{ReadStart, RequestContext, RequestError, WriteTag};
 use esker_rpc::proto::kvrpcpb::Context;
 
 use crate::keys::KeyLayout;
@@ -19,6 +18,8 @@ pub struct Target {
     pub layout: KeyLayout,
     /// For a read that asks no leader: the entry that the replica's data must have.
     pub stale: Option<LogIndex>,
+    /// For a read at a timestamp: the moment after which a confirmation of the leader serves it.
+    pub start: Option<ReadStart>,
 }
 
 /// The context of a request of this store to a region's leader.
@@ -71,7 +72,7 @@ impl Storage {
             }),
             uses_reserve: false,
         };
-        Ok(Target { region, context, layout, stale: None })
+        Ok(Target { region, context, layout, stale: None, start: None })
     }
 
     /// Checks that a request is not for another cluster. Most clients leave the cluster's id out.
@@ -81,45 +82,6 @@ impl Storage {
                 Err(StorageError::OtherCluster { asked, here })
             }
             _ => Ok(()),
-        }
-    }
-
-    /// The value of one key of the region, linearizable.
-    pub(crate) async fn value(
-        &self,
-        target: Target,
-        cf: Cf,
-        key: &Bytes,
-    ) -> Result<Option<Vec<u8>>, StorageError> {
-        if let Some(found) = self.shared.store.lease_get(target.region, &target.context, cf, key) {
-            return Ok(found?);
-        }
-        // Rare, and large: it would make the future of every get as large.
-        let view = Box::pin(self.view(target)).await?;
-        check_key(view.descriptor(), key)?;
-        Ok(view.get(cf, key)?)
-    }
-
-    /// A view of the region's data, which is linearizable unless the target is stale.
-    pub(crate) async fn view(&self, target: Target) -> Result<RegionSnapshot, StorageError> {
-        let (store, region) = (&self.shared.store, target.region);
-        let Some(index) = target.stale else {
-            return Ok(store.snapshot(region, target.context).await?);
-        };
-        let replica = store.delegates().get(region).ok_or(RequestError::RegionNotFound(region))?;
-        match replica.view_here(store.engine()) {
-            Some((view, applied))
-                if index <= applied
-                    && view.descriptor().epoch.is_same_range(target.context.epoch) =>
-            {
-                Ok(view)
-            }
-            _ => Err(RequestError::DataIsNotReady {
-                region,
-                peer: replica.peer(),
-                safe_ts: Timestamp::ZERO,
-            }
-            .into()),
         }
     }
 }

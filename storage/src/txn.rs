@@ -43,6 +43,7 @@ mod lock_wait;
 pub(crate) mod old_locks;
 mod oracle;
 pub(crate) mod raw_writes;
+mod read_starts;
 mod reader;
 pub(crate) mod reads;
 mod recent_writes;

@@ -35,6 +35,7 @@ mod monitoring;
 mod packaging;
 mod placement;
 mod processes;
+mod reads;
 mod recover;
 mod replicas;
 mod rpc_fuzz;

@@ -19,8 +19,8 @@ use crate::common::load::{self, Load};
 use crate::common::process::{ESKER, MAX_WAIT, run};
 use crate::common::{alone, eventually};
 
-const PREVIOUS_RELEASE: &str = "256785e";
-const PREVIOUS_VERSION: &str = "0.1.0";
+const PREVIOUS_RELEASE: &str = "435cf7c";
+const PREVIOUS_VERSION: &str = "0.2.0";
 
 async fn previous_release() -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/build-release.sh");
@@ -85,6 +85,11 @@ async fn a_new_cluster_shows_its_build_and_starts_at_the_latest_cluster_version(
 /// How many peer streams a node has open to other stores.
 async fn peer_streams(address: &str) -> f64 {
     metric(address, "esker_transport_peer_streams").await.unwrap_or(0.0)
+}
+
+/// How many rounds a node has sent to confirm its reads, which the previous release does not reply to.
+async fn read_rounds(address: &str) -> f64 {
+    metric(address, "esker_read_rounds_total").await.unwrap_or(0.0)
 }
 
 async fn all_use_peer_streams(nodes: &Nodes) {
@@ -159,7 +164,6 @@ impl Loaded {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version_advances() {
-    const ABSENT_LABEL: &str = "rule set plain --from x --to y --voters 3:!disk";
     let _alone = alone().await;
     let (old, new) = (&*previous_release().await, Path::new(ESKER));
     let mut nodes = Nodes::new(3, 3);
@@ -180,13 +184,11 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
         loaded.restart(number, binary).await;
     }
     assert_eq!(loaded.waits_for(&[2]).await["version"], PREVIOUS_VERSION);
-    let refused = loaded.cluster.nodes.run(&words(ABSENT_LABEL.to_owned())).await;
-    assert!(refused.errors.contains("needs cluster version"), "{refused:?}");
 
     // The hold keeps the rollback open after the last node.
     loaded.restart(2, new).await;
     assert_eq!(loaded.waits_for(&[]).await["version"], PREVIOUS_VERSION);
-    assert_eq!(peer_streams(&loaded.cluster.nodes[2].address).await, 0.0);
+    assert_eq!(read_rounds(&loaded.cluster.nodes[2].address).await, 0.0);
     loaded.restart(1, old).await;
     loaded.restart(0, new).await;
     command(&loaded.cluster.nodes, "cluster-version release").await;
@@ -202,9 +204,8 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
         })
         .await;
     }
-    command(&loaded.cluster.nodes, ABSENT_LABEL).await;
-    all_use_peer_streams(&loaded.cluster.nodes).await;
     loaded.serves().await;
+    assert!(read_rounds(&loaded.cluster.nodes[1].address).await > 0.0);
 
     // Neither the store nor the member of a node is opened by the old release.
     let node = &mut loaded.cluster.nodes[2];
@@ -217,7 +218,7 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
         let (exit, log) = node.spawn(&["--roles", role]).ended().await;
         let errors: Vec<_> = log.lines().filter(|line| !line.contains(" INFO ")).collect();
         assert_eq!((exit.code(), errors.len()), (Some(1), 1), "{log}");
-        assert!(errors[0].contains(&format!("{role} has format 3")), "{log}");
+        assert!(errors[0].contains(&format!("{role} has format 4")), "{log}");
     }
     assert!(files(&node.data_dir) == before, "the refused release changed a file");
     loaded.start(2, new).await;

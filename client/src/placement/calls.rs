@@ -172,14 +172,14 @@ impl PlacementClient {
     pub async fn tso(&self, count: u32) -> Result<Timestamp, ClientError> {
         let (cluster, count) =
             (self.cluster_id(), count.clamp(1, super::MAX_TIMESTAMPS_PER_REQUEST));
-        match self.local.iter().find_map(|member| member.timestamps(cluster, count)) {
-            Some(last) => {
+        for member in self.local.iter() {
+            if let Some(last) = member.timestamps(cluster, count).await {
                 // A caller that does nothing else must not keep its thread for ever.
                 tokio::task::coop::consume_budget().await;
-                Ok(last)
+                return Ok(last);
             }
-            None => self.shared.timestamps.get(count).await,
         }
+        self.shared.timestamps.get(count).await
     }
 
     /// A timestamp that is no newer than any that will be handed out.

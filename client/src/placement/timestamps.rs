@@ -9,6 +9,7 @@ use esker_rpc::channel;
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{TsoRequest, TsoResponse};
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,8 +28,8 @@ const MAX_WAITING_CALLERS: usize = 4096;
 
 /// A member of the placement driver in this process.
 pub trait LocalOracle: Send + Sync + 'static {
-    /// Draws `count` timestamps of this cluster and returns the last, if it leads and need not wait.
-    fn timestamps(&self, cluster: u64, count: u32) -> Option<Timestamp>;
+    /// Draws `count` timestamps of this cluster and returns the last, if it leads.
+    fn timestamps(&self, cluster: u64, count: u32) -> BoxFuture<'_, Option<Timestamp>>;
 }
 
 struct TsoWaiter {

@@ -259,8 +259,11 @@ impl Task {
             }
             commit = sequencer.prepare().await?.commit;
         }
-        sequencer.confirm().await?;
         let (mut at, has_writes) = (commit.start(), !effects.writes.is_empty());
+        // A commit needs no quorum round: it conflicts with the claim of any later sequencer.
+        if !has_writes || !sequencer.term.is_current() || sequencer.is_closed() {
+            sequencer.confirm().await?;
+        }
         if has_writes {
             self.jobs.is_in_doubt = true;
             let committed = sequencer.commit(commit, &mut effects).await;

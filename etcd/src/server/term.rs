@@ -30,7 +30,7 @@ impl Term for LeaderState {
     }
 
     async fn confirm(&self) -> bool {
-        self.current().await.is_ok()
+        LeaderState::confirm(self).await.is_ok()
     }
 
     async fn ended(&self) {

@@ -212,6 +212,7 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
         state: Arc::clone(&shared.state),
         clock: Arc::clone(&shared.clock),
         began: now,
+        lease_reads: false.into(),
         missed_stores: Mutex::default(),
         counters: Mutex::new(counters),
         windows: watch::Sender::new(0),
@@ -398,6 +399,8 @@ async fn watch_lease(shared: &Shared, leader_state: &LeaderState) -> Infallible 
     let (mut missed, mut failed) = (None, Repeated::new());
     loop {
         interval.tick().await;
+        let lease_reads = leader_state.cluster.read().config.lease_reads;
+        leader_state.lease_reads.store(lease_reads, std::sync::atomic::Ordering::Relaxed);
         if leader_state.is_current() {
             missed = None;
             continue;

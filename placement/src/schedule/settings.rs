@@ -178,6 +178,11 @@ pub const SETTINGS: &[Setting] = &[
         read: |config, _| config.gc_life_time_ms,
         write: |config, _, value| config.gc_life_time_ms = value,
     },
+    Setting {
+        spec: Spec::new("lease-reads", Unit::Bool, 0..=1, "leaders serve reads and timestamps without asking a quorum. Only for machines whose clocks run during every pause"),
+        read: |config, _| config.lease_reads.into(),
+        write: |config, _, value| config.lease_reads = value != 0,
+    },
 ];
 
 /// Why a setting was not changed.

@@ -318,7 +318,8 @@ pub async fn store_heartbeat(
     if unsaved {
         save_stamps(&leader_state, id).await?;
     }
-    Ok(pdpb::StoreHeartbeatResponse { state, ..Default::default() })
+    let esker_lease_reads = leader_state.cluster.read().config.lease_reads;
+    Ok(pdpb::StoreHeartbeatResponse { state, esker_lease_reads, ..Default::default() })
 }
 
 /// Makes a store's stamp durable, and the fact that it was heard of. So a later leader, too, recognises an

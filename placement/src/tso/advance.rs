@@ -19,7 +19,7 @@ impl LeaderState {
         loop {
             let is_done = self.counters.lock().ids.advance_past(last);
             if is_done {
-                return self.current().await;
+                return self.confirm().await;
             }
             self.next_window(&mut windows, deadline).await?;
         }

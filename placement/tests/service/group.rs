@@ -220,6 +220,10 @@ impl ReplicatedState for Member {
         self.group.infos.lock().clone()
     }
 
+    fn confirm(&self, term: u64, _: bool) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(self.lease() == Some(term)))
+    }
+
     fn lease(&self) -> Option<u64> {
         let inner = self.group.inner.lock();
         (inner.has_lease && inner.leader == Some(self.id)).then_some(inner.term)

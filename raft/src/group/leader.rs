@@ -420,6 +420,14 @@ impl<R: LogReader> Group<R> {
     /// next Ready.
     #[must_use]
     pub fn lease_until(&self) -> Option<Time> {
+        Some(self.quorum_acked_at()? + self.config.lease())
+    }
+
+    /// When this leader sent the newest message that a quorum has replied to in its term; `None` if it
+    /// may not serve reads from its own state. No other peer had been elected by then, whatever the
+    /// clocks do.
+    #[must_use]
+    pub fn quorum_acked_at(&self) -> Option<Time> {
         let Role::Leader(leader) = &self.role else { return None };
         let void = leader.lease_void;
         bug!(KeepLeaseAfterTransfer, void = false);
@@ -446,10 +454,7 @@ impl<R: LogReader> Group<R> {
                 tracker.acked_sent()
             })
         });
-        if sent == Time(0) {
-            return None;
-        }
-        Some(sent + self.config.lease())
+        (sent != Time(0)).then_some(sent)
     }
 }
 

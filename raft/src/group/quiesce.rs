@@ -70,14 +70,29 @@ impl QuiescentLease {
     /// know it now.
     #[must_use]
     pub fn lease_until(&self) -> Time {
+        match self.quorum_acked_at() {
+            Some(Time(u64::MAX)) => Time(u64::MAX),
+            sent => sent.map_or(Time(0), |sent| sent + self.lease),
+        }
+    }
+
+    /// When the newest liveness heartbeat was sent that a majority has replied to in its support epochs.
+    /// The end of time for a sole voter, which needs no reply.
+    #[must_use]
+    pub fn quorum_acked_at(&self) -> Option<Time> {
         if self.needed == 0 {
-            // It is the only voter.
-            return Time(u64::MAX);
+            return Some(Time(u64::MAX));
         }
         let mut sent: Vec<Time> =
             self.supports.iter().filter_map(|support| self.liveness.last_acked(*support)).collect();
         sent.sort_unstable_by(|a, b| b.cmp(a));
-        sent.get(self.needed - 1).map_or(Time(0), |sent| *sent + self.lease)
+        sent.get(self.needed - 1).copied()
+    }
+
+    /// Whether the support that `counts` accepts is a majority with the leader.
+    #[must_use]
+    pub fn has_majority(&self, counts: impl Fn(Support) -> bool) -> bool {
+        self.supports.iter().filter(|support| counts(**support)).count() >= self.needed
     }
 
     /// Whether this support counts for a lease at this time. That is the same for all groups of a
@@ -87,12 +102,11 @@ impl QuiescentLease {
         self.liveness.last_acked(support).is_some_and(|sent| now < sent + self.lease)
     }
 
-    /// A majority of [current](Self::is_current) support, which keeps the lease for as long as all
-    /// of it is current. `None` if there is too little.
+    /// A majority of the support that `counts` accepts, which keeps the lease for as long as all of it
+    /// is [current](Self::is_current). `None` if there is too little.
     #[must_use]
-    pub fn majority(&self, now: Time) -> Option<Vec<Support>> {
-        let current =
-            self.supports.iter().copied().filter(|support| self.is_current(*support, now));
+    pub fn majority(&self, counts: impl Fn(Support) -> bool) -> Option<Vec<Support>> {
+        let current = self.supports.iter().copied().filter(|support| counts(*support));
         Some(current.take(self.needed).collect::<Vec<_>>()).filter(|all| all.len() == self.needed)
     }
 

@@ -30,7 +30,10 @@ impl Peer {
         self.load.count_input();
         let sender = address.from;
         self.members.heard(now, sender, self.descriptor.peer(sender.id).is_some());
-        let Consensus { message, applied, .. } = consensus;
+        let Consensus { message, applied, short_timeout, .. } = consensus;
+        if let Some(timeout) = short_timeout {
+            self.shortest_promise = self.shortest_promise.min(timeout);
+        }
         if matches!(message.body, MessageBody::TimeoutNow) && self.group.leader() == Some(sender.id)
         {
             self.health.on_timeout_now();
@@ -183,7 +186,8 @@ impl Peer {
         // against the regions that are there. The bounds of a region may be long.
         let creates = self.may_create(&message).then(|| self.descriptor.range.clone());
         let applied = if self.leads() { self.applied.index } else { LogIndex(0) };
-        let consensus = Consensus { message, applied, creates };
+        let short_timeout = self.short_timeout.filter(|_| message.body.is_reply());
+        let consensus = Consensus { message, applied, creates, short_timeout };
         let content = Content::Consensus(Box::new(consensus));
         Some(Envelope { address: self.address_of(to), content })
     }

@@ -70,7 +70,7 @@ impl Peer {
         self.delegate.set_committed(self.group.commit_index());
         // Before the messages of this turn leave: among them may be the one that
         // makes another peer the leader.
-        self.publish_lease();
+        self.publish_lease(&shared.config);
         self.expire_proposals(now, &shared.config);
         self.track_quiescence(now, shared.quiescence.counts());
         let awaits_sync = self.is_blocked_on_sync(&shared.config);
@@ -214,6 +214,9 @@ impl Peer {
 
     fn take_role(&mut self, now: Time, role: &RoleChange, shared: &Shared, out: &mut Outputs) {
         let leads = self.leads();
+        if !self.is_leader() {
+            self.shortest_promise = shared.config.max_lease;
+        }
         if leads {
             self.witness.on_elected(&self.group, self.log.pending_truncation());
         }

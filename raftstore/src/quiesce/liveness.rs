@@ -144,6 +144,17 @@ impl StoreLiveness {
         self.promises.lock().next_change()
     }
 
+    /// The epoch of this store's support for another, while it holds. Asking does not renew it.
+    pub fn granted_epoch(&self, store: StoreId, now: Time) -> Option<u64> {
+        self.promises.lock().granted_epoch(store.0, now)
+    }
+
+    /// The stores that get this store's heartbeats and reply to them.
+    pub fn live_recipients(&self) -> Vec<StoreId> {
+        let promises = self.promises.lock();
+        promises.recipients().filter(|it| !promises.has_fallen_silent(*it)).map(StoreId).collect()
+    }
+
     /// Whether another store does not respond any more, as of the last check. It is sent
     /// store-liveness heartbeats from now on.
     pub fn is_silent(&self, now: Time, store: StoreId) -> bool {

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use esker_engine::{Cf, EngineError, KvEngine, KvSnapshot};
+use esker_engine::{KvEngine, KvSnapshot};
 use esker_model::{Region, RegionId, StoreId, Timestamp};
 use esker_raft::Time;
 use parking_lot::RwLock;
@@ -175,21 +175,5 @@ impl ReadDelegates {
             return None;
         }
         self.get(region)?.lease_read(snapshot, context, now)
-    }
-
-    /// The value of one key, as it would be found in [`lease_read`](Self::lease_read)'s view.
-    /// Nothing, too, for a key that is not in the region.
-    pub fn lease_get(
-        &self,
-        kv: &KvEngine,
-        region: RegionId,
-        context: &RequestContext,
-        now: Time,
-        (cf, key): (Cf, &[u8]),
-    ) -> Option<Result<Option<Vec<u8>>, EngineError>> {
-        if context.replica_read {
-            return None;
-        }
-        self.get(region)?.lease_get(|| kv.get(cf, key), key, context, now)
     }
 }

@@ -1,4 +1,5 @@
-//! Lease reads: linearizable reads at a leader, on the caller's thread.
+//! Lease reads: reads at a leader, on the caller's thread. They are linearizable if the clocks can be
+//! trusted, and otherwise once they are [confirmed](super::confirm).
 //!
 //! The worker that owns a region publishes until when its leader's lease holds, or, while the
 //! region is quiescent, what the lease depends on. A read takes the time *first*, then checks the
@@ -17,6 +18,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -40,6 +42,14 @@ pub struct ReadDelegate {
     lease_until: AtomicU64,
     /// The term in which that lease was won.
     lease_term: AtomicU64,
+    /// When this leader sent the newest Raft message that a majority has replied to.
+    acked_at: AtomicU64,
+    /// For how many nanoseconds after such a message all followers' promises hold.
+    lease_nanos: AtomicU64,
+    /// The newest round in which a majority has confirmed this leader.
+    confirmed_round: AtomicU64,
+    /// The replica's term, which is published before any message of that term leaves.
+    term: AtomicU64,
     /// While the leader is quiescent.
     pub(super) quiescent_lease: PublishedQuiescentLease,
     peer: AtomicU64,
@@ -104,6 +114,11 @@ impl ReadDelegate {
             descriptor: ArcSwap::new(descriptor),
             lease_until: AtomicU64::new(0),
             lease_term: AtomicU64::new(0),
+            acked_at: AtomicU64::new(0),
+            lease_nanos: AtomicU64::new(0),
+            confirmed_round: AtomicU64::new(0),
+            // It confirms no leader until its worker has published the real term.
+            term: AtomicU64::new(u64::MAX),
             quiescent_lease: PublishedQuiescentLease::default(),
             peer: AtomicU64::new(peer.0),
             leader: AtomicU64::new(0),
@@ -178,6 +193,43 @@ impl ReadDelegate {
         self.lease_until.store(until.0, Ordering::Release);
     }
 
+    /// Publishes the evidence behind the lease, after the lease itself: a reader that sees evidence of a
+    /// term then sees that term, too.
+    pub(crate) fn publish_acks(&self, acked_at: Time, lease: Duration) {
+        let nanos = u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX);
+        // First the length, because a newer reply may have come with a shorter promise.
+        self.lease_nanos.store(nanos, Ordering::Release);
+        self.acked_at.store(acked_at.0, Ordering::Release);
+    }
+
+    pub(super) fn acked_at(&self) -> Time {
+        Time(self.acked_at.load(Ordering::Acquire))
+    }
+
+    pub(super) fn lease_nanos(&self) -> u64 {
+        self.lease_nanos.load(Ordering::Acquire)
+    }
+
+    pub(super) fn confirmed_round(&self) -> u64 {
+        self.confirmed_round.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_confirmed_round(&self, round: u64) {
+        self.confirmed_round.fetch_max(round, Ordering::AcqRel);
+    }
+
+    pub(super) fn term(&self) -> Term {
+        Term(self.term.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn publish_term(&self, term: Term) {
+        self.term.store(term.0, Ordering::Release);
+    }
+
+    pub(crate) fn has_quiescent_lease(&self) -> bool {
+        self.quiescent_lease.get().is_some()
+    }
+
     /// The term of the lease that is in force at `now`, for those who keep what they
     /// learnt in one term from being used in another.
     pub fn lease_term(&self, now: Time) -> Option<Term> {
@@ -189,6 +241,7 @@ impl ReadDelegate {
 
     pub fn withdraw_lease(&self) {
         self.lease_until.store(0, Ordering::Release);
+        self.acked_at.store(0, Ordering::Release);
         if self.quiescent_lease.clear() {
             self.notifier.changed();
         }
@@ -287,17 +340,19 @@ impl ReadDelegate {
     }
 
     /// The value of a key of the region. A single read of the engine needs no snapshot.
-    pub(super) fn lease_get(
+    pub(crate) fn lease_get(
         &self,
         get: impl FnOnce() -> Result<Option<Vec<u8>>, EngineError>,
         key: &[u8],
         context: &RequestContext,
         now: Time,
-    ) -> Option<Result<Option<Vec<u8>>, EngineError>> {
-        let found = self.under_lease(context, now, |region| region.contains(key).then(get))??;
+    ) -> Option<(Result<Option<Vec<u8>>, EngineError>, Term)> {
+        let get = || (get(), self.last_lease_term());
+        let (found, term) =
+            self.under_lease(context, now, |region| region.contains(key).then(get))??;
         let value = found.as_ref().ok().and_then(Option::as_ref);
         self.count_read(1, (key.len() + value.map_or(0, Vec::len)) as u64, || only(key));
-        Some(found)
+        Some((found, term))
     }
 }
 

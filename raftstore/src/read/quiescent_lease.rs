@@ -25,6 +25,8 @@ struct CachedLease {
     /// The end of the lease at the last check. Nanoseconds on the store's clock. It depends on the
     /// support alone, so it also holds when the leader has quiesced again.
     until: AtomicU64,
+    /// When the newest heartbeat was sent that a majority had replied to at the last check.
+    acked_at: AtomicU64,
 }
 
 /// What a reader found in force.
@@ -39,7 +41,11 @@ impl PublishedQuiescentLease {
         let Some(lease) = lease else { return self.set_in_force(false) };
         if self.last.load().as_ref().is_none_or(|last| !last.lease.has_same_support(&lease)) {
             self.set_in_force(false);
-            self.last.store(Some(Arc::new(CachedLease { lease, until: AtomicU64::new(0) })));
+            self.last.store(Some(Arc::new(CachedLease {
+                lease,
+                until: 0.into(),
+                acked_at: 0.into(),
+            })));
         }
         self.set_in_force(true)
     }
@@ -78,6 +84,16 @@ impl PublishedQuiescentLease {
 impl FoundLease {
     pub fn lease(&self) -> &QuiescentLease {
         &self.cached.lease
+    }
+
+    /// Whether a majority has replied to a heartbeat that was sent after this time.
+    pub fn is_acked_after(&self, time: Time) -> bool {
+        if self.cached.acked_at.load(Relaxed) > time.0 {
+            return true;
+        }
+        let acked_at = self.lease().quorum_acked_at().unwrap_or_default();
+        self.cached.acked_at.fetch_max(acked_at.0, Relaxed);
+        acked_at > time
     }
 
     pub fn holds(&self, now: Time) -> bool {

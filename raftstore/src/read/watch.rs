@@ -7,7 +7,7 @@
 //! store, however many regions depend on it.
 //!
 //! A check has the order of a read under a lease: the time, then the support, then what has
-//! changed.
+//! changed. Like such a read, it counts only what is [confirmed](super::confirm).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,11 +18,29 @@ use bytes::Bytes;
 use esker_model::{LogIndex, Region, RegionId, StoreId};
 use esker_raft::{QuiescentLease, Support, Time};
 
-use super::ReadDelegates;
+use super::confirm::Confirmer;
 use super::notifier::Unheard;
+use super::{ReadDelegate, ReadDelegates, ReadStart};
+use crate::router::StoreHandle;
 
 /// A region, and an entry up to which it has every write that was acknowledged before a check.
 pub type LeaderPosition = (Arc<Region>, LogIndex);
+
+/// Tells which leaders, and which support, are confirmed for one check.
+trait Evidence {
+    fn confirms(&self, leader: &ReadDelegate) -> bool;
+    fn confirms_support(&self, support: Support, leader: &ReadDelegate) -> bool;
+}
+
+impl Evidence for (&Confirmer, ReadStart) {
+    fn confirms(&self, leader: &ReadDelegate) -> bool {
+        self.0.is_confirmed(leader, self.1)
+    }
+
+    fn confirms_support(&self, support: Support, leader: &ReadDelegate) -> bool {
+        self.0.is_supported_after(support, self.1, self.0.earliest_evidence(leader, self.1))
+    }
+}
 
 /// Follows the leaders of one store's regions. Every call must be given that store's delegates.
 #[derive(Debug, Default)]
@@ -33,8 +51,8 @@ pub struct LeaderWatch {
     awake: BTreeSet<RegionId>,
     quiescent: BTreeMap<RegionId, (Arc<Region>, Vec<Support>)>,
     /// The quiescent regions that depend on each store's support, and the quiescent lease of any of
-    /// them, which knows how long it counts.
-    promises: BTreeMap<Support, (QuiescentLease, BTreeSet<RegionId>)>,
+    /// them with its leader, which know how long it counts.
+    promises: BTreeMap<Support, ((QuiescentLease, Arc<ReadDelegate>), BTreeSet<RegionId>)>,
     leaders: BTreeMap<RegionId, StoreId>,
     /// How many of those each store leads.
     led: BTreeMap<StoreId, usize>,
@@ -53,13 +71,29 @@ impl LeaderWatch {
         self.successions
     }
 
+    /// The leaders that the next poll will check one by one, for [`StoreHandle::confirm_leaders`].
+    pub fn awake_leaders(&mut self, delegates: &ReadDelegates) -> Vec<Arc<ReadDelegate>> {
+        self.hear(delegates);
+        self.awake.iter().filter_map(|id| delegates.get(*id)).filter(|it| it.leads()).collect()
+    }
+
     /// For each region that may have changed since the last check: how far it is, if it is led here
-    /// under a lease at `now` and holds none of the sorted keys `except`. For all others, what the
-    /// last poll of them said holds at `now`, too.
+    /// [since `start`](StoreHandle::leads_since) and holds none of the sorted keys `except`. For all
+    /// others, what the last poll of them said holds at `start`, too.
     pub fn poll(
+        &mut self,
+        store: &StoreHandle,
+        start: ReadStart,
+        except: &[Bytes],
+    ) -> Vec<(RegionId, Option<LeaderPosition>)> {
+        self.check(&store.delegates, store.clock.now(), &(&*store.confirmer, start), except)
+    }
+
+    fn check(
         &mut self,
         delegates: &ReadDelegates,
         now: Time,
+        evidence: &impl Evidence,
         except: &[Bytes],
     ) -> Vec<(RegionId, Option<LeaderPosition>)> {
         assert!(except.is_sorted(), "a region's key would not be found");
@@ -68,8 +102,11 @@ impl LeaderWatch {
             except.get(first).is_some_and(|key| region.contains(key))
         };
         let mut woken = Vec::new();
-        for (promise, (quiescent_lease, regions)) in &self.promises {
-            if !quiescent_lease.is_current(*promise, now) {
+        let counts = |support, lease: &QuiescentLease, leader: &ReadDelegate| {
+            lease.is_current(support, now) && evidence.confirms_support(support, leader)
+        };
+        for (promise, ((lease, leader), regions)) in &self.promises {
+            if !counts(*promise, lease, leader) {
                 woken.extend(regions);
             }
         }
@@ -85,9 +122,16 @@ impl LeaderWatch {
             let Some(replica) = delegates.get(id).filter(|replica| replica.leads()) else {
                 return (id, None);
             };
-            let led = replica.leader_position(now).filter(|(region, _)| !is_excepted(region));
-            match (&led, replica.quiescent_lease.get()) {
-                (Some((region, _)), Some(found)) => self.mark_quiescent(region, found.lease(), now),
+            let led = evidence.confirms(&replica).then(|| replica.leader_position(now)).flatten();
+            let led = led.filter(|(region, _)| !is_excepted(region));
+            let quiescent = replica.quiescent_lease.get().and_then(|found| {
+                let majority = found.lease().majority(|it| counts(it, found.lease(), &replica))?;
+                Some((found, majority))
+            });
+            match (&led, quiescent) {
+                (Some((region, _)), Some((found, majority))) => {
+                    self.mark_quiescent(region, (found.lease(), &replica), majority);
+                }
                 _ => _ = self.awake.insert(id),
             }
             (id, led)
@@ -132,15 +176,11 @@ impl LeaderWatch {
     fn mark_quiescent(
         &mut self,
         region: &Arc<Region>,
-        quiescent_lease: &QuiescentLease,
-        now: Time,
+        (lease, leader): (&QuiescentLease, &Arc<ReadDelegate>),
+        promises: Vec<Support>,
     ) {
-        let Some(promises) = quiescent_lease.majority(now) else {
-            self.awake.insert(region.id);
-            return;
-        };
         for promise in &promises {
-            let first = || (quiescent_lease.clone(), BTreeSet::new());
+            let first = || ((lease.clone(), leader.clone()), BTreeSet::new());
             self.promises.entry(*promise).or_insert_with(first).1.insert(region.id);
         }
         self.quiescent.insert(region.id, (region.clone(), promises));
@@ -165,10 +205,21 @@ mod tests {
     use esker_model::{Epoch, KeyRange, PeerId, Term};
 
     use super::*;
-    use crate::read::ReadDelegate;
     use crate::read::lease::tests::Silence;
 
     const NOW: Time = Time(1_000);
+
+    struct AllConfirmed;
+
+    impl Evidence for AllConfirmed {
+        fn confirms(&self, _: &ReadDelegate) -> bool {
+            true
+        }
+
+        fn confirms_support(&self, _: Support, _: &ReadDelegate) -> bool {
+            true
+        }
+    }
 
     /// A region of the one key `id`, whose only voter is quiescent.
     fn quiescent(delegates: &ReadDelegates, id: u8) -> Arc<ReadDelegate> {
@@ -189,7 +240,7 @@ mod tests {
         let (delegates, mut watch) = (ReadDelegates::default(), LeaderWatch::default());
         let replicas: Vec<_> = (0..4).map(|id| quiescent(&delegates, id)).collect();
         let mut check = |except: &[Bytes]| -> Vec<(u64, Option<u64>)> {
-            let found = watch.poll(&delegates, NOW, except).into_iter();
+            let found = watch.check(&delegates, NOW, &AllConfirmed, except).into_iter();
             found.map(|(region, led)| (region.0, led.map(|(_, index)| index.0))).collect()
         };
         assert_eq!(check(&[]).len(), 4);

@@ -7,6 +7,8 @@
 
 mod compact;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use esker_model::{Epoch, KeyRange, LogIndex, Peer, RegionId, StoreId};
 use esker_raft::{Message, MessageBody, PeerId, Time};
@@ -15,6 +17,7 @@ use esker_rpc::proto::esker::{self as wire, RaftMessage, raft_message};
 use esker_rpc::proto::metapb;
 
 use crate::quiesce::liveness::LivenessMessage;
+use crate::read::confirm::ConfirmMessage;
 use crate::router::validation_error::ValidationError;
 use crate::split::size_scan::RegionChecksum;
 
@@ -48,6 +51,8 @@ pub enum Content {
     MergePrepared(LogIndex),
     /// From one store to another, and about no region: see [`Address::of_stores`].
     Liveness(LivenessMessage),
+    /// From one store to another, to confirm leaders for their reads.
+    Confirm(Box<ConfirmMessage>),
     /// What the sender holds of the region, as of an entry that asked for it.
     Checksum(RegionChecksum),
 }
@@ -67,6 +72,9 @@ pub struct Consensus {
     /// With the sender's range the receiving store sees whether one of its other regions still
     /// covers it.
     pub creates: Option<KeyRange>,
+    /// In a follower's reply: its election timeout, if that is shorter than the longest lease. The
+    /// leader's lease must not outlast it.
+    pub short_timeout: Option<Duration>,
 }
 
 impl Address {
@@ -75,6 +83,17 @@ impl Address {
     pub fn of_stores(from: StoreId, to: StoreId) -> Address {
         let nobody = |store| Peer::voter(PeerId(0), store);
         Address { region: RegionId(0), from: nobody(from), to: nobody(to), epoch: Epoch::default() }
+    }
+
+    fn of_wire_stores(
+        from: Option<metapb::Peer>,
+        to: Option<metapb::Peer>,
+    ) -> Result<Address, ValidationError> {
+        let store = |peer: Option<metapb::Peer>, what| match peer.map_or(0, |peer| peer.store_id) {
+            0 => Err(ValidationError::Missing(what)),
+            id => Ok(StoreId(id)),
+        };
+        Ok(Address::of_stores(store(from, "sender")?, store(to, "receiver")?))
     }
 
     /// The way back, from what the receiver of a message knows.
@@ -121,6 +140,7 @@ impl Envelope {
                 LivenessMessage::Missed => wire::Beat::default(),
                 LivenessMessage::Full => wire::Beat { disk_full: true, ..Default::default() },
             }),
+            Content::Confirm(message) => raft_message::Content::Confirm((*message).into()),
             Content::Consensus(consensus) => {
                 let mut encoded = Vec::new();
                 consensus.message.encode(&mut encoded);
@@ -130,6 +150,9 @@ impl Envelope {
                     creates: consensus.creates.map(|range| wire::KeyBounds {
                         start_key: range.start().clone(),
                         end_key: end_key(&range),
+                    }),
+                    short_timeout_ms: consensus.short_timeout.map_or(0, |timeout| {
+                        u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1)
                     }),
                 })
             }
@@ -148,6 +171,13 @@ impl Envelope {
     pub fn from_wire(message: RaftMessage) -> Result<Envelope, ValidationError> {
         if let Some(raft_message::Content::Beat(heartbeat)) = message.content {
             return Envelope::of_liveness(message.from, message.to, heartbeat);
+        }
+        if let Some(raft_message::Content::Confirm(confirm)) = message.content {
+            let content = Content::Confirm(Box::new(confirm.into()));
+            return Ok(Envelope {
+                address: Address::of_wire_stores(message.from, message.to)?,
+                content,
+            });
         }
         let peer = |peer: Option<metapb::Peer>, what| -> Result<Peer, ValidationError> {
             Ok(peer.ok_or(ValidationError::Missing(what))?.try_into()?)
@@ -171,7 +201,7 @@ impl Envelope {
                     _ => return Err(ValidationError::Impossible { what: "index", value: index }),
                 }
             }
-            raft_message::Content::Beat(_) => {
+            raft_message::Content::Beat(_) | raft_message::Content::Confirm(_) => {
                 return Err(ValidationError::Contradiction("its parts"));
             }
             raft_message::Content::Checksum(sum) => Content::Checksum(checksum(sum)?),
@@ -189,11 +219,7 @@ impl Envelope {
         to: Option<metapb::Peer>,
         heartbeat: wire::Beat,
     ) -> Result<Envelope, ValidationError> {
-        let store = |peer: Option<metapb::Peer>, what| match peer.map_or(0, |peer| peer.store_id) {
-            0 => Err(ValidationError::Missing(what)),
-            id => Ok(StoreId(id)),
-        };
-        let address = Address::of_stores(store(from, "sender")?, store(to, "receiver")?);
+        let address = Address::of_wire_stores(from, to)?;
         let wire::Beat { start, sent, promise, disk_full } = heartbeat;
         let heartbeat = match (sent, promise) {
             _ if disk_full => LivenessMessage::Full,
@@ -221,7 +247,9 @@ impl Consensus {
         let range = |bounds: wire::KeyBounds| convert::key_range(bounds.start_key, bounds.end_key);
         let creates = consensus.creates.map(range).transpose()?;
         let message = Message::decode(consensus.message)?;
-        Consensus::checked(address, message, consensus.applied_index, creates)
+        let checked = Consensus::checked(address, message, consensus.applied_index, creates)?;
+        let short_timeout = Some(Duration::from_millis(consensus.short_timeout_ms.into()));
+        Ok(Consensus { short_timeout: short_timeout.filter(|it| !it.is_zero()), ..checked })
     }
 
     /// Joins the parts of either form, if they are possible and agree with the address.
@@ -247,7 +275,7 @@ impl Consensus {
         if !(is_same && is_of_sender) {
             return Err(ValidationError::Contradiction("the addresses on and in it"));
         }
-        Ok(Consensus { message, applied, creates })
+        Ok(Consensus { message, applied, creates, short_timeout: None })
     }
 }
 

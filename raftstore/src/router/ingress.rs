@@ -47,6 +47,7 @@ impl StoreHandle {
                 Content::MergePrepared(index) => (Checked::MergePrepared(index), 0),
                 Content::Checksum(sum) => (Checked::Checksum(sum), 0),
                 Content::Liveness(heartbeat) => (Checked::Liveness(heartbeat), 0),
+                Content::Confirm(message) => (Checked::Confirm(message), 0),
                 Content::Consensus(consensus) => {
                     // Another process would refuse it.
                     debug_assert_eq!(ValidatedMessage::span(&consensus).err(), None, "{address:?}");
@@ -108,6 +109,10 @@ impl StoreHandle {
         for (message, bytes) in messages {
             if let Checked::Liveness(heartbeat) = message.content {
                 self.liveness.take(message.address.from.store, heartbeat);
+                continue;
+            }
+            if let Checked::Confirm(confirm) = message.content {
+                self.confirmer.take(message.address.from.store, *confirm);
                 continue;
             }
             let worker = self.routing.of(message.region());

@@ -20,12 +20,21 @@ use crate::message::{
     Admin, AdminRequest, AdminResult, Guard, Input, ReadRequest, Recipient, RegionStatus, Reply,
     RequestContext, Response, ResponseReceiver, WriteRequest, WriteResult,
 };
-use crate::read::RegionSnapshot;
+use crate::read::{ReadMode, RegionSnapshot};
 use crate::router::validation::check_request;
 
-/// Kept, because a lookup in the registry of the metrics costs more than the rest of a short read.
-pub(super) static LEASE_READS: LazyLock<Counter> =
-    LazyLock::new(|| metrics::counter!("esker_reads_total", "path" => "lease"));
+/// Counts a read that needed no ReadIndex.
+pub(super) fn count_read(mode: ReadMode) {
+    // Kept, because a lookup in the registry of the metrics costs more than the rest of a short read.
+    static BY_LEASE: LazyLock<Counter> =
+        LazyLock::new(|| metrics::counter!("esker_reads_total", "path" => "lease"));
+    static BY_QUORUM: LazyLock<Counter> =
+        LazyLock::new(|| metrics::counter!("esker_reads_total", "path" => "quorum"));
+    match mode {
+        ReadMode::Lease => BY_LEASE.increment(1),
+        ReadMode::Quorum => BY_QUORUM.increment(1),
+    }
+}
 
 /// Something that a region can be asked.
 pub trait Call: Unpin {
@@ -242,6 +251,7 @@ impl Call for Write {
 /// See [`StoreHandle::snapshot`].
 pub struct Read {
     pub(super) context: RequestContext,
+    pub(super) may_use_lease: bool,
 }
 
 impl Call for Read {
@@ -250,13 +260,14 @@ impl Call for Read {
     const IS_RETRIED: bool = true;
 
     fn serve_locally(&self, store: &StoreHandle, region: RegionId) -> Option<RegionSnapshot> {
-        let now = store.clock.now();
-        let snapshot = store.delegates.lease_read(&store.kv, region, &self.context, now);
-        match snapshot {
-            Some(_) => LEASE_READS.increment(1),
+        let start = store.read_start();
+        let leased = self.may_use_lease.then(|| store.lease_snapshot(region, &self.context));
+        let leased = leased.flatten().filter(|(_, holder)| store.has_confirmed(holder, start));
+        match leased {
+            Some(_) => count_read(start.mode),
             None => metrics::counter!("esker_reads_total", "path" => "confirmed").increment(1),
         }
-        snapshot
+        leased.map(|(view, _)| view)
     }
 
     fn input(

@@ -28,6 +28,7 @@ pub(crate) use snapshot::PairCheck;
 
 use crate::envelope::{Address, Consensus, Content, Envelope};
 use crate::quiesce::liveness::LivenessMessage;
+use crate::read::confirm::ConfirmMessage;
 use crate::split::size_scan::RegionChecksum;
 
 /// A message of another store that was checked: everything in it is possible.
@@ -52,6 +53,8 @@ pub enum Checked {
     Snapshot(Box<Consensus>, Region),
     /// From the store, and for this one.
     Liveness(LivenessMessage),
+    /// A message of a confirmation round, also between stores.
+    Confirm(Box<ConfirmMessage>),
     /// What the sender holds of the region.
     Checksum(RegionChecksum),
 }
@@ -80,6 +83,7 @@ impl ValidatedMessage {
             Content::Question => Checked::Question,
             Content::MergePrepared(index) => Checked::MergePrepared(index),
             Content::Liveness(heartbeat) => Checked::Liveness(heartbeat),
+            Content::Confirm(message) => Checked::Confirm(message),
             Content::Checksum(sum) => Checked::Checksum(sum),
             Content::Consensus(consensus) => {
                 let span = ValidatedMessage::span(&consensus)?;
@@ -159,6 +163,7 @@ pub fn announced_range(message: &RaftMessage) -> Result<KeyRange, ValidationErro
         | Content::Question
         | Content::MergePrepared(_)
         | Content::Liveness(_)
+        | Content::Confirm(_)
         | Content::Checksum(_) => Err(ValidationError::Missing("snapshot")),
     }
 }

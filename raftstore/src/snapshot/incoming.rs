@@ -100,5 +100,5 @@ pub fn message(group: &Group<GroupLog>, to: PeerId, taken: &RegionSnapshotSource
         },
     };
     let creates = Some(taken.descriptor.range.clone());
-    Consensus { message, applied: LogIndex(0), creates }
+    Consensus { message, applied: LogIndex(0), creates, short_timeout: None }
 }

@@ -251,6 +251,12 @@ pub struct StoreConfig {
     pub worker_excess: usize,
     /// A follower that hears nothing for this long, to one and a half times as long, campaigns.
     pub election_timeout: Duration,
+    /// The longest time for which a lease read relies on a follower's promise. It must be the same on all
+    /// stores, whose election timeouts may differ: one with a shorter timeout states it in its replies, and
+    /// every store keeps a promise of this length after a restart.
+    pub max_lease: Duration,
+    /// Whether reads rely on leases alone, until placement says otherwise.
+    pub lease_reads: bool,
     pub heartbeat_interval: Duration,
     /// Regions with nothing to do send no heartbeats: see `docs/design/quiescence.md`.
     pub quiesce_idle_regions: bool,
@@ -383,6 +389,7 @@ impl StoreConfig {
     pub(crate) fn raft(&self) -> esker_raft::Config {
         esker_raft::Config {
             election_timeout: self.election_timeout,
+            restart_promise: self.max_lease,
             heartbeat_interval: self.heartbeat_interval,
             max_clock_drift: self.max_clock_drift,
             // Nobody waits for a follower to apply a write.
@@ -401,6 +408,8 @@ impl Default for StoreConfig {
             apply_workers: 2,
             worker_excess: 2_000,
             election_timeout: Duration::from_millis(1000),
+            max_lease: Duration::from_millis(1000),
+            lease_reads: false,
             heartbeat_interval: Duration::from_millis(200),
             quiesce_idle_regions: true,
             max_clock_drift: 0.05,

@@ -205,7 +205,7 @@ impl Worker {
                 }
             }
             // They come by ways of their own.
-            Checked::Snapshot(..) | Checked::Liveness(_) => {}
+            Checked::Snapshot(..) | Checked::Liveness(_) | Checked::Confirm(_) => {}
         }
         Ok(())
     }
@@ -398,7 +398,8 @@ impl Worker {
         };
         let term = term.max(left.term);
         let message = Message { group: asked.group, from: asked.to, to: asked.from, term, body };
-        let consensus = Consensus { message, applied: LogIndex(0), creates: None };
+        let consensus =
+            Consensus { message, applied: LogIndex(0), creates: None, short_timeout: None };
         self.shared.outbox.send(Envelope {
             address: address.reversed(address.epoch),
             content: Content::Consensus(Box::new(consensus)),

@@ -72,7 +72,8 @@ fn early(address: &Address, consensus: &Consensus) -> Option<ValidatedMessage> {
     }
 
     let message = consensus.message.clone();
-    let kept = Consensus { message, applied: consensus.applied, creates: None };
+    let kept =
+        Consensus { message, applied: consensus.applied, creates: None, short_timeout: None };
     Some(ValidatedMessage {
         address: *address,
         content: Checked::Raft(Box::new(kept), KeySpan::default()),
@@ -523,7 +524,10 @@ mod tests {
         let address = Address { region: RegionId(7), from: peer(1), to: peer(2), epoch };
         let (from, to) = (PeerId(1), PeerId(2));
         let message = Message { group: GroupId(7), from, to, term: Term(6), body };
-        ranges.keep_early(&address, &Consensus { message, applied: LogIndex(0), creates });
+        ranges.keep_early(
+            &address,
+            &Consensus { message, applied: LogIndex(0), creates, short_timeout: None },
+        );
     }
 
     fn asks_for_vote() -> MessageBody {

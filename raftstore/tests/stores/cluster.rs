@@ -37,10 +37,27 @@ impl Clock for VirtualClock {
     }
 }
 
+/// A machine's clock, which is behind the virtual one by the time that it has stood still.
+struct MachineClock {
+    virtual_clock: Arc<VirtualClock>,
+    lost_nanos: AtomicU64,
+}
+
+impl Clock for MachineClock {
+    fn now(&self) -> Time {
+        Time(self.virtual_clock.now().0 - self.lost_nanos.load(Ordering::SeqCst))
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.virtual_clock.wall_ms()
+    }
+}
+
 /// One simulated machine: a disk that outlives its store.
 pub struct Machine {
     pub id: StoreId,
     env: MemoryEnv,
+    clock: Arc<MachineClock>,
     pub store: Option<Store>,
     pub sent: Arc<Sent>,
     /// The disk completes no log write while it is stuck.
@@ -134,6 +151,8 @@ pub fn config() -> StoreConfig {
         log_gc_max_lag: 50,
         flush_after: Duration::from_secs(2),
         flush_files_after: Duration::from_secs(1),
+        // A test has no executor that would wait for a confirmation round. See `confirm.rs`.
+        lease_reads: true,
         seed: 42,
         ..StoreConfig::default()
     }
@@ -167,6 +186,10 @@ impl Cluster {
             let machine = Machine {
                 id,
                 env: MemoryEnv::new(),
+                clock: Arc::new(MachineClock {
+                    virtual_clock: cluster.clock.clone(),
+                    lost_nanos: 0.into(),
+                }),
                 store: None,
                 sent: Arc::default(),
                 stuck_disk: false,
@@ -215,7 +238,7 @@ impl Cluster {
             snapshots: "/snap".into(),
             config: StoreConfig { seed: self.config.seed ^ id.0, ..self.config.clone() },
             outbox: machine.sent.clone(),
-            clock: self.clock.clone(),
+            clock: machine.clock.clone(),
         })
         .unwrap();
         machine.store = Some(store);
@@ -247,7 +270,7 @@ impl Cluster {
             let Some(store) = &mut machine.store else { continue };
             for (number, worker) in store.workers.iter_mut().enumerate() {
                 if machine.hung_worker != Some(number) {
-                    busy |= worker.turn_if_due(&*self.clock).unwrap();
+                    busy |= worker.turn_if_due(&*machine.clock).unwrap();
                 }
             }
             if !machine.stuck_disk {
@@ -326,6 +349,16 @@ impl Cluster {
             return None;
         }
         self.machines.get(&to).and_then(|machine| machine.store.as_ref())
+    }
+
+    /// Lets time pass for all but this store, whose clock stands still. What is sent to it is lost.
+    pub fn pause_machine(&mut self, id: u64, time: Duration) {
+        self.machines.get_mut(&StoreId(id)).unwrap().frozen = true;
+        self.run(time);
+        let machine = self.machines.get_mut(&StoreId(id)).unwrap();
+        machine.clock.lost_nanos.fetch_add(time.as_nanos().try_into().unwrap(), Ordering::SeqCst);
+        machine.unread.clear();
+        machine.frozen = false;
     }
 
     /// Lets time pass.

@@ -11,7 +11,7 @@ fn send(cluster: &Cluster, from: u64, term: Term, body: MessageBody) {
     let region = cluster.region_on(3, 1).unwrap();
     let [from, to] = [from, 3].map(|store| *region.peer_on(StoreId(store)).unwrap());
     let message = Message { group: GroupId(1), from: from.id, to: to.id, term, body };
-    let consensus = Consensus { message, applied: LogIndex(0), creates: None };
+    let consensus = Consensus { message, applied: LogIndex(0), creates: None, short_timeout: None };
     let address = Address { region: region.id, from, to, epoch: region.epoch };
     cluster.store(3).handle.raft_message(address.with(Content::Consensus(Box::new(consensus))));
 }

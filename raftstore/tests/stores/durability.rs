@@ -42,7 +42,12 @@ fn vote_request(cluster: &Cluster, from: Peer, to: Peer, term: u64) -> RaftMessa
             commit: CommitPoint::default(),
         },
     };
-    let consensus = Consensus { message, applied: LogIndex(0), creates: Some(KeyRange::all()) };
+    let consensus = Consensus {
+        message,
+        applied: LogIndex(0),
+        creates: Some(KeyRange::all()),
+        short_timeout: None,
+    };
     let address = Address { region: RegionId(1), from, to, epoch };
     address.with(Content::Consensus(Box::new(consensus)))
 }
@@ -156,7 +161,7 @@ fn a_store_that_sees_two_leaders_of_one_term_stops() {
         term,
         body: MessageBody::Heartbeat { commit: LogIndex(0), stamp: Default::default() },
     };
-    let consensus = Consensus { message, applied: LogIndex(0), creates: None };
+    let consensus = Consensus { message, applied: LogIndex(0), creates: None, short_timeout: None };
     let address = Address { region: RegionId(1), from: liar, to, epoch: region.epoch };
     let message = address.with(Content::Consensus(Box::new(consensus)));
     cluster.store(3).handle.raft_message(message);

@@ -48,7 +48,7 @@ fn ask(
             let context = Cluster::context(&region);
             let handle = &cluster.store(1).handle;
             let found = handle.lease_get(region.id, &context, Cf::Default, key.as_bytes());
-            assert!(matches!(found, Some(Ok(_))), "the leader has no lease: {found:?}");
+            assert!(matches!(found, Some((Ok(_), _))), "the leader has no lease: {found:?}");
         }
     }
     std::mem::take(&mut *cluster.machines[&StoreId(1)].sent.hot.lock())

@@ -7,6 +7,7 @@ mod balance;
 mod campaigns;
 mod chaos;
 mod cluster;
+mod confirm;
 mod consistency;
 mod dedup;
 mod deferral;

@@ -37,7 +37,7 @@ fn a_tombstone_tells_what_is_committed_in_no_term_before_its_own() {
     let (last_index, last_term) = (LogIndex(5), term.prev());
     let body = MessageBody::PreVote { last_index, last_term, commit: CommitPoint::default() };
     let message = Message { group: GroupId(1), from: from.id, to: to.id, term, body };
-    let consensus = Consensus { message, applied: LogIndex(0), creates: None };
+    let consensus = Consensus { message, applied: LogIndex(0), creates: None, short_timeout: None };
     let address = Address { region: before.id, from, to, epoch: before.epoch };
     let sent = cluster.machines[&StoreId(3)].sent.clone();
     sent.listen();
@@ -517,7 +517,7 @@ fn a_crash_does_not_create_the_replica_that_a_late_split_has_left_out() {
     let body = MessageBody::PreVote { last_index, last_term, commit: CommitPoint::default() };
     let message = Message { group: GroupId(child), from: from.id, to: to.id, term, body };
     let creates = Some(region.range.clone());
-    let consensus = Consensus { message, applied: LogIndex(0), creates };
+    let consensus = Consensus { message, applied: LogIndex(0), creates, short_timeout: None };
     let address = Address { region: region.id, from, to, epoch: region.epoch };
     cluster.store(3).handle.raft_message(address.with(Content::Consensus(Box::new(consensus))));
     cluster.settle();

@@ -427,7 +427,8 @@ fn a_message_is_never_taken_with_a_time_from_before_it_came() {
         term: cluster.status(1, 1).unwrap().term,
         body: MessageBody::Heartbeat { commit: Default::default(), stamp: Default::default() },
     };
-    let consensus = Consensus { message: heartbeat, applied: LogIndex(0), creates: None };
+    let consensus =
+        Consensus { message: heartbeat, applied: LogIndex(0), creates: None, short_timeout: None };
     let address = Address { region: RegionId(1), from: on(1), to: on(2), epoch: region.epoch };
     let message = address.with(Content::Consensus(Box::new(consensus)));
     let store = cluster.store(2).handle.clone();

@@ -72,7 +72,7 @@ fn envelope(
 fn said(region: &Region, from: Peer, to: Peer, term: u64, body: MessageBody) -> RaftMessage {
     let group = GroupId(region.id.0);
     let message = Message { group, from: from.id, to: to.id, term: Term(term), body };
-    let consensus = Consensus { message, applied: LogIndex(0), creates: None };
+    let consensus = Consensus { message, applied: LogIndex(0), creates: None, short_timeout: None };
     address(region, from, to).with(Content::Consensus(Box::new(consensus)))
 }
 

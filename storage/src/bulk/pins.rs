@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::{Epoch, KeyRange, RegionId};
-use esker_raftstore::{RegionSnapshot, RequestContext, RequestError};
+use esker_raftstore::{RegionSnapshot, RequestError};
 use esker_rpc::convert::{end_key, key_range};
 use esker_rpc::proto::bulkpb::raw_pin_request::Step;
 use esker_rpc::proto::bulkpb::{RawPinRequest, RawPinResponse};
@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use crate::target::context_of;
 use crate::{Storage, StorageError};
 
 /// How long a pin lasts after its last use.
@@ -186,8 +187,8 @@ async fn views(
 ) -> Vec<RegionSnapshot> {
     let mut pending = Vec::with_capacity(regions.len());
     for (region, epoch) in regions {
-        let context = RequestContext { epoch, ..RequestContext::default() };
-        pending.push(timeout_at(until, storage.store().snapshot(region, context)));
+        let Ok(target) = storage.target(Some(&context_of(region, epoch))) else { continue };
+        pending.push(timeout_at(until, storage.view(target)));
     }
     join_all(pending).await.into_iter().flatten().flatten().collect()
 }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::key_error::abort;
+use super::read_starts::ReadStarts;
 use crate::cluster::ClusterFuture;
 use crate::{Storage, StorageError};
 
@@ -52,6 +53,7 @@ pub(super) struct PlacementClock {
     offset_ms: AtomicI64,
     /// The same by the last timestamp that had a new millisecond.
     last_offset_ms: Mutex<i64>,
+    pub read_starts: ReadStarts,
 }
 
 impl Default for PlacementClock {
@@ -60,6 +62,7 @@ impl Default for PlacementClock {
             issued: AtomicU64::new(0),
             offset_ms: AtomicI64::new(NO_OFFSET_MS),
             last_offset_ms: Mutex::new(NO_OFFSET_MS),
+            read_starts: ReadStarts::default(),
         }
     }
 }
@@ -123,6 +126,7 @@ impl Storage {
         let asked_at = self.monotonic_ms();
         let ts = with_placement_timeout(self.shared.cluster.timestamps(count)).await?;
         self.txn().clock.observe(ts, asked_at);
+        self.txn().clock.read_starts.on_issued(ts, self.store().read_start());
         Some(ts)
     }
 

@@ -1,8 +1,9 @@
 //! Closed timestamps: up to where a replica can be read without its leader.
 //!
 //! Once a second a store **closes** one timestamp for all regions that it leads. It gets the
-//! timestamp from placement, does what it would do before a read of all keys at it, and then
-//! records how far each region that has a lease is committed. A replica that has applied so far has
+//! timestamp from placement, does what it would do before a read of all keys at it, and has a quorum
+//! confirm its leaders, and then records how far each of their regions is committed.
+//! A replica that has applied so far has
 //! the locks or the versions of every transaction that commits at that timestamp or before:
 //!
 //! - One of two phases had all its locks before it got its commit timestamp, which was before this one.
@@ -106,9 +107,11 @@ impl Storage {
         )
         .await;
         let unapplied: Vec<_> = lock_table.unapplied(ts).into_iter().map(|(key, _)| key).collect();
-        let (now, closed) = (self.store().clock().now(), &self.txn().closed);
+        let closed = &self.txn().closed;
+        let leaders = closed.watch.lock().awake_leaders(self.store().delegates());
+        let start = self.store().confirm_leaders(leaders).await;
         let mut watch = closed.watch.lock();
-        let updates = watch.poll(self.store().delegates(), now, &unapplied);
+        let updates = watch.poll(self.store(), start, &unapplied);
         closed.outgoing.lock().close(ts, updates);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! | it is asked | before the view | the view |
 //! |---|---|---|
-//! | of the leader | `max_ts` is raised, and memory locks are awaited | under the lease |
+//! | of the leader | `max_ts` is raised, and memory locks are awaited | under the lease, and confirmed since the timestamp was issued |
 //! | with `replica_read` | the leader is asked to do that (tikv#8669) | as far as the leader's log is then |
 //! | with `stale_read`, of a follower | nothing: its timestamp must be closed | the replica's own |
 //!
@@ -156,6 +156,10 @@ impl Storage {
         }
         if target.context.replica_read {
             reading.mode = ReadMode::Replica;
+        }
+        // Any other read must see commits above its timestamp, too.
+        if ts != Timestamp::MAX && level == IsolationLevel::Si {
+            target.start = Some(self.txn().clock.read_starts.of(ts, self.store().read_start()));
         }
         match reading.mode {
             _ if level == IsolationLevel::Rc => {}

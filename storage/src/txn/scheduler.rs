@@ -3,6 +3,9 @@
 //! A command holds the latches of its keys from before its view until its write is applied. So the view has
 //! every earlier command of this leader on these keys. It has those of earlier leaders anyway, and the write
 //! demands the view's term, so that none of another leader comes between.
+//!
+//! That write also proves that this store still leads. A command that ends without one has a quorum confirm
+//! its view before it responds.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use std::time::Duration;
 use esker_model::Timestamp;
 use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_raftstore::config::RETRY_TIMEOUT;
-use esker_raftstore::{ReadDelegate, RequestContext, RequestError};
+use esker_raftstore::{Leaseholder, ReadDelegate, RequestContext, RequestError};
 use esker_rpc::quota::{AsyncPermit, AsyncQuota};
 use esker_rpc::service::MAX_INLINE_KEYS;
 use tokio::sync::oneshot;
@@ -114,6 +117,9 @@ pub(super) trait Decide<A>:
 
 impl<A, F: FnOnce(CommandContext<'_>) -> Result<A, StorageError> + Send + 'static> Decide<A> for F {}
 
+/// What a command ends with, and the leaseholder of its view if no write has confirmed that.
+type Outcome<A> = (Result<A, StorageError>, Option<Leaseholder>);
+
 impl Storage {
     /// Lets short commands run in their callers' tasks. Never completes.
     pub(crate) async fn watch_inline_commands(&self) {
@@ -135,13 +141,18 @@ impl Storage {
         let may_run_inline = keys.len() <= MAX_INLINE_KEYS;
         let (mut done, output) = oneshot::channel();
         let command = metrics::scoped(async move {
+            let mut unconfirmed = None;
+            let caller = (&mut done, &mut unconfirmed);
             let outcome =
-                storage.under_latches(target, keys, permit.bytes(), needs, decide, &mut done).await;
+                storage.under_latches(target, keys, permit.bytes(), needs, decide, caller).await;
             drop((permit, storage));
-            let _ = done.send(outcome);
+            let _ = done.send((outcome, unconfirmed));
         });
         self.txn().scheduler.inline.begin(command, may_run_inline).await;
-        output.await.unwrap_or_else(|_| Err(RequestError::Undetermined(target.region).into()))
+        let (outcome, unconfirmed) =
+            output.await.map_err(|_| RequestError::Undetermined(target.region))?;
+        self.begin_confirmation(&target, unconfirmed).wait(self.store()).await?;
+        outcome
     }
 
     pub(super) async fn reserve_command(
@@ -170,7 +181,7 @@ impl Storage {
         bytes: usize,
         needs: Needs,
         decide: impl Decide<A>,
-        caller: &mut oneshot::Sender<Result<A, StorageError>>,
+        (caller, unconfirmed): (&mut oneshot::Sender<Outcome<A>>, &mut Option<Leaseholder>),
     ) -> Result<A, StorageError> {
         let region = target.region;
         let hashes = keys.iter().map(|key| latches::hash(&key.stored)).collect();
@@ -181,7 +192,8 @@ impl Storage {
         if needs.safe_point {
             self.await_raw_writes(&keys).await?;
         }
-        let view = self.view(target).await?;
+        let view;
+        (view, *unconfirmed) = self.unconfirmed_view(target).await?;
         let term = view.term().ok_or(RequestError::NotLeader { region, leader: None })?;
         if target.context.term.is_some_and(|asked| asked != term) {
             return Err(RequestError::StaleCommand(region).into());
@@ -247,6 +259,7 @@ impl Storage {
             self.txn().waits.holders_changed(&holders);
             return Ok(output);
         }
+        *unconfirmed = None;
         // In this order: the next command may publish the same keys.
         let held = (published, latches);
         let context =

@@ -1,8 +1,10 @@
 //! The clocks of the machines: one time for all, of which each machine's clock shows its own view.
 
 use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
+use std::time::Duration;
 
 use esker_model::{Clock, Time};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// What the wall clocks show when a simulation begins: November 2023, in milliseconds.
@@ -15,13 +17,27 @@ pub struct MachineClock {
     rate_ppm: AtomicU32,
     /// How far the wall clock is ahead.
     ahead_ms: AtomicI64,
+    /// When the monotonic clock last went on or will go on, and for how long it has stood still by then.
+    frozen: Mutex<(Instant, Duration)>,
 }
 
 impl MachineClock {
     /// `drift_ppm`: how many millionths it is too fast.
     pub fn new(began: Instant, drift_ppm: i32) -> Self {
         let rate_ppm = 1_000_000_u32.saturating_add_signed(drift_ppm);
-        MachineClock { began, rate_ppm: AtomicU32::new(rate_ppm), ahead_ms: AtomicI64::new(0) }
+        let frozen = Mutex::new((began, Duration::ZERO));
+        MachineClock { began, rate_ppm: rate_ppm.into(), ahead_ms: AtomicI64::new(0), frozen }
+    }
+
+    /// Stops the monotonic clock until then, as a hypervisor does while it pauses a virtual machine.
+    pub fn freeze(&self, until: Instant) {
+        let (thaws_at, lost) = &mut *self.frozen.lock();
+        *lost += until.saturating_duration_since(Instant::now().max(*thaws_at));
+        *thaws_at = until.max(*thaws_at);
+    }
+
+    pub fn is_frozen(&self) -> bool {
+        Instant::now() < self.frozen.lock().0
     }
 
     /// Sets the wall clock to so many milliseconds before or after the right time.
@@ -32,7 +48,8 @@ impl MachineClock {
 
 impl Clock for MachineClock {
     fn now(&self) -> Time {
-        let right = self.began.elapsed().as_nanos();
+        let (thaws_at, lost) = *self.frozen.lock();
+        let right = (Instant::now().max(thaws_at) - self.began - lost).as_nanos();
         let shown = right * u128::from(self.rate_ppm.load(Ordering::SeqCst)) / 1_000_000;
         Time(u64::try_from(shown).unwrap_or(u64::MAX - 1) + 1)
     }

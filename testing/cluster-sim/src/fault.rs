@@ -60,6 +60,11 @@ pub enum Fault {
         host: Host,
         ms: u64,
     },
+    /// The virtual machine is paused: its monotonic clock stands still, and Raft messages to it are lost.
+    Freeze {
+        host: Host,
+        ms: u64,
+    },
     /// Nothing is free on the disk but a part of what is kept for when it is full.
     FillDisk {
         host: Host,
@@ -163,6 +168,7 @@ impl fmt::Display for Fault {
             }
             Fault::Flood { host, ms } => write!(f, "{host} is flooded for {ms} ms"),
             Fault::Suspend { host, ms } => write!(f, "{host} is paused for {ms} ms"),
+            Fault::Freeze { host, ms } => write!(f, "{host} and its clock are paused for {ms} ms"),
             Fault::FillDisk { host, ms } => write!(f, "the disk of {host} is full for {ms} ms"),
             Fault::FailDisk { host } => write!(f, "the disk of {host} fails"),
             Fault::LoseDisk { host, down_ms } => {

@@ -377,6 +377,7 @@ impl Plan {
         plan.move_replicas(seed);
         plan.place_witnesses(seed);
         plan.suspend(seed);
+        plan.freeze(seed);
         plan.fill_disks(seed);
         plan.check(seed);
         plan.add_hot_keys(seed);
@@ -438,6 +439,20 @@ impl Plan {
             let (at, ms) = (rng.random_range(WARM_UP_MS..LENGTH_MS), rng.random_range(500..5_000));
             let host = self.host(rng);
             self.faults.push((at, Fault::Suspend { host, ms }));
+        }
+    }
+
+    /// Adds pauses with frozen clocks to half of the plans. Each is long enough for an election.
+    fn freeze(&mut self, seed: u64) {
+        let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0xf7ee2e);
+        if rng.random_bool(0.5) {
+            return;
+        }
+        for _ in 0..rng.random_range(2..6) {
+            let (at, ms) =
+                (rng.random_range(WARM_UP_MS..LENGTH_MS), rng.random_range(1_500..4_000));
+            let host = self.host(rng);
+            self.faults.push((at, Fault::Freeze { host, ms }));
         }
     }
 

@@ -184,13 +184,15 @@ impl World {
         for mut packet in due {
             let there = self.env.hosts.lock().get(&packet.to).copied();
             let waits = there.and_then(|there| self.env.network.suspended_until(there));
-            if let Some(until) = waits {
+            let is_frozen = there.is_some_and(|there| self.machines[&there].clock.is_frozen());
+            if let Some(until) = waits.filter(|_| !is_frozen) {
                 // The system of the receiver has it. Its process reads it when it goes on.
                 self.env.wire.lock().put(until, packet);
                 continue;
             }
             let delivered = there.is_some_and(|there| {
-                self.env.network.arrives(packet.from, there)
+                !is_frozen
+                    && self.env.network.arrives(packet.from, there)
                     && self.machines[&there].receive(&mut packet)
             });
             if matches!(packet.content, PacketContent::Snapshot(..))
@@ -326,6 +328,13 @@ impl World {
                 if self.machines.get(&host).is_some_and(|machine| machine.on().is_some()) {
                     env.journal.count("processes suspended");
                     env.network.suspend(host, until(ms));
+                }
+            }
+            Fault::Freeze { host, ms } => {
+                if let Some(machine) = self.machines.get(&host).filter(|it| it.on().is_some()) {
+                    env.journal.count("clocks frozen");
+                    env.network.suspend(host, until(ms));
+                    machine.clock.freeze(until(ms));
                 }
             }
             Fault::FillDisk { host, ms } => {

@@ -182,6 +182,8 @@ bugs! {
     AcceptOverlappingRange,
     /// A read is served before the index that was confirmed for it is applied.
     ReadBeforeApply,
+    /// A leader serves reads under its lease alone, although its clock may have stood still.
+    TrustLeaseAcrossPause,
     /// A replica whose data was found corrupt goes on to serve.
     ServeCorruptReplica,
     /// A time to live is not stored.

@@ -118,8 +118,8 @@ where
 {
     let leader_state = shared.leader_state().await?;
     let result = handler(Arc::clone(&leader_state)).await;
-    // A lease that is still held confirms what was read from memory.
-    if !leader_state.is_current() && leader_state.current().await.is_err() {
+    // The leader was confirmed before the handler ran. A term that has ended since may have cut it short.
+    if leader_state.current().await.is_err() {
         return Err(shared.not_leader());
     }
     Ok(result)

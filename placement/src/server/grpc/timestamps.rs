@@ -4,7 +4,7 @@
 //! the order of the requests, because clients match them by that order.
 //!
 //! The requests that have arrived are served together. They share one check of the clocks, one lock,
-//! and one check of the lease, and their responses leave in as few packets as they fit in. All are drawn
+//! and one confirmation of the leader, and their responses leave in as few packets as they fit in. All are drawn
 //! after the last of them has come, so no client gets a timestamp that is smaller than one which somebody
 //! had before it asked.
 
@@ -34,16 +34,18 @@ const MAX_BATCH_REQUESTS: usize = 256;
 pub struct LocalTimestamps(pub(in crate::server) Weak<Shared>);
 
 impl LocalTimestamps {
-    /// Draws `count` timestamps and returns the last. Returns nothing where a request on a stream would wait
-    /// or be refused.
-    pub fn draw(&self, cluster: u64, count: u32) -> Option<Timestamp> {
-        let shared = self.0.upgrade()?;
-        let leader_state = shared.leader_state.borrow().clone()?;
-        if leader_state.cluster_id != cluster || count == 0 {
+    /// Draws `count` timestamps and returns the last. Returns nothing where this member does not lead, or a
+    /// request on a stream would be refused.
+    pub async fn draw(&self, cluster: u64, count: u32) -> Option<Timestamp> {
+        let (leader_state, scope) = {
+            let shared = self.0.upgrade()?;
+            (shared.leader_state.borrow().clone()?, shared.scope)
+        };
+        if leader_state.cluster_id != cluster || count == 0 || !leader_state.is_current() {
             return None;
         }
-        let last = shared.scope.wrap(leader_state.timestamps(count)).now_or_never()?.ok()?;
-        metered::method("Tso").count(shared.scope);
+        let last = scope.wrap(leader_state.timestamps(count)).await.ok()?;
+        metered::method("Tso").count(scope);
         Some(last)
     }
 }

@@ -44,7 +44,10 @@ impl Outgoing for Envelope {
 
     fn encode_compact(&self, out: &mut Vec<u8>) -> bool {
         let Content::Consensus(consensus) = &self.content else { return false };
-        let Consensus { message, applied, creates: None } = &**consensus else { return false };
+        let Consensus { message, applied, creates: None, short_timeout: None } = &**consensus
+        else {
+            return false;
+        };
         let Address { region, from, to, epoch } = self.address;
         debug_assert_eq!((message.group.0, message.from, message.to), (region.0, from.id, to.id));
         out.push(kind_of(from) | (kind_of(to) << 4));
@@ -110,7 +113,8 @@ mod tests {
             epoch: Epoch { conf_ver: 5, version: 300 },
         };
         let message = Message { group: GroupId(1_000), from, to, term: Term(7), body };
-        let consensus = Consensus { message, applied: LogIndex(999_999), creates: None };
+        let consensus =
+            Consensus { message, applied: LogIndex(999_999), creates: None, short_timeout: None };
         Envelope { address, content: Content::Consensus(Box::new(consensus)) }
     }
 

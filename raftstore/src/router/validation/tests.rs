@@ -37,7 +37,7 @@ fn append(prev_index: u64, entries: Vec<Entry>) -> RaftMessage {
     };
     let message =
         Message { group: GroupId(7), from: PeerId(11), to: PeerId(12), term: Term(5), body };
-    let consensus = Consensus { message, applied: LogIndex(0), creates: None };
+    let consensus = Consensus { message, applied: LogIndex(0), creates: None, short_timeout: None };
     let address = Address {
         region: RegionId(7),
         from: peer(11, 1),
@@ -193,8 +193,12 @@ fn snapshot_head(region: &Region, data: Bytes) -> RaftMessage {
     let body = MessageBody::InstallSnapshot { meta, data };
     let message =
         Message { group: GroupId(7), from: PeerId(11), to: PeerId(12), term: Term(5), body };
-    let consensus =
-        Consensus { message, applied: LogIndex(0), creates: Some(region.range.clone()) };
+    let consensus = Consensus {
+        message,
+        applied: LogIndex(0),
+        creates: Some(region.range.clone()),
+        short_timeout: None,
+    };
     let address =
         Address { region: region.id, from: peer(11, 1), to: peer(12, 2), epoch: region.epoch };
     address.with(Content::Consensus(Box::new(consensus)))

@@ -17,8 +17,8 @@ use bytes::Bytes;
 use esker_engine::{Cf, KvEngine, KvSnapshot};
 use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId, Time, Timestamp};
 use esker_mutants::bug;
-use esker_raftstore::ReadDelegate;
 use esker_raftstore::state::bounds;
+use esker_raftstore::{ReadDelegate, ReadStart};
 use esker_rpc::feed::Keys;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
@@ -225,6 +225,18 @@ impl Storage {
         reads.take_until(sleep(CONFIRM_TIMEOUT)).filter_map(std::future::ready).collect().await
     }
 
+    /// Has a quorum confirm the watched leaders that hold a lease.
+    async fn confirm_leaseholders(&self) -> ReadStart {
+        let mut leaders = BTreeMap::new();
+        for session in self.feeds().sessions.lock().all.values() {
+            if session.name.keys == Keys::Transactional {
+                let replicas = session.spans.values().flat_map(|span| &span.replicas);
+                leaders.extend(replicas.map(|it| (it.region.id, it.delegate.clone())));
+            }
+        }
+        self.store().confirm_leaders(leaders.into_values().collect()).await
+    }
+
     /// `None` if no session is due, or placement gives no timestamp.
     async fn begin_round(&self) -> Option<Round> {
         let began = Instant::now();
@@ -241,8 +253,15 @@ impl Storage {
     /// was resolved.
     async fn resolve_spans(&self, round: Round, confirmed: &Confirmed) -> Option<Duration> {
         let Round { began, ts, .. } = round;
+        let start = self.confirm_leaseholders().await;
         let (sessions, now) = (&self.feeds().sessions, self.store().clock().now());
-        let is_ready = |span: &Span| lead_all(&span.replicas, &span.range, now, confirmed);
+        let is_confirmed = |it: &Replica| {
+            confirmed.contains_key(&it.region.id) || self.store().leads_since(&it.delegate, start)
+        };
+        let is_ready = |span: &Span| {
+            span.replicas.iter().all(is_confirmed)
+                && lead_all(&span.replicas, &span.range, now, confirmed)
+        };
         let mut due = Vec::new();
         for session in sessions.lock().all.values_mut().filter(|session| is_due(session, began)) {
             let spans = session.starts.values().map(|id| (*id, &session.spans[id]));

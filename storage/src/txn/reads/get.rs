@@ -73,17 +73,20 @@ pub(crate) async fn get(
     let keys = [Key::new(&target, &request.key)?];
     let asked = (request.context.as_ref(), request.version, request.need_commit_ts);
     let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
-    let found = {
-        let view = storage.view(target).await?;
-        let found = find(&view, &reading, &keys[0], |value, ts| {
-            (Bytes::copy_from_slice(value), reading.reported_commit_ts(ts))
-        })?;
+    let (view, holder) = storage.unconfirmed_view(target).await?;
+    let confirmation = storage.begin_confirmation(&target, holder);
+    let found = find(&view, &reading, &keys[0], |value, ts| {
+        (Bytes::copy_from_slice(value), reading.reported_commit_ts(ts))
+    });
+    let found = found.and_then(|found| {
         if found.is_none() {
             key_mode::check_not_raw(Reader::new(view.uncounted()), &keys[0], storage.now_s())?;
         }
-        found
-    };
-    let (mut found, mut permit) = (found, ResponsePermit::default());
+        Ok(found)
+    });
+    drop(view);
+    confirmation.wait(storage.store()).await?;
+    let (mut found, mut permit) = (found?, ResponsePermit::default());
     if let Some(size) =
         found.as_ref().map(|(value, _)| value.len()).filter(|size| *size > SMALL_VALUE_BYTES)
     {

@@ -174,7 +174,7 @@ impl Bench {
         let Address { region, from, to, .. } = address;
         let group = GroupId(region.0);
         let message = Message { group, from: from.id, to: to.id, term, body };
-        let consensus = Consensus { message, applied: LogIndex(0), creates };
+        let consensus = Consensus { message, applied: LogIndex(0), creates, short_timeout: None };
         let content = Content::Consensus(Box::new(consensus));
         self.store.handle.raft_message(address.with(content));
     }
