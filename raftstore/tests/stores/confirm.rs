@@ -86,9 +86,17 @@ fn a_read_needs_no_round_if_the_store_was_confirmed_after_its_start() {
 #[test]
 fn a_round_that_was_sent_before_a_read_began_does_not_confirm_it() {
     let (mut cluster, _) = quiescent();
+    let followers = [2, 3].map(StoreId);
+    followers.iter().for_each(|id| cluster.machines.get_mut(id).unwrap().frozen = true);
     let mut earlier = read(&cluster, "a");
-    cluster.step();
+    cluster.settle();
     let mut later = read(&cluster, "a");
+    for id in followers {
+        let follower = cluster.machines.get_mut(&id).unwrap();
+        follower.frozen = false;
+        let handle = follower.store.as_ref().unwrap().handle.clone();
+        follower.unread.drain(..).for_each(|request| handle.raft_message(request.into_wire()));
+    }
     cluster.step();
     assert!(is_served(&mut earlier));
     assert!(poll(later.as_mut()).is_pending());
@@ -147,7 +155,7 @@ fn a_stopped_store_releases_the_reads_that_wait() {
 
 #[test]
 fn a_lease_read_relies_on_no_promise_beyond_the_shortest_election_timeout() {
-    for (leader_ms, follower_ms, lease_ms) in [(10_000, 1_000, 900), (1_000, 400, 360)] {
+    for (leader_ms, follower_ms, lease_ms) in [(10_000, 1_000, 950), (1_000, 400, 380)] {
         let with_timeout = |ms| StoreConfig {
             election_timeout: Duration::from_millis(ms),
             heartbeat_interval: Duration::from_millis(100),
