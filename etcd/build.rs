@@ -2,8 +2,9 @@
 
 use std::error::Error;
 
-const SCHEMAS: [&str; 5] = [
+const SCHEMAS: [&str; 6] = [
     "proto/etcdforwardpb.proto",
+    "proto/etcdrestorepb.proto",
     "proto/etcdserverpb.proto",
     "proto/mvccpb.proto",
     "proto/v3electionpb.proto",

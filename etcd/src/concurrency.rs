@@ -26,7 +26,7 @@
 //! Calls follow a change of placement's leader by themselves. They fail with [`ErrorKind::Unavailable`] when the
 //! cluster has not responded for 20 seconds, and with [`ErrorKind::NotFound`] when the session has expired.
 
-mod client;
+pub(crate) mod client;
 mod session;
 
 use bytes::Bytes;

@@ -64,6 +64,10 @@ pub enum Error {
     KeyTooLong(usize),
     #[error("the client has stopped reading, and other calls need the memory of its response")]
     Stalled,
+    #[error("a restore of these keys has not finished: see `esker status`")]
+    Restoring,
+    #[error("the transaction is committed, but one of its ranges could not be read: {0}")]
+    RangeUnread(Box<Error>),
     /// A limit that etcd does not have.
     #[error("{0}")]
     Limit(String),
@@ -106,6 +110,8 @@ impl Error {
             | Error::Timeout
             | Error::LeaderFailed
             | Error::Stalled
+            | Error::Restoring
+            | Error::RangeUnread(_)
             | Error::Storage(_)
             | Error::OutcomeUnknown(_) => Code::Unavailable,
             Error::SessionExpired

@@ -3,7 +3,9 @@
 
 pub mod batch;
 mod count;
+pub mod deferred;
 mod lease;
 pub mod range;
+pub mod restore;
 mod txn;
 pub mod validate;

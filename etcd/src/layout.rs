@@ -3,6 +3,7 @@
 //! | table | row | content |
 //! |---|---|---|
 //! | `a` | lease, key | nothing: the key is attached to the lease |
+//! | `d` | | the spans that were restored: [`Restores`](crate::restores::Restores) |
 //! | `e` | lease | a [`LeaseRecord`] |
 //! | `h` | key, its `mod_revision` | a version that was overwritten or deleted, and when |
 //! | `k` | key | the current version |
@@ -35,6 +36,7 @@ pub const MAX_KEY_BYTES: usize = 7 << 10;
 pub const FORMAT: u32 = 2;
 
 const ATTACHMENTS: u8 = b'a';
+const RESTORES: u8 = b'd';
 const LEASES: u8 = b'e';
 const HISTORY: u8 = b'h';
 const PAIRS: u8 = b'k';
@@ -62,7 +64,7 @@ pub struct Head {
     /// The size of the largest row that was ever written. It bounds the size of a scan's response.
     #[prost(uint64, tag = "4")]
     pub max_row_bytes: u64,
-    /// The cluster whose sequencer wrote it. After a restore it is another one.
+    /// The cluster whose sequencer wrote it. After a restore by release 0.2.0 it is another one.
     #[prost(fixed64, tag = "5")]
     pub cluster: u64,
     /// The number of batches that were committed.
@@ -199,7 +201,7 @@ fn table_end(table: u8) -> Bytes {
 }
 
 /// A bound that separates all stored keys as `bound` does, and is not too long for the stores.
-fn shortened(bound: &[u8]) -> &[u8] {
+pub fn shortened(bound: &[u8]) -> &[u8] {
     &bound[..bound.len().min(MAX_KEY_BYTES + 1)]
 }
 
@@ -213,6 +215,10 @@ pub fn decode<M: Message + Default>((key, content): &Row) -> Result<M> {
 
 pub fn head_row() -> Bytes {
     row(HEAD, b"", b"")
+}
+
+pub fn restores_row() -> Bytes {
+    row(RESTORES, b"", b"")
 }
 
 pub fn pair_row(key: &[u8]) -> Bytes {
@@ -283,6 +289,17 @@ pub fn record_rows(commit: u64) -> Range<Bytes> {
     row(JOURNAL, b"", b"")..record_row(commit)
 }
 
+/// The head and all records.
+pub fn head_and_record_rows() -> Range<Bytes> {
+    head_row()..table_end(JOURNAL)
+}
+
+/// The commit whose record has this key. `None` for any other transactional key.
+pub fn record_commit(key: &[u8]) -> Option<u64> {
+    let number = key.strip_prefix(&keyspace(KEYSPACE_ID))?.strip_prefix(&[JOURNAL])?;
+    Some(!u64::from_be_bytes(number.try_into().ok()?))
+}
+
 pub fn encode_record(writes: &Writes) -> Bytes {
     let writes = writes.iter().map(|(row, content)| JournalWrite {
         row: row.slice(PREFIX_BYTES - 1..),
@@ -327,6 +344,12 @@ pub fn attachment_row(lease: i64, key: &[u8]) -> Bytes {
 pub fn attachment_rows(lease: i64) -> Range<Bytes> {
     let Span { start, end } = Span::prefix(&attachment_row(lease, b""));
     start..end.expect("the keyspace's first byte is not the highest")
+}
+
+/// The attachments of a lease to the keys of a span, whose bounds are [`shortened`].
+pub fn attachment_rows_within(lease: i64, span: &Span) -> Range<Bytes> {
+    let end = span.end.as_deref().map(|end| attachment_row(lease, end));
+    attachment_row(lease, &span.start)..end.unwrap_or_else(|| attachment_rows(lease).end)
 }
 
 /// The key in a row of [`attachment_rows`].

@@ -5,15 +5,17 @@
 //!
 //! | module | what is in it | I/O |
 //! |---|---|---|
-//! | `layout`, `span`, `log`, `journal` | the rows of the keyspace | none |
+//! | `layout`, `span`, `log`, `journal`, `restores` | the rows of the keyspace | none |
 //! | `state` | the cache, the latest changes, counts, leases and subscribers | none |
 //! | `view`, `eval` | the meaning of requests | reads, behind a trait |
 //! | `sequencer`, `watch`, `election` | batches and fencing; streams of changes; locks | the same, and commits |
 //! | `server`, `rights`, `quotas` | gRPC, forwarding, roles and memory | yes |
+//! | [`backup`] | the rows that a backup needs, and a restore's calls | a client |
 //! | [`concurrency`] | locks and elections for Rust programs | a client |
 
 #![warn(missing_docs)]
 
+pub mod backup;
 pub mod concurrency;
 mod election;
 mod error;
@@ -24,6 +26,7 @@ mod log;
 pub mod proto;
 mod quotas;
 mod recipe;
+mod restores;
 mod rights;
 mod sequencer;
 mod server;

@@ -57,9 +57,18 @@ pub struct Budget<'a> {
     bytes: usize,
 }
 
-impl Budget<'_> {
-    pub fn new(quotas: &Quotas) -> Budget<'_> {
-        Budget { quotas, permit: Permit::default(), bytes: 0 }
+impl<'a> Budget<'a> {
+    pub fn new(quotas: &'a Quotas) -> Budget<'a> {
+        Budget::with_permit(quotas, Permit::default())
+    }
+
+    /// The budget of a response that holds this permit already.
+    pub fn with_permit(quotas: &'a Quotas, permit: Permit) -> Budget<'a> {
+        Budget { quotas, bytes: permit.bytes(), permit }
+    }
+
+    pub fn quotas(&self) -> &'a Quotas {
+        self.quotas
     }
 
     pub fn charge(&mut self, bytes: usize) -> Result<()> {

@@ -15,6 +15,7 @@ mod commit;
 mod jobs;
 mod reclaim;
 mod renewals;
+mod restore;
 mod run;
 
 use std::collections::HashMap;
@@ -31,6 +32,7 @@ use self::renewals::{Renewal, Renewals};
 pub use self::run::start;
 use crate::error::{Error, Result};
 use crate::eval::batch::{Batch, Command, Outcome};
+use crate::eval::deferred;
 use crate::eval::range::{self, header};
 use crate::eval::validate::is_read_only;
 use crate::layout;
@@ -69,7 +71,7 @@ pub trait Term: Send + Sync {
 
     fn cluster(&self) -> u64;
 
-    /// Whether the cluster is marked by a restore that has not finished.
+    /// Whether a restore by release 0.2.0 may be writing rows. Later releases restore through the sequencer.
     async fn is_restoring(&self) -> bool;
 
     /// The pairs that placement kept for etcd's clients before the keyspace was in use.
@@ -144,7 +146,7 @@ impl Sequencer {
         if leads && !self.is_closed() { Ok(()) } else { Err(Error::LeaderChanged) }
     }
 
-    /// Ensures that the state is as new as the keyspace. An empty one may have been restored into.
+    /// Ensures that the state is as new as the keyspace. Nothing fences other writers from an empty one.
     pub async fn sync(&self) -> Result<()> {
         let phase = *self.phase.borrow();
         match phase {
@@ -161,7 +163,7 @@ impl Sequencer {
     }
 
     fn view_of(&self, state: &State) -> View {
-        View::new(Arc::clone(&self.storage), state.at, Arc::clone(&state.journal), state.head)
+        View::of(&self.storage, state.at, state)
     }
 
     fn enqueue(&self, job: Job) -> Result<()> {
@@ -205,10 +207,7 @@ impl Sequencer {
     /// Serves a valid request of the service `KV`.
     pub async fn kv(&self, request: &Request, prefix: &Bytes) -> Result<(Response, Permit)> {
         if !is_read_only(request) {
-            return match self.submit(Command::Kv(request.clone()), prefix).await? {
-                Reply { outcome: Outcome::Kv(response), permit, .. } => Ok((response, permit)),
-                other => unreachable!("{other:?} is no outcome of a request"),
-            };
+            return self.write(request, prefix).await;
         }
         self.sync().await?;
         let mut read = self.read(request, prefix).await;
@@ -219,6 +218,23 @@ impl Sequencer {
         }
         self.confirm().await?;
         read
+    }
+
+    async fn write(&self, request: &Request, prefix: &Bytes) -> Result<(Response, Permit)> {
+        let Reply { outcome, permit, .. } =
+            self.submit(Command::Kv(request.clone()), prefix).await?;
+        let Outcome::Kv(mut response, ranges) = outcome else {
+            unreachable!("{outcome:?} is no outcome of a request")
+        };
+        if ranges.is_empty() {
+            return Ok((response, permit));
+        }
+        let _scanning = self.scans.acquire().await;
+        let mut budget = Budget::with_permit(&self.quotas, permit);
+        let completed =
+            Box::pin(deferred::complete(&mut response, ranges, &self.state, &mut budget));
+        completed.await.map_err(|error| Error::RangeUnread(Box::new(error)))?;
+        Ok((response, budget.into_permit()))
     }
 
     async fn read(&self, request: &Request, prefix: &Bytes) -> Result<(Response, Permit)> {
@@ -244,6 +260,7 @@ impl Sequencer {
     async fn get(&self, request: &RangeRequest) -> Result<RangeResponse> {
         let (miss, view) = {
             let mut state = self.state.lock();
+            state.restores.check_unfenced(&request.key, b"")?;
             match state.cache.get(&request.key) {
                 Ok(pair) => return Ok(range::single(request, state.head.revision, pair)),
                 Err(miss) => (miss, self.view_of(&state)),

@@ -25,7 +25,7 @@ use axum::response::Response;
 use axum::routing::post;
 use bytes::Bytes;
 use esker_client::TxnClient;
-use esker_model::{MemberId, StoreId};
+use esker_model::{Feature, MemberId, StoreId};
 use esker_placement::{PlacementServer, ReplicatedState};
 use esker_rpc::channel::Dialer;
 use esker_rpc::quota::Permit;
@@ -48,8 +48,9 @@ use crate::quotas::{Quotas, SMALL_MESSAGE_BYTES};
 use crate::rights::Rights;
 use crate::sequencer::Sequencer;
 
-const SERVICES: [&str; 9] = [
+const SERVICES: [&str; 10] = [
     "etcdforwardpb.Forward",
+    "etcdrestorepb.Restore",
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
     "etcdserverpb.Lease",
@@ -349,6 +350,11 @@ impl Shared {
             let requests =
                 incoming.body.take().map(|body| Requests::new(body, self.quotas.requests.clone()));
             return calls::stream(caller, call, requests, stamp);
+        }
+        if let Call::Restore(_) = call {
+            let leader = self.placement.leader_state().ok_or(Error::LeaderChanged)?;
+            let allowed = leader.features.require(Feature::EtcdRestore);
+            allowed.map_err(|refusal| Error::Unsupported(refusal.to_string()))?;
         }
         let served = calls::unary(&caller, call, stamp);
         // The client's deadline bounds reads, and its going away cancels them.

@@ -56,6 +56,11 @@ impl Span {
         self.start[..] <= *key && self.is_below_end(key)
     }
 
+    pub fn overlaps(&self, other: &Span) -> bool {
+        let first = (&self.start).max(&other.start);
+        self.is_below_end(first) && other.is_below_end(first)
+    }
+
     /// Whether every key of `other` is in this span.
     pub fn covers(&self, other: &Span) -> bool {
         let ends_within = match (&self.end, &other.end) {

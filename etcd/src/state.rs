@@ -20,6 +20,7 @@ use crate::journal::Journal;
 use crate::layout::Head;
 use crate::log::Change;
 use crate::quotas::Quotas;
+use crate::restores::Restores;
 use crate::storage::Writes;
 
 pub struct State {
@@ -27,6 +28,7 @@ pub struct State {
     /// A timestamp at which the stores have this head, with this journal.
     pub at: Timestamp,
     pub journal: Arc<Journal>,
+    pub restores: Arc<Restores>,
     pub cache: Cache,
     pub counts: Counts,
     pub leases: Leases,
@@ -40,6 +42,7 @@ impl State {
             head,
             at,
             journal: Arc::new(journal),
+            restores: Arc::default(),
             cache: Cache::new(quotas.cache_bytes),
             counts: Counts::default(),
             leases: Leases::default(),
@@ -65,5 +68,14 @@ impl State {
         }
         self.recent.trim();
         self.subscribers.wake(changes);
+    }
+
+    /// Takes in the restores of a batch that has been applied, and has all streams check their watches.
+    pub fn set_restores(&mut self, restores: Arc<Restores>, quotas: &Quotas) {
+        self.restores = restores;
+        // Neither knows of unlogged pairs. Without the latest changes, a count that is in flight leaves no sums.
+        self.counts = Counts::default();
+        self.recent = Recent::new(self.head.revision + 1, quotas.recent_bytes);
+        self.subscribers.wake_all();
     }
 }

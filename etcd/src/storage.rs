@@ -53,7 +53,8 @@ pub trait Storage: Send + Sync {
 pub trait Commit: Send {
     fn start(&self) -> Timestamp;
 
-    /// Fails if one of the rows was written after the start.
+    /// Commits above every timestamp that was issued before this call. Fails if one of the rows was written
+    /// after the start.
     async fn commit(self: Box<Self>, writes: Writes) -> Result<Timestamp>;
 }
 
@@ -87,9 +88,9 @@ impl Storage for TxnClient {
         // The last commit may still have a lock on the head. Waiting for its second phase is cheaper than
         // running into that.
         let _ = tokio::time::timeout(SECOND_PHASE_TIMEOUT, self.flush()).await;
-        // The head orders the commits, so they need no second timestamp.
-        let options = TxnOptions { causal: true, ..TxnOptions::default() };
-        Ok(Box::new(TxnClient::begin(self, options).await?))
+        // The transaction is not causal, so its commit takes a second timestamp. The start may precede the
+        // batch's requests, and a restore to a timestamp between the two must not have their writes.
+        Ok(Box::new(TxnClient::begin(self, TxnOptions::default()).await?))
     }
 
     async fn one_phase_rows(&self, writes: &Writes) -> Result<usize> {

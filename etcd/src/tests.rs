@@ -1,11 +1,13 @@
 //! Tests of sequencers on rows in memory, with paused time.
 
+mod deferred;
 mod failures;
 mod journal;
 mod leases;
 mod memory;
 mod model;
 mod outages;
+mod restores;
 mod watches;
 
 use std::sync::Arc;

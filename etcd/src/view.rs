@@ -6,15 +6,18 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use bytes::Bytes;
 use esker_model::Timestamp;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::journal::Journal;
 use crate::layout::{self, Head, Row};
 use crate::proto::mvccpb::KeyValue;
+use crate::restores::Restores;
 use crate::span::{Span, successor};
+use crate::state::State;
 use crate::state::cache::Cache;
 use crate::storage::{Scan, Storage, Writes};
 
@@ -28,6 +31,9 @@ const USUAL_READ_BYTES: usize = 1 << 20;
 /// Rows of a scan's first read, unless fewer are needed.
 const FIRST_READ_ROWS: usize = 128;
 
+/// What a row counts for in a limit on reads, beside its bytes.
+const ROW_COST_BYTES: usize = 128;
+
 /// After so many older versions of one key, a scan of the history seeks the right one.
 const MAX_STEPPED_VERSIONS: usize = 64;
 
@@ -36,26 +42,57 @@ pub struct View {
     at: Timestamp,
     journal: Arc<Journal>,
     pub head: Head,
+    pub restores: Arc<Restores>,
     /// Rows that are not committed yet.
     pub writes: Writes,
     /// Current versions as they are committed, by key. They save reads.
     known: HashMap<Bytes, Option<KeyValue>>,
+    /// The bytes that scans may still read.
+    read_limit: AtomicUsize,
 }
 
 impl View {
-    /// `journal` and `head` are what the stores have at `at`.
-    pub fn new(
+    /// What a scan fails with beyond [`View::limit_reads`].
+    pub const READ_LIMIT: Error = Error::Limit(String::new());
+
+    fn new(
         storage: Arc<dyn Storage>,
         at: Timestamp,
         journal: Arc<Journal>,
         head: Head,
+        restores: Arc<Restores>,
     ) -> View {
-        View { storage, at, journal, head, writes: Writes::new(), known: HashMap::new() }
+        let (writes, known, read_limit) = (Writes::new(), HashMap::new(), usize::MAX.into());
+        View { storage, at, journal, head, restores, writes, known, read_limit }
+    }
+
+    /// A view of a state, which the stores have at `at`.
+    pub fn of(storage: &Arc<dyn Storage>, at: Timestamp, state: &State) -> View {
+        let (journal, restores) = (Arc::clone(&state.journal), Arc::clone(&state.restores));
+        View::new(Arc::clone(storage), at, journal, state.head, restores)
+    }
+
+    /// A view of one span as this view has it now.
+    pub fn fork(&self, span: &Span) -> View {
+        let (journal, restores) = (Arc::clone(&self.journal), Arc::clone(&self.restores));
+        let mut fork = View::new(Arc::clone(&self.storage), self.at, journal, self.head, restores);
+        for rows in [layout::pair_rows(span), layout::version_rows(span)] {
+            if !rows.is_empty() {
+                let written = self.writes.range(rows);
+                fork.writes.extend(written.map(|(row, content)| (row.clone(), content.clone())));
+            }
+        }
+        fork
+    }
+
+    /// Lets scans begin no further read after so many bytes. Returns what was left of the previous limit.
+    pub fn limit_reads(&mut self, bytes: usize) -> usize {
+        std::mem::replace(self.read_limit.get_mut(), bytes)
     }
 
     /// A view of the rows as they lie in the stores, without the journal.
     pub fn stored_at(storage: Arc<dyn Storage>, at: Timestamp, head: Head) -> View {
-        View::new(storage, at, Arc::new(Journal::new(head)), head)
+        View::new(storage, at, Arc::new(Journal::new(head)), head, Arc::default())
     }
 
     /// How many rows one read may ask for.
@@ -190,7 +227,11 @@ impl Rows<'_> {
     }
 
     async fn read_more(&mut self) -> Result<()> {
-        let View { storage, at, journal, writes, .. } = self.view;
+        let View { storage, at, journal, writes, read_limit, .. } = self.view;
+        let allowed = read_limit.load(Relaxed);
+        if allowed == 0 {
+            return Err(View::READ_LIMIT);
+        }
         let stored = storage.scan(*at, self.left.clone(), self.scan, self.limit as u32).await?;
         let mut covered = self.left.clone();
         match stored.last().filter(|_| stored.len() == self.limit) {
@@ -204,6 +245,8 @@ impl Rows<'_> {
             None => self.left.start = self.left.end.clone(),
         }
         let bytes: usize = stored.iter().map(|(row, content)| row.len() + content.len()).sum();
+        let cost = bytes + stored.len() * ROW_COST_BYTES;
+        read_limit.store(allowed.saturating_sub(cost), Relaxed);
         let usual = USUAL_READ_BYTES.saturating_mul(stored.len()) / bytes.max(1);
         let most =
             if self.scan == Scan::Keys { MAX_READ_ROWS as usize } else { self.view.max_rows() };

@@ -29,6 +29,7 @@ use crate::eval::range::header;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::restores::Restores;
 use crate::rights::Rights;
 use crate::sequencer::Sequencer;
 use crate::span::Span;
@@ -78,6 +79,8 @@ pub struct Watches {
     behind: BTreeSet<i64>,
     /// Those with `progress_notify`.
     notified: BTreeSet<i64>,
+    /// The restores for which the watches have been checked.
+    restores: Arc<Restores>,
     next_id: i64,
     /// They go out before those of `delivery`.
     responses: VecDeque<WatchResponse>,
@@ -100,7 +103,10 @@ impl Watches {
         let memory =
             sequencer.quotas.watches.try_acquire(STREAM_BYTES).ok_or(Error::TooManyRequests)?;
         let wake = Arc::new(Notify::new());
-        let id = sequencer.state.lock().subscribers.add(Arc::clone(&wake));
+        let (id, restores) = {
+            let mut state = sequencer.state.lock();
+            (state.subscribers.add(Arc::clone(&wake)), Arc::clone(&state.restores))
+        };
         Ok(Watches {
             sequencer,
             rights,
@@ -111,6 +117,7 @@ impl Watches {
             index: SpanIndex::default(),
             behind: BTreeSet::new(),
             notified: BTreeSet::new(),
+            restores,
             next_id: 0,
             responses: VecDeque::new(),
             delivery: None,
@@ -181,7 +188,9 @@ impl Watches {
                         WatchResponse { canceled: true, cancel_reason, ..refusal }
                     }
                 };
+                let created = (!response.canceled).then_some(response.watch_id);
                 self.responses.push_back(WatchResponse { created: true, ..response });
+                self.cancel_restored(created);
             }
             Some(RequestUnion::CancelRequest(request)) => {
                 let response = response(request.watch_id, self.revision());
@@ -265,6 +274,34 @@ impl Watches {
         true
     }
 
+    /// Ends a watch whose next revision cannot be read any more.
+    fn cancel_as_compacted(&mut self, id: i64, compact_revision: i64) {
+        self.remove(id);
+        // As in etcd, this response has no revision.
+        let canceled = WatchResponse { canceled: true, compact_revision, ..response(id, 0) };
+        self.responses.push_back(canceled);
+    }
+
+    /// Takes in the present restores. That must precede every event or progress notice of a later revision: a
+    /// client that resumed from there would miss the restore.
+    fn check_restores(&mut self, restores: Arc<Restores>) {
+        if !Arc::ptr_eq(&self.restores, &restores) {
+            self.restores = restores;
+            self.cancel_restored(self.watches.keys().copied().collect::<BTreeSet<i64>>());
+        }
+    }
+
+    /// Cancels those of the watches that began before a restore of one of their keys finished.
+    fn cancel_restored(&mut self, ids: impl IntoIterator<Item = i64>) {
+        for id in ids {
+            let watch = &self.watches[&id];
+            let compacted = self.restores.compacted(&watch.span);
+            if watch.next < compacted {
+                self.cancel_as_compacted(id, compacted);
+            }
+        }
+    }
+
     /// A client resumes after the revision of a progress notice. So none is sent for a watch that is behind,
     /// or that begins later.
     fn report_progress(&mut self) {
@@ -275,7 +312,9 @@ impl Watches {
         let state = self.sequencer.state.lock();
         let unread = state.subscribers.unread(self.id);
         let complete = unread.map_or(state.head.revision, |first| first - 1);
+        let restores = Arc::clone(&state.restores);
         drop(state);
+        self.check_restores(restores);
         let has_begun = |watch: &Watch| watch.start <= complete && watch.next <= complete + 1;
         if self.behind.is_empty() && self.progress_asked.is_some_and(|asked| asked <= complete) {
             let have_begun = self.watches.values().all(has_begun);

@@ -75,6 +75,8 @@ pub enum Feature {
     BulkTransfer,
     /// Rounds that confirm a leader for its reads, to which an older store does not reply.
     QuorumReads,
+    /// A restore of etcd's keys through the sequencer. An older one would serve keys that are fenced.
+    EtcdRestore,
 }
 
 impl Feature {
@@ -88,7 +90,7 @@ impl Feature {
             | Feature::ZeroStoreWeights
             | Feature::BulkTransfer
             | Feature::PeerStreams => ClusterVersion::V0_2,
-            Feature::QuorumReads => ClusterVersion::V0_3,
+            Feature::QuorumReads | Feature::EtcdRestore => ClusterVersion::V0_3,
         }
     }
 }
@@ -101,6 +103,7 @@ impl fmt::Display for Feature {
             Feature::AutomaticGc => "automatic garbage collection",
             Feature::AbsentLabelConstraints => "a constraint that a label is absent",
             Feature::ZeroStoreWeights => "a store weight of 0",
+            Feature::EtcdRestore => "a restore of etcd's keys",
             Feature::PeerStreams => "a peer stream",
             Feature::BulkTransfer => "a backup, restore, import or export",
             Feature::QuorumReads => "confirming a read with a quorum",

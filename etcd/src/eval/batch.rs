@@ -9,13 +9,16 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::deferred::{DeferredRange, MAX_INLINE_READ_BYTES};
 use crate::error::{Error, Result};
 use crate::layout::{self, Head};
 use crate::log::{self, Change};
+use crate::proto::etcdrestorepb::{StepRequest, StepResponse};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::mvccpb::KeyValue;
 use crate::quotas::Budget;
+use crate::restores::Restores;
 use crate::state::State;
 use crate::state::leases::Lease;
 use crate::storage::Writes;
@@ -34,13 +37,16 @@ pub enum Command {
     },
     Revoke(i64),
     Renew(i64),
+    Restore(StepRequest),
     /// Changes nothing. Its batch compares the stored head with the sequencer's, as every batch does.
     Sync,
 }
 
 #[derive(Debug)]
 pub enum Outcome {
-    Kv(Response),
+    /// With the ranges that the response still lacks.
+    Kv(Response, Vec<DeferredRange>),
+    Restore(StepResponse),
     Lease {
         id: i64,
         ttl: i64,
@@ -58,6 +64,9 @@ pub struct Effects {
     pub changes: Vec<Arc<Change>>,
     /// `None` for a lease that has ended.
     pub leases: HashMap<i64, Option<Lease>>,
+    /// Restored pairs that are no changes, because they keep their revisions.
+    pub unlogged: Vec<KeyValue>,
+    pub restores: Arc<Restores>,
 }
 
 pub struct Batch<'a> {
@@ -66,7 +75,13 @@ pub struct Batch<'a> {
     pub(super) leases: HashMap<i64, Option<Lease>>,
     /// The time of the batch, also as timestamps have it.
     pub(super) now: (Instant, u64),
+    /// Whether it runs in the sequencer's task. Otherwise it evaluates one read.
+    pub(super) is_writing: bool,
+    /// What the ranges of the present command may still read, and those that are left to its caller.
+    pub(super) inline_read_bytes: usize,
+    pub(super) deferred: Vec<DeferredRange>,
     changes: Vec<Arc<Change>>,
+    unlogged: Vec<KeyValue>,
     /// The head before the batch, and before the present command.
     committed: Head,
     before: Head,
@@ -79,10 +94,22 @@ pub struct Batch<'a> {
 
 impl<'a> Batch<'a> {
     pub fn new(view: View, state: &'a Mutex<State>, now: Instant, now_ms: u64) -> Batch<'a> {
-        let (committed, before) = (view.head, view.head);
-        let (leases, changes, undo, bytes, command_bytes) = Default::default();
-        let now = (now, now_ms);
-        Batch { view, state, leases, now, changes, committed, before, undo, bytes, command_bytes }
+        Batch {
+            committed: view.head,
+            before: view.head,
+            view,
+            state,
+            leases: HashMap::new(),
+            now: (now, now_ms),
+            is_writing: false,
+            inline_read_bytes: 0,
+            deferred: Vec::new(),
+            changes: Vec::new(),
+            unlogged: Vec::new(),
+            undo: Vec::new(),
+            bytes: 0,
+            command_bytes: 0,
+        }
     }
 
     pub fn revision(&self) -> i64 {
@@ -102,9 +129,15 @@ impl<'a> Batch<'a> {
     ) -> Result<Outcome> {
         self.undo.clear();
         (self.before, self.command_bytes) = (self.view.head, 0);
+        (self.is_writing, self.inline_read_bytes) = (true, MAX_INLINE_READ_BYTES);
         let changes = self.changes.len();
         let outcome = match command {
-            Command::Kv(request) => self.kv(request, prefix, budget).await.map(Outcome::Kv),
+            Command::Kv(request) => {
+                let response = self.kv(request, prefix, budget).await;
+                let deferred = std::mem::take(&mut self.deferred);
+                response.map(|response| Outcome::Kv(response, deferred))
+            }
+            Command::Restore(step) => Box::pin(self.restore(step)).await.map(Outcome::Restore),
             Command::Compact(revision) => self.compact(*revision),
             Command::Grant { id, ttl } => self.grant(*id, *ttl, prefix),
             Command::Revoke(id) => self.revoke(*id, prefix).await,
@@ -139,7 +172,8 @@ impl<'a> Batch<'a> {
 
     /// The state, while the view has no writes of its own.
     pub(super) fn committed_state(&self) -> Option<&'a Mutex<State>> {
-        self.changes.is_empty().then_some(self.state)
+        (self.view.head.revision == self.committed.revision && self.unlogged.is_empty())
+            .then_some(self.state)
     }
 
     pub(super) fn write(&mut self, row: Bytes, content: Option<Bytes>) {
@@ -172,6 +206,16 @@ impl<'a> Batch<'a> {
         self.change(Change { pair, previous })
     }
 
+    /// Writes a pair of a fenced key that has no version, without a revision or an event.
+    pub(super) fn put_unlogged(&mut self, pair: KeyValue) {
+        self.bytes += log::pair_bytes(&pair);
+        self.write(layout::pair_row(&pair.key), Some(layout::encode_version(&pair, None)));
+        if pair.lease != 0 {
+            self.write(layout::attachment_row(pair.lease, &pair.key), Some(Bytes::new()));
+        }
+        self.unlogged.push(pair);
+    }
+
     /// Deletes the current version of a key.
     pub(super) fn delete(&mut self, pair: KeyValue) -> Result<()> {
         self.change(Change::deletion(pair.key.clone(), self.before.revision + 1, Some(pair)))
@@ -188,7 +232,7 @@ impl<'a> Batch<'a> {
         )))
     }
 
-    fn change(&mut self, change: Change) -> Result<()> {
+    pub(super) fn change(&mut self, change: Change) -> Result<()> {
         self.check_capacity(change.bytes())?;
         self.command_bytes += change.bytes();
         self.bytes += change.bytes();
@@ -206,6 +250,7 @@ impl<'a> Batch<'a> {
                 self.write(layout::attachment_row(lease, &pair.key), content);
             }
         }
+        self.deferred.iter_mut().for_each(|range| range.precede(&change));
         self.changes.push(Arc::new(change));
         Ok(())
     }
@@ -239,11 +284,12 @@ impl<'a> Batch<'a> {
         for (row, content) in log::records(&self.changes) {
             self.write(row, Some(content));
         }
-        let View { mut head, mut writes, .. } = self.view;
+        let View { mut head, mut writes, restores, .. } = self.view;
         if !writes.is_empty() || head != self.committed {
             head.commits += u64::from(head.claims == self.committed.claims);
             writes.insert(layout::head_row(), head.content());
         }
-        Effects { head, writes, changes: self.changes, leases: self.leases }
+        let (changes, leases, unlogged) = (self.changes, self.leases, self.unlogged);
+        Effects { head, writes, changes, leases, unlogged, restores }
     }
 }

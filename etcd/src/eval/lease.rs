@@ -66,6 +66,7 @@ impl Batch<'_> {
     /// Deletes a lease's keys in key order, and the lease with the last of them.
     pub(super) async fn revoke(&mut self, id: i64, prefix: &[u8]) -> Result<Outcome> {
         let lease = self.lease(id, prefix)?;
+        self.check_lease_unfenced(id).await?;
         let mut left = layout::attachment_rows(id);
         loop {
             let limit = self.view.max_rows();
@@ -98,7 +99,7 @@ impl Batch<'_> {
     }
 
     /// Reads the current versions of keys together, if the cache does not have them.
-    async fn prefetch(&mut self, keys: &[Bytes]) -> Result<()> {
+    pub(super) async fn prefetch(&mut self, keys: &[Bytes]) -> Result<()> {
         let missing = self.view.take_cached(&mut self.state.lock().cache, keys);
         let rows: Vec<Bytes> = missing.iter().map(|key| layout::pair_row(key)).collect();
         let found = self.view.stored(&rows).await?;

@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 
 use super::count::count;
 use crate::error::{Error, Result};
-use crate::layout::Head;
 use crate::log::pair_bytes;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
@@ -24,11 +23,14 @@ pub fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
-pub fn check_revision(head: &Head, revision: i64) -> Result<()> {
+/// Checks that the keys of a request can be read at a revision.
+pub fn check_revision(view: &View, request: &RangeRequest, revision: i64) -> Result<()> {
+    let restored = || view.restores.compacted(&Span::new(&request.key, &request.range_end));
     match revision {
         0 => Ok(()),
-        _ if revision > head.revision => Err(Error::FutureRevision),
-        _ if revision < head.compacted => Err(Error::Compacted),
+        _ if revision > view.head.revision => Err(Error::FutureRevision),
+        _ if revision < view.head.compacted => Err(Error::Compacted),
+        1.. if revision < restored() => Err(Error::Compacted),
         _ => Ok(()),
     }
 }
@@ -48,7 +50,7 @@ pub async fn range(
     request: &RangeRequest,
     budget: &mut Budget<'_>,
 ) -> Result<RangeResponse> {
-    check_revision(&view.head, request.revision.max(0))?;
+    check_revision(view, request, request.revision.max(0))?;
     let latest = view.head.revision;
     let revision = if request.revision > 0 { request.revision } else { latest };
     let span = Span::new(&request.key, &request.range_end);

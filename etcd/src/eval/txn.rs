@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 
 use super::batch::Batch;
 use super::range::{check_revision, header, range};
-use super::validate::requests;
+use super::validate::{requests, visit_keys};
 use crate::error::{Error, Result};
 use crate::log::pair_bytes;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -42,6 +42,13 @@ impl Batch<'_> {
         prefix: &[u8],
         budget: &mut Budget<'_>,
     ) -> Result<Response> {
+        let mut unfenced = Ok(());
+        visit_keys(request, &mut |key, range_end| {
+            if unfenced.is_ok() {
+                unfenced = self.view.restores.check_unfenced(key, range_end);
+            }
+        });
+        unfenced?;
         let Request::RequestTxn(txn) = request else {
             if let Request::RequestPut(put) = request {
                 self.check_put(put, prefix).await?;
@@ -70,7 +77,7 @@ impl Batch<'_> {
             for request in chosen {
                 match request {
                     Request::RequestRange(range) => {
-                        check_revision(&self.view.head, range.revision)?
+                        check_revision(&self.view, range, range.revision)?
                     }
                     Request::RequestPut(put) => self.check_put(put, prefix).await?,
                     Request::RequestDeleteRange(_) => {}
@@ -105,6 +112,9 @@ impl Batch<'_> {
 
     async fn single(&mut self, request: &Request, budget: &mut Budget<'_>) -> Result<Response> {
         Ok(match request {
+            Request::RequestRange(request) if self.is_writing => {
+                Response::ResponseRange(Box::pin(self.range_or_defer(request, budget)).await?)
+            }
             Request::RequestRange(request) => {
                 let response = range(&self.view, self.committed_state(), request, budget);
                 Response::ResponseRange(Box::pin(response).await?)

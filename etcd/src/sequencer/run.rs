@@ -131,11 +131,13 @@ pub async fn start(
     if head.is_some() || !imported.is_empty() {
         task.claim(imported).await?;
         sequencer.load_leases().await?;
+        sequencer.load_restores().await?;
     }
     Ok((sequencer, task))
 }
 
-/// A restore writes rows in any order, so a keyspace that this cluster has not used may be incomplete.
+/// A restore by release 0.2.0 writes rows in any order, so a keyspace that this cluster has not used may be
+/// incomplete.
 async fn check_restore(term: &dyn Term, head: &Head) -> Result<()> {
     if head.cluster != term.cluster() && term.is_restoring().await {
         return Err(Error::Storage("a restore has not finished".to_owned()));
@@ -357,7 +359,10 @@ impl Task {
                 batch.set_lease(id, Some(lease.recorded()));
             } else if batch.bytes() < max_bytes {
                 let mut budget = Budget::new(&sequencer.quotas);
-                batch.execute(&Command::Revoke(id), &Bytes::new(), &mut budget).await?;
+                match batch.execute(&Command::Revoke(id), &Bytes::new(), &mut budget).await {
+                    Err(Error::Restoring) => batch.set_lease(id, Some(lease.renewed(now))),
+                    revoked => _ = revoked?,
+                }
             }
         }
         Ok((batch.finish(), now))
@@ -395,8 +400,7 @@ impl Sequencer {
     async fn view_with(&self, at: Timestamp, keys: &[Bytes]) -> Result<View> {
         let (mut view, missing) = {
             let mut state = self.state.lock();
-            let mut view =
-                View::new(Arc::clone(&self.storage), at, Arc::clone(&state.journal), state.head);
+            let mut view = View::of(&self.storage, at, &state);
             let missing = view.take_cached(&mut state.cache, keys);
             (view, missing)
         };
@@ -428,14 +432,27 @@ impl Sequencer {
         Ok(())
     }
 
+    async fn load_restores(&self) -> Result<()> {
+        let view = self.view_of(&self.state.lock());
+        if let Some(row) = view.stored(&[layout::restores_row()]).await?.into_iter().next() {
+            self.state.lock().restores = Arc::new(layout::decode(&row)?);
+        }
+        Ok(())
+    }
+
     /// Shows a batch that is committed, `delay` after it was evaluated.
     fn publish(&self, effects: Effects, at: Timestamp, delay: Duration) {
-        let Effects { head, writes, changes, leases } = effects;
+        let Effects { head, writes, changes, leases, unlogged, restores } = effects;
         let mut state = self.state.lock();
         if self.is_closed() {
             return;
         }
+        // Before the changes, among which the deletion of such a pair can only follow it.
+        unlogged.into_iter().for_each(|pair| state.cache.write(pair.key.clone(), Some(pair)));
         state.apply(head, at, writes, &changes);
+        if !Arc::ptr_eq(&state.restores, &restores) {
+            state.set_restores(restores, &self.quotas);
+        }
         for (id, lease) in leases {
             state.leases.set(id, lease.map(|lease| lease.delayed(delay)));
         }

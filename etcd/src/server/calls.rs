@@ -15,6 +15,7 @@ use crate::election::{Caller, Observer};
 use crate::error::{Error, Result};
 use crate::eval::batch::{Command, Outcome};
 use crate::eval::validate::{check_txn_elements, is_read_only, validate};
+use crate::proto::etcdrestorepb::StepRequest;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::request_op::Request as Kv;
 use crate::proto::etcdserverpb::response_op::Response as KvResponse;
@@ -50,6 +51,7 @@ pub enum Call {
     Resign(ResignRequest),
     Leader(LeaderRequest),
     Observe(LeaderRequest),
+    Restore(StepRequest),
     Status,
     Alarm(AlarmRequest),
     Watch,
@@ -82,6 +84,7 @@ pub fn decoder(path: &str) -> Result<Decoder> {
         "/v3electionpb.Election/Resign" => |it| decode(it).map(Call::Resign),
         "/v3electionpb.Election/Leader" => |it| decode(it).map(Call::Leader),
         "/v3electionpb.Election/Observe" => |it| decode(it).map(Call::Observe),
+        "/etcdrestorepb.Restore/Step" => |it| decode(it).map(Call::Restore),
         _ => return Err(unserved(path)),
     };
     Ok(decoder)
@@ -169,6 +172,8 @@ impl Call {
             Call::Alarm(request) if request.action() == AlarmAction::Activate => {
                 Err(Error::Unsupported("Esker does not raise etcd's alarms".to_owned()))
             }
+            // The table of methods admits only admins to it.
+            Call::Restore(_) => Ok(()),
             Call::TimeToLive(_) | Call::Leases | Call::Status | Call::Alarm(_) | Call::Watch => {
                 Ok(())
             }
@@ -280,6 +285,7 @@ async fn other_unary(caller: &Caller, call: &Call, stamp: Stamp) -> Result<Bytes
             let kv = Some(leader.ok_or(Error::NobodyElected)?);
             encoded(&LeaderResponse { header: stamp.at(revision), kv }, free)
         }
+        Call::Restore(request) => encoded(&sequencer.restore(request).await?, free),
         other => unreachable!("{other:?} is not served here"),
     })
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_client::TxnClient;
-use esker_model::{ClusterVersion, KeyRange, StoreId, memcomparable};
+use esker_model::{ClusterVersion, Feature, KeyRange, StoreId, memcomparable};
 use esker_placement::leader::LeaderState;
 use esker_placement::schedule::affinity::LeaderAffinity;
 use esker_rpc::repeat::Repeated;
@@ -42,7 +42,8 @@ impl Term for LeaderState {
     }
 
     async fn is_restoring(&self) -> bool {
-        !self.facts.lock().await.backup.restores().is_empty()
+        !self.features.allows(Feature::EtcdRestore)
+            && !self.facts.lock().await.backup.restores().is_empty()
     }
 
     async fn earlier_pairs(&self) -> Vec<KeyValue> {

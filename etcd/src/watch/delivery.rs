@@ -15,6 +15,7 @@ use crate::eval::batch::Command;
 use crate::log::{self, Change, Entries};
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::quotas::SMALL_MESSAGE_BYTES;
+use crate::restores::Restores;
 
 /// A delivery takes no further revision when it has this size, or has passed so many changes.
 const DELIVERY_BYTES: usize = 1 << 20;
@@ -110,6 +111,8 @@ struct Read {
     changes: Vec<Arc<Change>>,
     last: i64,
     compacted: i64,
+    /// As they were at the last revision, or later.
+    restores: Arc<Restores>,
     memory: Permit,
 }
 
@@ -130,10 +133,11 @@ fn acquire(quota: &Arc<Quota>, bytes: usize) -> Option<Permit> {
 impl Watches {
     /// Reads on for the live watches or for those that are behind. Returns whether there was anything to do.
     pub(super) async fn advance(&mut self) -> Result<bool> {
-        let (unread, revision) = {
+        let (unread, revision, restores) = {
             let state = self.sequencer.state.lock();
-            (state.subscribers.unread(self.id), state.head.revision)
+            (state.subscribers.unread(self.id), state.head.revision, Arc::clone(&state.restores))
         };
+        self.check_restores(restores);
         // The live watches will read everything from here on that concerns any watch of the stream.
         let position = unread.unwrap_or(revision + 1);
         let was_behind = self.behind.len();
@@ -196,9 +200,9 @@ impl Watches {
                         changes.push(Arc::clone(change));
                     }
                 }
-                let read = |memory| {
-                    Attempt::Read(Read { changes, last: selection.last, compacted, memory })
-                };
+                let (last, restores) = (selection.last, Arc::clone(&state.restores));
+                let read =
+                    |memory| Attempt::Read(Read { changes, last, compacted, restores, memory });
                 return Ok(acquire(selection.bytes).map_or(Attempt::NoMemory, read));
             }
         }
@@ -220,12 +224,18 @@ impl Watches {
         }
         let Some(memory) = acquire(selection.bytes) else { return Ok(Attempt::NoMemory) };
         let changes = log::load(&view, &wanted).await?;
-        Ok(Attempt::Read(Read { changes, last: selection.last, compacted, memory }))
+        let (last, restores) = (selection.last, Arc::clone(&view.restores));
+        Ok(Attempt::Read(Read { changes, last, compacted, restores, memory }))
     }
 
     /// `position` is where the live watches were before the read.
     fn deliver(&mut self, read: Read, is_behind: bool, position: i64) {
-        let Read { changes, last, compacted, memory } = read;
+        let Read { mut changes, last, compacted, restores, memory } = read;
+        self.check_restores(restores);
+        // A part of a restore is shown to nobody. The watches of its keys are cancelled when it finishes.
+        for span in self.restores.fenced() {
+            changes.retain(|change| !span.contains(&change.pair.key));
+        }
         let concerned = self.index.concerned(&changes).into_iter().rev();
         let concerned = concerned.filter(|(_, id)| self.is_in_group(id, is_behind));
         let watches = concerned.map(|(_, id)| (id, self.watches[&id].next)).collect();
@@ -253,13 +263,7 @@ impl Watches {
         let mut lost: Vec<i64> = self.watches.iter().filter(is_lost).map(|(id, _)| *id).collect();
         lost.sort_unstable();
         for id in lost {
-            self.remove(id);
-            // As in etcd, this response has no revision.
-            self.responses.push_back(WatchResponse {
-                canceled: true,
-                compact_revision,
-                ..response(id, 0)
-            });
+            self.cancel_as_compacted(id, compact_revision);
         }
         if !is_behind {
             self.sequencer.state.lock().subscribers.set_unread(self.id, Some(compact_revision));

@@ -154,6 +154,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
     ("v3lockpb.Lock", plain(Need::Read), "Lock Unlock"),
     ("v3electionpb.Election", plain(Need::Read), "Campaign Proclaim Leader Observe Resign"),
     ("etcdforwardpb.Forward", plain(Need::Node), "Batch"),
+    ("etcdrestorepb.Restore", plain(Need::Admin), "Step"),
     ("etcdserverpb.Cluster", plain(Need::Any), "MemberList"),
     ("etcdserverpb.Maintenance", plain(Need::Any), "Status Alarm"),
 
