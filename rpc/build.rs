@@ -17,6 +17,7 @@ const SCHEMAS: &[&str] = &[
     "proto/meta_storagepb.proto",
     "proto/metapb.proto",
     "proto/mvccpb.proto",
+    "proto/ownershippb.proto",
     "proto/pdpb.proto",
     "proto/tikvpb.proto",
     "proto/upgradepb.proto",

@@ -77,11 +77,11 @@ pub mod parts {
     };
     pub use crate::placement_member::ids::{member_of, store_of};
     pub use crate::placement_member::join::MemberSlot;
-    pub use crate::placement_member::lock_resolver::ClientResolver;
     pub use crate::placement_member::members::Members;
     pub use crate::placement_member::registry::MemberRegistry;
     pub use crate::placement_member::service::MembershipService;
     pub use crate::placement_member::state::{MemberState, first_region, store_config};
+    pub use crate::placement_member::store_link::ClientLink;
     pub use crate::store::admin::AdminService;
     pub use crate::store::bootstrap::{RegisteredStore, Registration, register};
     pub use crate::store::heartbeats;

@@ -8,12 +8,12 @@
 pub mod bootstrap;
 pub mod ids;
 pub mod join;
-pub mod lock_resolver;
 pub mod members;
 mod membership;
 pub mod registry;
 pub mod service;
 pub mod stale_dir;
 pub mod state;
+pub mod store_link;
 mod unsafe_recovery;
 mod voters;

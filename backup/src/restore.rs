@@ -1,18 +1,19 @@
-//! Restores a backup: checks the files and the target, marks the cluster, splits and scatters, writes,
-//! verifies, and removes the mark.
+//! Restores a backup: checks the files and the target, marks the cluster and fences its keys, splits and scatters,
+//! writes, verifies, and removes the mark with the fence.
 //!
 //! The chain is merged here, so the cluster gets one value for each key, at a fresh timestamp. Nothing
 //! is written to the location. The mark is the only state: a run that finds its own compares each piece
 //! with the cluster, and writes those that lack something. It never overwrites a value that differs.
 
 mod choose;
+mod fence;
 mod piece;
 mod split;
 
 use std::sync::Arc;
 
 use choose::Target;
-use esker_client::bulk::BulkClient;
+use esker_client::bulk::{BulkClient, UnfinishedRestore};
 use esker_client::{ErrorKind, TxnClient};
 use esker_model::Timestamp;
 use esker_rpc::text::display_key;
@@ -70,11 +71,11 @@ pub struct Restored {
 
 fn session(client: &TxnClient, options: &RestoreOptions) -> Session {
     let (rate, progress) = (options.rate.clone(), options.progress.clone());
-    Session { client: BulkClient::new(client.clone()), rate, progress }
+    Session { client: BulkClient::new(client.clone()).for_restore(), rate, progress }
 }
 
 /// Restores a backup into a cluster of any shape, or resumes that. Dropping the future interrupts it.
-/// Clients must keep out of the restored keys until it returns.
+/// Stores refuse other clients the restored keys until it has succeeded, or is given up.
 ///
 /// # Errors
 /// [`ErrorKind::AlreadyExists`] if the target holds a key, [`ErrorKind::InUse`] if another restore is
@@ -95,19 +96,20 @@ pub async fn restore(
     metadata.retain_keyspaces(|keyspace| target.scope.overlaps_keyspace(keyspace.id()));
 
     // After the slow reads, during which another restore may have run.
-    let (mark, is_resumed) = (target.mark(), is_marked(&session, &target).await?);
-    if !is_resumed {
+    let (client, mark, source) = (&session.client, target.mark(), location.to_string());
+    let own_mark = find_mark(&session, &target).await?;
+    if own_mark.is_none() {
+        // Also before the fence, so that a mistaken restore keeps no client out.
         check_first(&session, &mark).await?;
         check_empty(&session, &target.scope).await?;
+        Box::pin(fence::check_owners(&session, &target, &metadata)).await?;
     }
-    let client = &session.client;
     client.restore_keyspaces(&metadata).await?;
-    client.begin_restore(&mark, &location.to_string()).await?;
-    if !is_resumed && let Err(error) = check_first(&session, &mark).await {
-        if error.kind() == ErrorKind::InUse {
-            client.end_restore(&mark).await?;
-        }
-        return Err(error);
+    let is_resumed = own_mark.is_some_and(|mark| mark.has_written);
+    if is_resumed {
+        client.begin_restore(&mark, &source, &fence::fenced_ranges(&target)).await?;
+    } else {
+        Box::pin(fence::raise(&session, &target, &source)).await?;
     }
     // Applications may have stored timestamps in their values.
     client.advance_clock(target.newest().header.timestamp).await?;
@@ -117,7 +119,7 @@ pub async fn restore(
     let target = Arc::new(target);
     let written = Box::pin(write_and_verify(&session, &target, &pieces, is_resumed)).await;
     let totals = written.map_err(|error| {
-        let outcome = "the cluster is partly restored, and marked so until the restore is run again \
+        let outcome = "the keys are partly restored, and fenced until the restore is run again \
                        or given up with --abort";
         Error::new(error.kind(), format!("{error}; {outcome}"))
     })?;
@@ -161,8 +163,8 @@ async fn write_and_verify(
     Ok(digests.iter().map(|digest| digest.totals).sum())
 }
 
-/// Gives an unfinished restore up: deletes all keys that it was to restore, whoever wrote them, and
-/// removes its mark. Keyspaces and settings stay. Returns what was deleted.
+/// Gives an unfinished restore up: deletes the keys that it has written, and
+/// removes its mark and its fence. Keyspaces and settings stay. Returns what was deleted.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`] unless a restore with these options is unfinished. Nothing is deleted then.
@@ -173,7 +175,7 @@ pub async fn abort_restore(
 ) -> Result<Totals> {
     let session = session(client, options);
     let (target, _) = Box::pin(choose::choose(&session, location, options)).await?;
-    if !is_marked(&session, &target).await? {
+    let Some(mark) = find_mark(&session, &target).await? else {
         return Err(Error::new(
             ErrorKind::NotFound,
             format!(
@@ -181,9 +183,16 @@ pub async fn abort_restore(
                 target.newest().header.id
             ),
         ));
-    }
-    session.progress.begin("deleting", None);
+    };
     let mut totals = Totals::default();
+    if !mark.has_written {
+        // Any keys in its ranges are those of clients, from before the fence.
+        session.client.withdraw_restore(&mark.id).await?;
+        return Ok(totals);
+    }
+    // A mark of release 0.2.0 has no fence yet, and a restore writes only behind one.
+    session.client.begin_restore(&mark.id, &mark.source, &fence::fenced_ranges(&target)).await?;
+    session.progress.begin("deleting", None);
     for (kind, range) in target.scope.ranges() {
         totals = totals + Box::pin(Piece { kind, range, bytes: 0 }.delete(&session)).await?;
     }
@@ -191,7 +200,7 @@ pub async fn abort_restore(
     Ok(totals)
 }
 
-/// Removes the mark of an unfinished restore, and leaves its partial data. For a restore whose backup
+/// Removes the mark and the fence of an unfinished restore, so that its partial data is served. For a restore whose backup
 /// is gone. `mark` is its id in `esker status`.
 pub async fn unmark_restore(client: &TxnClient, mark: &str) -> Result<()> {
     let client = BulkClient::new(client.clone());
@@ -204,9 +213,9 @@ pub async fn unmark_restore(client: &TxnClient, mark: &str) -> Result<()> {
     Ok(client.end_restore(mark).await?)
 }
 
-async fn is_marked(session: &Session, target: &Target) -> Result<bool> {
+async fn find_mark(session: &Session, target: &Target) -> Result<Option<UnfinishedRestore>> {
     let mark = target.mark();
-    Ok(session.client.status().await?.restores.iter().any(|restore| restore.id == mark))
+    Ok(session.client.status().await?.restores.into_iter().find(|restore| restore.id == mark))
 }
 
 /// Refuses a timestamp whose data a backup may lack, or returns a note for each gap.

@@ -46,9 +46,10 @@ use esker_model::{Feature, FeatureGate, KeyRange, Timestamp, memcomparable};
 use esker_rpc::backoff::Backoff;
 use esker_rpc::convert::end_key;
 use esker_rpc::display_key;
+use esker_rpc::feed::Keys;
 use esker_rpc::proto::bulkpb::{self, TxnId};
 use esker_rpc::proto::esker::KeyBounds;
-use esker_rpc::proto::kvrpcpb::LockInfo;
+use esker_rpc::proto::kvrpcpb::{LockInfo, Requester};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -227,6 +228,11 @@ impl Space {
         Space::Raw(Family::Write),
     ];
 
+    /// The kind of its keys.
+    pub fn keys(self) -> Keys {
+        if self == Space::Txn { Keys::Transactional } else { Keys::Raw }
+    }
+
     /// A bound as it is compared with those of regions.
     fn stored(self, bound: &Bytes) -> Bytes {
         if self == Space::Txn && !bound.is_empty() {
@@ -260,14 +266,23 @@ pub fn keyspace_range(id: u32, space: Space) -> KeyRange {
 pub struct BulkClient {
     txn: TxnClient,
     chunk_bytes: u32,
+    /// The keyspace that ingests write to.
+    keyspace: Option<u32>,
     /// The cluster version was found to allow these operations.
     is_supported: Arc<AtomicBool>,
 }
 
 impl BulkClient {
-    /// A client that reaches the cluster as `txn` does.
+    /// A client that reaches the cluster as `txn` does. It reads the keys of every owner, outside the fences of
+    /// restores, and writes plain keys.
     pub fn new(txn: TxnClient) -> Self {
-        BulkClient { txn, chunk_bytes: DEFAULT_CHUNK_BYTES, is_supported: Arc::default() }
+        let txn = txn.on_behalf_of(Requester::Maintenance);
+        BulkClient {
+            txn,
+            chunk_bytes: DEFAULT_CHUNK_BYTES,
+            keyspace: None,
+            is_supported: Arc::default(),
+        }
     }
 
     /// The same client with exports in chunks of about this size: 1 MiB by default, and 4 MiB at most. A chunk has
@@ -275,6 +290,18 @@ impl BulkClient {
     #[must_use]
     pub fn with_chunk_bytes(self, chunk_bytes: u32) -> Self {
         BulkClient { chunk_bytes, ..self }
+    }
+
+    /// The same client for a restore. It reads all keys, and writes only those inside its fence.
+    #[must_use]
+    pub fn for_restore(self) -> Self {
+        BulkClient { txn: self.txn.on_behalf_of(Requester::Restore), ..self }
+    }
+
+    /// The same client for ingests into the keyspace with this id. It writes no other keys.
+    #[must_use]
+    pub fn in_keyspace(self, id: u32) -> Self {
+        BulkClient { keyspace: Some(id), ..self }
     }
 
     /// The client for transactions and timestamps.
@@ -313,16 +340,24 @@ impl BulkClient {
 
     /// Checks that every node of the cluster serves bulk operations, and records deleted ranges.
     async fn check_supported(&self) -> Result<(), BulkError> {
+        if !self.is_supported.load(Relaxed) {
+            self.await_feature(Feature::BulkTransfer).await?;
+            self.is_supported.store(true, Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Waits a little for the cluster version to allow a feature.
+    async fn await_feature(&self, feature: Feature) -> Result<(), BulkError> {
         let until = Instant::now() + FEATURE_TIMEOUT;
-        while !self.is_supported.load(Relaxed) {
+        loop {
             let version = self.placement().cluster_version().await?.version;
-            match FeatureGate::new(version).require(Feature::BulkTransfer) {
-                Ok(()) => self.is_supported.store(true, Relaxed),
+            match FeatureGate::new(version).require(feature) {
+                Ok(()) => return Ok(()),
                 Err(_) if Instant::now() < until => sleep(FEATURE_POLL_INTERVAL).await,
                 Err(refusal) => return Err(BulkError::Unsupported { reason: refusal.to_string() }),
             }
         }
-        Ok(())
     }
 }
 

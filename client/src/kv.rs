@@ -35,6 +35,7 @@ use bytes::Bytes;
 use esker_model::{RegionId, StoreId};
 use esker_rpc::backoff::Backoff;
 use esker_rpc::display_key;
+use esker_rpc::proto::kvrpcpb::Requester;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::service::StoreService;
 use fnv::{FnvHashMap, FnvHashSet};
@@ -153,6 +154,8 @@ pub struct KvClient {
     pub(crate) scan_page: u32,
     /// The keyspace that requests name, in API v2. Keys carry its prefix already.
     pub(crate) keyspace: Option<u32>,
+    /// On whose behalf requests are made.
+    pub(crate) requester: Requester,
 }
 
 struct Shared {
@@ -191,6 +194,7 @@ impl KvClient {
             deadline: DEFAULT_DEADLINE,
             scan_page: ops::MAX_SCAN_PAGE,
             keyspace: None,
+            requester: Requester::Client,
         }
     }
 

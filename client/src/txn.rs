@@ -42,8 +42,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_rpc::display_key;
-use esker_rpc::proto::kvrpcpb::KeyError;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
+use esker_rpc::proto::kvrpcpb::{KeyError, Requester};
 use tokio::time::Instant;
 
 use crate::error::ClientError;
@@ -142,6 +142,16 @@ impl TxnClient {
             latest: Arc::default(),
             holds: Arc::default(),
         }
+    }
+
+    /// The same client, acting for a part of Esker that may use the keys of other owners. Stores check the right.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_behalf_of(mut self, requester: Requester) -> Self {
+        self.kv.requester = requester;
+        // What is gathered is sent by any one of the clients that share it.
+        self.gathering = Arc::default();
+        self
     }
 
     /// The client that carries the requests.

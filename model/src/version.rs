@@ -77,6 +77,9 @@ pub enum Feature {
     QuorumReads,
     /// A restore of etcd's keys through the sequencer. An older one would serve keys that are fenced.
     EtcdRestore,
+    /// Stores keep each caller to its own keys. An older node does not say on whose behalf it sends a request, so
+    /// its garbage collection and its etcd sequencer would be refused.
+    KeyOwnership,
 }
 
 impl Feature {
@@ -90,7 +93,9 @@ impl Feature {
             | Feature::ZeroStoreWeights
             | Feature::BulkTransfer
             | Feature::PeerStreams => ClusterVersion::V0_2,
-            Feature::QuorumReads | Feature::EtcdRestore => ClusterVersion::V0_3,
+            Feature::QuorumReads | Feature::EtcdRestore | Feature::KeyOwnership => {
+                ClusterVersion::V0_3
+            }
         }
     }
 }
@@ -107,6 +112,7 @@ impl fmt::Display for Feature {
             Feature::PeerStreams => "a peer stream",
             Feature::BulkTransfer => "a backup, restore, import or export",
             Feature::QuorumReads => "confirming a read with a quorum",
+            Feature::KeyOwnership => "the fence of a restore",
         })
     }
 }

@@ -14,6 +14,8 @@ use bytes::Bytes;
 use esker_model::{KeyRange, Time, Timestamp};
 use esker_rpc::proto::bulkpb::{Bypass, LastBackup, Restore, State};
 use esker_rpc::proto::esker::KeyBounds;
+use esker_rpc::proto::ownershippb::Fence;
+use prost::Message as _;
 use thiserror::Error;
 
 /// Records of deleted ranges, and the bytes of each bound. All are written as one value.
@@ -26,6 +28,11 @@ const OPEN_BYPASS_MS: u64 = 60_000;
 /// Restores that may be unfinished at the same time, and the bytes of their ids and of locations.
 const MAX_RESTORES: usize = 64;
 const MAX_TEXT_BYTES: usize = 2 << 10;
+
+/// The bounds of one restore's fence, which may be as long as keys.
+const MAX_FENCE_BYTES: usize = 48 << 10;
+/// Restores that have ended and whose time is still refused to snapshots. The oldest is forgotten first.
+const MAX_ENDED_RESTORES: usize = 8;
 
 /// How long a hold on merges lasts unless it is renewed.
 const MERGE_HOLD_MS: u64 = 60_000;
@@ -40,6 +47,10 @@ pub enum BackupError {
     TooLong,
     #[error("{MAX_RESTORES} restores are unfinished, which is the limit: finish one first")]
     TooManyRestores,
+    #[error("the ranges of a restore have more than {MAX_FENCE_BYTES} bytes: give shorter bounds")]
+    FenceTooLarge,
+    #[error("the restore has lost its fence: another run has finished it, or given it up")]
+    NotMarked,
     #[error("{MAX_MERGE_HOLDS} restores hold merges back, which is the limit: wait for one")]
     TooManyHolds,
     #[error("timestamp {0} is not one that this cluster has issued")]
@@ -85,10 +96,22 @@ impl BackupState {
     }
 
     /// Marks a restore as unfinished. One that is resumed keeps its mark.
-    pub fn begin_restore(&mut self, restore: Restore) -> Result<(), BackupError> {
+    pub fn begin_restore(&mut self, restore: Restore, asked_ts: u64) -> Result<(), BackupError> {
         check_text(&restore.id).and(check_text(&restore.source))?;
-        if self.restores().iter().any(|known| known.id == restore.id) {
+        if restore.ranges.iter().map(|range| range.encoded_len()).sum::<usize>() > MAX_FENCE_BYTES {
+            return Err(BackupError::FenceTooLarge);
+        }
+        if let Some(known) = self.0.restores.iter_mut().find(|known| known.id == restore.id) {
+            // A mark of release 0.2.0 gets its fence now.
+            if known.ranges.is_empty() {
+                known.ranges = restore.ranges;
+            }
             return Ok(());
+        }
+        // A request that was delayed would fence the keys again, and nobody would be left to end that.
+        let ended = &self.0.ended_restores;
+        if ended.iter().any(|known| known.id == restore.id && known.ended_ts > asked_ts) {
+            return Err(BackupError::NotMarked);
         }
         if self.restores().len() >= MAX_RESTORES {
             return Err(BackupError::TooManyRestores);
@@ -97,8 +120,38 @@ impl BackupState {
         Ok(())
     }
 
-    pub fn end_restore(&mut self, id: &str) {
-        self.0.restores.retain(|known| known.id != id);
+    /// Notes that a restore has found its keys empty behind its fence.
+    pub fn confirm_restore(&mut self, id: &str) -> Result<(), BackupError> {
+        let known = self.0.restores.iter_mut().find(|known| known.id == id);
+        known.ok_or(BackupError::NotMarked)?.is_checking = false;
+        Ok(())
+    }
+
+    /// Removes the mark of a restore, unless it has begun to write.
+    pub fn withdraw_restore(&mut self, id: &str) {
+        self.0.restores.retain(|known| known.id != id || !known.is_checking);
+    }
+
+    pub fn end_restore(&mut self, id: &str, now: Timestamp) {
+        let Some(at) = self.restores().iter().position(|known| known.id == id) else { return };
+        let mut ended = Restore { ended_ts: now.0, ..self.0.restores.remove(at) };
+        // No snapshot shows a part of it if it has written nothing, and raw keys have no snapshots.
+        ended.ranges.retain(|range| !ended.is_checking && !range.is_raw);
+        let all = &mut self.0.ended_restores;
+        all.push(ended);
+        all.drain(..all.len().saturating_sub(MAX_ENDED_RESTORES));
+    }
+
+    /// The fences of the unfinished restores, and of those during which a snapshot can still be read.
+    pub fn fences(&self, safe_point: u64) -> Vec<Fence> {
+        let ended = self.0.ended_restores.iter().filter(|ended| ended.ended_ts > safe_point);
+        let fence = |restore: &Restore| Fence {
+            restore: restore.id.clone(),
+            ranges: restore.ranges.clone(),
+            began_ts: restore.began_ts,
+            ended_ts: restore.ended_ts,
+        };
+        self.restores().iter().chain(ended).map(fence).collect()
     }
 
     /// Takes a store's report that it is about to delete a range, or that it has. Either may come twice, or late.
@@ -253,6 +306,25 @@ mod tests {
             let mut known = state.bypasses(Timestamp(began));
             assert!(known.any(|known| covers(known, &key(at), began + 1)), "{at}");
         }
+    }
+
+    #[test]
+    fn only_a_restore_that_has_written_nothing_is_withdrawn_and_no_late_request_fences_again() {
+        let mut state = BackupState::default();
+        let ranges = vec![Default::default()];
+        let restore =
+            Restore { id: "first".into(), ranges, is_checking: true, ..Default::default() };
+        state.begin_restore(restore.clone(), 1).unwrap();
+        state.withdraw_restore("first");
+        assert_eq!(state.confirm_restore("first"), Err(BackupError::NotMarked));
+        state.begin_restore(restore.clone(), 2).unwrap();
+        state.confirm_restore("first").unwrap();
+        state.withdraw_restore("first");
+        assert_eq!(state.restores().len(), 1);
+        state.end_restore("first", Timestamp(5));
+        assert_eq!(state.begin_restore(restore.clone(), 2), Err(BackupError::NotMarked));
+        assert_eq!((state.fences(4)[0].ended_ts, state.fences(5).len()), (5, 0));
+        state.begin_restore(restore, 6).unwrap();
     }
 
     #[test]

@@ -23,10 +23,12 @@ pub const HOLD_TICKS: u64 = 20;
 /// Ticks by which the safe point stays behind, whatever the life time. A client first reports a
 /// snapshot within two seconds.
 const GRACE_TICKS: usize = 4;
-/// Clients whose reports are kept. Beyond that the newest snapshot is dropped: the older ones cover it.
+/// Clients whose reports are kept apart. The reports of further ones are joined, so no client evicts another's.
 const MAX_HOLDS: usize = 16_384;
 /// A lock that is kept alive for longer is rolled back, so that no client stops collection for ever.
 pub const MAX_LOCK_AGE_MS: u64 = 24 * 60 * 60 * 1_000;
+/// For the same reason, a snapshot holds collection back only so far behind the life time.
+const MAX_HOLD_LAG_MS: u64 = MAX_LOCK_AGE_MS;
 
 /// Rounds in one life time. History is kept for up to one interval longer than the life time.
 const ROUNDS_PER_LIFE_TIME: u32 = 10;
@@ -49,6 +51,10 @@ pub struct AutoGc {
     /// The time at the last ticks, in milliseconds, oldest first.
     recent_ms: VecDeque<u64>,
     holds: BTreeMap<u64, Hold>,
+    /// The oldest report of each tick that found `holds` full, by that tick. At most [`HOLD_TICKS`].
+    overflow: BTreeMap<u64, Hold>,
+    /// Reports of older snapshots are ignored, so that none of them hides a report that counts.
+    horizon: Timestamp,
     /// No version is older than this.
     history_start: Timestamp,
     /// Whether a store has asked for the safe point. Only stores with transactional data do, so a
@@ -64,9 +70,17 @@ impl AutoGc {
     }
 
     /// To be called every [`TICK`] while the leader serves, with the time of its timestamps.
-    pub fn tick(&mut self, now_ms: u64) {
+    pub fn tick(&mut self, now_ms: u64, life_time_ms: u64) {
         self.ticks += 1;
-        self.holds.retain(|_, hold| hold.expires_at_tick > self.ticks);
+        let kept_ms = if life_time_ms == life_time::OFF { now_ms } else { life_time_ms };
+        // By the time of some ticks ago, as the goal is, so that a jump of timestamps ends no hold at once.
+        let then_ms = self.recent_ms.front().copied().unwrap_or(now_ms);
+        let horizon_ms = then_ms.saturating_sub(kept_ms).saturating_sub(MAX_HOLD_LAG_MS);
+        self.horizon = Timestamp::new(horizon_ms, 0);
+        self.holds
+            .retain(|_, hold| hold.expires_at_tick > self.ticks && hold.oldest >= self.horizon);
+        // A joined report may stand for younger ones, so it lasts until it expires.
+        self.overflow.retain(|_, hold| hold.expires_at_tick > self.ticks);
         if self.recent_ms.len() > GRACE_TICKS {
             self.recent_ms.pop_front();
         }
@@ -84,22 +98,22 @@ impl AutoGc {
 
     /// Replaces a client's report. `None` withdraws it.
     pub fn hold(&mut self, client: u64, oldest: Option<Timestamp>) {
-        match oldest {
-            Some(oldest) => {
-                self.holds.insert(client, Hold { oldest, expires_at_tick: self.ticks + HOLD_TICKS })
-            }
-            None => self.holds.remove(&client),
+        let Some(oldest) = oldest.filter(|oldest| *oldest >= self.horizon) else {
+            self.holds.remove(&client);
+            return;
         };
-        if self.holds.len() > MAX_HOLDS
-            && let Some((&newest, _)) = self.holds.iter().max_by_key(|(_, hold)| hold.oldest)
-        {
-            self.holds.remove(&newest);
+        let hold = Hold { oldest, expires_at_tick: self.ticks + HOLD_TICKS };
+        if self.holds.len() < MAX_HOLDS || self.holds.contains_key(&client) {
+            self.holds.insert(client, hold);
+        } else {
+            let joined = self.overflow.entry(self.ticks).or_insert(hold);
+            joined.oldest = joined.oldest.min(oldest);
         }
     }
 
     /// The oldest snapshot that any client has reported.
     pub fn oldest_hold(&self) -> Option<Timestamp> {
-        self.holds.values().map(|hold| hold.oldest).min()
+        self.holds.values().chain(self.overflow.values()).map(|hold| hold.oldest).min()
     }
 
     /// The safe point that the life time asks for, before holds and barriers. `None` if there is
@@ -141,7 +155,7 @@ mod tests {
     }
 
     fn run(automatic: &mut AutoGc, seconds: std::ops::RangeInclusive<u64>) {
-        seconds.for_each(|second| automatic.tick(at(second).physical()));
+        seconds.for_each(|second| automatic.tick(at(second).physical(), 60_000));
     }
 
     #[test]
@@ -188,9 +202,31 @@ mod tests {
     }
 
     #[test]
-    fn a_full_table_keeps_the_oldest_holds() {
+    fn a_client_that_fills_the_table_evicts_no_hold_of_another() {
         let mut automatic = AutoGc::default();
-        (0..=MAX_HOLDS as u64).rev().for_each(|client| automatic.hold(client, Some(at(client))));
-        assert_eq!((automatic.holds.len(), automatic.oldest_hold()), (MAX_HOLDS, Some(at(0))));
+        let (early, late) = (u64::MAX, u64::MAX - 1);
+        automatic.hold(early, Some(at(8)));
+        (0..2 * MAX_HOLDS as u64).for_each(|client| automatic.hold(client, Some(at(9))));
+        automatic.hold(late, Some(at(7)));
+        assert_eq!((automatic.holds.len(), automatic.overflow.len()), (MAX_HOLDS, 1));
+        (0..2 * MAX_HOLDS as u64).for_each(|client| automatic.hold(client, None));
+        assert_eq!(automatic.oldest_hold(), Some(at(7)));
+        run(&mut automatic, 1..=1);
+        automatic.hold(early, Some(at(8)));
+        run(&mut automatic, 2..=HOLD_TICKS);
+        assert_eq!(automatic.oldest_hold(), Some(at(8)));
+    }
+
+    #[test]
+    fn a_snapshot_holds_collection_back_for_a_day_beyond_the_life_time() {
+        let (mut automatic, limit_s) = (AutoGc::default(), 60 + MAX_HOLD_LAG_MS / 1_000);
+        let mut report_at = |seconds| {
+            run(&mut automatic, seconds);
+            automatic.hold(1, Some(at(0)));
+            automatic.hold(2, Some(at(100)));
+            automatic.oldest_hold()
+        };
+        assert_eq!(report_at(limit_s - 9..=limit_s), Some(at(0)));
+        assert_eq!(report_at(limit_s + 1..=limit_s + 9), Some(at(100)));
     }
 }

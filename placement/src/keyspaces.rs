@@ -3,26 +3,27 @@
 //! Flows in: what is durable, and requests. Flows out: what is to be made durable. The caller does
 //! that first, and then [`Keyspaces::put`] shows it. There is no I/O, and the time is an argument.
 //!
-//! A key space is never forgotten, because its data stays where its id says. So the next id is the
-//! highest one plus one, and none is used twice. An unsafe recovery skips the ids that lost members
+//! A key space is never forgotten, because its data stays where its id says. So the next id lies above
+//! the highest one, and none is used twice. An unsafe recovery skips the ids that lost members
 //! may have given. `DEFAULT`, with id 0, always exists and is always enabled.
 
 use std::collections::{BTreeMap, HashMap};
 
-use esker_rpc::proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use esker_rpc::ownership::{DEFAULT_KEYSPACE_ID, ETCD_KEYSPACE_ID};
+use esker_rpc::proto::keyspacepb::{Claim, KeyspaceMeta, KeyspaceState};
 use prost::Message as _;
 use thiserror::Error;
 
 /// The key space that always exists.
 pub const DEFAULT_NAME: &str = "DEFAULT";
-pub const DEFAULT_ID: u32 = 0;
+pub const DEFAULT_ID: u32 = DEFAULT_KEYSPACE_ID;
 /// Key spaces of one cluster. The leader of placement has all of them in memory.
 pub const MAX_KEYSPACES: usize = 16_384;
 /// The highest id. An id has three bytes in a key, and the id after it has to fit as well, because the
 /// key space ends there.
 pub const MAX_KEYSPACE_ID: u32 = (1 << 24) - 2;
 /// The keys of this id hold the data of etcd's API. No key space gets it, or a higher one.
-const RESERVED_ID: u32 = (1 << 24) - 3;
+const RESERVED_ID: u32 = ETCD_KEYSPACE_ID;
 /// Characters of a name.
 pub const MAX_NAME_CHARS: usize = 64;
 /// Settings of one key space, and the bytes of each of their parts.
@@ -55,6 +56,16 @@ pub enum KeyspaceError {
         "all key spaces with their settings have more than {MAX_BYTES} bytes: remove settings that nobody needs"
     )]
     Full,
+    #[error(
+        "keys without a key space lie in the ranges of all ids that were tried: move those that begin with \
+         `r` or `x` to another prefix"
+    )]
+    NoEmptyRange,
+    #[error(
+        "key space {DEFAULT_NAME} cannot be used, because keys without a key space begin with \
+         r\\x00\\x00\\x00 or x\\x00\\x00\\x00: create another key space, and name it in the client"
+    )]
+    DefaultOccupied,
     #[error("key space {DEFAULT_NAME} is always enabled")]
     Default,
     #[error("key space {name} is {from} and cannot become {to}: {possible}")]
@@ -94,6 +105,21 @@ struct Known {
 impl Default for Keyspaces {
     fn default() -> Self {
         Self::resume(Vec::new())
+    }
+}
+
+/// Whether stores keep other clients out of the key space's range. `DEFAULT` owns it from its first use on.
+pub fn owns_range(keyspace: &KeyspaceMeta) -> bool {
+    keyspace.id() != DEFAULT_ID
+        || matches!(keyspace.esker_claim(), Claim::Exclusive | Claim::Shared)
+}
+
+/// The claim of `DEFAULT` when a backup's keys are added to those of a cluster.
+fn joined_claim(here: Claim, restored: Claim) -> Claim {
+    match (here, restored) {
+        (Claim::Unused, claim) | (claim, Claim::Unused) => claim,
+        _ if here == restored => here,
+        _ => Claim::Shared,
     }
 }
 
@@ -160,7 +186,13 @@ impl Keyspaces {
         Self { min_id, ..self }
     }
 
-    /// The id of the next new key space.
+    /// `DEFAULT` as it is to be stored in a new cluster.
+    pub fn unused_default(&self) -> KeyspaceMeta {
+        let known = self.get(DEFAULT_ID).expect("it always exists");
+        KeyspaceMeta { esker_claim: Claim::Unused.into(), ..known.clone() }
+    }
+
+    /// The least id of the next new key space.
     pub fn next_id(&self) -> u32 {
         self.by_id.last_key_value().map_or(DEFAULT_ID, |(id, _)| id + 1).max(self.min_id)
     }
@@ -250,11 +282,12 @@ impl Keyspaces {
             created_at: now_s,
             state_changed_at: now_s,
             config,
+            esker_claim: Claim::Shared.into(),
         })
     }
 
     /// Those key spaces of a backup that are to be stored, with their ids. One that exists under the same name and
-    /// id stays as it is, but for `DEFAULT`, which gets the settings that it lacks.
+    /// id stays as it is, but for `DEFAULT`, which gets the settings that it lacks and the backup's claim.
     ///
     /// # Errors
     /// Why none is to be stored, for the user.
@@ -271,10 +304,12 @@ impl Keyspaces {
                 }
                 (Some(known), _) if id == DEFAULT_ID => {
                     keyspace.config.extend(known.config.clone());
-                    if keyspace.config == known.config {
+                    let claim = joined_claim(known.esker_claim(), keyspace.esker_claim());
+                    let (config, esker_claim) = (keyspace.config, claim.into());
+                    keyspace = KeyspaceMeta { config, esker_claim, ..known.clone() };
+                    if keyspace == *known {
                         continue;
                     }
-                    keyspace = KeyspaceMeta { config: keyspace.config, ..known.clone() };
                 }
                 (Some(_), _) => continue,
                 (None, Some(other)) => return Err(refused(format!("it has id {other} here"))),

@@ -47,6 +47,7 @@ use crate::rules::ChosenReplicas;
 use crate::rules::layers::Layers;
 use crate::schedule::tuning::Tuning;
 use crate::server::convert;
+use crate::server::ownership::OwnershipState;
 
 use crate::state::{Fact, ReplicatedState, ServiceSafePoint};
 use crate::tso::clock_guard::{ClockGuard, Reading};
@@ -152,6 +153,7 @@ pub struct LeaderState {
     /// What the cluster version allows.
     pub features: FeatureGate,
     pub(crate) upgrade: UpgradeState,
+    pub(crate) ownership: OwnershipState,
     streams: Mutex<HashMap<StoreId, CommandStream>>,
     /// When the stream of a store closed, until it opens another.
     disconnected: Mutex<HashMap<StoreId, tokio::time::Instant>>,
@@ -553,6 +555,7 @@ mod tests {
             gc: GcState::default(),
             features: FeatureGate::new(esker_model::ClusterVersion::LATEST),
             upgrade: UpgradeState::new(esker_model::ClusterVersion::LATEST),
+            ownership: OwnershipState::default(),
             streams: Mutex::default(),
             disconnected: Mutex::default(),
             ended: watch::Sender::new(false),

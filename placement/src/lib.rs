@@ -57,7 +57,7 @@ mod testing;
 pub use esker_model::MemberId;
 pub use operator::OperatorLimits;
 pub use schedule::ScheduleConfig;
-pub use server::{LocalTimestamps, LockResolver, PlacementConfig, PlacementServer};
+pub use server::{LocalTimestamps, LockResolver, PlacementConfig, PlacementServer, StoreLink};
 pub use state::{
     CorruptState, Leadership, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite, Versions,
     skip_lost_windows,

@@ -19,6 +19,7 @@ mod grpc;
 mod http;
 mod lookup;
 mod member_probe;
+pub(crate) mod ownership;
 mod regions;
 mod rights;
 pub(crate) mod rules;
@@ -69,6 +70,7 @@ pub use grpc::pd::PdService;
 pub use grpc::timestamps::LocalTimestamps;
 pub(crate) use http::region_scan::RegionScan;
 pub use member_probe::MembersService;
+pub use ownership::StoreLink;
 pub use upgrade::UpgradeService;
 
 /// How long a member that does not lead waits for a leader before it refuses. Clients try up to ten
@@ -96,6 +98,8 @@ pub struct PlacementConfig {
     pub schedule_interval: Duration,
     /// How it reaches the other members.
     pub dialer: Dialer,
+    /// How it reaches the stores. Without it, they learn the ownership table only when they ask.
+    pub store_link: Option<Arc<dyn StoreLink>>,
 }
 
 impl PlacementConfig {
@@ -107,6 +111,7 @@ impl PlacementConfig {
             limits: OperatorLimits::default(),
             schedule_interval: Duration::from_millis(500),
             dialer: Dialer::default(),
+            store_link: None,
         }
     }
 }

@@ -185,6 +185,13 @@ macro_rules! accessors {
             }
         }
 
+        /// The context of any request, to be changed.
+        pub fn context_mut(request: &mut Request) -> Option<&mut Context> {
+            match request {
+                $($(Request::$name(request) => request.context.as_mut(),)*)*
+            }
+        }
+
         /// The region error of any reply.
         pub fn region_error(reply: &mut Reply) -> Option<&mut errorpb::Error> {
             match reply {

@@ -8,6 +8,7 @@
 //! | [`procedures`] | the table of a store's procedures | a request and a reply type for all of them |
 //! | [`service`] | | the trait by which a store serves requests |
 //! | [`feed`] | the keys of a watch | their regions; the timing of a change feed's session |
+//! | [`ownership`] | placement's table of keyspaces and fences | who owns a key |
 //! | [`metered`] | a store's requests and replies | their rate, errors and latency |
 //! | [`admission`] | the sizes of requests and responses | permits of a memory [`quota`], or backpressure |
 //! | [`auth`] | a certificate's names; calls | an identity; refusals and the audit log |
@@ -38,6 +39,7 @@ pub mod feed;
 pub mod limits;
 pub mod members;
 pub mod metered;
+pub mod ownership;
 pub mod procedures;
 pub mod proto;
 pub mod repeat;

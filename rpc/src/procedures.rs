@@ -21,6 +21,7 @@ use crate::proto::{errorpb, tikvpb};
 pub(crate) mod messages {
     pub(crate) use crate::proto::bulkpb::*;
     pub(crate) use crate::proto::kvrpcpb::*;
+    pub(crate) use crate::proto::ownershippb::{SetOwnershipRequest, SetOwnershipResponse};
 }
 
 /// A command of a `BatchCommands` stream.
@@ -98,6 +99,7 @@ macro_rules! with_procedures {
                 RawExport(RawExportRequest) -> RawExportResponse = raw_export,
                 RawIngest(RawIngestRequest) -> RawIngestResponse = raw_ingest,
                 RawPin(RawPinRequest) -> RawPinResponse = raw_pin,
+                SetOwnership(SetOwnershipRequest) -> SetOwnershipResponse = set_ownership,
             }
         }
     };

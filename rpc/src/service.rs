@@ -53,6 +53,8 @@ pub struct Caller {
     pub scans: ScanQuirk,
     /// The connection by which the response leaves; `None` for a client in the same process.
     pub connection: Option<Arc<ConnectionQuota>>,
+    /// For a lock request of a tenant: a hash of its keys. Otherwise zero.
+    pub tenant: u64,
 }
 
 /// How a client treats the response to one raw scan that is not batched, as far as the headers of its

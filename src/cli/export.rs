@@ -187,6 +187,13 @@ impl ExportArguments {
                 exported.other_families
             ));
         }
+        if exported.keyspace_pairs > 0 {
+            note(&format!(
+                "pairs of keyspaces that were left out: {}; --keyspace exports one, and `esker \
+                 backup` copies all",
+                exported.keyspace_pairs
+            ));
+        }
         if exported.etcd_records > 0 {
             note("the data of etcd's API was left out; `esker backup` copies that too");
         }

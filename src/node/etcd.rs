@@ -37,6 +37,7 @@ impl Etcd {
 
     /// Starts the sequencer's task.
     pub fn start(self, client: TxnClient, store: Option<StoreId>) -> Option<JoinHandle<()>> {
+        let client = client.on_behalf_of(esker_rpc::proto::kvrpcpb::Requester::Etcd);
         Some(super::critical_task::spawn("the etcd sequencer", self.0.run(client, store)))
     }
 }

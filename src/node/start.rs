@@ -51,11 +51,11 @@ use crate::node::health::{Health, Part};
 use crate::placement_member::bootstrap::{self as member_bootstrap, MemberIdentity, PendingMember};
 use crate::placement_member::ids::is_member_store;
 use crate::placement_member::join::{Known, MemberSlot};
-use crate::placement_member::lock_resolver::ClientResolver;
 use crate::placement_member::members::Members;
 use crate::placement_member::service::MembershipService;
 use crate::placement_member::stale_dir::{self, SeenStamps};
 use crate::placement_member::state::{MemberDirectory, MemberStore};
+use crate::placement_member::store_link::ClientLink;
 use crate::store::addresses::PlacementAddresses;
 use crate::store::admin::AdminService;
 use crate::store::assembly::{OpenStore, StoreOptions};
@@ -457,6 +457,8 @@ fn serve(
     if let Some(state) = member.clone() {
         let mut placement = PlacementConfig::new(state.name());
         placement.dialer = starting.dialer.clone();
+        let link = ClientLink::new(starting.dialer.clone());
+        placement.store_link = Some(Arc::new(link.clone()));
         placement.schedule = config.schedule();
         placement.schedule_interval = config.schedule_interval();
         starting.tasks.push(tokio::spawn(metrics::scoped(follow(
@@ -479,7 +481,7 @@ fn serve(
             .add_service(placement.admin_service());
         http = http.merge(placement.http());
         starting.oracle = Some(Arc::new(OwnOracle(placement.local_timestamps())));
-        let collecting = placement.collect_garbage(ClientResolver::new(starting.dialer.clone()));
+        let collecting = placement.collect_garbage(link);
         starting.tasks.push(critical_task::spawn("garbage collection", collecting));
         monitored = Some(placement.clone());
         let driver = placement.run();
@@ -635,6 +637,7 @@ async fn open_store(
     let maintenance_handle = maintenance.abort_handle();
     node.tasks.push(maintenance);
     node.store_service.open(Arc::new(storage.clone()));
+    storage.load_ownership().await;
     let folder = data.path().to_owned();
     let free = move || http::disk_space(&folder);
     let watching = space::watch(handle.clone(), free.clone());

@@ -3,17 +3,23 @@
 use esker_client::{KvClient, PlacementClient, TxnClient};
 use esker_model::{NewRegion, Region, StoreId, Timestamp};
 use esker_rpc::proto::bulkpb::Bypass;
-use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo};
+use esker_rpc::proto::kvrpcpb::{
+    CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo, Requester,
+};
+use esker_rpc::proto::ownershippb::GetOwnershipResponse;
 use esker_rpc::proto::pdpb::SplitReason;
 use esker_rpc::service::{Reply, Request};
 use esker_storage::cluster::{Cluster, ClusterFuture};
 
 /// The placement driver and the other stores, by way of a client.
+///
+/// It ends the locks of every owner: the request for which a store does so has been checked.
 pub struct ClusterLink(KvClient);
 
 impl ClusterLink {
     pub fn new(placement: PlacementClient) -> ClusterLink {
-        ClusterLink(KvClient::new(placement, []))
+        let client = TxnClient::new(KvClient::new(placement, []));
+        ClusterLink(client.on_behalf_of(Requester::Maintenance).kv().clone())
     }
 }
 
@@ -72,6 +78,15 @@ impl Cluster for ClusterLink {
 
     fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()> {
         request_future(async { TxnClient::new(self.0.clone()).evict(lock).await })
+    }
+
+    fn resolve_abandoned(&self, key: bytes::Bytes) -> ClusterFuture<'_, ()> {
+        let (client, after) = (TxnClient::new(self.0.clone()), [&key[..], &[0]].concat());
+        request_future(async move { client.resolve_abandoned(key, after).await.map(drop) })
+    }
+
+    fn ownership(&self, claims_default: bool) -> ClusterFuture<'_, GetOwnershipResponse> {
+        request_future(self.0.placement().ownership(claims_default))
     }
 
     fn record_bypass(&self, bypass: Bypass) -> ClusterFuture<'_, ()> {

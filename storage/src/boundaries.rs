@@ -24,7 +24,7 @@ fn decodes_boundaries(request: &Request) -> bool {
 }
 
 impl Storage {
-    pub(crate) fn serve(&self, request: Request, caller: Caller) -> ResponseFuture {
+    pub(crate) fn serve_admitted(self, request: Request, caller: Caller) -> ResponseFuture {
         let (name, decodes) = (request.name(), decodes_boundaries(&request));
         let mut route = Route::Stored;
         if let Some(context) = boundaries::context(&request).filter(|of| Route::may_be_rounded(of))
@@ -61,7 +61,7 @@ impl Storage {
             }
         }
         let quirk = caller.scans;
-        let pending = self.clone().dispatch(request, caller).unwrap_or_else(|| unimplemented(name));
+        let pending = self.dispatch(request, caller).unwrap_or_else(|| unimplemented(name));
         if route == Route::Stored && !decodes {
             return pending;
         }
@@ -84,7 +84,7 @@ fn epoch_not_match(request: &Request, region: &Region, caller: &Caller) -> Respo
     refuse(request, &error, caller)
 }
 
-fn refuse(request: &Request, error: &RequestError, caller: &Caller) -> ResponseFuture {
+pub(crate) fn refuse(request: &Request, error: &RequestError, caller: &Caller) -> ResponseFuture {
     let reply = match boundaries::refusal(request, error.to_proto()) {
         Reply::RawScan(scan) => apply_scan_quirk(Ok(scan), caller.scans).map(Reply::RawScan),
         reply => Ok(reply),

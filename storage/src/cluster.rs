@@ -3,6 +3,7 @@
 use esker_model::{NewRegion, Region, StoreId, Timestamp};
 use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo};
+use esker_rpc::proto::ownershippb::GetOwnershipResponse;
 use esker_rpc::service::{Reply, Request};
 use futures_util::future::BoxFuture;
 
@@ -43,6 +44,12 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Commits or rolls back the async commit of this lock, on all its keys, as a client would.
     fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()>;
+
+    /// Ends the lock on this key if its transaction is over or has expired, as a client would.
+    fn resolve_abandoned(&self, key: bytes::Bytes) -> ClusterFuture<'_, ()>;
+
+    /// Who owns which keys. With `claims_default`, the keyspace `DEFAULT` is to own its keys first.
+    fn ownership(&self, claims_default: bool) -> ClusterFuture<'_, GetOwnershipResponse>;
 
     /// Makes it durable that versions of a range are about to be deleted, or have been.
     fn record_bypass(&self, bypass: Bypass) -> ClusterFuture<'_, ()>;

@@ -27,6 +27,7 @@ use esker_rpc::proto::bulkpb::{
 };
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::*;
+use esker_rpc::proto::ownershippb::SetOwnershipResponse;
 use esker_rpc::server::OTHER_CLUSTER_ADVICE;
 use esker_rpc::service::ScanQuirk;
 use tonic::Status;
@@ -251,6 +252,7 @@ refusable! {
         ReadIndexResponse,
         StoreSafeTsResponse,
         ClosedTimestampsResponse,
+        SetOwnershipResponse,
     }
     key_error {
         GetResponse => |response, error| response.error = Some(error),

@@ -14,6 +14,7 @@
 //! | [`reads`] | time slices, threads and response quota for reads that take long or return much |
 //! | [`split`] | the request to split a region |
 //! | `boundaries`, `relay` | requests and replies of clients that know a region by rounded boundaries |
+//! | `ownership` | which keys a request may use: placement's table of keyspaces and fences |
 //! | `restricted` | requests of tenants and read-only clients |
 //! | [`keys`] | under which key a client's key is stored |
 //! | [`target`] | which region a request is for, and what its client knows of that region |
@@ -26,6 +27,7 @@ mod bulk;
 pub mod cluster;
 pub mod error;
 pub mod keys;
+mod ownership;
 mod pairs;
 pub mod raw;
 pub mod reads;
@@ -66,6 +68,8 @@ use txn::{Transactions, commands};
 #[derive(Clone)]
 pub struct Storage {
     shared: Arc<Shared>,
+    /// Set in the clones that serve one request with keys.
+    admission: Option<ownership::Admission>,
 }
 
 #[derive(Clone)]
@@ -77,6 +81,7 @@ struct Shared {
     transactions: Arc<Transactions>,
     expiries: Arc<ExpiryTracker>,
     bulk: Arc<bulk::Bulk>,
+    ownership: Arc<ownership::Tables>,
     has_other_threads: bool,
 }
 
@@ -99,9 +104,10 @@ impl Storage {
             transactions,
             expiries,
             bulk: Arc::default(),
+            ownership: Arc::default(),
             has_other_threads: true,
         };
-        Storage { shared: Arc::new(shared) }
+        Storage { shared: Arc::new(shared), admission: None }
     }
 
     /// What a store does for its data without being asked: it ends deadlocks, closes timestamps, and removes old
@@ -117,7 +123,8 @@ impl Storage {
             self.close_timestamps(),
             self.collect_garbage(),
             self.flush_after_gc(),
-            self.remove_expired()
+            self.remove_expired(),
+            self.relay_ownership()
         );
     }
 
@@ -302,6 +309,9 @@ impl Storage {
             }
             Request::RawIngest(request) => reply!(RawIngest, raw::ingest::ingest(&self, request)),
             Request::RawPin(request) => reply!(RawPin, bulk::pins::raw_pin(&self, request)),
+            Request::SetOwnership(request) => {
+                reply!(SetOwnership, ownership::set_ownership(&self, request))
+            }
             Request::GetHealthFeedback(_) => return None,
         })
     }

@@ -23,6 +23,7 @@ use esker_raftstore::{CompareAndSwap, Mutation, RequestError, Swap, WriteResult}
 use esker_rpc::admission::responses::{ResponsePermit, SMALL_VALUE_BYTES};
 use esker_rpc::convert::bound;
 use esker_rpc::display_key;
+use esker_rpc::feed::Keys;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
 use tokio::time::{Instant, sleep};
@@ -230,7 +231,11 @@ pub(crate) async fn delete_range(
         Some(replica) => target.layout.clip(range, &replica.descriptor()),
         None => range,
     };
-    let mutations = vec![Mutation::DeleteRange { cf, range }];
+    let parts = storage.own_parts(Keys::Raw, &range).into_iter();
+    let mutations: Vec<_> = parts.map(|range| Mutation::DeleteRange { cf, range }).collect();
+    if mutations.is_empty() {
+        return Ok(RawDeleteRangeResponse::default());
+    }
     let applied_index = write_tagged(storage, &target, mutations, None, None).await?;
     Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
 }

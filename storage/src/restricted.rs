@@ -7,12 +7,12 @@
 //! |---|---|---|
 //! | tenant | a scan with an open end | one that ends with the tenant's keys |
 //! | tenant | the release of a transaction's locks in a whole region | that of its locks on the tenant's keys |
-//! | tenant | a pessimistic lock | the same, with no other tenant's key in the report of a deadlock |
-//! | read-only | a status check or cleanup | a status check of a primary, by placement's clock |
+//! | tenant | a pessimistic lock | the same, in no deadlock with another tenant's waits, and with no foreign key in the report of one |
+//! | read-only | a status check or cleanup | a status check of a primary, by placement's clock. It never bars a primary that is not locked |
+//! | read-only | a read that meets expired locks | the same, after which the store ends those locks |
 //! | read-only | lock resolution | the same, with the outcomes that the primaries have |
 
 use std::collections::{BTreeMap, HashSet};
-use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::{RegionId, Timestamp, memcomparable};
@@ -24,6 +24,7 @@ use esker_rpc::convert::end_key;
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, ScanQuirk, StoreResponse};
+use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -33,9 +34,11 @@ use crate::keys::KeyLayout;
 /// Locks that are found, and then released, in one step.
 const LOCKS_PER_STEP: u32 = 256;
 
-/// A read-only client may bar a transaction of this age from locking its primary. It is the shortest time
-/// to live that clients give their locks.
-const MIN_ABANDONED_AGE: Duration = Duration::from_secs(3);
+/// The expired transactions that the store ends for one read of a read-only client. Its next read meets the others.
+const MAX_ENDED_TXNS: usize = 16;
+
+/// How long a read-only client is told to wait before it reads again, in milliseconds.
+const REREAD_DELAY_MS: u64 = 10;
 
 /// Why a request ends early.
 enum Stop {
@@ -74,7 +77,9 @@ pub(crate) fn serve(
 ) -> ResponseFuture {
     let is_read_only = !access.may_write();
     let is_special = match &request {
-        Request::Scan(_) | Request::RawScan(_) | Request::ScanLock(_) => access.keys().is_some(),
+        Request::Scan(_) | Request::ScanLock(_) => true,
+        Request::RawScan(_) => access.keys().is_some(),
+        Request::Get(_) | Request::BatchGet(_) => is_read_only,
         Request::CheckTxnStatus(_) | Request::Cleanup(_) => is_read_only,
         Request::ResolveLock(resolve) => is_read_only || resolve.keys.is_empty(),
         Request::PessimisticRollback(rollback) => rollback.keys.is_empty(),
@@ -84,6 +89,11 @@ pub(crate) fn serve(
     if !is_special {
         return storage.serve(request, caller);
     }
+    let tenant = match (&request, access.keys().and_then(|own| own.range(KeyKind::Txn))) {
+        (Request::PessimisticLock(_), Some(own)) => crc_of(own.start()).max(1),
+        _ => 0,
+    };
+    let caller = Caller { tenant, ..caller };
     let restricted = Restricted { storage: storage.clone(), caller, access: access.clone() };
     Box::pin(async move {
         let mut request = request;
@@ -133,7 +143,30 @@ impl Restricted {
             let deadlocks = reply.errors.iter_mut().filter_map(|error| error.deadlock.as_mut());
             deadlocks.for_each(|deadlock| hide_foreign_keys(deadlock, own));
         }
+        if !self.access.may_write() {
+            self.end_expired(&locks_of(&response.reply)).await;
+        }
         Ok(response)
+    }
+
+    /// Ends the transactions of the expired ones among these locks, for a read-only client that has met them. The
+    /// client cannot be trusted to name their primaries: one that is not locked yet may be any live transaction's.
+    async fn end_expired(&self, locks: &[&LockInfo]) {
+        if locks.is_empty() {
+            return;
+        }
+        let Ok(now) = self.now().await else { return };
+        let mut keys = BTreeMap::new();
+        for lock in locks {
+            let expiry_ms = Timestamp(lock.lock_version).physical().saturating_add(lock.lock_ttl);
+            if expiry_ms < now.physical() && keys.len() < MAX_ENDED_TXNS {
+                keys.insert((lock.lock_version, lock.primary_lock.clone()), lock.key.clone());
+            }
+        }
+        let cluster = &self.storage.shared.cluster;
+        let ending: Vec<_> = keys.into_values().map(|key| cluster.resolve_abandoned(key)).collect();
+        // A lock that stays is met again.
+        let _ = timeout(RETRY_TIMEOUT, join_all(ending)).await;
     }
 
     /// Confines a tenant's scan from `from` towards `to`. It must begin among the tenant's keys, and end
@@ -205,18 +238,31 @@ impl Restricted {
         {
             return Ok(Reply::CheckTxnStatus(response).into());
         }
-        let age_ms = now.physical().saturating_sub(Timestamp(asked.lock_ts).physical());
+        // After a pessimistic lock, the store writes no rollback where it finds nothing.
+        let bars_primary = asked.rollback_if_not_exist && !asked.resolving_pessimistic_lock;
+        let (key, lock_version) = (asked.primary_key.clone(), asked.lock_ts);
         let check = CheckTxnStatusRequest {
             current_ts: now.0,
-            rollback_if_not_exist: asked.rollback_if_not_exist
-                && Duration::from_millis(age_ms) >= MIN_ABANDONED_AGE,
+            rollback_if_not_exist: asked.rollback_if_not_exist && !bars_primary,
             verify_is_primary: true,
             force_sync_commit: false,
             ..asked
         };
         // For such a client the store decides an expired async commit itself.
         let caller = Caller { scans: ScanQuirk::StopsOrWraps, ..self.caller.clone() };
-        Ok(self.storage.serve(check.into(), caller).await?)
+        let mut response = self.storage.serve(check.into(), caller).await?;
+        if let Reply::CheckTxnStatus(status) = &mut response.reply
+            && bars_primary
+            && status.error.take_if(|error| error.txn_not_found.is_some()).is_some()
+        {
+            // client-go would repeat this check until it gives up. A live lock makes it read again, and then the
+            // store ends the transaction by the lock that the read meets.
+            let age_ms = now.physical().saturating_sub(Timestamp(lock_version).physical());
+            let (primary_lock, lock_ttl) = (key.clone(), age_ms + REREAD_DELAY_MS);
+            let lock = LockInfo { primary_lock, key, lock_version, lock_ttl, ..Default::default() };
+            (status.lock_ttl, status.lock_info) = (lock_ttl, Some(Box::new(lock)));
+        }
+        Ok(response)
     }
 
     /// A status check removes a pessimistic lock that names another primary, however young. Returns the
@@ -419,6 +465,25 @@ impl LockSearch {
         let context = Context { write_tag: None, ..context };
         LockSearch { context, txns: txns.into_iter().collect(), next, end }
     }
+}
+
+/// The locks that a read has met or listed.
+fn locks_of(reply: &Reply) -> Vec<&LockInfo> {
+    let (error, pairs) = match reply {
+        Reply::ScanLock(listed) => return listed.locks.iter().collect(),
+        Reply::Get(read) => (&read.error, &[][..]),
+        Reply::BatchGet(read) => (&read.error, &read.pairs[..]),
+        Reply::Scan(read) => (&read.error, &read.pairs[..]),
+        _ => return Vec::new(),
+    };
+    let errors = pairs.iter().filter_map(|pair| pair.error.as_ref()).chain(error);
+    errors.filter_map(|error| error.locked.as_deref()).collect()
+}
+
+fn crc_of(bytes: &[u8]) -> u64 {
+    let mut digest = crc64fast::Digest::new();
+    digest.write(bytes);
+    digest.sum64()
 }
 
 fn successor(key: &[u8]) -> Bytes {

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use esker_model::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId, Term};
 use esker_raftstore::{ReadStart, RequestContext, RequestError, WriteTag};
-use esker_rpc::proto::kvrpcpb::Context;
+use esker_rpc::proto::kvrpcpb::{Context, Requester};
 
 use crate::keys::KeyLayout;
 use crate::{Storage, StorageError};
@@ -25,6 +25,11 @@ pub struct Target {
 /// The context of a request of this store to a region's leader.
 pub(crate) fn context_of(region: RegionId, epoch: Epoch) -> Context {
     Context { region_id: region.0, region_epoch: Some(epoch.into()), ..Context::default() }
+}
+
+/// The same for a request that the store has checked, or makes for itself. It reaches the locks of every owner.
+pub(crate) fn maintenance_context(region: RegionId, epoch: Epoch) -> Context {
+    Context { requester: Requester::Maintenance.into(), ..context_of(region, epoch) }
 }
 
 impl Storage {

@@ -3,6 +3,7 @@
 import argparse
 import hashlib
 import itertools
+import json
 import pathlib
 import random
 import re
@@ -139,9 +140,12 @@ class Tests:
             with self.cluster() as target:
                 was_killed = self.is_killed(target, step, "backup", "restore", url("restored"))
                 if was_killed:
-                    has_data = content(target) != [[], []]
+                    scan = target.begin("kv", "scan", "--limit", "100000")
+                    output, errors = finish(scan)
+                    is_fenced = "is unfinished" in errors
+                    assert is_fenced or json.loads(output) == [], (step, errors)
                     restored = target.run("backup", "restore", url("restored"))
-                    assert restored["resumed"] or not has_data
+                    assert is_fenced or not restored["resumed"]
                     resumed += restored["resumed"]
                 assert content(target) == expected, step
             if not was_killed:

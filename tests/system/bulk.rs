@@ -173,7 +173,7 @@ async fn a_view_is_lost_with_its_store_and_placement_keeps_its_state() {
 
     assert!(metric(&address, "esker_backup_age_seconds").await.is_none_or(f64::is_nan));
     client.record_backup(backup, "s3://backups/shop").await.unwrap();
-    client.begin_restore("first", "/mnt/backups").await.unwrap();
+    client.begin_restore("first", "/mnt/backups", &[]).await.unwrap();
 
     nodes[0].kill().await;
     nodes[0].start();

@@ -12,11 +12,12 @@ use esker::backup::text::{self, ExportOptions, ImportOptions, Input, TikvOptions
 use esker::client::ClientError;
 use esker::client::kv::KeyTtl;
 use esker::{Cluster, ClusterOptions, KvClient, TxnClient};
+use esker_rpc::proto::kvrpcpb::Requester;
 use serde_json::{Value, json};
 use tikv_client::{Config, RawClient};
 
 use crate::common::certs::{ADMIN, Certs};
-use crate::common::http::create_keyspace;
+use crate::common::http::{create_keyspace, set_keyspace_state};
 use crate::common::process::{ESKER, Finished, run, run_binary};
 
 struct Site {
@@ -173,9 +174,10 @@ async fn transactional_keys_are_exported_at_a_timestamp_and_a_failure_keeps_the_
     let error = text::import(&site.kv, vec![reserved], &options).await.expect_err("it is etcd's");
     assert!(error.to_string().contains("line 2: the key lies in the range"), "{error}");
     let reserved = Bytes::from_static(b"x\xFF\xFF\xFDz");
-    site.txn.put(reserved.clone(), "").await.expect("a commit");
+    let sequencer = site.txn.clone().on_behalf_of(Requester::Etcd);
+    sequencer.put(reserved.clone(), "").await.expect("a commit");
     let before = site.txn.timestamp().await.expect("a timestamp");
-    site.txn.delete(reserved).await.expect("a commit");
+    sequencer.delete(reserved).await.expect("a commit");
     site.txn.delete("a").await.expect("a commit");
     assert_eq!(site.txn_pairs().await, pairs(&[("b", "2")]));
 
@@ -273,16 +275,26 @@ async fn a_copy_fails_if_the_source_collects_garbage_past_its_timestamp() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_longest_key_of_a_keyspace_survives_an_export_of_all_raw_keys() {
-    let (source, target) = tokio::join!(Site::start(), Site::start());
-    let (writer, reader) = tokio::join!(source.keyspace_client(), target.keyspace_client());
-    let key = "k".repeat(8_188);
-    writer.put(key.clone(), "1").await.expect("a put");
-    let file = source.file("all.jsonl", "");
-    source.json(&["export", &file]).await;
-    target.json(&["import", &file]).await;
-    assert_eq!(reader.get(key).await.expect("a get"), Some(b"1".to_vec()));
-    tokio::join!(source.cluster.stop(), target.cluster.stop());
+async fn an_export_leaves_keyspaces_out_and_an_import_refuses_their_keys() {
+    let site = Site::start().await;
+    create_keyspace(site.address(), "shop").await;
+    let stored = r"r\x00\x00\x01k\x00\x00\x00\xFC";
+    for (key, kind) in [(stored, &[][..]), (r"x\x00\x00\x01k", &["--txn"])] {
+        let file = site.file("own.csv", "key,value\nk,of the shop\n");
+        site.json(&[&["import", &file, "--keyspace", "shop"], kind].concat()).await;
+        let exported = site.run(&[&["export"], kind].concat()).await;
+        assert!(exported.status.success() && exported.output.is_empty(), "{exported:?}");
+        assert!(exported.errors.contains("keyspaces that were left out: 1"), "{exported:?}");
+        let file = site.file("old.csv", &format!("key_escaped,value\na,1\n{key},of the bank\n"));
+        let error = site.error(&[&["import", &file], kind].concat()).await;
+        assert!(error.contains("line 3: the key lies in the range of the keyspace"), "{error}");
+        let exported = site.run(&[&["export", "--keyspace", "shop"], kind].concat()).await;
+        assert_eq!(exported.output, "{\"key\":\"k\",\"value\":\"of the shop\"}\n");
+    }
+    set_keyspace_state(site.address(), "shop", "disabled").await;
+    let error = site.error(&["export", "--keyspace", "shop"]).await;
+    assert!(error.contains("`shop` is not enabled"), "{error}");
+    site.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -309,14 +321,13 @@ async fn a_copy_gives_no_keyspace_the_pairs_of_another() {
     let (source, target) = tokio::join!(Site::start(), Site::start());
     create_keyspace(source.address(), "shop").await;
     create_keyspace(target.address(), "same-id").await;
-    // The raw key has the keyspace's prefix, but not the form of its keys.
-    for (key, kind) in [(r"r\x00\x00\x01", &[][..]), ("txn", &["--txn"])] {
+    for (key, kind) in [("raw", &[][..]), ("txn", &["--txn"])] {
         let file = source.file("pair.csv", &format!("key_escaped,value\n{key},1\n"));
         source.json(&[&["import", &file], kind].concat()).await;
         source.json(&[&["import", &file, "--keyspace", "shop"], kind].concat()).await;
         let copy =
             target.json(&[&["import", "--from-tikv", source.address()], kind].concat()).await;
-        let note = "pairs of the keyspace `shop` that were left out: 1; --keyspace copies them";
+        let note = "the source has keyspaces, which were left out; --keyspace copies one";
         assert_eq!(json!([copy["pairs"], copy["notes"]]), json!([1, [note]]));
         let exported = target.run(&[&["export", "--keyspace", "same-id"], kind].concat()).await;
         assert!(exported.status.success() && exported.output.is_empty(), "{exported:?}");

@@ -32,6 +32,7 @@ mod logs;
 mod manual;
 mod memory;
 mod monitoring;
+mod ownership;
 mod packaging;
 mod placement;
 mod processes;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use esker_client::bulk::{BulkClient, BulkError, Entry, Family, Versions};
 use esker_client::{KvClient, TxnClient};
 use esker_model::{KeyRange, Timestamp};
+use esker_rpc::ownership::{Owner, Ownership, id_of_key};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -23,7 +24,7 @@ const MAX_QUEUED_CHUNKS: usize = 2;
 /// How often in a row a region's view may be lost before it has given a pair.
 const MAX_LOST_VIEWS: u32 = 5;
 
-/// What [`export`] reads, and how it writes. The default is all raw keys as JSON Lines.
+/// What [`export`] reads, and how it writes. The default is all raw keys outside keyspaces, as JSON Lines.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ExportOptions {
@@ -64,6 +65,8 @@ pub struct Exported {
     pub other_families: u64,
     /// The internal records of etcd's API that were left out.
     pub etcd_records: u64,
+    /// The pairs that were left out because they belong to keyspaces, and the export names none.
+    pub keyspace_pairs: u64,
     /// The timestamp at which transactional keys were read.
     #[serde(skip)]
     pub at: Option<Timestamp>,
@@ -84,7 +87,7 @@ pub async fn export(
     if options.at.is_some() && !options.txn {
         return Err(Error::invalid("raw keys have no versions, and cannot be read at a timestamp"));
     }
-    let scope = Scope::find(client.placement(), options.txn, options.keyspace.as_deref()).await?;
+    let (scope, ownership) = Scope::open(client, options.txn, options.keyspace.as_deref()).await?;
     let range = scope.bulk_range(&options.from, &options.to)?;
     let bounds = scope.prefixed_bounds(&options.from, &options.to)?;
     let style = Style {
@@ -100,7 +103,7 @@ pub async fn export(
         Milestones::begin("exporting", client.placement(), scope, bounds, &options.progress).await;
     let bulk = BulkClient::new(TxnClient::new(client.clone()));
     let mut reader =
-        Reader { bulk, scope, options, sender, milestones, counts: Exported::default() };
+        Reader { bulk, scope, ownership, options, sender, milestones, counts: Exported::default() };
     let read =
         if options.txn { reader.read_txn(range).await } else { reader.read_raw(range).await };
     let Reader { counts, sender, .. } = reader;
@@ -127,6 +130,7 @@ fn write_chunks(
 struct Reader<'a> {
     bulk: BulkClient,
     scope: Scope,
+    ownership: Ownership,
     options: &'a ExportOptions,
     sender: mpsc::Sender<Vec<Row>>,
     milestones: Milestones,
@@ -182,6 +186,28 @@ impl Reader<'_> {
         self.send(Vec::new()).await
     }
 
+    /// Leaves out the rows of other owners. Their ids would stand for other keyspaces in another cluster.
+    async fn drop_foreign(&mut self, rows: &mut Vec<Row>) -> Result<()> {
+        let (scope, keys) = (self.scope, self.scope.space().keys());
+        let may_have_new_owner = |row: &Row| {
+            id_of_key(keys, &row.key).is_some()
+                && scope.other_owner(&self.ownership, &row.key).is_none()
+        };
+        // A keyspace may have been created and written to since the export began.
+        if scope.keyspace.is_none() && rows.iter().any(may_have_new_owner) {
+            self.ownership = self.bulk.ownership().await?;
+        }
+        rows.retain(|row| {
+            match scope.other_owner(&self.ownership, &row.key) {
+                Some(Owner::Etcd) => self.counts.etcd_records += 1,
+                Some(Owner::Keyspace(_)) => self.counts.keyspace_pairs += 1,
+                None => return true,
+            }
+            false
+        });
+        Ok(())
+    }
+
     async fn send(&mut self, entries: Vec<Entry>) -> Result<()> {
         let scope = self.scope;
         let row = |entry: Entry| {
@@ -189,8 +215,7 @@ impl Reader<'_> {
             Some(Row { key, value: entry.value?, expires_at_s: entry.expires_at_s })
         };
         let mut rows: Vec<Row> = entries.into_iter().filter_map(row).collect();
-        self.counts.etcd_records +=
-            rows.extract_if(.., |row| scope.is_reserved(&row.key)).count() as u64;
+        self.drop_foreign(&mut rows).await?;
         let (pairs, bytes): (u64, u64) = (rows.len() as u64, rows.iter().map(Row::bytes).sum());
         if let Some(last) = rows.last() {
             self.milestones.reach(&last.key);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use esker_client::KvClient;
 use esker_model::Timestamp;
+use esker_rpc::ownership::Ownership;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -69,8 +70,9 @@ pub async fn import(
     inputs: Vec<Input>,
     options: &ImportOptions,
 ) -> Result<Imported> {
-    let scope = Scope::find(client.placement(), options.txn, options.keyspace.as_deref()).await?;
-    let Staged { sorted, split_keys, rows, bytes, notes } = stage(inputs, options).await?;
+    let (scope, ownership) = Scope::open(client, options.txn, options.keyspace.as_deref()).await?;
+    let Staged { sorted, split_keys, rows, bytes, notes } =
+        stage(inputs, options, ownership).await?;
     let mut ingester = Ingester::new(client, scope, &options.rate_limit, &options.progress);
     // Without it the new regions, which are empty, could be merged again.
     let mut hold = None;
@@ -106,7 +108,7 @@ pub async fn import(
 /// # Errors
 /// The errors of [`import`] about its inputs.
 pub async fn check(inputs: Vec<Input>, options: &ImportOptions) -> Result<Imported> {
-    let Staged { sorted, rows, notes, .. } = stage(inputs, options).await?;
+    let Staged { sorted, rows, notes, .. } = stage(inputs, options, Ownership::default()).await?;
     let (directory, now_s) = (temp_dir(options), now_s());
     blocking(move || {
         let mut counts = Imported { notes, ..Imported::default() };
@@ -136,26 +138,32 @@ struct Staged {
     notes: Vec<String>,
 }
 
-async fn stage(inputs: Vec<Input>, options: &ImportOptions) -> Result<Staged> {
+async fn stage(
+    inputs: Vec<Input>,
+    options: &ImportOptions,
+    ownership: Ownership,
+) -> Result<Staged> {
     let options = options.clone();
     // The thread ends soon after this future is dropped.
     let caller = Arc::new(());
     let is_awaited = Arc::downgrade(&caller);
-    let staged =
-        blocking(move || read_and_sort(inputs, &options, || is_awaited.strong_count() > 0));
+    let staged = blocking(move || {
+        read_and_sort(inputs, &options, &ownership, || is_awaited.strong_count() > 0)
+    });
     staged.await.map_err(|error| with_outcome(&error, "nothing was written"))
 }
 
 fn read_and_sort(
     inputs: Vec<Input>,
     options: &ImportOptions,
+    ownership: &Ownership,
     is_awaited: impl Fn() -> bool,
 ) -> Result<Staged> {
     let (directory, progress) = (temp_dir(options), &options.progress);
     let sizes = inputs.iter().map(Input::size).collect::<Result<Vec<_>>>()?;
     progress.begin("reading", sizes.into_iter().sum());
     let has_keyspace = options.keyspace.is_some();
-    let rules = Rules { is_txn: options.txn, has_keyspace, now_s: now_s() };
+    let rules = Rules { ownership, is_txn: options.txn, has_keyspace, now_s: now_s() };
     let mut sorter = Sorter::new(directory.clone(), MAX_BUFFER_BYTES);
     let (mut sample, mut notes, mut rows, mut bytes) = (Sample::new(), Vec::new(), 0, 0);
     for input in inputs {

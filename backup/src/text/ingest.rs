@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use esker_client::bulk::{BulkClient, Entry, KeyModes};
 use esker_client::{KvClient, TxnClient};
+use esker_rpc::ownership::Ownership;
 use esker_rpc::text::Printable;
 use tokio::task::JoinHandle;
 
@@ -48,8 +49,9 @@ pub(super) struct Ingester {
 
 impl Ingester {
     pub fn new(client: &KvClient, scope: Scope, rate: &RateLimit, progress: &Progress) -> Self {
+        let bulk = BulkClient::new(TxnClient::new(client.clone()));
         Ingester {
-            bulk: BulkClient::new(TxnClient::new(client.clone())),
+            bulk: scope.keyspace.into_iter().fold(bulk, BulkClient::in_keyspace),
             scope,
             rate_limit: rate.clone(),
             progress: progress.clone(),
@@ -73,7 +75,11 @@ impl Ingester {
     pub async fn push(&mut self, mut rows: Vec<Row>) -> Result<()> {
         let Some(last_key) = rows.last().map(|row| row.key.clone()) else { return Ok(()) };
         let scope = self.scope;
-        if rows.extract_if(.., |row| scope.is_reserved(&row.key)).count() > 0 {
+        // A cluster of release 0.2.0 shows etcd's rows to a copy. Every table has them for etcd's.
+        let no_keyspaces = Ownership::default();
+        if rows.extract_if(.., |row| scope.other_owner(&no_keyspaces, &row.key).is_some()).count()
+            > 0
+        {
             self.counts.notes =
                 vec!["the keys that are reserved for etcd's API were left out".into()];
         }

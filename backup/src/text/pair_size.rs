@@ -17,7 +17,7 @@ const RAW_FLAGS_BYTES: usize = 1;
 const COMMIT_RECORD_BYTES: usize = 11;
 
 /// For a key of this length, which is within the limit of keys.
-pub(super) fn max_value_bytes(key_bytes: usize, has_expiry: bool, rules: Rules) -> usize {
+pub(super) fn max_value_bytes(key_bytes: usize, has_expiry: bool, rules: Rules<'_>) -> usize {
     let prefixed = key_bytes + if rules.has_keyspace { KEYSPACE_PREFIX_BYTES } else { 0 };
     let memcomparable = (prefixed / 8 + 1) * 9;
     let overhead = if rules.is_txn {

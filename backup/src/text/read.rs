@@ -10,11 +10,13 @@ use std::path::PathBuf;
 
 use esker_model::limits::{MAX_COMMAND_BYTES, MAX_KEY_BYTES};
 use esker_model::memcomparable;
+use esker_rpc::feed::Keys;
+use esker_rpc::ownership::{Owner, Ownership};
 
 use super::charset::{Charset, to_utf8};
 use super::field::{Encoding, Role, normal, parse_expiry, parse_ttl};
 use super::pair_size::max_value_bytes;
-use super::scope::{ETCD_PREFIX, KEYSPACE_PREFIX_BYTES};
+use super::scope::KEYSPACE_PREFIX_BYTES;
 use super::{Format, Row, json, table};
 use crate::{Error, Progress, Result};
 
@@ -146,7 +148,9 @@ impl Notes {
 
 /// What the target asks of rows.
 #[derive(Clone, Copy)]
-pub(super) struct Rules {
+pub(super) struct Rules<'a> {
+    /// Who owns which keys in the target.
+    pub ownership: &'a Ownership,
     pub is_txn: bool,
     pub has_keyspace: bool,
     /// The moment from which times to live count, in seconds since 1970.
@@ -176,7 +180,7 @@ impl Input {
     pub(super) fn read(
         self,
         options: &ReadOptions,
-        rules: Rules,
+        rules: Rules<'_>,
         progress: &Progress,
         mut emit: impl FnMut(Row) -> Result<()>,
     ) -> Result<Vec<String>> {
@@ -263,7 +267,7 @@ pub(super) fn text(bytes: &[u8]) -> Result<&str, &'static str> {
     })
 }
 
-fn row(fields: Fields<'_>, options: &ReadOptions, rules: Rules) -> Result<Row, String> {
+fn row(fields: Fields<'_>, options: &ReadOptions, rules: Rules<'_>) -> Result<Row, String> {
     let [key, value, ttl, expiry] = fields;
     let decode = |field: Option<Field<'_>>, name: &str, encoding: Encoding| {
         let field = field.ok_or_else(|| format!("the row has no {name}"))?;
@@ -276,10 +280,19 @@ fn row(fields: Fields<'_>, options: &ReadOptions, rules: Rules) -> Result<Row, S
     if key.is_empty() && !rules.has_keyspace {
         return Err("the key is empty".into());
     }
-    if rules.is_txn && !rules.has_keyspace && key.starts_with(ETCD_PREFIX) {
-        return Err("the key lies in the range that is reserved for etcd's API".into());
+    let keys = if rules.is_txn { Keys::Transactional } else { Keys::Raw };
+    match rules.ownership.owner_of(keys, &key).filter(|_| !rules.has_keyspace) {
+        Some(Owner::Etcd) => {
+            return Err("the key lies in the range that is reserved for etcd's API".into());
+        }
+        Some(owner) => {
+            return Err(format!(
+                "the key lies in the range of {owner}: export and import each keyspace with --keyspace"
+            ));
+        }
+        None => {}
     }
-    // An export of all raw keys has those of keyspaces in their stored form, which is longer.
+    // A raw key that API v2 wrote outside any keyspace is exported in its stored form, which is longer.
     let is_stored = || memcomparable::decode(&key).is_some_and(|plain| plain.len() <= most);
     if key.len() > most && (rules.is_txn || rules.has_keyspace || !is_stored()) {
         return Err(format!("the key has {} bytes, and a key has at most {most}", key.len()));

@@ -2,20 +2,18 @@
 //! and those of bulk requests.
 
 use bytes::Bytes;
-use esker_client::bulk::{Family, Space};
+use esker_client::bulk::{BulkClient, Family, Space};
 use esker_client::proto::keyspacepb::KeyspaceMeta;
 use esker_client::proto::pdpb::ErrorType;
-use esker_client::{ClientError, PlacementClient};
+use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
 use esker_model::{KeyRange, memcomparable};
+use esker_rpc::ownership::{DEFAULT_KEYSPACE_ID, Owner, Ownership};
+use esker_rpc::proto::ownershippb::keyspace::State;
 
 use crate::{Error, ErrorKind, Result};
 
 /// A byte for raw or transactional, and three of the keyspace's id.
 pub(super) const KEYSPACE_PREFIX_BYTES: usize = 4;
-
-/// The transactional keys in which etcd's API keeps its data. They are valid only as a whole, so
-/// they are neither exported nor imported.
-pub(super) const ETCD_PREFIX: &[u8] = b"x\xFF\xFF\xFD";
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scope {
@@ -24,6 +22,31 @@ pub(super) struct Scope {
 }
 
 impl Scope {
+    /// The keys of Esker's own cluster, and who owns which of them. A keyspace must be one that is served.
+    pub async fn open(
+        client: &KvClient,
+        is_txn: bool,
+        keyspace: Option<&str>,
+    ) -> Result<(Self, Ownership)> {
+        let scope = Scope::find(client.placement(), is_txn, keyspace).await?;
+        let bulk = BulkClient::new(TxnClient::new(client.clone()));
+        if scope.keyspace == Some(DEFAULT_KEYSPACE_ID) {
+            bulk.claim_default_keyspace().await?;
+        }
+        let ownership = bulk.ownership().await?;
+        if let Some(keyspace) = scope.keyspace.and_then(|id| ownership.keyspace(id))
+            && keyspace.state() == State::Disabled
+        {
+            let why = format!(
+                "the keyspace `{0}` is not enabled: /pd/api/v2/keyspaces/{0} shows its state",
+                keyspace.name
+            );
+            return Err(Error::new(ErrorKind::Refused, why));
+        }
+        Ok((scope, ownership))
+    }
+
+    /// The keys of any cluster that speaks TiKV's protocol.
     pub async fn find(
         placement: &PlacementClient,
         is_txn: bool,
@@ -54,9 +77,9 @@ impl Scope {
         if self.is_txn { Space::Txn } else { Space::Raw(Family::Default) }
     }
 
-    /// Whether a client's key is one of those under [`ETCD_PREFIX`].
-    pub fn is_reserved(self, key: &[u8]) -> bool {
-        self.is_txn && self.keyspace.is_none() && key.starts_with(ETCD_PREFIX)
+    /// The owner of a client's key, if that is not this scope.
+    pub fn other_owner<'a>(self, ownership: &'a Ownership, key: &[u8]) -> Option<Owner<'a>> {
+        ownership.owner_of(self.space().keys(), key).filter(|_| self.keyspace.is_none())
     }
 
     fn prefix(self) -> Option<u32> {

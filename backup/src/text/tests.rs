@@ -27,7 +27,8 @@ fn read_stream(
     options: &ReadOptions,
 ) -> Result<Vec<Row>, String> {
     let mut rows = Vec::new();
-    let rules = Rules { is_txn: false, has_keyspace: false, now_s: NOW_S };
+    let ownership = &Default::default();
+    let rules = Rules { ownership, is_txn: false, has_keyspace: false, now_s: NOW_S };
     let read = Input::reader("f", stream).read(options, rules, &Progress::new(), |row| {
         rows.push(row);
         Ok(())

@@ -11,6 +11,7 @@ use esker_client::proto::pdpb::{RequestHeader, UpdateServiceGcSafePointRequest};
 use esker_client::txn::ForeignReader;
 use esker_client::{ClientError, KvClient, PlacementClient};
 use esker_model::Timestamp;
+use esker_rpc::proto::keyspacepb::Claim;
 use esker_rpc::text::Printable;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
@@ -64,7 +65,7 @@ pub struct TikvOptions {
 ///
 /// Transactional keys are read at one timestamp, which a service safe point protects from garbage
 /// collection. Raw keys keep their time to live, and are not read at one moment. A copy that names no
-/// keyspace leaves out all but `DEFAULT`, with a note.
+/// keyspace leaves the source's keyspaces out, with a note.
 ///
 /// # Errors
 /// An error says up to which key the pairs were written, and how to continue.
@@ -74,8 +75,8 @@ pub async fn import_from_tikv(
     options: &TikvOptions,
 ) -> Result<Imported> {
     let untouched = |error: Error| with_outcome(&error, "nothing was written");
-    let target = Scope::find(client.placement(), options.txn, options.keyspace.as_deref()).await;
-    let target = target.map_err(untouched)?;
+    let target = Scope::open(client, options.txn, options.keyspace.as_deref()).await;
+    let (target, _) = target.map_err(untouched)?;
     let source = Source::open(source, client, target, options).await.map_err(untouched)?;
     let mut ingester = Ingester::new(client, target, &options.rate_limit, &options.progress);
     let mut left_out = BTreeMap::new();
@@ -105,6 +106,10 @@ pub async fn import_from_tikv(
             "pairs of the keyspace `{name}` that were left out: {pairs}; --keyspace copies them"
         )
     }));
+    if source.hides_keyspaces {
+        let note = "the source has keyspaces, which were left out; --keyspace copies one";
+        imported.notes.push(note.to_owned());
+    }
     if let Some(at) = source.at {
         // Programs keep timestamps in their values, and expect later ones to be greater.
         let advanced = bulk.advance_clock(at).await;
@@ -126,6 +131,8 @@ struct Source {
     /// The names of the keyspaces whose pairs are left out. Their ids would be those of other
     /// keyspaces in the target.
     other_keyspaces: HashMap<u32, String>,
+    /// The source is Esker, whose stores pass over its keyspaces, so their pairs cannot be counted.
+    hides_keyspaces: bool,
     /// The name of the service safe point.
     service: String,
 }
@@ -154,6 +161,7 @@ impl Source {
             at: None,
             has_ttl: false,
             other_keyspaces: HashMap::new(),
+            hides_keyspaces: false,
             service: format!("esker-import-{:016x}", rand::random::<u64>()),
         };
         if scope.keyspace.is_none() {
@@ -163,6 +171,9 @@ impl Source {
                 Err(ClientError::PlacementRefused { .. }) => Vec::new(),
                 listed => listed.map_err(|error| source.failed(&error))?,
             };
+            source.hides_keyspaces = keyspaces
+                .iter()
+                .any(|it| matches!(it.esker_claim(), Claim::Exclusive | Claim::Shared));
             let others = keyspaces.into_iter().map(|it| (it.id(), it.name));
             source.other_keyspaces = others.filter(|(id, _)| *id != 0).collect();
         }
@@ -191,6 +202,10 @@ impl Source {
             return Ok(true);
         }
         let stores = self.placement.get_stores(true).await.map_err(|error| self.failed(&error))?;
+        // Esker's releases begin with 0. It keeps times to live, and would take the probe for a use of `DEFAULT`.
+        if stores.iter().any(|store| store.version.starts_with("0.")) {
+            return Ok(true);
+        }
         if let Some(old) = stores.iter().find(|store| ignores_api_version(&store.version)) {
             return Err(Error::new(
                 ErrorKind::IncompatibleVersion,

@@ -8,7 +8,7 @@ use esker_rpc::proto::bulkpb::{self, IngestRequest, RawIngestRequest};
 
 use super::{BulkClient, BulkError, Entry, Family, LockWait, Space};
 use crate::error::ClientError;
-use crate::kv::MAX_INGEST_BYTES;
+use crate::kv::{KvClient, MAX_INGEST_BYTES};
 
 /// What an entry counts for beside its key and value. It bounds the keys of one request.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
@@ -75,6 +75,13 @@ impl BulkClient {
         }
     }
 
+    /// The client whose requests name the keyspace that is written.
+    fn writer(&self) -> KvClient {
+        let mut kv = self.kv().clone();
+        kv.keyspace = self.keyspace;
+        kv
+    }
+
     async fn ingest_txn(
         &self,
         mut left: Vec<bulkpb::Entry>,
@@ -84,11 +91,12 @@ impl BulkClient {
         // keeps automatic garbage collection from passing it.
         let (mut start, mut wait) =
             (self.txn.snapshot(self.txn.timestamp().await?), LockWait::new());
+        let kv = self.writer();
         while !left.is_empty() {
             let start_ts = start.timestamp().0;
             let request =
                 |entries| IngestRequest { context: None, entries, start_ts, ignores_key_modes };
-            let sent = self.kv().fan_out(std::mem::take(&mut left), key, size, request).await;
+            let sent = kv.fan_out(std::mem::take(&mut left), key, size, request).await;
             if let Some(error) = sent.error {
                 return Err(error.into());
             }
@@ -121,9 +129,9 @@ impl BulkClient {
         let family = family.to_wire();
         let request =
             |entries| RawIngestRequest { context: None, entries, family, ignores_key_modes };
-        let mut rounds = 1;
+        let (kv, mut rounds) = (self.writer(), 1);
         loop {
-            let sent = self.kv().fan_out(entries.clone(), key, size, request).await;
+            let sent = kv.fan_out(entries.clone(), key, size, request).await;
             let Some(error) = sent.error else { return Ok(()) };
             // A tag stands for one request to one region, and its keys may be in others by now.
             let is_unknown =

@@ -2,14 +2,17 @@
 //! good backup, and the marks of unfinished restores.
 
 use bytes::Bytes;
-use esker_model::{KeyRange, Timestamp};
+use esker_model::{Feature, KeyRange, Timestamp};
 use esker_rpc::convert::key_range;
-use esker_rpc::proto::bulkpb;
+use esker_rpc::feed::Keys;
+use esker_rpc::ownership::Ownership;
+use esker_rpc::proto::bulkpb::{self, MarkRestoreRequest};
 use esker_rpc::proto::keyspacepb::KeyspaceMeta;
+use esker_rpc::proto::ownershippb::Range;
 use esker_rpc::proto::pdpb::ErrorType;
 use prost::Message;
 
-use super::{BulkClient, BulkError};
+use super::{BulkClient, BulkError, Space};
 use crate::error::ClientError;
 
 /// Rules, or settings that clients share, in one request. Placement makes each durable by itself.
@@ -52,6 +55,20 @@ pub struct UnfinishedRestore {
     pub source: String,
     /// When it first began.
     pub began: Timestamp,
+    /// Whether it has found its keys empty, and so may have written some.
+    pub has_written: bool,
+    fence: Vec<(Keys, KeyRange)>,
+}
+
+impl UnfinishedRestore {
+    /// Whether it may write keys of this range. A restore of release 0.2.0 did not say which it writes.
+    pub fn overlaps(&self, space: Space, range: &KeyRange) -> bool {
+        self.fence.is_empty()
+            || self
+                .fence
+                .iter()
+                .any(|(keys, fenced)| *keys == space.keys() && fenced.overlaps(range))
+    }
 }
 
 /// What a cluster knows of its backups and restores.
@@ -182,17 +199,56 @@ impl BulkClient {
         self.placement().advance_clock(past.0).await.map(drop).map_err(declined)
     }
 
-    /// Marks a restore as unfinished, durably. A mark with this id stays as it is.
-    pub async fn begin_restore(&self, id: &str, source: &str) -> Result<(), BulkError> {
-        self.check_supported().await?;
-        let marked = self.placement().mark_restore(id.to_owned(), source.to_owned(), false);
-        marked.await.map(drop).map_err(declined)
+    /// Who owns which keys now.
+    pub async fn ownership(&self) -> Result<Ownership, BulkError> {
+        Ok(self.placement().ownership(false).await?.table.unwrap_or_default().into())
     }
 
-    /// Removes the mark of a restore, whether it exists or not.
+    /// Has the keyspace `DEFAULT` own its keys, as its first use does.
+    ///
+    /// # Errors
+    /// [`BulkError::Declined`] if plain keys lie in its range.
+    pub async fn claim_default_keyspace(&self) -> Result<(), BulkError> {
+        let reason = self.placement().ownership(true).await?.refusal;
+        if reason.is_empty() { Ok(()) } else { Err(BulkError::Declined { reason }) }
+    }
+
+    /// Marks a restore as unfinished, durably, and returns when stores serve its ranges only to
+    /// [a restore](Self::for_restore). A mark with this id stays as it is.
+    pub async fn begin_restore(
+        &self,
+        id: &str,
+        source: &str,
+        ranges: &[(Space, KeyRange)],
+    ) -> Result<(), BulkError> {
+        // The cluster version advances a moment after the last node of an upgrade has started.
+        self.await_feature(Feature::KeyOwnership).await?;
+        let ranges = ranges.iter().map(|(space, range)| Range::new(space.keys(), range)).collect();
+        let (source, asked_ts) = (source.to_owned(), self.txn.timestamp().await?.0);
+        self.mark(id, MarkRestoreRequest { source, ranges, asked_ts, ..Default::default() }).await
+    }
+
+    /// Notes that a restore has found its keys empty behind its fence. From now on all keys there are its own.
+    pub async fn confirm_restore(&self, id: &str) -> Result<(), BulkError> {
+        self.mark(id, MarkRestoreRequest { begins_writing: true, ..Default::default() }).await
+    }
+
+    /// Removes the mark and the fence of a restore, unless it was [confirmed](Self::confirm_restore).
+    pub async fn withdraw_restore(&self, id: &str) -> Result<(), BulkError> {
+        let (is_finished, spares_writing) = (true, true);
+        self.mark(id, MarkRestoreRequest { is_finished, spares_writing, ..Default::default() })
+            .await
+    }
+
+    /// Removes the mark and the fence of a restore, whether it exists or not.
     pub async fn end_restore(&self, id: &str) -> Result<(), BulkError> {
+        self.mark(id, MarkRestoreRequest { is_finished: true, ..Default::default() }).await
+    }
+
+    async fn mark(&self, id: &str, step: MarkRestoreRequest) -> Result<(), BulkError> {
         self.check_supported().await?;
-        let marked = self.placement().mark_restore(id.to_owned(), String::new(), true);
+        let marked =
+            self.placement().mark_restore(MarkRestoreRequest { id: id.to_owned(), ..step });
         marked.await.map(drop).map_err(declined)
     }
 
@@ -211,10 +267,12 @@ impl BulkClient {
             at: Timestamp(last.ts),
             location: last.location,
         };
-        let restore = |bulkpb::Restore { id, source, began_ts }| UnfinishedRestore {
-            id,
-            source,
-            began: Timestamp(began_ts),
+        let restore = |restore: bulkpb::Restore| UnfinishedRestore {
+            id: restore.id,
+            source: restore.source,
+            began: Timestamp(restore.began_ts),
+            has_written: !restore.is_checking,
+            fence: restore.ranges.iter().filter_map(Range::read).collect(),
         };
         Ok(BackupStatus {
             last_backup: status.last_backup.map(backup),

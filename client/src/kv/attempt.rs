@@ -276,6 +276,7 @@ impl KvClient {
             peer: Some(route.leader.into()),
             api_version: self.keyspace.map_or(ApiVersion::V1, |_| ApiVersion::V2).into(),
             keyspace_id: self.keyspace,
+            requester: self.requester.into(),
             cluster_id: self.shared.placement.cluster_id(),
             write_tag,
             is_retry_request: asked.is_retry_request || is_retry,

@@ -27,7 +27,8 @@ impl KvClient {
         timeout: Duration,
     ) -> Result<P::Response, NoResponse> {
         let cluster_id = self.shared.placement.cluster_id();
-        request.set_context(Context { cluster_id, ..Context::default() });
+        let requester = self.requester.into();
+        request.set_context(Context { cluster_id, requester, ..Context::default() });
         let send = async {
             let Some(local) = self.shared.local.get(&store) else {
                 let connection = self.shared.remote.connection(store).await?;

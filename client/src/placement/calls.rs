@@ -113,6 +113,7 @@ fn with_own_version(store: Store) -> Store {
 // Here, because they use the macros above.
 mod backup;
 mod gc;
+mod ownership;
 mod stores;
 mod version;
 

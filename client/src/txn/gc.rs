@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
+use esker_rpc::proto::kvrpcpb::Requester;
 use tokio::time::{sleep, timeout};
 
 use super::TxnClient;
@@ -113,11 +114,11 @@ impl TxnClient {
         Ok(oldest_live)
     }
 
-    /// Ends every transaction that began at `up_to` or before and has a lock, in all regions. Those
-    /// that have not committed are rolled back, *also if they are alive*.
+    /// Ends every transaction that began at `up_to` or before and has a lock, in all regions and keyspaces. Those
+    /// that have not committed are rolled back, *also if they are alive*. It needs the right to move the safe point.
     pub async fn resolve_locks(&self, up_to: Timestamp) -> Result<Resolved, ClientError> {
         let all = ScanCursor::new(Bytes::new(), Bytes::new(), false);
-        self.sweep(all, up_to, Purpose::Evict).await
+        self.clone().on_behalf_of(Requester::Maintenance).sweep(all, up_to, Purpose::Evict).await
     }
 
     /// Resolves the locks from `from` up to `to` (exclusive; empty means the last key) as a writer

@@ -20,8 +20,10 @@ use super::{TxnClient, failure};
 use crate::error::ClientError;
 use crate::kv::{At, Pair, RegionRequest, Route};
 
-/// Transactions that one read names to the stores as decided. Then it begins the list anew.
+/// Transactions that one read names to the stores as decided, and the bytes of their primary keys. Then it
+/// begins the list anew.
 const MAX_RESOLVED_TXNS: usize = 1024;
+const MAX_PRIMARY_BYTES: usize = 1 << 20;
 
 /// Placement is taken to have passed the timestamp of a stale read that is so old by the local clock.
 const MIN_STALE_AGE: Duration = Duration::from_secs(1);
@@ -236,8 +238,9 @@ struct Read<'a> {
     snapshot: &'a Snapshot,
     call: &'static str,
     /// Transactions that are found to end without effect on the read, and those that it must see.
-    unseen: Vec<u64>,
-    seen: Vec<u64>,
+    /// Each is a start timestamp and a primary key, because a tenant can copy another's timestamp.
+    unseen: Vec<(u64, Bytes)>,
+    seen: Vec<(u64, Bytes)>,
     locks: Vec<LockInfo>,
     /// Begins with the first lock.
     waiter: Option<LockWaiter>,
@@ -254,8 +257,9 @@ impl<'a> Read<'a> {
             stale_read: self.snapshot.stale,
             replica_read: self.snapshot.on_followers,
             isolation_level: self.snapshot.isolation.into(),
-            resolved_locks: self.unseen.clone(),
-            committed_locks: self.seen.clone(),
+            resolved_locks: self.unseen.iter().map(|(start_ts, _)| *start_ts).collect(),
+            committed_locks: self.seen.iter().map(|(start_ts, _)| *start_ts).collect(),
+            lock_primaries: self.unseen.iter().chain(&self.seen).map(|it| it.1.clone()).collect(),
             ..Default::default()
         }
     }
@@ -281,7 +285,8 @@ impl<'a> Read<'a> {
         let Snapshot { client, at, .. } = self.snapshot;
         let waiter = self.waiter.get_or_insert_with(|| LockWaiter::new(client.kv.deadline));
         let (unseen, seen) = (&mut self.unseen, &mut self.seen);
-        if unseen.len() + seen.len() >= MAX_RESOLVED_TXNS {
+        let bytes: usize = unseen.iter().chain(&*seen).map(|(_, primary)| primary.len()).sum();
+        if unseen.len() + seen.len() >= MAX_RESOLVED_TXNS || bytes >= MAX_PRIMARY_BYTES {
             unseen.clear();
             seen.clear();
         }
@@ -298,10 +303,11 @@ impl<'a> Read<'a> {
                 }
             };
             // A lock that is still in a store's memory blocks a read whatever the context says.
-            if list.contains(&resolution.lock.lock_version) {
+            let txn = (resolution.lock.lock_version, resolution.lock.primary_lock);
+            if list.contains(&txn) {
                 made_progress = false;
             } else {
-                list.push(resolution.lock.lock_version);
+                list.push(txn);
             }
         }
         if made_progress { waiter.check(&first) } else { waiter.pause(&first).await }

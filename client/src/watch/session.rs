@@ -44,7 +44,7 @@ impl Session {
             is_raw: keys == Keys::Raw,
             start_key: range.start().clone(),
             end_key: end_key(range),
-            step: None,
+            ..FeedRequest::default()
         };
         let subscribing = Semaphore::new(MAX_CONCURRENT_SUBSCRIPTIONS);
         Session { kv, name, options, opened: OnceCell::new(), subscribing }

@@ -26,6 +26,7 @@ use crate::ids::IdAllocator;
 use crate::keyspaces::Keyspaces;
 use crate::map::StoreMap;
 use crate::server::gc::{extend_barriers, upgrade};
+use crate::server::ownership::{self, OwnershipState};
 use crate::server::upgrade as cluster_version;
 use crate::server::{Shared, convert};
 use crate::state::{
@@ -241,6 +242,7 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
         ),
         features: FeatureGate::new(durable.versions.current),
         upgrade: UpgradeState::new(durable.versions.floor),
+        ownership: OwnershipState::new(shared),
         streams: Mutex::default(),
         disconnected: Mutex::default(),
         ended: watch::Sender::new(false),
@@ -298,6 +300,7 @@ async fn serve_term(
         never = watch_clock(shared, leader_state) => match never {},
         never = watch_lease(shared, leader_state) => match never {},
         never = cluster_version::run(shared, leader_state) => match never {},
+        never = ownership::run(leader_state) => match never {},
         () = region_cache::keep(leader_state) => {}
     }
 }

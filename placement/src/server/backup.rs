@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use esker_model::{Time, Timestamp};
+use esker_model::{Feature, Time, Timestamp};
 use esker_rpc::convert::key_range;
 use esker_rpc::proto::bulkpb::backup_server::{Backup, BackupServer};
 use esker_rpc::proto::bulkpb::*;
@@ -15,12 +15,13 @@ use tonic::{Request, Response, Status};
 
 use super::grpc::headers::{RequestWithHeader, ResponseWithHeader};
 use super::grpc::{global_config, pd};
+use super::ownership::await_enforcement;
 use super::{PlacementServer, Refusal, Shared, control, convert, rules, scheduling, validation};
 use crate::backup::{BackupError, BackupState};
 use crate::cluster::{Cluster, Decision};
 use crate::gc::life_time;
 use crate::keyspaces::DEFAULT_ID;
-use crate::leader::{Facts, LeaderState};
+use crate::leader::{Facts, LeaderState, REQUEST_TIMEOUT};
 use crate::map::StoreMap;
 use crate::operator::OperatorLimits;
 use crate::rules::layers::Layers;
@@ -83,15 +84,42 @@ async fn mark_restore(
     leader_state: Arc<LeaderState>,
     request: MarkRestoreRequest,
 ) -> Result<Done, Refusal> {
-    let MarkRestoreRequest { id, source, is_finished, .. } = request;
+    let MarkRestoreRequest {
+        id,
+        source,
+        is_finished,
+        ranges,
+        begins_writing,
+        spares_writing,
+        asked_ts,
+        ..
+    } = request;
+    if begins_writing {
+        return change(&leader_state, |state, _, _| state.confirm_restore(&id)).await;
+    }
+    if !is_finished && let Err(unavailable) = leader_state.features.require(Feature::KeyOwnership) {
+        return Err(Refusal::invalid(unavailable.to_string()));
+    }
+    let read = ranges.iter().filter_map(|range| range.read());
+    let fenced: Vec<_> = read.map(|(keys, range)| keys.stored_range(&range)).collect();
     let changed = change(&leader_state, |state, now, _| {
-        if is_finished {
-            state.end_restore(&id);
-            return Ok(());
+        if !is_finished {
+            let began_ts = now.0;
+            let restore = Restore { id, source, began_ts, ranges, is_checking: true, ended_ts: 0 };
+            return state.begin_restore(restore, asked_ts);
         }
-        state.begin_restore(Restore { id, source, began_ts: now.0 })
+        if spares_writing {
+            state.withdraw_restore(&id);
+        } else {
+            state.end_restore(&id, now);
+        }
+        Ok(())
     });
-    changed.await
+    changed.await?;
+    // A store that misses the end of a fence only refuses too much, so that waits for no election.
+    let what = "the fence of the restore is stored, but not yet enforced";
+    await_enforcement(&leader_state, what, &fenced, REQUEST_TIMEOUT).await?;
+    Ok(Done::default())
 }
 
 async fn record_bypass(
@@ -198,6 +226,7 @@ async fn restore_keyspaces(
     if keyspaces.is_empty() {
         return Ok(());
     }
+    let _claims = leader_state.ownership.claims.lock().await;
     let mut guard = leader_state.lock_facts().await;
     let new = guard.keyspaces.check_restore(keyspaces).map_err(Refusal::invalid)?;
     for part in new.chunks(KEYSPACES_PER_WRITE) {
@@ -208,7 +237,10 @@ async fn restore_keyspaces(
         };
         guard = guard.commit(writes, show).await?;
     }
-    Ok(())
+    drop(guard);
+    // Otherwise the fence of such a key space could refuse the scans of plain clients.
+    let what = "the key spaces are stored, but not yet enforced";
+    await_enforcement(leader_state, what, &[], REQUEST_TIMEOUT).await
 }
 
 /// Adds the rules of a backup. Those that this cluster's stores cannot meet are named in `skipped`.

@@ -66,8 +66,14 @@ pub(super) async fn bootstrap(
         vec![Fact::Store(Box::new(convert::descriptor_message(&store))), Fact::Bootstrapped];
     let versions = upgrade::initial_versions(&guard, &store).filter(|_| are_members_new);
     facts.extend(versions.map(Fact::Versions));
+    // No release has ever used `DEFAULT` in a cluster that begins at this version.
+    let default = versions.map(|_| guard.keyspaces.unused_default());
+    facts.extend(default.clone().map(Fact::Keyspace));
     guard
-        .commit(facts, move |leader_state, _| {
+        .commit(facts, move |leader_state, facts| {
+            if let Some(default) = default {
+                facts.keyspaces.put(default);
+            }
             if let Some(versions) = versions {
                 upgrade::show(leader_state, versions);
             }

@@ -10,13 +10,13 @@ use super::access::{Access, Denied};
 use super::scope::KeyKind;
 use super::table::Need;
 use crate::boundaries;
-use crate::proto::kvrpcpb::{KeyRange, Mutation};
+use crate::proto::kvrpcpb::{ApiVersion, Context, KeyRange, Mutation, Requester};
 use crate::service::{Caller, Request, ResponseFuture, StoreService};
 
 /// Has `store` serve a request with the rights of its caller.
 pub(crate) fn handle<S: StoreService>(
     store: &S,
-    request: Request,
+    mut request: Request,
     caller: Caller,
     access: &Access,
 ) -> ResponseFuture {
@@ -24,7 +24,9 @@ pub(crate) fn handle<S: StoreService>(
         return store.handle(request, caller);
     }
     let checked = access.check_named(need(&request), request.name());
-    match checked.and_then(|()| check_keys(&request, access)) {
+    let checked = checked.and_then(|()| check_requester(&request, access));
+    let checked = checked.and_then(|()| check_keys(&request, access));
+    match checked.and_then(|()| name_keyspace(&mut request, access)) {
         Err(denied) => Box::pin(ready(Err(denied.into()))),
         Ok(()) if access.keys().is_none() && access.may_write() => store.handle(request, caller),
         Ok(()) => store.handle_restricted(request, caller, access),
@@ -73,8 +75,50 @@ fn need(request: &Request) -> Need {
         | Request::RawExport(_)
         | Request::RawIngest(_)
         | Request::RawPin(_) => Need::Admin,
-        Request::ClosedTimestamps(_) => Need::Node,
+        Request::ClosedTimestamps(_) | Request::SetOwnership(_) => Need::Node,
     }
+}
+
+/// Checks the right to act as anything but a client.
+fn check_requester(request: &Request, access: &Access) -> Result<(), Denied> {
+    let requester = boundaries::context(request).map(Context::requester).unwrap_or_default();
+    let need = match (requester, request) {
+        (Requester::Client, _) => return Ok(()),
+        (Requester::Etcd, _) => Need::Node,
+        // Whoever may move the safe point must be able to end the transactions before it.
+        (
+            Requester::Maintenance,
+            Request::ScanLock(_)
+            | Request::CheckTxnStatus(_)
+            | Request::CheckSecondaryLocks(_)
+            | Request::ResolveLock(_)
+            | Request::PessimisticRollback(_),
+        ) => Need::SafePoint,
+        (Requester::Maintenance | Requester::Restore, _) => Need::Admin,
+    };
+    access.check_named(need, &format!("{} on the keys of others", request.name()))
+}
+
+/// Makes a tenant's request name the keyspace of its certificate, or none. The store then serves it no other.
+fn name_keyspace(request: &mut Request, access: &Access) -> Result<(), Denied> {
+    let (Some(keys), Some(context)) = (access.keys(), boundaries::context_mut(request)) else {
+        return Ok(());
+    };
+    match keys.keyspace_id() {
+        // Its raw requests of version 1 must keep that version, by which they are refused.
+        Some(id) => context.keyspace_id = Some(id),
+        None if context.api_version() == ApiVersion::V2 => {
+            return Err(access.deny("must use API version 1"));
+        }
+        None => return Ok(()),
+    }
+    if !request.name().starts_with("Raw")
+        && !matches!(request, Request::SplitRegion(_))
+        && let Some(context) = boundaries::context_mut(request)
+    {
+        context.set_api_version(ApiVersion::V2);
+    }
+    Ok(())
 }
 
 /// Checks every key that a tenant's request names.
@@ -145,6 +189,7 @@ fn check_keys(request: &Request, access: &Access) -> Result<(), Denied> {
         | Request::GetLockWaitInfo(_)
         | Request::Gc(_)
         | Request::ClosedTimestamps(_)
+        | Request::SetOwnership(_)
         | Request::Export(_)
         | Request::Ingest(_)
         | Request::RawExport(_)

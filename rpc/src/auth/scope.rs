@@ -59,6 +59,13 @@ impl KeyScope {
         KeyScope { raw_kind: Some(KeyKind::KeyspaceRaw), raw: range(b'r'), txn: range(b'x') }
     }
 
+    /// The id of the keyspace, if these are the keys of one.
+    pub fn keyspace_id(&self) -> Option<u32> {
+        let [_, high, middle, low] = *self.txn.start().first_chunk()?;
+        let id = u32::from_be_bytes([0, high, middle, low]);
+        (self.raw_kind == Some(KeyKind::KeyspaceRaw)).then_some(id)
+    }
+
     /// No keys at all.
     pub(super) fn empty() -> KeyScope {
         KeyScope { raw_kind: None, raw: KeyRange::all(), txn: KeyRange::all() }

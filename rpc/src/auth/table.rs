@@ -122,7 +122,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
         KvPrepareFlashbackToVersion KvFlush KvBufferBatchGet BroadcastTxnStatus"),
     ("tikvpb.Tikv", plain(Need::Admin), "Export Ingest RawExport RawIngest RawPin"),
     ("tikvpb.Tikv", audited(Need::Admin), "UnsafeDestroyRange"),
-    ("tikvpb.Tikv", plain(Need::Node), "GetClosedTimestamps"),
+    ("tikvpb.Tikv", plain(Need::Node), "GetClosedTimestamps SetOwnership"),
     ("feedpb.Feed", plain(Need::Read), "Step"),
 
     ("pdpb.PD", plain(Need::Any), "GetClusterInfo GetMembers IsBootstrapped GetClusterConfig GetStore
@@ -169,6 +169,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
         CreateRegion"),
     ("esker.PlacementAdmin", plain(Need::Read), "HoldSnapshots"),
     ("esker.PlacementAdmin", plain(Need::Any), "GcStatus"),
+    ("esker.PlacementAdmin", plain(Need::Admin), "GetOwnership"),
     ("esker.PlacementAdmin", plain(Need::Monitor), "StoreStates MergeProgress Operators MapFaults Rules"),
     // Its handler lets only admins make changes.
     ("esker.PlacementAdmin", Rule { need: Need::Monitor, audit: Audit::WithParameters }, "Scheduling"),

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::chunked::{Chunked, Message, respond};
 use super::tikv::connection_quota;
-use crate::auth::{Access, KeyKind};
+use crate::auth::{Access, KeyKind, KeyScope};
 use crate::feed::POLL_WAIT;
 use crate::proto::feedpb::feed_request::Step;
 use crate::proto::feedpb::feed_server::{Feed, FeedServer};
@@ -48,7 +48,8 @@ impl<S: StoreService> Feed for FeedService<S> {
     ) -> Result<Response<BoxStream<FeedResponse>>, Status> {
         let access = Access::of(request.extensions());
         let connection = connection_quota(request.extensions());
-        let request = request.into_inner();
+        let mut request = request.into_inner();
+        request.keyspace_id = access.keys().and_then(KeyScope::keyspace_id);
         // The store refuses a step whose range is not its session's, and a span outside of that.
         let kind = if request.is_raw { KeyKind::Raw } else { KeyKind::Txn };
         access.check_range(kind, &request.start_key, &request.end_key)?;

@@ -45,7 +45,7 @@ impl<S: StoreService> TikvService<S> {
         request: Request<P>,
     ) -> Result<Response<P::Response>, Status> {
         let connection = connection_quota(request.extensions());
-        let caller = Caller { scans: scan_quirk(request.metadata()), connection };
+        let caller = Caller { scans: scan_quirk(request.metadata()), connection, tenant: 0 };
         let admitted = admitted(request.extensions());
         let access = Access::of(request.extensions());
         let (headers, _, request) = request.into_parts();

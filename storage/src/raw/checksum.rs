@@ -8,6 +8,7 @@ use esker_rpc::proto::kvrpcpb::*;
 
 use super::cursor::{Cursor, Direction, requested_range};
 use crate::keys::KeyLayout;
+use crate::ownership::Admission;
 use crate::reads::{Read, TimeSlice};
 use crate::{Storage, StorageError};
 
@@ -22,6 +23,7 @@ struct Sum {
     /// In the range before.
     cursor: Option<Cursor>,
     sum: RawChecksumResponse,
+    admission: Option<Admission>,
 }
 
 impl Read for Sum {
@@ -34,7 +36,7 @@ impl Read for Sum {
         &mut self,
         slice: &mut TimeSlice,
     ) -> Result<Option<RawChecksumResponse>, StorageError> {
-        let Sum { view, now_s, layout, ranges, next, cursor, sum } = self;
+        let Sum { view, now_s, layout, ranges, next, cursor, sum, admission } = self;
         loop {
             let Some(range) = cursor else {
                 let Some(range) = ranges.get(*next) else { break };
@@ -44,7 +46,8 @@ impl Read for Sum {
                 *next += 1;
                 if let Some(range) = requested_range(*layout, &range.start_key, &range.end_key) {
                     let (forward, mode) = (Direction::Forward, ScanMode::Uncached);
-                    *cursor = Cursor::begin(view, Cf::Default, range, forward, mode)?;
+                    *cursor =
+                        Cursor::begin(view, Cf::Default, range, forward, mode, admission.as_ref())?;
                 }
                 continue;
             };
@@ -94,6 +97,7 @@ pub(crate) async fn checksum(
         next: 0,
         cursor: None,
         sum: RawChecksumResponse::default(),
+        admission: storage.admission.clone(),
     };
     let (sum, _) = storage.read(target, None, begin).await?;
     Ok(sum)

@@ -7,15 +7,17 @@
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::limits::KEYS_TOP;
-use esker_model::{KeyRange, Region};
+use esker_model::{KeyRange, Region, memcomparable};
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::{RegionIter, RegionSnapshot, RequestError, ScanMode};
 use esker_rpc::convert::{bound, end_key};
 use esker_rpc::display_key;
+use esker_rpc::feed::Keys;
 
 use super::malformed;
 use crate::StorageError;
 use crate::keys::KeyLayout;
+use crate::ownership::{Admission, ForeignRange};
 use crate::reads::TimeSlice;
 
 /// The range that was asked for, in the stored form of keys; `None` for a range without a key.
@@ -36,6 +38,8 @@ pub(super) struct Cursor {
     direction: Direction,
     mode: ScanMode,
     iter: RegionIter,
+    /// The ranges of other owners that it passes over, in order.
+    foreign: Vec<ForeignRange>,
 }
 
 impl Cursor {
@@ -50,6 +54,7 @@ impl Cursor {
         range: KeyRange,
         direction: Direction,
         mode: ScanMode,
+        admission: Option<&Admission>,
     ) -> Result<Option<Cursor>, StorageError> {
         match direction {
             Direction::Forward => begins_in(&range, view.descriptor())?,
@@ -60,7 +65,8 @@ impl Cursor {
             Direction::Forward => iter.seek_to_first(),
             Direction::Backward => iter.seek_to_last(),
         }
-        Ok(Some(Cursor { cf, range, direction, mode, iter }))
+        let foreign = admission.map(|it| it.foreign_ranges(Keys::Raw, &range)).unwrap_or_default();
+        Ok(Some(Cursor { cf, range, direction, mode, iter, foreign }))
     }
 
     /// Resumes in the scan mode of a new time slice.
@@ -92,6 +98,21 @@ impl Cursor {
             }
             let (key, stored) = (self.iter.key(), self.iter.value());
             bytes = key.len() + stored.len();
+            let above = self.foreign.partition_point(|other| other.range.start()[..] <= *key);
+            if let Some(other) = self.foreign[..above].last().filter(|it| it.range.contains(key))
+                && (!other.is_shared || memcomparable::is_encoded(key))
+            {
+                match (self.direction, other.range.end().filter(|_| !other.is_shared)) {
+                    (Direction::Forward, Some(end)) => self.iter.seek(end),
+                    (Direction::Forward, None) => self.iter.next(),
+                    // At the range's first key, the step back leaves the range.
+                    (Direction::Backward, Some(_)) if *key != other.range.start()[..] => {
+                        self.iter.seek_for_prev(other.range.start());
+                    }
+                    (Direction::Backward, _) => self.iter.prev(),
+                }
+                continue;
+            }
             let found = StoredValue::read(stored).map_err(|error| malformed(error, key))?;
             if !found.is_live(now_s) {
                 slice.pass_expired();

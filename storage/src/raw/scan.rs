@@ -16,6 +16,7 @@ use esker_rpc::service::{Caller, ScanQuirk};
 use super::cursor::{Cursor, Direction, holds_the_last_key, requested_range};
 use super::family;
 use crate::keys::KeyLayout;
+use crate::ownership::Admission;
 use crate::pairs::Pairs;
 use crate::reads::{Read, TimeSlice};
 use crate::target::Target;
@@ -72,6 +73,7 @@ struct Scan {
     /// In the range before, with the number of pairs that the scan had found when it came there.
     cursor: Option<(Cursor, usize)>,
     found: Pairs,
+    admission: Option<Admission>,
 }
 
 /// What a scan found, and the region as it was then.
@@ -84,7 +86,7 @@ impl Read for Scan {
     type Output = Found;
 
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Found>, StorageError> {
-        let Scan { view, now_s, options, ranges, next, cursor, found } = self;
+        let Scan { view, now_s, options, ranges, next, cursor, found, admission } = self;
         if let Some((cursor, _)) = cursor {
             cursor.resume(view, slice.mode())?;
         }
@@ -97,8 +99,14 @@ impl Read for Scan {
                 *next += 1;
                 if let Some(range) = options.range(&range.start_key, &range.end_key)? {
                     let range = options.layout.clip(range, view.descriptor());
-                    let begun =
-                        Cursor::begin(view, options.cf, range, options.direction, slice.mode())?;
+                    let begun = Cursor::begin(
+                        view,
+                        options.cf,
+                        range,
+                        options.direction,
+                        slice.mode(),
+                        admission.as_ref(),
+                    )?;
                     *cursor = begun.map(|begun| (begun, found.len()));
                 }
                 continue;
@@ -139,6 +147,7 @@ async fn run(
         next: 0,
         cursor: None,
         found: Pairs::default(),
+        admission: storage.admission.clone(),
     };
     storage.read(target, connection, begin).await
 }

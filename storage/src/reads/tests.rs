@@ -20,6 +20,7 @@ use esker_rpc::proto::kvrpcpb::{
     CheckTxnStatusRequest, CheckTxnStatusResponse, Context, RawScanRequest, RawScanResponse,
 };
 use esker_rpc::proto::metapb;
+use esker_rpc::proto::ownershippb::GetOwnershipResponse;
 use esker_rpc::service::{Caller, Reply, StoreResponse, StoreService as _};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -53,6 +54,15 @@ fn unavailable<T: Send + 'static>() -> ClusterFuture<'static, T> {
 }
 
 impl Cluster for NoCluster {
+    fn ownership(&self, _: bool) -> ClusterFuture<'_, GetOwnershipResponse> {
+        let table = Some(Default::default());
+        Box::pin(std::future::ready(Ok(GetOwnershipResponse { table, ..Default::default() })))
+    }
+
+    fn resolve_abandoned(&self, _: bytes::Bytes) -> ClusterFuture<'_, ()> {
+        unavailable()
+    }
+
     fn split_ids(&self, _: Region, _: u32) -> ClusterFuture<'_, Vec<NewRegion>> {
         unavailable()
     }

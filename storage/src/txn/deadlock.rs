@@ -10,12 +10,14 @@
 //! ended: that costs a retry, and nothing else. A cycle through a store that does not respond ends
 //! with its waits.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use esker_model::StoreId;
 use esker_rpc::proto::deadlock::WaitForEntry;
-use esker_rpc::proto::kvrpcpb::{Deadlock, GetLockWaitInfoRequest, GetLockWaitInfoResponse};
+use esker_rpc::proto::kvrpcpb::{
+    Context, Deadlock, GetLockWaitInfoRequest, GetLockWaitInfoResponse, Requester,
+};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -37,7 +39,9 @@ pub(crate) async fn lock_wait_info(
     request: GetLockWaitInfoRequest,
 ) -> Result<GetLockWaitInfoResponse, StorageError> {
     storage.check_cluster(request.context.as_ref())?;
-    Ok(GetLockWaitInfoResponse { entries: storage.txn().waits.entries(), ..Default::default() })
+    let mut entries = storage.txn().waits.entries();
+    entries.retain(|entry| storage.owns_txn_key(&entry.key));
+    Ok(GetLockWaitInfoResponse { entries, ..Default::default() })
 }
 
 impl Storage {
@@ -69,9 +73,10 @@ impl Storage {
     async fn detect_cycles(&self, stores: &[StoreId]) {
         let (waits, until) = (&self.txn().waits, Instant::now() + RESPONSE_TIMEOUT);
         let others = stores.iter().filter(|store| **store != self.store().store_id());
-        let mut responses: FuturesUnordered<_> = others
-            .map(|store| self.call_store(*store, GetLockWaitInfoRequest::default()))
-            .collect();
+        let context = Context { requester: Requester::Maintenance.into(), ..Context::default() };
+        let request = GetLockWaitInfoRequest { context: Some(context) };
+        let mut responses: FuturesUnordered<_> =
+            others.map(|store| self.call_store(*store, request.clone())).collect();
         let mut elsewhere = Vec::new();
         let mut refused = HashSet::new();
         // After each response, so that a slow store holds up no cycle among the others.
@@ -109,14 +114,19 @@ fn deadlock(cycle: Vec<WaitForEntry>) -> Deadlock {
 ///
 /// The waits are taken in the order in which they began, on which all stores agree. One that would close a cycle
 /// is left out, wherever it is.
+///
+/// A cycle has the waits of one tenant at most. Otherwise a tenant could copy the start timestamps of another's
+/// transactions, and close a cycle that does not exist.
 fn cycles(here: &[WaitForEntry], elsewhere: &[WaitForEntry]) -> Vec<Vec<WaitForEntry>> {
     let all =
         here.iter().map(|entry| (entry, true)).chain(elsewhere.iter().map(|entry| (entry, false)));
     let mut all: Vec<_> = all.filter(|(entry, _)| entry.txn != entry.wait_for_txn).collect();
     all.sort_unstable_by_key(|(entry, _)| (entry.since_us, entry.txn, entry.key_hash));
     let (mut graph, mut found) = (HashMap::<u64, Vec<&WaitForEntry>>::new(), Vec::new());
+    let tenants: BTreeSet<u64> = all.iter().map(|(entry, _)| entry.tenant).collect();
     for (entry, is_here) in all {
-        match path(&graph, entry.wait_for_txn, entry.txn) {
+        let mut possible = tenants.iter().filter(|it| entry.tenant == 0 || entry.tenant == **it);
+        match possible.find_map(|tenant| path(&graph, entry.wait_for_txn, entry.txn, *tenant)) {
             None => graph.entry(entry.txn).or_default().push(entry),
             Some(path) if is_here => found.push(path.into_iter().chain([entry]).cloned().collect()),
             Some(_) => {}
@@ -125,16 +135,20 @@ fn cycles(here: &[WaitForEntry], elsewhere: &[WaitForEntry]) -> Vec<Vec<WaitForE
     found
 }
 
-/// The waits that lead from one transaction to another, in a graph without cycles.
+/// The waits that lead from one transaction to another, among those of one tenant and of unconfined clients.
+/// These have no cycle.
 fn path<'a>(
     graph: &HashMap<u64, Vec<&'a WaitForEntry>>,
     from: u64,
     to: u64,
+    tenant: u64,
 ) -> Option<Vec<&'a WaitForEntry>> {
     let (mut reached_by, mut open) = (HashMap::new(), vec![from]);
     while let Some(txn) = open.pop() {
         for entry in graph.get(&txn).into_iter().flatten() {
-            if reached_by.insert(entry.wait_for_txn, *entry).is_none() {
+            if [0, tenant].contains(&entry.tenant)
+                && reached_by.insert(entry.wait_for_txn, *entry).is_none()
+            {
                 open.push(entry.wait_for_txn);
             }
         }
@@ -150,6 +164,20 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_tenant_closes_no_cycle_with_the_waits_of_another() {
+        let cycles_of = |tenants: [u64; 2]| {
+            let wait = |txn, wait_for_txn, tenant| WaitForEntry {
+                txn,
+                wait_for_txn,
+                tenant,
+                ..Default::default()
+            };
+            cycles(&[wait(1, 2, tenants[0]), wait(2, 1, tenants[1])], &[]).len()
+        };
+        assert_eq!([[7, 8], [7, 7], [0, 7], [7, 0]].map(cycles_of), [0, 1, 1, 1]);
+    }
 
     proptest! {
         #[test]

@@ -149,8 +149,13 @@ impl Storage {
         let range = requested_range(&request.start_key, &request.end_key).map_err(status)?;
         let name = Name { id: request.session, keys: Keys::of(&request), range };
         let mut response = FeedResponse::default();
-        match request.step.ok_or_else(|| Status::invalid_argument("the request has no step"))? {
+        match request
+            .step
+            .clone()
+            .ok_or_else(|| Status::invalid_argument("the request has no step"))?
+        {
             Step::Open(options) => {
+                self.admit_feed(&request).await?;
                 let mut sessions = self.feeds().sessions.lock();
                 sessions.open(name, options, caller.connection)?;
                 sessions.update_tap(self.store().delegates().tap());
@@ -168,7 +173,11 @@ impl Storage {
                     Err(error) => return Err(status(error)),
                 }
             }
-            Step::Poll(asked) => return poll::poll(self, name, asked, caller).await,
+            Step::Poll(asked) => {
+                let filter = self.admit_feed(&request).await?;
+                let (mut response, permit) = poll::poll(self, name, asked, caller).await?;
+                return filter.apply(&mut response).map(|()| (response, permit));
+            }
             Step::KeepAlive(_) => _ = self.feeds().sessions.lock().touch(&name)?,
             Step::Close(_) => {
                 let mut sessions = self.feeds().sessions.lock();

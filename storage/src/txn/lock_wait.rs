@@ -58,6 +58,8 @@ struct WaiterState {
     since_ms: u64,
     /// Its transaction has no lock yet, so nobody waits for it.
     is_first: bool,
+    /// As in [`WaitForEntry`].
+    tenant: u64,
     signal: Mutex<Signal>,
     wakeup: Notify,
 }
@@ -126,10 +128,17 @@ impl WaitQueues {
         start_ts: Timestamp,
         is_first: bool,
         since_ms: u64,
+        tenant: u64,
     ) -> Arc<Waiter> {
         let (signal, wakeup) = Default::default();
-        let state =
-            Arc::new(WaiterState { since: Instant::now(), since_ms, is_first, signal, wakeup });
+        let state = Arc::new(WaiterState {
+            since: Instant::now(),
+            since_ms,
+            is_first,
+            tenant,
+            signal,
+            wakeup,
+        });
         let age = (start_ts, self.numbers.fetch_add(1, SeqCst));
         Arc::new(Waiter { waits: self.clone(), age, state, key: Mutex::new(None) })
     }
@@ -170,6 +179,7 @@ impl WaitQueues {
                 key: queue.plain.clone(),
                 wait_time: state.since.elapsed().as_millis() as u64,
                 since_us: state.since_ms * 1_000,
+                tenant: state.tenant,
                 ..WaitForEntry::default()
             }));
         }

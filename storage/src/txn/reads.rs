@@ -35,11 +35,14 @@ struct ReadContext {
     level: IsolationLevel,
     /// Transactions whose locks its client has found to be no obstacle, and those that it has found
     /// committed at its timestamp or before. Both are in order.
-    resolved: Vec<u64>,
-    committed: Vec<u64>,
+    resolved: Vec<KnownTxn>,
+    committed: Vec<KnownTxn>,
     returns_commit_ts: bool,
     mode: ReadMode,
 }
+
+/// A start timestamp, and the primary key if the client has named it. Only Esker's own does.
+type KnownTxn = (u64, Option<Bytes>);
 
 /// The replica that serves the read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,7 +65,11 @@ enum LockCheck {
 
 impl ReadContext {
     fn check_lock(&self, key: &Bytes, lock: &Lock) -> Result<LockCheck, StorageError> {
-        let is_among = |known: &[u64]| known.binary_search(&lock.start_ts.0).is_ok();
+        let is_among = |known: &[KnownTxn]| {
+            let first = known.partition_point(|(start_ts, _)| *start_ts < lock.start_ts.0);
+            let mut same = known[first..].iter().take_while(|(ts, _)| *ts == lock.start_ts.0);
+            same.any(|(_, primary)| primary.as_ref().is_none_or(|primary| *primary == lock.primary))
+        };
         if !lock.changes_data() || self.level == IsolationLevel::Rc || is_among(&self.resolved) {
             return Ok(LockCheck::Passed);
         }
@@ -125,7 +132,13 @@ impl Storage {
         span: Span<'_>,
     ) -> Result<ReadContext, StorageError> {
         let level = context.map(Context::isolation_level).unwrap_or_default();
-        let known = |asked: &Context| (asked.resolved_locks.clone(), asked.committed_locks.clone());
+        let known = |asked: &Context| {
+            let mut primaries = asked.lock_primaries.iter().cloned();
+            let mut with_primaries = |starts: &[u64]| -> Vec<KnownTxn> {
+                starts.iter().map(|start_ts| (*start_ts, primaries.next())).collect()
+            };
+            (with_primaries(&asked.resolved_locks), with_primaries(&asked.committed_locks))
+        };
         let (mut resolved, mut committed) = context.map(known).unwrap_or_default();
         resolved.sort_unstable();
         committed.sort_unstable();

@@ -15,6 +15,7 @@ mod harness;
 mod leader_crash;
 mod lock_wait;
 mod model;
+mod ownership;
 mod pessimistic_lock;
 mod prewrites;
 mod ranges;

@@ -95,16 +95,22 @@ pub async fn contents(
     Ok((txn.into_iter().collect(), raw.into_iter().collect()))
 }
 
+/// Removes the marks of unfinished restores. Their fences would keep backups, watches and the next restore out.
+pub async fn end_restores(client: &TxnClient) -> esker_backup::Result<()> {
+    let bulk = BulkClient::new(client.clone());
+    for restore in bulk.status().await?.restores {
+        bulk.end_restore(&restore.id).await?;
+    }
+    Ok(())
+}
+
 /// Deletes all keys of a range, and the marks of unfinished restores.
 pub async fn clear(client: &TxnClient, range: &KeyRange) -> esker_backup::Result<()> {
+    end_restores(client).await?;
     let ((txn, raw), bulk) = (contents(client, range).await?, BulkClient::new(client.clone()));
     for (space, pairs) in [(Space::Txn, txn), (Space::Raw(Family::Default), raw)] {
         bulk.ingest(space, pairs.into_keys().map(Entry::delete).collect(), KeyModes::Ignore)
             .await?;
-    }
-    // A restore that was given up would keep the next one out.
-    for restore in bulk.status().await?.restores {
-        bulk.end_restore(&restore.id).await?;
     }
     Ok(())
 }

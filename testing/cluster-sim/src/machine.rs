@@ -434,6 +434,8 @@ impl Machine {
         let storage = storage.on_one_thread().with_volatile_locks(id.0.is_multiple_of(2));
         self.tasks.spawn(storage.clone().run_background_tasks());
         self.store_slot.open(Arc::new(storage.clone()));
+        let loading = storage.clone();
+        self.tasks.spawn(async move { loading.load_ownership().await });
         let disk = self.space.clone();
         let space = move || disk.now();
         self.tasks.spawn(parts::space::watch(handle.clone(), space.clone()));

@@ -148,7 +148,8 @@ fn every_method_has_a_role() {
         methods.iter().filter(|path| method_rule(path).is_some_and(|it| it.need() == Need::Node));
     let of_nodes: Vec<&str> = of_nodes.filter_map(|path| path.rsplit('/').next()).collect();
     let internal = "RecordBypass Stage Raft Snapshot Batch AskBatchSplit AskSplit Bootstrap PutStore \
-                    RegionHeartbeat ReportBatchSplit StoreHeartbeat GetClosedTimestamps SyncMember SyncStore";
+                    RegionHeartbeat ReportBatchSplit StoreHeartbeat GetClosedTimestamps SetOwnership \
+                    SyncMember SyncStore";
     assert_eq!(of_nodes.join(" "), internal);
 }
 

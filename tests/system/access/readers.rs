@@ -1,6 +1,7 @@
 //! Read-only clients get past the locks of dead clients, and decide no transaction themselves.
 
 use esker_client::TxnClient;
+use esker_model::Timestamp;
 use esker_rpc::proto::kvrpcpb::*;
 use tikv_client::{Config, TransactionClient, TransactionOptions};
 
@@ -125,5 +126,48 @@ async fn a_reader_removes_no_pessimistic_lock_of_a_live_transaction() {
     let status = secure.store("reader").await.kv_check_txn_status(check).await;
     assert_eq!(status.expect("a response").into_inner().lock_ttl, 60_000);
     assert_eq!(secure.locked_keys().await, ["a", "b"]);
+    secure.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_bars_only_a_primary_that_an_expired_lock_names() {
+    let secure = Secure::start(&[READER]).await;
+    // Both began a minute ago, and neither has locked its primary.
+    let live = secure.now().await - Timestamp::new(60_000, 0).0;
+    let (dead, context) = (live + 1, secure.context(b"a").await);
+    let check = CheckTxnStatusRequest {
+        context: context.clone(),
+        primary_key: "a".into(),
+        lock_ts: live,
+        current_ts: u64::MAX,
+        rollback_if_not_exist: true,
+        ..Default::default()
+    };
+    let mut store = secure.store("reader").await;
+    assert_ne!(store.kv_check_txn_status(check).await.expect("a response").get_ref().lock_ttl, 0);
+    let cleanup = CleanupRequest {
+        context: context.clone(),
+        key: "a".into(),
+        start_version: live,
+        current_ts: 0,
+    };
+    assert!(store.kv_cleanup(cleanup).await.expect("a response").into_inner().error.is_some());
+    secure.prewrite(live, &["a"], 600_000).await;
+    commit(&secure, live, "a").await;
+
+    let secondary = PrewriteRequest {
+        context,
+        mutations: vec![Mutation { key: "d".into(), ..Default::default() }],
+        primary_lock: "c".into(),
+        start_version: dead,
+        lock_ttl: 1,
+        ..Default::default()
+    };
+    secure.store(ADMIN).await.kv_prewrite(secondary).await.expect("a response");
+    assert_eq!(secure.locked_keys().await, ["d"]);
+    let txns = TxnClient::new(secure.kv("reader").await);
+    let snapshot = txns.snapshot(txns.timestamp().await.expect("a timestamp"));
+    assert_eq!(snapshot.get("d").await.expect("a read"), None);
+    assert!(secure.locked_keys().await.is_empty());
     secure.cluster.stop().await;
 }

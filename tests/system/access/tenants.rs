@@ -269,3 +269,39 @@ async fn a_tenant_reads_the_safe_point_of_go_clients_and_cannot_move_it() {
     assert_eq!((found.count, &found.kvs[0].key[..]), (1, SAFE_POINT.as_bytes()));
     secure.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prefix_reaches_no_keyspace_and_no_client_acts_as_the_cluster() {
+    let clients = [
+        ("x", "--role client --prefix x"),
+        ("shop", "--role client --keyspace shop"),
+        ("client", "--role client"),
+    ];
+    let secure = Secure::start(&clients).await;
+    secure.create_keyspace("shop").await;
+    let key = Bytes::from_static(b"x\0\0\x01pin");
+    let shop = TxnClient::new(secure.kv("shop").await);
+    shop.put(key.clone(), "secret").await.expect("its certificate names the keyspace");
+    let prefixed = TxnClient::new(secure.kv("x").await);
+    prefixed.put("xylophone", "1").await.expect("its own key");
+    let snapshot = prefixed.snapshot(prefixed.timestamp().await.expect("a timestamp"));
+    assert_eq!(snapshot.scan("x", "y", 9).await.expect("a scan").len(), 1);
+    let refusal = snapshot.get(key.clone()).await.expect_err("it is the keyspace's").to_string();
+    assert!(refusal.contains("belongs to the keyspace `shop`"), "{refusal}");
+
+    let (context, version) = (secure.context(&key).await.expect("a context"), secure.now().await);
+    let get = |context| {
+        let (context, key) = (Some(context), key.clone());
+        Request::from(GetRequest { context, key, version, ..Default::default() })
+    };
+    let v2 = Context { api_version: ApiVersion::V2.into(), ..context.clone() };
+    assert_all_denied(&secure, "x", vec![get(v2)]).await;
+    let acting =
+        |requester: Requester| get(Context { requester: requester.into(), ..context.clone() });
+    for name in ["x", "shop", "client"] {
+        let requests = [Requester::Etcd, Requester::Maintenance, Requester::Restore].map(acting);
+        assert_all_denied(&secure, name, requests.to_vec()).await;
+    }
+    assert_all_denied(&secure, ADMIN, vec![acting(Requester::Etcd)]).await;
+    secure.cluster.stop().await;
+}

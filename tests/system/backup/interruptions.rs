@@ -120,32 +120,47 @@ async fn a_restore_that_is_stopped_at_any_step_is_marked_and_resumes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resumed_restore_overwrites_nothing_and_can_be_aborted() {
+async fn an_unfinished_restore_is_served_to_nobody_and_can_be_aborted() {
     let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
     source.fill(numbered("k", 500, 9_000)).await;
     source.back_up(&location, false).await;
     let mut options = RestoreOptions::default();
     (options.selection.kind, options.rate) = (Some(KeyKind::Txn), RateLimit::new(2 << 20));
     stop_in(&options.progress, "writing", restore(&target.txn, &location, &options)).await;
-    assert!(marks(&target).await == 1 && !target.txn_pairs().await.is_empty());
-    let other = target.restore_at(&location, None).await.unwrap_err().to_string();
-    assert!(other.contains("is unfinished"), "{other}");
-    let partial = in_memory();
-    assert!(target.back_up(&partial, false).await.notes[0].contains("data is partial"));
-    let error = verify(&partial, None, &Progress::new()).await.unwrap_err().to_string();
-    assert!(error.contains("data is partial"), "{error}");
-    let (unrelated, mut selected) = (in_memory(), unlimited());
-    selected.selection = Selection::range(prefixed("other/"));
-    create(&target.txn, &unrelated, &selected).await.unwrap();
-    verify(&unrelated, None, &Progress::new()).await.expect("the restore may be of other keys");
+    assert_eq!(marks(&target).await, 1);
+    let during = target.txn.snapshot(target.now().await);
+    let refusals = [
+        target.restore_at(&location, None).await.unwrap_err().to_string(),
+        during.get("k0499").await.unwrap_err().to_string(),
+        target.txn.put("k0001", "a client's").await.unwrap_err().to_string(),
+        create(&target.txn, &in_memory(), &unlimited()).await.unwrap_err().to_string(),
+        target.refusal("export --txn").await,
+    ];
+    assert!(refusals.iter().all(|refusal| refusal.contains("is unfinished")), "{refusals:?}");
+    target.kv.put("raw", "1").await.expect("raw keys are not restored");
 
     options.rate = RateLimit::unlimited();
-    target.txn.put("k0001", "a client's").await.unwrap();
-    let error = restore(&target.txn, &location, &options).await.unwrap_err().to_string();
-    assert!(error.contains("key `k0001` is not as in the backup"), "{error}");
-    assert_eq!(target.txn_pairs().await[&b"k0001"[..]], "a client's");
     abort_restore(&target.txn, &location, &options).await.unwrap();
     assert!(marks(&target).await == 0 && target.txn_pairs().await.is_empty());
+    assert_eq!(target.raw_pairs().await.len(), 1);
+    let refusal = during.get("k0000").await.unwrap_err().to_string();
+    assert!(refusal.contains("was writing these keys"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_turns_no_plain_key_into_that_of_a_keyspace() {
+    let (plain, spaced) = tokio::join!(Site::start(1), Site::start(1));
+    plain.txn.put(&b"x\0\0\x01k"[..], "plain").await.unwrap();
+    crate::common::http::create_keyspace(spaced.address(), "shop").await;
+    let (of_plain, of_spaced) = (in_memory(), in_memory());
+    tokio::join!(plain.back_up(&of_plain, false), spaced.back_up(&of_spaced, false));
+    let error = spaced.restore_at(&of_plain, None).await.unwrap_err().to_string();
+    assert!(error.contains("lies in the range of the keyspace `shop`"), "{error}");
+    let mut options = RestoreOptions::default();
+    options.selection.kind = Some(KeyKind::Raw);
+    let error = restore(&plain.txn, &of_spaced, &options).await.unwrap_err().to_string();
+    assert!(error.contains("lies in the range of the backup's keyspace `shop`"), "{error}");
+    assert_eq!((marks(&plain).await, marks(&spaced).await), (0, 0));
 }
 
 #[tokio::test]
@@ -153,7 +168,7 @@ async fn a_resumed_backup_names_a_restore_that_has_ended_since_its_timestamp() {
     let source = Site::start(1).await;
     source.fill(numbered("k", 2, 1)).await;
     let (other, options) = (BulkClient::new(source.txn.clone()), unlimited());
-    other.begin_restore("other", "elsewhere").await.unwrap();
+    other.begin_restore("other", "elsewhere", &[]).await.unwrap();
     let location = in_memory();
     let mut backup = Box::pin(create(&source.txn, &location, &options));
     while list(&location).await.unwrap().is_empty() {
@@ -175,7 +190,7 @@ async fn a_restore_yields_to_another_that_is_marked_first_at_any_step() {
     for steps in 0.. {
         let mut work = pin!(restore(&target.txn, &location, &options));
         assert!(stop_after(steps, work.as_mut()).await.is_none());
-        other.begin_restore("other", "elsewhere").await.unwrap();
+        other.begin_restore("other", "elsewhere", &[]).await.unwrap();
         if other.status().await.unwrap().restores[0].id != "other" {
             assert!(steps >= 3, "it was marked after {steps} steps");
             return;

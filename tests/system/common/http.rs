@@ -17,6 +17,13 @@ pub async fn create_keyspace(address: &str, name: &str) {
     post(address, "/pd/api/v2/keyspaces", &format!(r#"{{"name": "{name}"}}"#)).await;
 }
 
+pub async fn set_keyspace_state(address: &str, name: &str, state: &str) {
+    let line = format!("PUT /pd/api/v2/keyspaces/{name}/state");
+    let response = exchange(address, &line, &format!(r#"{{"state": "{state}"}}"#)).await;
+    let response = response.expect("it responds");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+}
+
 /// Sends a change that must succeed.
 pub async fn post(address: &str, path: &str, body: &str) {
     let response = exchange(address, &format!("POST {path}"), body).await.expect("it responds");

@@ -58,18 +58,12 @@ impl PlacementClient {
         call!(self, BackupClient::record_backup, RecordBackupRequest { backup: backup }).await
     }
 
-    pub(crate) async fn mark_restore(
-        &self,
-        id: String,
-        source: String,
-        is_finished: bool,
-    ) -> Result<Done, ClientError> {
-        call!(
-            self,
-            BackupClient::mark_restore,
-            MarkRestoreRequest { id: id, source: source, is_finished: is_finished }
-        )
-        .await
+    pub(crate) async fn mark_restore(&self, mark: MarkRestoreRequest) -> Result<Done, ClientError> {
+        let marked = self.shared.call("mark_restore", |route, header| {
+            let request = MarkRestoreRequest { header: Some(header), ..mark.clone() };
+            async move { BackupClient::new(route.channel).mark_restore(request).await }
+        });
+        marked.await
     }
 
     pub(crate) async fn bypasses(&self, since: u64) -> Result<GetBypassesResponse, ClientError> {

@@ -132,8 +132,8 @@ async fn tick(leader_state: &LeaderState) -> Infallible {
     loop {
         sleep(TICK).await;
         if leader_state.is_current() {
-            let now_ms = leader_state.time_ms();
-            leader_state.gc.automatic.lock().tick(now_ms);
+            let (now_ms, life_time_ms) = (leader_state.time_ms(), life_time_ms(leader_state));
+            leader_state.gc.automatic.lock().tick(now_ms, life_time_ms);
         }
     }
 }

@@ -7,6 +7,7 @@ use esker_rpc::auth::{Access, Need};
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::esker as wire;
 use esker_rpc::proto::esker::placement_admin_server::PlacementAdmin;
+use esker_rpc::proto::ownershippb::{GetOwnershipRequest, GetOwnershipResponse};
 use tonic::{Request, Response, Status};
 
 use super::pd;
@@ -99,6 +100,13 @@ impl PlacementAdmin for AdminService {
         request: Request<wire::MapFaultsRequest>,
     ) -> Result<Response<wire::MapFaultsResponse>, Status> {
         pd::unary(&self.shared, request, map_faults).await
+    }
+
+    async fn get_ownership(
+        &self,
+        request: Request<GetOwnershipRequest>,
+    ) -> Result<Response<GetOwnershipResponse>, Status> {
+        pd::unary(&self.shared, request, crate::server::ownership::get_ownership).await
     }
 
     async fn hold_snapshots(

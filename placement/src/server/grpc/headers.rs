@@ -1,6 +1,6 @@
 //! Access to the header that every request and response carries.
 
-use esker_rpc::proto::{esker, keyspacepb, pdpb, upgradepb};
+use esker_rpc::proto::{esker, keyspacepb, ownershippb, pdpb, upgradepb};
 
 /// A request whose header names the cluster that it is for.
 pub(crate) trait RequestWithHeader: Send + 'static {
@@ -37,6 +37,7 @@ requests![
     esker::ChangeReplicasRequest,
     esker::GcStatusRequest,
     esker::HoldSnapshotsRequest,
+    ownershippb::GetOwnershipRequest,
     esker::MapFaultsRequest,
     esker::MergeProgressRequest,
     esker::MergeRegionRequest,
@@ -95,6 +96,7 @@ responses![
     esker::ChangeReplicasResponse,
     esker::GcStatusResponse,
     esker::HoldSnapshotsResponse,
+    ownershippb::GetOwnershipResponse,
     esker::MapFaultsResponse,
     esker::MergeProgressResponse,
     esker::MergeRegionResponse,

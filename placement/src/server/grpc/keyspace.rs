@@ -21,6 +21,7 @@ use super::{pd, streams};
 use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACE_ID, MAX_KEYSPACES, Settings};
 use crate::leader::{Facts, LeaderError, LeaderState, REQUEST_TIMEOUT, WriteGuard};
 use crate::map::bounds;
+use crate::server::ownership::{ENFORCEMENT_TIMEOUT, await_enforcement, claim};
 use crate::server::{Refusal, Shared, splits, stores};
 use crate::state::Fact;
 
@@ -46,6 +47,8 @@ impl From<KeyspaceError> for Refusal {
             | KeyspaceError::IdNotSkipped { .. }
             | KeyspaceError::TooMany
             | KeyspaceError::Full
+            | KeyspaceError::NoEmptyRange
+            | KeyspaceError::DefaultOccupied
             | KeyspaceError::Default
             | KeyspaceError::Transition { .. }
             | KeyspaceError::BadSettings => pdpb::ErrorType::InvalidValue,
@@ -79,9 +82,12 @@ async fn split_at_bounds(
 
 /// A key space for a client that is to use it. One that is not enabled has no use for bounds.
 async fn loaded(
-    leader_state: &LeaderState,
+    leader_state: &Arc<LeaderState>,
     keyspace: KeyspaceMeta,
 ) -> Result<keyspacepb::LoadKeyspaceResponse, Refusal> {
+    if keyspace.id() == DEFAULT_ID {
+        claim::claim_default(leader_state).await?;
+    }
     if keyspace.state() == KeyspaceState::Enabled {
         split_at_bounds(leader_state, &keyspace).await?;
     }
@@ -133,7 +139,10 @@ async fn all(
 }
 
 /// Makes a key space durable, and shows it.
-async fn put(guard: WriteGuard, keyspace: KeyspaceMeta) -> Result<KeyspaceMeta, LeaderError> {
+pub(in crate::server) async fn put(
+    guard: WriteGuard,
+    keyspace: KeyspaceMeta,
+) -> Result<KeyspaceMeta, LeaderError> {
     let shown = keyspace.clone();
     guard
         .commit(vec![Fact::Keyspace(keyspace.clone())], |_, facts| {
@@ -144,16 +153,40 @@ async fn put(guard: WriteGuard, keyspace: KeyspaceMeta) -> Result<KeyspaceMeta, 
     Ok(keyspace)
 }
 
-/// Makes a key space. Its regions are split when the first client loads it.
+/// Makes a key space, in a range without plain keys unless `id` is given. Its regions are split when the first client loads it.
 pub(in crate::server) async fn create(
     leader_state: &LeaderState,
     name: &str,
     id: Option<u64>,
     config: HashMap<String, String>,
 ) -> Result<KeyspaceMeta, Refusal> {
+    let _claims = leader_state.ownership.claims.lock().await;
+    let check = |facts: &Facts| {
+        facts.keyspaces.check_create(name, id, config.clone(), leader_state.time_s())
+    };
+    let first = check(&*leader_state.facts.lock().await)?.id();
+    let reservation = match id {
+        Some(_) => None,
+        None => Some(claim::reserve_empty(leader_state, first, name).await?),
+    };
     let facts = leader_state.lock_facts().await;
-    let keyspace = facts.keyspaces.check_create(name, id, config, leader_state.time_s())?;
-    Ok(put(facts, keyspace).await?)
+    let mut keyspace = check(&*facts)?;
+    if let Some(reserved) = &reservation {
+        (keyspace.id, keyspace.esker_claim) = (Some(reserved.id), reserved.claim.into());
+    }
+    enforced(leader_state, put(facts, keyspace).await?).await
+}
+
+/// Returns a key space that is durable when the stores serve it as its state says.
+async fn enforced(
+    leader_state: &LeaderState,
+    keyspace: KeyspaceMeta,
+) -> Result<KeyspaceMeta, Refusal> {
+    let state = keyspace.state().as_str_name();
+    let what = format!("key space {} is stored as {state}, but not yet enforced", keyspace.name);
+    let ranges = claim::ranges_of(keyspace.id());
+    await_enforcement(leader_state, &what, &ranges, ENFORCEMENT_TIMEOUT).await?;
+    Ok(keyspace)
 }
 
 /// Enables a key space, disables it, archives it, or makes it a tombstone. Its data stays.
@@ -163,10 +196,16 @@ pub(in crate::server) async fn set_state(
     state: KeyspaceState,
 ) -> Result<KeyspaceMeta, Refusal> {
     let facts = leader_state.lock_facts().await;
-    if let Some(changed) = facts.keyspaces.check_state(id, state, leader_state.time_s())? {
-        return Ok(put(facts, changed).await?);
-    }
-    Ok(facts.keyspaces.find(id)?.clone())
+    let keyspace = match facts.keyspaces.check_state(id, state, leader_state.time_s())? {
+        Some(changed) => put(facts, changed).await?,
+        // An earlier request may have ended before the stores enforced it.
+        None => {
+            let known = facts.keyspaces.find(id)?.clone();
+            drop(facts);
+            known
+        }
+    };
+    enforced(leader_state, keyspace).await
 }
 
 /// Changes the settings of a key space, if those that are expected are as the caller says.

@@ -6,6 +6,8 @@
 //! | `KvDeleteRange` | the part of the range in one region; nothing with `notify_only` |
 //! | `UnsafeDestroyRange` | the parts in all regions of which this store has a replica |
 //!
+//! Both pass over the keys of other owners.
+//!
 //! Both go through the regions' logs, so replicas stay alike and none that lags brings anything back. They leave no
 //! version that an incremental backup could find, so placement records each deletion before it is proposed.
 
@@ -20,12 +22,13 @@ use esker_rpc::backoff::Backoff;
 use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::esker::KeyBounds;
 use esker_rpc::proto::kvrpcpb::{
-    DeleteRangeRequest, DeleteRangeResponse, UnsafeDestroyRangeRequest, UnsafeDestroyRangeResponse,
+    Context, DeleteRangeRequest, DeleteRangeResponse, UnsafeDestroyRangeRequest,
+    UnsafeDestroyRangeResponse,
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::target::{Target, context_of};
+use crate::target::{Target, maintenance_context};
 use crate::txn::clock::with_placement_timeout;
 use crate::txn::key;
 use crate::txn::lock_table::Span;
@@ -56,9 +59,10 @@ pub(crate) async fn delete_range(
     let range =
         requested_range(&request.start_key, &request.end_key)?.filter(|_| !request.notify_only);
     let region = storage.view(target).await?.descriptor().clone();
-    if let Some(range) = range.and_then(|range| range.intersection(&region.range)) {
+    let inside = range.and_then(|range| range.intersection(&region.range));
+    for part in storage.own_txn_parts(inside.as_ref()) {
         storage.persist_volatile_locks(target).await?;
-        delete_recorded(storage, target, range).await?;
+        delete_recorded(storage, target, part).await?;
     }
     Ok(DeleteRangeResponse::default())
 }
@@ -140,14 +144,14 @@ pub(crate) async fn unsafe_destroy_range(
     request: UnsafeDestroyRangeRequest,
 ) -> Result<UnsafeDestroyRangeResponse, StorageError> {
     storage.check_cluster(request.context.as_ref())?;
-    let UnsafeDestroyRangeRequest { start_key, end_key, .. } = request;
+    let UnsafeDestroyRangeRequest { context, start_key, end_key } = request;
     if start_key.is_empty() || end_key.is_empty() {
         return Err(StorageError::Refused(
             "a range that is destroyed needs both its bounds".into(),
         ));
     }
     let Some(range) = requested_range(&start_key, &end_key)? else { return Ok(Default::default()) };
-    let deletion = DeleteRangeRequest { start_key, end_key, ..Default::default() };
+    let deletion = DeleteRangeRequest { context, start_key, end_key, ..Default::default() };
     let (mut remaining, mut pauses) = (Some(range), Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1));
     let mut until = Instant::now() + REGION_TIMEOUT;
     // The regions are looked up again after a failure, because they may have been split or merged.
@@ -185,7 +189,10 @@ async fn delete_in(
     let known = storage.store().delegates().get(region.id).and_then(|known| known.leader());
     let leader: StoreId = known
         .ok_or_else(|| RequestError::NotLeader { region: region.id, leader: None }.to_string())?;
-    request.context = Some(context_of(region.id, region.epoch));
+    // These two say whose keys are deleted.
+    let Context { api_version, keyspace_id, .. } = request.context.unwrap_or_default();
+    request.context =
+        Some(Context { api_version, keyspace_id, ..maintenance_context(region.id, region.epoch) });
     let response = timeout(RESPONSE_TIMEOUT, storage.call_store(leader, request)).await;
     let response = response.map_err(|_| format!("store {leader} does not respond"))??;
     match response.region_error {

@@ -98,6 +98,7 @@ pub(crate) async fn pessimistic_lock(
         locking.lock.start_ts,
         is_first,
         storage.store().clock().wall_ms(),
+        caller.tenant,
     );
     match lock_or_wait(
         storage,

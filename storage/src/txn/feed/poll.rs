@@ -90,7 +90,7 @@ pub(super) async fn poll(
     let deadline = Instant::now() + POLL_WAIT;
     let is_idle = |session: &mut Session| session.queue.is_empty() && due_scans(session).is_empty();
     while polling.with_session(is_idle)? && timeout_at(deadline, news.notified()).await.is_ok() {}
-    let storage = Storage { shared: shared.upgrade().ok_or_else(no_session)? };
+    let storage = Storage { shared: shared.upgrade().ok_or_else(no_session)?, admission: None };
 
     let decoder = Decoder {
         keys: polling.name.keys,

@@ -103,9 +103,13 @@ pub(crate) async fn by_key(
     Ok((MvccGetByKeyResponse { info: Some(info), ..Default::default() }, permit))
 }
 
-/// The first key of the region that a transaction has locked, or else the first that it has written.
-fn first_key(view: &RegionSnapshot, start_ts: Timestamp) -> Result<Option<Key>, StorageError> {
-    let (start, end) = bounds(&view.descriptor().range);
+/// The first key of a range that a transaction has locked, or else the first that it has written.
+fn first_key(
+    view: &RegionSnapshot,
+    range: &esker_model::KeyRange,
+    start_ts: Timestamp,
+) -> Result<Option<Key>, StorageError> {
+    let (start, end) = bounds(range);
     for cf in [Cf::Lock, Cf::Write] {
         let mut records = view.uncounted().iter_uncached(cf, start, end);
         records.seek_to_first();
@@ -132,9 +136,12 @@ pub(crate) async fn by_start_ts(
     let target = storage.target(request.context.as_ref())?;
     storage.persist_volatile_locks(target).await?;
     let view = storage.view(target).await?;
-    let found = storage
-        .scan_region(target.region, move || first_key(&view, Timestamp(request.start_ts)))
-        .await?;
+    let parts = storage.own_txn_parts(Some(&view.descriptor().range));
+    let find = move || {
+        let found = parts.iter().map(|part| first_key(&view, part, Timestamp(request.start_ts)));
+        found.filter_map(Result::transpose).next().transpose()
+    };
+    let found = storage.scan_region(target.region, find).await?;
     let Some(key) = found else { return Ok(Default::default()) };
     let (info, permit) = read_info(storage, target, caller, &key).await?;
     Ok((

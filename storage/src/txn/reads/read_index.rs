@@ -10,7 +10,7 @@ use esker_raftstore::{RequestContext, RequestError};
 use esker_rpc::proto::kvrpcpb::{KeyError, ReadIndexRequest, ReadIndexResponse};
 use tokio::time::timeout;
 
-use crate::target::{Target, context_of};
+use crate::target::{Target, maintenance_context};
 use crate::txn::key;
 use crate::txn::lock_table::Span;
 use crate::{Storage, StorageError};
@@ -48,7 +48,7 @@ impl Storage {
         let region = target.region;
         let replica =
             self.store().delegates().get(region).ok_or(RequestError::RegionNotFound(region))?;
-        let context = Some(context_of(region, target.context.epoch));
+        let context = Some(maintenance_context(region, target.context.epoch));
         let request = ReadIndexRequest { context, start_ts: ts.0, ranges: span.to_ranges() };
         let response = match replica.leader() {
             Some(leader) => timeout(2 * RETRY_TIMEOUT, self.call_store(leader, request))

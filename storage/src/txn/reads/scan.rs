@@ -48,6 +48,8 @@ struct Scan {
     options: Arc<ScanOptions>,
     /// What is not read yet.
     remaining: Option<KeyRange>,
+    /// The later parts of the range, between the keys of other owners.
+    parts: std::vec::IntoIter<KeyRange>,
     found: Vec<KvPair>,
     /// Pairs that were seen, also those that are no samples.
     seen: usize,
@@ -66,7 +68,7 @@ impl Read for Scan {
             check_reverse_start(range, self.view.descriptor())?;
         }
         while self.found.len() < self.options.limit
-            && let Some(range) = self.remaining.take()
+            && let Some(range) = self.next_range()
         {
             let (chunk, mut is_over) = self.read_versions(slice, &range)?;
             let pairs = self.chunk.take();
@@ -122,6 +124,13 @@ fn split_after(
 }
 
 impl Scan {
+    fn next_range(&mut self) -> Option<KeyRange> {
+        let Scan { remaining, parts, options, .. } = self;
+        remaining
+            .take()
+            .or_else(|| if options.is_reverse { parts.next_back() } else { parts.next() })
+    }
+
     /// Reads the versions of the next keys. Returns the range that it has covered, and whether the
     /// time slice is over.
     fn read_versions(
@@ -377,7 +386,8 @@ pub(crate) async fn scan(
         None => range.clone(),
     };
     let asked = (request.context.as_ref(), request.version, false);
-    let reading = storage.begin_read(&mut target, asked, Span::Ranges(part.as_slice())).await?;
+    let parts = storage.own_txn_parts(part.as_ref());
+    let reading = storage.begin_read(&mut target, asked, Span::Ranges(&parts)).await?;
     let options = Arc::new(ScanOptions {
         range: range.clone(),
         reading,
@@ -386,8 +396,12 @@ pub(crate) async fn scan(
         is_reverse: request.reverse,
         step: request.sample_step.max(1) as usize,
     });
+    let inside = |region: &Region| -> Vec<KeyRange> {
+        parts.iter().filter_map(|part| part.intersection(&region.range)).collect()
+    };
     let begin = |view: RegionSnapshot, _| Scan {
-        remaining: range.as_ref().and_then(|range| range.intersection(&view.descriptor().range)),
+        remaining: None,
+        parts: inside(view.descriptor()).into_iter(),
         view,
         options: options.clone(),
         found: Vec::new(),

@@ -26,6 +26,8 @@ struct Locks<F> {
     view: RegionSnapshot,
     /// What is not read yet.
     remaining: Option<KeyRange>,
+    /// The later parts of the range, between the keys of other owners.
+    parts: std::vec::IntoIter<KeyRange>,
     limit: usize,
     wanted: F,
     found: Vec<(Key, LockInfo)>,
@@ -35,36 +37,36 @@ impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
     type Output = Vec<(Key, LockInfo)>;
 
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Self::Output>, StorageError> {
-        let Some(range) = self.remaining.take() else {
-            return Ok(Some(std::mem::take(&mut self.found)));
-        };
-        let ((start, end), view) = (bounds(&range), self.view.uncounted());
-        let mut locks = match slice.mode() {
-            ScanMode::SkipLimited => view.iter_skip_limited(Cf::Lock, start, end),
-            ScanMode::Unlimited | ScanMode::Uncached => view.iter(Cf::Lock, start, end),
-        };
-        locks.seek_to_first();
-        while self.found.len() < self.limit && locks.valid()? {
-            let (key, lock) =
-                (Key::of_stored(locks.key())?, Lock::decode(locks.key(), locks.value())?);
-            let behind = slice.charge(locks.value().len()).then(|| key.at(Timestamp::ZERO));
-            if (self.wanted)(&lock) {
-                let info = lock.info(&key.plain);
-                slice.add_pair(2 * key.stored.len(), lock_bytes(&info))?;
-                self.found.push((key, info));
+        while let Some(range) = self.remaining.take().or_else(|| self.parts.next()) {
+            let ((start, end), view) = (bounds(&range), self.view.uncounted());
+            let mut locks = match slice.mode() {
+                ScanMode::SkipLimited => view.iter_skip_limited(Cf::Lock, start, end),
+                ScanMode::Unlimited | ScanMode::Uncached => view.iter(Cf::Lock, start, end),
+            };
+            locks.seek_to_first();
+            while self.found.len() < self.limit && locks.valid()? {
+                let (key, lock) =
+                    (Key::of_stored(locks.key())?, Lock::decode(locks.key(), locks.value())?);
+                let behind = slice.charge(locks.value().len()).then(|| key.at(Timestamp::ZERO));
+                if (self.wanted)(&lock) {
+                    let info = lock.info(&key.plain);
+                    slice.add_pair(2 * key.stored.len(), lock_bytes(&info))?;
+                    self.found.push((key, info));
+                }
+                if let Some(behind) = behind {
+                    self.remaining =
+                        range.intersection(&KeyRange::from(bytes::Bytes::from(behind)));
+                    return Ok(None);
+                }
+                locks.next();
             }
-            if let Some(behind) = behind {
-                self.remaining = range.intersection(&KeyRange::from(bytes::Bytes::from(behind)));
-                return Ok(None);
-            }
-            locks.next();
         }
         Ok(Some(std::mem::take(&mut self.found)))
     }
 }
 
 impl Storage {
-    /// The first locks that are `wanted` in the part of a range that lies in the region.
+    /// The first locks that are `wanted` in the part of a range that lies in the region, and is the request's own.
     pub(in crate::txn) async fn locks(
         &self,
         target: Target,
@@ -75,8 +77,9 @@ impl Storage {
     ) -> Result<(Vec<(Key, LockInfo)>, ResponsePermit), StorageError> {
         self.persist_volatile_locks(target).await?;
         let begin = |view: RegionSnapshot, _| {
-            let remaining = range.intersection(&view.descriptor().range);
-            Locks { view, remaining, limit, wanted: wanted.clone(), found: Vec::new() }
+            let inside = range.intersection(&view.descriptor().range);
+            let parts = self.own_txn_parts(inside.as_ref()).into_iter();
+            Locks { view, remaining: None, parts, limit, wanted: wanted.clone(), found: Vec::new() }
         };
         let context = RequestContext { replica_read: false, ..target.context };
         self.read(Target { context, ..target }, connection, begin).await
@@ -93,7 +96,8 @@ pub(crate) async fn scan_lock(
     let Some(range) = key::range(&request.start_key, &request.end_key) else {
         return Ok(Default::default());
     };
-    let span = Span::Ranges(std::slice::from_ref(&range));
+    let parts = storage.own_txn_parts(Some(&range));
+    let span = Span::Ranges(&parts);
     storage.txn().lock_table.before_read(up_to, span).await.map_err(StorageError::Key)?;
     let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
     let wanted = move |lock: &Lock| lock.start_ts <= up_to;

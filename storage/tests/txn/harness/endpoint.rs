@@ -59,7 +59,7 @@ has_errors! {
     PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse SplitRegionResponse
         => |it| it.errors.clone();
     RawPutResponse RawGetResponse RawCasResponse DeleteRangeResponse UnsafeDestroyRangeResponse
-    RawBatchPutResponse RawDeleteResponse RawBatchDeleteResponse
+    RawBatchPutResponse RawDeleteResponse RawBatchDeleteResponse RawDeleteRangeResponse
     ExportResponse IngestResponse RawExportResponse RawIngestResponse RawPinResponse
     MvccGetByKeyResponse MvccGetByStartTsResponse GetLockWaitInfoResponse => |it| message(&it.error);
     ReadIndexResponse StoreSafeTsResponse RawScanResponse => |_it| Vec::new();
@@ -212,7 +212,8 @@ impl Endpoint {
         request: Request,
         connection: Option<Arc<ConnectionQuota>>,
     ) -> JoinHandle<Reply> {
-        let pending = self.storage().handle(request, Caller { scans: self.quirk, connection });
+        let pending =
+            self.storage().handle(request, Caller { scans: self.quirk, connection, tenant: 0 });
         self.runtime.spawn(async { pending.await.expect("a response").reply })
     }
 
@@ -234,7 +235,7 @@ impl Endpoint {
     pub fn stall<P: Procedure>(&self, mut request: P) -> ResponseFuture {
         request.set_context(self.context.clone());
         let _inside = self.runtime.enter();
-        let caller = Caller { scans: self.quirk, connection: None };
+        let caller = Caller { scans: self.quirk, connection: None, tenant: 0 };
         let mut pending = self.storage().handle(request.into(), caller);
         assert!((&mut pending).now_or_never().is_none(), "it did not wait");
         pending
@@ -248,7 +249,7 @@ impl Endpoint {
         connection: &Arc<ConnectionQuota>,
     ) -> (P::Response, ResponsePermit) {
         request.set_context(self.context.clone());
-        let caller = Caller { scans: self.quirk, connection: Some(connection.clone()) };
+        let caller = Caller { scans: self.quirk, connection: Some(connection.clone()), tenant: 0 };
         let handled =
             async { timeout(TIMEOUT, self.storage().handle(request.into(), caller)).await };
         let served = self.runtime.block_on(handled).expect("a response").unwrap();

@@ -14,6 +14,7 @@ use esker_model::{
 use esker_raftstore::{Envelope, Outbox, RegionSnapshotSource, SnapshotReceiver};
 use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, Context, LockInfo};
+use esker_rpc::proto::ownershippb::GetOwnershipResponse;
 use esker_rpc::service::{Caller, Procedure, Reply, Request, StoreService};
 use esker_storage::Storage;
 use esker_storage::cluster::{Cluster, ClusterFuture};
@@ -236,6 +237,16 @@ impl Outbox for Link {
 }
 
 impl Cluster for Link {
+    /// A table that is not enforced. Tests of ownership send their own.
+    fn ownership(&self, _: bool) -> ClusterFuture<'_, GetOwnershipResponse> {
+        let table = Some(Default::default());
+        Box::pin(ready(Ok(GetOwnershipResponse { table, ..Default::default() })))
+    }
+
+    fn resolve_abandoned(&self, _: bytes::Bytes) -> ClusterFuture<'_, ()> {
+        Box::pin(ready(Err("these stores have no client".to_owned())))
+    }
+
     fn split_ids(&self, region: Region, count: u32) -> ClusterFuture<'_, Vec<NewRegion>> {
         let new = |_| NewRegion {
             id: RegionId(self.env.id()),

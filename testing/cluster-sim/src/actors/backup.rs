@@ -184,6 +184,9 @@ impl Client<'_> {
             }
             Err(error) => self.trace(format_args!("gives a rehearsal up: {error}")),
         }
+        while backup::end_restores(&self.txn()).await.is_err() {
+            sleep(RETRY_PAUSE).await;
+        }
     }
 
     async fn rehearsal(&mut self, prefix: &str) -> Result<()> {

@@ -187,6 +187,7 @@ impl Client<'_> {
                     replay.resolved = None;
                 }
                 Err(error) if error.to_string().contains("exceeds the watch's buffer") => {}
+                Err(error) if is_fenced(&error.to_string()) => self.count("watches fenced"),
                 Err(error)
                     if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Conflict) => {}
                 Err(error) => return Err(("a watch goes on", error.to_string())),
@@ -227,7 +228,9 @@ impl Client<'_> {
             let read = loop {
                 match client.snapshot(at).scan("", "", MAX_PAIRS).await {
                     Ok(pairs) => break Some(pairs.into_iter().collect::<State>()),
-                    Err(error) if is_collected(&error) => break None,
+                    Err(error) if is_collected(&error) || is_fenced(&error.to_string()) => {
+                        break None;
+                    }
                     Err(_) => sleep(RETRY_PAUSE).await,
                 }
             };
@@ -250,6 +253,16 @@ impl Client<'_> {
     }
 
     async fn watch_raw(&mut self) -> Result<(), (&'static str, String)> {
+        loop {
+            match self.follow_raw().await {
+                Err((_, error)) if is_fenced(&error) => self.count("watches fenced"),
+                ended => return ended,
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn follow_raw(&mut self) -> Result<(), (&'static str, String)> {
         let client = self.client.clone().with_scan_page(SCAN_PAIRS);
         let failed = |error: ClientError| ("a watch goes on", error.to_string());
         let mut watch = loop {
@@ -307,4 +320,9 @@ impl Client<'_> {
             }
         }
     }
+}
+
+/// Whether an error says that a rehearsal's restore fences some of the keys, or did at the timestamp of a read.
+fn is_fenced(error: &str) -> bool {
+    error.contains("and fences these keys") || error.contains("was writing these keys")
 }

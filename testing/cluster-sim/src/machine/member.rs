@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker::parts::{
-    self, ClientResolver, GroupRecord, MemberIdentity, MemberRegistry, MemberSlot, MemberState,
+    self, ClientLink, GroupRecord, MemberIdentity, MemberRegistry, MemberSlot, MemberState,
     Members, MembershipService, PendingMember, RegionLeader, ReportSink,
 };
 use esker_engine::{DataDir, Ident, Kind};
@@ -85,6 +85,8 @@ impl Machine {
     fn serve_member(&mut self, env: &Environment, member_slot: &Arc<MemberSlot>, dialer: Dialer) {
         let mut config = PlacementConfig::new(member_slot.name());
         config.dialer = dialer.clone();
+        let link = ClientLink::new(dialer);
+        config.store_link = Some(Arc::new(link.clone()));
         config.schedule.gc_life_time_ms = crate::safe_points::LIFE_TIME.as_millis() as u64;
         config.schedule.leader_cooldown_ms = 2_000;
         config.schedule.stores.disconnected_after_ms = 4_000;
@@ -101,7 +103,7 @@ impl Machine {
             routes = routes.add_service(server.backup_service());
         }
         self.serve(env, routes);
-        self.tasks.spawn(server.collect_garbage(ClientResolver::new(dialer)));
+        self.tasks.spawn(server.collect_garbage(link));
         let (running, journal, host) = (server.run(), env.journal.clone(), self.host);
         self.tasks.spawn(async move {
             if let Err(error) = running.await {

@@ -1,0 +1,40 @@
+//! The call for the ownership table.
+
+use esker_rpc::proto::esker::placement_admin_client::PlacementAdminClient;
+use esker_rpc::proto::ownershippb::{GetOwnershipRequest, GetOwnershipResponse, Table};
+use esker_rpc::proto::pdpb::ResponseHeader;
+use esker_rpc::server::MAX_MESSAGE_BYTES;
+use tonic::{Code, Response};
+
+use crate::error::ClientError;
+use crate::placement::{HasHeader, PlacementClient};
+
+impl_has_header!(GetOwnershipResponse);
+
+impl PlacementClient {
+    /// For stores and bulk operations: who owns which keys. With `claims_default`, the keyspace `DEFAULT` is to own
+    /// its keys first. A leader of release 0.2.0 has no table, so an empty one that is not enforced stands for it.
+    #[doc(hidden)]
+    pub async fn ownership(
+        &self,
+        claims_default: bool,
+    ) -> Result<GetOwnershipResponse, ClientError> {
+        let asked = self.shared.call("get_ownership", |route, header| async move {
+            let request =
+                route.request(GetOwnershipRequest { header: Some(header), claims_default });
+            let client = PlacementAdminClient::new(route.channel);
+            match client.max_decoding_message_size(MAX_MESSAGE_BYTES).get_ownership(request).await {
+                Err(status) if status.code() == Code::Unimplemented => {
+                    let (header, table) = (Some(ResponseHeader::default()), Some(Table::default()));
+                    Ok(Response::new(GetOwnershipResponse {
+                        header,
+                        table,
+                        refusal: String::new(),
+                    }))
+                }
+                outcome => outcome,
+            }
+        });
+        asked.await
+    }
+}

@@ -1,0 +1,96 @@
+//! The link by which placement's leader reaches the stores, for garbage collection and for the ownership table.
+//! It is a transactional client of its own, which reaches the keys of every owner.
+
+use std::fmt;
+use std::sync::Arc;
+
+use esker_client::bulk::{BulkClient, BulkError, Space, keyspace_range};
+use esker_client::placement::CONNECT_DEADLINE;
+use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
+use esker_model::{StoreId, Timestamp};
+use esker_placement::{LockResolver, StoreLink};
+use esker_rpc::channel::Dialer;
+use esker_rpc::convert::end_key;
+use esker_rpc::proto::kvrpcpb::Requester;
+use esker_rpc::proto::ownershippb::{SetOwnershipRequest, SetOwnershipResponse};
+use esker_rpc::service::Procedure;
+use futures_util::future::BoxFuture;
+use tokio::sync::OnceCell;
+
+/// Connects at its first use, which is when this member leads. Clones share the connections.
+#[derive(Clone)]
+pub struct ClientLink {
+    dialer: Dialer,
+    client: Arc<OnceCell<TxnClient>>,
+}
+
+impl fmt::Debug for ClientLink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientLink").finish_non_exhaustive()
+    }
+}
+
+impl ClientLink {
+    pub fn new(dialer: Dialer) -> Self {
+        ClientLink { dialer, client: Arc::default() }
+    }
+
+    async fn client(&self, address: String) -> Result<&TxnClient, ClientError> {
+        let connect = || async {
+            let (dialer, endpoints) = (self.dialer.clone(), vec![address]);
+            let placement =
+                PlacementClient::connect_with_dialer(dialer, endpoints, None, CONNECT_DEADLINE)
+                    .await?;
+            Ok(TxnClient::new(KvClient::new(placement, [])).on_behalf_of(Requester::Maintenance))
+        };
+        self.client.get_or_try_init(connect).await
+    }
+}
+
+impl LockResolver for ClientLink {
+    fn resolve(
+        &self,
+        placement: String,
+        up_to: Timestamp,
+        evict_before: Timestamp,
+    ) -> BoxFuture<'_, Result<Option<Timestamp>, String>> {
+        let resolving =
+            async move { self.client(placement).await?.resolve_for_gc(up_to, evict_before).await };
+        Box::pin(async { resolving.await.map_err(|error| error.to_string()) })
+    }
+}
+
+impl StoreLink for ClientLink {
+    fn set_ownership(
+        &self,
+        placement: String,
+        store: StoreId,
+        request: SetOwnershipRequest,
+    ) -> BoxFuture<'_, Result<SetOwnershipResponse, String>> {
+        Box::pin(async move {
+            let client = self.client(placement).await.map_err(|error| error.to_string())?;
+            let reply = client.kv().send_to_store(store, request.into()).await?;
+            let response = SetOwnershipRequest::response(reply);
+            response.ok_or_else(|| format!("store {store} responded to another request"))
+        })
+    }
+
+    fn holds_keys(&self, placement: String, id: u32) -> BoxFuture<'_, Result<bool, String>> {
+        let looking = async move {
+            let client = BulkClient::new(self.client(placement).await?.clone());
+            // Locks first: one that is gone by the time of the second look has become a key, or nothing.
+            let range = keyspace_range(id, Space::Txn);
+            let locks = client.txn().resolve_abandoned(range.start().clone(), end_key(&range));
+            if locks.await?.alive > 0 {
+                return Ok(true);
+            }
+            for space in Space::ALL {
+                if client.first_key(space, keyspace_range(id, space)).await?.is_some() {
+                    return Ok(true);
+                }
+            }
+            Ok::<bool, BulkError>(false)
+        };
+        Box::pin(async { looking.await.map_err(|error| error.to_string()) })
+    }
+}
