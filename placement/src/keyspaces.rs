@@ -192,6 +192,13 @@ impl Keyspaces {
         KeyspaceMeta { esker_claim: Claim::Unused.into(), ..known.clone() }
     }
 
+    /// `DEFAULT` as an unsafe recovery is to store it, if it differs. Only the lost members may have known of its
+    /// first use, and its own keys must not pass for plain ones that bar it from its range.
+    pub fn default_after_recovery(&self) -> Option<KeyspaceMeta> {
+        let known = self.get(DEFAULT_ID).filter(|known| known.esker_claim() == Claim::Unused)?;
+        Some(KeyspaceMeta { esker_claim: Claim::Inherited.into(), ..known.clone() })
+    }
+
     /// The least id of the next new key space.
     pub fn next_id(&self) -> u32 {
         self.by_id.last_key_value().map_or(DEFAULT_ID, |(id, _)| id + 1).max(self.min_id)
@@ -421,6 +428,22 @@ mod tests {
         assert!(refusal(&["two"], &backed_up[2..]).ends_with("it has id 1 here"));
         let reserved = KeyspaceMeta { id: Some(RESERVED_ID), ..backed_up[1].clone() };
         assert!(refusal(&[], &[reserved]).ends_with("the id is reserved"));
+    }
+
+    #[test]
+    fn default_owns_its_range_if_it_did_here_or_in_a_restored_backup() {
+        let mut new = with(&[]);
+        new.put(new.unused_default());
+        let restored = |claim: Claim| {
+            let backed_up = KeyspaceMeta { esker_claim: claim.into(), ..new.unused_default() };
+            new.check_restore(vec![backed_up]).unwrap().first().map(owns_range)
+        };
+        let claims = [Claim::Unused, Claim::Inherited, Claim::Exclusive];
+        assert_eq!(claims.map(restored), [None, Some(false), Some(true)]);
+        assert_eq!(joined_claim(Claim::Exclusive, Claim::Unused), Claim::Exclusive);
+        assert_eq!(joined_claim(Claim::Exclusive, Claim::Inherited), Claim::Shared);
+        let recovered = new.default_after_recovery().map(|default| default.esker_claim());
+        assert_eq!(recovered, Some(Claim::Inherited));
     }
 
     #[test]

@@ -462,7 +462,8 @@ pub fn skip_lost_windows(pairs: Pairs, wall_ms: u64) -> Result<Vec<StateWrite>, 
         Fact::MinKeyspaceId(keyspace),
         Fact::GcPausedUntil(timestamps.saturating_add(RECOVERY_GC_PAUSE_MS)),
     ];
-    Ok(facts.into_iter().map(Fact::into_write).collect())
+    let default = keyspaces.default_after_recovery().map(Fact::Keyspace);
+    Ok(facts.into_iter().chain(default).map(Fact::into_write).collect())
 }
 
 fn number(payload: &[u8]) -> Result<u64, String> {
