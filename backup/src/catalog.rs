@@ -1,12 +1,14 @@
 //! The backups in a location, and their states. Only manifests and plans are read.
 
 use std::fmt;
+use std::time::Duration;
 
 use esker_client::ErrorKind;
 use esker_model::Timestamp;
 
 use crate::chain::{Chain, REPLACED, broken, read_manifest};
 use crate::format::{Header, MANIFEST, PLAN, PRUNED, Plan, is_id, read_document};
+use crate::location::Listing;
 use crate::tasks::run_all;
 use crate::{Destroyed, Error, Location, Result, Scope, Totals};
 
@@ -48,6 +50,10 @@ pub struct Backup {
     /// Of its manifest.
     pub(crate) sha256: String,
     totals: Option<Totals>,
+    /// The files directly in its folder.
+    pub(crate) listing: Listing,
+    /// What its plan says, if it is incomplete.
+    pub(crate) resume_within: Option<Duration>,
 }
 
 impl Backup {
@@ -156,7 +162,6 @@ fn chain_fault(location: &Location, earlier: &[Backup], backup: &Backup) -> Opti
 
 /// `None` if the folder holds no file.
 async fn inspect(location: Location, id: String) -> Result<Option<Backup>> {
-    let listing = location.list(&id).await?;
     let mut backup = Backup {
         id: id.clone(),
         state: State::Incomplete,
@@ -164,13 +169,17 @@ async fn inspect(location: Location, id: String) -> Result<Option<Backup>> {
         header: None,
         sha256: String::new(),
         totals: None,
+        listing: location.list(&id).await?,
+        resume_within: None,
     };
+    let listing = &backup.listing;
     if listing.size_of(PRUNED).is_some() {
         return Ok(Some(backup));
     }
     if listing.size_of(MANIFEST).is_none() && listing.size_of(PLAN).is_some() {
         match read_document::<Plan>(&location, &format!("{id}/{PLAN}")).await {
             Ok((plan, _)) => {
+                backup.resume_within = plan.resume_within_s.map(Duration::from_secs);
                 backup.header = Some(plan.header).filter(|header| header.id == id);
                 return Ok(Some(backup));
             }

@@ -1,28 +1,33 @@
-//! Takes a backup: plans it or finds the interrupted one, copies its slices, and writes the manifest.
+//! Takes a backup: plans it or finds the interrupted one, copies its slices, checks the chain that it
+//! builds on, and writes the manifest.
 //!
-//! A GC barrier with the backup's name keeps its versions while it runs, and expires if it dies. As
-//! long as the barrier lives, the next run resumes. Runs of the same backup write to folders of their
-//! own and only one manifest is accepted, so two at once do no harm.
+//! A GC barrier with the backup's name keeps its versions while it runs, and the stores keep its cut of
+//! the raw keys. Both expire if it dies, and until then the next run resumes. Runs of the same backup
+//! write to folders of their own and only one manifest is accepted, so two at once do no harm.
+//!
+//! A backup that can no longer hold the state at its timestamp is removed, and begins again.
 
+mod commit;
 mod copy;
 mod hold;
 mod plan;
+mod restart;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
+use esker_client::TxnClient;
 use esker_client::bulk::BulkClient;
-use esker_client::{ErrorKind, TxnClient};
 use esker_model::Timestamp;
 use hold::Hold;
+use plan::Prepared;
+use restart::{Restarts, Stop};
 
 use crate::catalog::list;
-use crate::chain::read_manifest;
-use crate::format::{
-    DATA, Destroyed, Header, MANIFEST, Manifest, MetadataFile, PLAN, Plan, Span, encode_document,
-};
+use crate::chain::Chain;
+use crate::format::{Destroyed, Header, Manifest, MetadataFile, Span};
 use crate::scan::Session;
+use crate::verify::{Depth, check_files};
 use crate::{
     Backup, Error, KeyKind, Location, Progress, RateLimit, Result, Scope, Selection, Totals,
 };
@@ -33,8 +38,6 @@ pub const DEFAULT_BYTES_PER_SECOND: u64 = 10 << 20;
 pub const DEFAULT_HOLD: Duration = Duration::from_secs(25 * 3_600);
 /// How long a dead backup holds garbage collection back by default.
 pub const DEFAULT_RESUME_WITHIN: Duration = Duration::from_secs(5 * 60);
-/// How often a backup takes a new timestamp because a range was deleted under it.
-const MAX_RESTARTS: usize = 2;
 
 /// What [`create`] backs up, and how. The default is a full backup of all keys.
 #[derive(Clone, Debug)]
@@ -43,9 +46,13 @@ pub struct CreateOptions {
     /// The keys to copy.
     pub selection: Selection,
     /// Stores only the changes since the location's newest backup of the same cluster and keys. If
-    /// there is none, or its versions were collected, the backup is a full one and says so in a note.
+    /// there is none, its versions were collected, or its chain has a faulty file, the backup is a full
+    /// one and says so in a note.
     pub incremental: bool,
-    /// Copies the raw keys of all regions as of one moment. Raw writes pause for under a second.
+    /// An increment checks only the sizes of its chain's files, and does not read them.
+    pub skip_verify: bool,
+    /// Copies the raw keys as of the backup's timestamp, which is the default. Raw writes pause for under
+    /// a second. Otherwise each region's raw keys are of a moment of its own.
     pub consistent: bool,
     /// How long versions are kept from now on for the next increment. Zero keeps none. The default is
     /// [`DEFAULT_HOLD`] with `incremental`, and otherwise what is left of the previous backup's.
@@ -65,7 +72,8 @@ impl Default for CreateOptions {
         CreateOptions {
             selection: Selection::default(),
             incremental: false,
-            consistent: false,
+            skip_verify: false,
+            consistent: true,
             hold: None,
             resume_within: DEFAULT_RESUME_WITHIN,
             restart: false,
@@ -101,8 +109,10 @@ pub struct Created {
 /// future interrupts it.
 ///
 /// # Errors
-/// After any error the backup is incomplete, and calling again resumes it. An increment on a broken
-/// chain is refused.
+/// After any error the backup is incomplete, and calling again resumes it. Nothing remains of a
+/// backup that range deletions keep overtaking, which is an error of kind
+/// [`DataLoss`](crate::ErrorKind::DataLoss). While a restore is unfinished, the kind is
+/// [`InUse`](crate::ErrorKind::InUse).
 pub async fn create(
     client: &TxnClient,
     location: &Location,
@@ -113,38 +123,32 @@ pub async fn create(
         rate: options.rate.clone(),
         progress: options.progress.clone(),
     };
-    let (mut notes, mut restarts) = (Vec::new(), 0);
+    let mut restarts = Restarts::default();
     loop {
         session.progress.begin("planning", None);
         let backups = list(location).await?;
-        let prepared = Box::pin(plan::prepare(&session, location, options, &backups)).await?;
-        let (plan, is_resumed) = (Arc::new(prepared.plan), prepared.is_resumed);
-        let hold = Hold::new(&session, &plan.header, options.resume_within);
-        let mut manifest =
-            hold.during(Box::pin(run(&session, location, &plan, is_resumed))).await?;
-
-        let mut gaps: Vec<String> = manifest.lost_ranges().collect();
-        // Another run may have completed this backup before the deletion. Then it must stay.
-        if !gaps.is_empty() && location.list(&plan.header.id).await?.size_of(MANIFEST).is_some() {
-            gaps.clear();
+        let planning = plan::prepare(&session, location, options, &backups, restarts.chain_fault());
+        let prepared = Box::pin(planning).await?;
+        let id = &prepared.plan.header.id;
+        let hold = Hold::new(&session, &prepared.plan.header, options.resume_within);
+        let mut notes = restarts.notes();
+        notes.extend(prepared.note.clone());
+        match hold.during(Box::pin(run(&session, location, options, &prepared))).await {
+            Ok(manifest) => commit::write(location, &manifest).await?,
+            Err(Stop::Failed(error)) => return Err(error),
+            // Another run has completed this backup in time, so it must stay.
+            Err(_) if commit::has_manifest(location, id).await? => {}
+            Err(stop) => {
+                if let Some(cut) = &prepared.cut {
+                    cut.release().await;
+                }
+                crate::prune::remove(location, id).await?;
+                hold.release().await?;
+                restarts.count(stop).await?;
+                continue;
+            }
         }
-        if !gaps.is_empty() && restarts < MAX_RESTARTS {
-            restarts += 1;
-            notes.push(format!("the backup began again, because {}", gaps[0]));
-            crate::prune::remove(location, &manifest.header.id).await?;
-            hold.release().await?;
-            continue;
-        }
-        notes.extend(prepared.note);
-        notes.extend(gaps.iter().map(|gap| format!("{gap}, and may be missing from it")));
-        // A restore may have begun during the copy.
-        manifest.restores.extend(running_restores(&session).await?);
-        notes.extend(manifest.unfinished_restores());
-        // A restore's mark does not name its keys, so a selection may have none of them.
-        if !manifest.header.scope.is_everything() {
-            manifest.restores.clear();
-        }
-        let manifest = commit(location, manifest).await?;
+        let manifest = Box::pin(commit::confirm(location, id)).await?;
 
         // The backup is complete, whatever fails from here on.
         let header = &manifest.header;
@@ -152,7 +156,7 @@ pub async fn create(
         let wanted = options.hold.or(options.incremental.then_some(DEFAULT_HOLD));
         let held = hold.pass_on(&earlier, wanted).await;
         let recorded = session.client.record_backup(header.timestamp, &location.to_string()).await;
-        let cleaned = clean_up(location, &manifest).await;
+        let cleaned = commit::clean_up(location, &manifest).await;
         let mut note = |what: &str, error: Error| notes.push(format!("{what}: {error}"));
         let hold = held.map_err(|error| note("the GC barriers were not updated", error));
         if let Err(error) = recorded {
@@ -167,35 +171,42 @@ pub async fn create(
             parent: header.parent.as_ref().map(|parent| parent.id.clone()),
             scope: header.scope.clone(),
             totals: manifest.totals(),
-            is_resumed,
+            is_resumed: prepared.is_resumed,
             hold: hold.ok().flatten(),
             notes,
         });
     }
 }
 
-/// Writes everything but the manifest, and returns that.
+/// Writes everything but the manifest, and returns that if the backup and its chain are whole.
 async fn run(
     session: &Session,
     location: &Location,
-    plan: &Arc<Plan>,
-    is_resumed: bool,
-) -> Result<Manifest> {
-    let header = plan.header.clone();
-    let parts = copy::copy(session, location, plan, is_resumed).await?;
+    options: &CreateOptions,
+    prepared: &Prepared,
+) -> Result<Manifest, Stop> {
+    let header = prepared.plan.header.clone();
+    let stop = |error| Stop::of(error, &prepared.plan);
+    let chain = match &header.parent {
+        Some(parent) => Chain::load(location, &parent.id).await.map_err(stop)?,
+        None => Chain::empty(location),
+    };
+    let parts = copy::copy(session, &chain, prepared).await.map_err(stop)?;
     session.progress.begin("finishing", None);
     // After the copy, so that every key's keyspace is among them.
-    let mut metadata = session.client.metadata().await?;
+    let mut metadata = session.client.metadata().await.map_err(Error::from)?;
     metadata.retain_keyspaces(|keyspace| header.scope.overlaps_keyspace(keyspace.id()));
     let metadata = MetadataFile::write(location, &header, metadata.encode()).await?;
     let since = header.since().unwrap_or(header.timestamp);
     let destroyed = destroyed_since(session, &header.scope, since).await?;
-    Ok(Manifest { header, destroyed, restores: plan.restores.clone(), metadata, parts })
-}
-
-/// The ids of the unfinished restores into the cluster.
-async fn running_restores(session: &Session) -> Result<BTreeSet<String>> {
-    Ok(session.client.status().await?.restores.into_iter().map(|restore| restore.id).collect())
+    let manifest = Manifest { header, destroyed, restores: BTreeSet::new(), metadata, parts };
+    if let Some(gap) = manifest.lost_ranges().next() {
+        return Err(Stop::Gap(gap));
+    }
+    // Last, so that the stores do not keep the cut meanwhile, and a file that was lost during the copy is found.
+    let depth = if options.skip_verify { Depth::Sizes } else { Depth::Content };
+    check_files(location, &chain.layers, depth, &session.progress).await.map_err(stop)?;
+    Ok(manifest)
 }
 
 /// The deletions of ranges within a scope that may have happened after a timestamp.
@@ -221,44 +232,4 @@ fn earlier_ids(backups: &[Backup], header: &Header) -> Vec<String> {
     let headers = backups.iter().filter(|backup| backup.is_finished()).flat_map(|it| &it.header);
     let earlier = headers.filter(|other| other.is_same_series(header) && other.id < header.id);
     earlier.map(|other| other.id.clone()).collect()
-}
-
-/// Writes the manifest, and returns the one that counts: another run of this backup may be first.
-async fn commit(location: &Location, manifest: Manifest) -> Result<Manifest> {
-    let id = manifest.header.id.clone();
-    // In this order, because a run writes the manifest before it removes the plan.
-    let has_plan = location.list(&id).await?.size_of(PLAN).is_some();
-    if location.list(&id).await?.size_of(MANIFEST).is_some() {
-        return Ok(read_manifest(location, &id).await?.0);
-    }
-    if !has_plan {
-        // What was written since would be an unreadable backup, which blocks increments and restores.
-        crate::prune::remove(location, &id).await?;
-        let message = format!("the backup {id} was pruned while it ran: take it again");
-        return Err(Error::new(ErrorKind::NotFound, message));
-    }
-    if let Some(parent) = &manifest.header.parent {
-        let read = read_manifest(location, &parent.id).await;
-        read.map_err(|error| crate::chain::broken(&id, error.kind(), error))?;
-    }
-    match location.write_new(&format!("{id}/{MANIFEST}"), encode_document(&manifest)).await {
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-            Ok(read_manifest(location, &id).await?.0)
-        }
-        written => written.map(|()| manifest),
-    }
-}
-
-/// Removes the plan, and what failed attempts have left.
-async fn clean_up(location: &Location, manifest: &Manifest) -> Result<()> {
-    let id = &manifest.header.id;
-    location.remove(&format!("{id}/{PLAN}")).await?;
-    for folder in location.list(&format!("{id}/{DATA}")).await?.folders {
-        let is_used = folder == manifest.metadata.folder
-            || manifest.parts.iter().any(|part| part.folder == folder);
-        if !is_used {
-            location.remove_folder(&format!("{id}/{DATA}/{folder}")).await?;
-        }
-    }
-    Ok(())
 }

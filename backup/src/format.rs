@@ -29,6 +29,8 @@ pub(crate) const MANIFEST: &str = "manifest.json";
 pub(crate) const PLAN: &str = "plan.json";
 /// Written before a backup's files are removed, and removed last.
 pub(crate) const PRUNED: &str = "pruned";
+/// Begins the name of a file by which a restore keeps `prune` away.
+pub(crate) const RESTORING: &str = "restoring-";
 /// The folder with one folder for each part.
 pub(crate) const DATA: &str = "data";
 /// Written last in a part's folder.
@@ -63,7 +65,7 @@ pub(crate) struct Header {
     pub timestamp: Timestamp,
     pub parent: Option<Parent>,
     pub scope: Scope,
-    /// Whether the raw keys of all regions are of one moment.
+    /// Whether the raw keys of all regions are of one moment. Since release 0.3.0 that is `timestamp`.
     pub raw_consistent: bool,
     /// The ranges in which the section `base` replaces all earlier backups: sorted and disjoint.
     pub rebased: Vec<Span>,
@@ -102,9 +104,12 @@ pub(crate) struct Plan {
     #[serde(flatten)]
     pub header: Header,
     pub slices: Vec<Slice>,
-    /// The restores that were unfinished at its timestamp. They may have ended when it resumes.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub restores: BTreeSet<String>,
+    /// The id of the cut that the stores keep of the raw keys, if the backup is consistent and has raw keys.
+    #[serde(default)]
+    pub cut: Option<u64>,
+    /// How long after its last write the backup may still be running, or resume.
+    #[serde(default)]
+    pub resume_within_s: Option<u64>,
 }
 
 /// One unit of work: the keys of one kind in some neighbouring regions.
@@ -121,7 +126,7 @@ pub(crate) struct Manifest {
     /// The deletions of ranges that may have happened between the parent's timestamp, or else the
     /// backup's own, and the end of the copy.
     pub destroyed: Vec<Destroyed>,
-    /// The restores into the cluster that were unfinished when it was planned, last resumed or finished.
+    /// The restores into the cluster that were unfinished while it ran. Only release 0.2.0 completed such a backup.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub restores: BTreeSet<String>,
     /// The keyspaces, rules and settings.

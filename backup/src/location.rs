@@ -3,6 +3,7 @@
 //! Every read and write of a backup passes here, and every error that leaves names its file. A write
 //! is atomic, and durable when it returns.
 
+mod folder;
 mod s3;
 
 use std::fmt;
@@ -12,13 +13,14 @@ use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use esker_client::ErrorKind;
 use futures_util::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutPayload};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 pub use s3::{S3Keys, S3Options};
 
 use crate::{Error, Result};
@@ -34,20 +36,38 @@ pub struct Location {
     /// As messages show it. It holds no credentials.
     name: Arc<str>,
     folder: Option<PathBuf>,
+    lacks_conditional_writes: Arc<AtomicBool>,
 }
 
 /// The names directly under one folder of a location, sorted.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Listing {
     pub folders: Vec<String>,
-    /// With their sizes.
-    pub files: Vec<(String, u64)>,
+    pub files: Vec<ListedFile>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ListedFile {
+    pub name: String,
+    pub size: u64,
+    /// Since 1970.
+    pub written_ms: u64,
+}
+
+impl ListedFile {
+    fn new(file: &ObjectMeta) -> Self {
+        ListedFile {
+            name: file.location.filename().unwrap_or_default().to_owned(),
+            size: file.size,
+            written_ms: file.last_modified.timestamp_millis().max(0) as u64,
+        }
+    }
 }
 
 impl Listing {
-    pub fn size_of(&self, file: &str) -> Option<u64> {
-        let at = self.files.binary_search_by(|(name, _)| name.as_str().cmp(file)).ok()?;
-        Some(self.files[at].1)
+    pub fn size_of(&self, name: &str) -> Option<u64> {
+        let at = self.files.binary_search_by(|file| file.name.as_str().cmp(name)).ok()?;
+        Some(self.files[at].size)
     }
 }
 
@@ -55,7 +75,13 @@ impl Location {
     /// The root of a store. Messages call it `name`. Failed requests are retried only as far as the
     /// store does that itself.
     pub fn new(store: Arc<dyn ObjectStore>, name: &str) -> Self {
-        Location { store, prefix: Path::default(), name: name.into(), folder: None }
+        Location {
+            store,
+            prefix: Path::default(),
+            name: name.into(),
+            folder: None,
+            lacks_conditional_writes: Arc::default(),
+        }
     }
 
     /// The location at a URL: the path of an existing folder, `file:///PATH`, or `s3://BUCKET/PREFIX`.
@@ -101,8 +127,7 @@ impl Location {
         let path = std::fs::canonicalize(&folder).map_err(unusable)?;
         std::fs::read_dir(&path).map_err(unusable)?;
         let store = LocalFileSystem::new_with_prefix(&path)
-            .map_err(|error| unusable(io::Error::other(error)))?
-            .with_fsync(true);
+            .map_err(|error| unusable(io::Error::other(error)))?;
         let location = Location::new(Arc::new(store), &path.to_string_lossy());
         Ok(Location { folder: Some(path), ..location })
     }
@@ -131,9 +156,6 @@ impl Location {
             object_store::Error::NotFound { .. } if action.starts_with("read") => {
                 self.missing(file)
             }
-            object_store::Error::AlreadyExists { .. } => {
-                Error::new(ErrorKind::AlreadyExists, format!("cannot {action}: it exists"))
-            }
             _ => match io_cause(&error) {
                 Some(cause) if self.folder.is_some() || is_full(cause) => Error::io(action, cause),
                 _ => s3::failure(&action, &error),
@@ -161,18 +183,52 @@ impl Location {
         }
     }
 
-    pub(crate) async fn write(&self, file: &str, content: impl Into<PutPayload>) -> Result<()> {
-        self.put(file, content.into(), PutMode::Overwrite).await
+    pub(crate) async fn write(&self, file: &str, content: impl Into<Bytes>) -> Result<()> {
+        let put = self.put(file, content.into(), PutMode::Overwrite).await;
+        put.map_err(|error| self.failure("write", file, error))
     }
 
-    /// Writes a file unless it exists, which is an error of kind [`ErrorKind::AlreadyExists`].
+    /// Writes a file unless it exists with other content, which is an error of kind
+    /// [`ErrorKind::AlreadyExists`].
     pub(crate) async fn write_new(&self, file: &str, content: Bytes) -> Result<()> {
-        self.put(file, content.into(), PutMode::Create).await
+        if !self.lacks_conditional_writes() {
+            match self.put(file, content.clone(), PutMode::Create).await {
+                // It may be this very write, whose response was lost and which was then repeated.
+                Err(object_store::Error::AlreadyExists { .. }) => {}
+                Err(error) if s3::is_unimplemented(&error) => {
+                    self.lacks_conditional_writes.store(true, Relaxed);
+                }
+                put => return put.map_err(|error| self.failure("write", file, error)),
+            }
+        }
+        match self.read(file).await {
+            Ok(found) if found == content => Ok(()),
+            Ok(_) => {
+                let message = format!("cannot write {}: it exists", self.describe(file));
+                Err(Error::new(ErrorKind::AlreadyExists, message))
+            }
+            Err(error)
+                if error.kind() == ErrorKind::NotFound && self.lacks_conditional_writes() =>
+            {
+                self.write(file, content).await
+            }
+            Err(error) => Err(error),
+        }
     }
 
-    async fn put(&self, file: &str, content: PutPayload, mode: PutMode) -> Result<()> {
-        let put = self.store.put_opts(&self.path(file), content, mode.into()).await;
-        put.map(drop).map_err(|error| self.failure("write", file, error))
+    /// Whether the store has refused a conditional write. [`write_new`](Self::write_new) then looks
+    /// for the file and writes it in two steps, so two writers at once may both succeed.
+    pub(crate) fn lacks_conditional_writes(&self) -> bool {
+        self.lacks_conditional_writes.load(Relaxed)
+    }
+
+    async fn put(&self, file: &str, content: Bytes, mode: PutMode) -> object_store::Result<()> {
+        match &self.folder {
+            Some(root) => folder::put(root.clone(), file.to_owned(), content, mode).await,
+            None => {
+                self.store.put_opts(&self.path(file), content.into(), mode.into()).await.map(drop)
+            }
+        }
     }
 
     /// What lies directly under a folder. One that does not exist is empty.
@@ -182,7 +238,7 @@ impl Location {
         let name = |path: &Path| path.filename().unwrap_or_default().to_owned();
         let mut listing = Listing {
             folders: found.common_prefixes.iter().map(name).collect(),
-            files: found.objects.iter().map(|file| (name(&file.location), file.size)).collect(),
+            files: found.objects.iter().map(ListedFile::new).collect(),
         };
         listing.folders.sort();
         listing.files.sort();
@@ -194,7 +250,7 @@ impl Location {
         let (mut files, mut newest) = (self.store.list(Some(&self.path(folder))), None);
         while let Some(file) = files.next().await {
             let file = file.map_err(|error| self.failure("list", folder, error))?;
-            newest = newest.max(Some(file.last_modified.timestamp_millis().max(0) as u64));
+            newest = newest.max(Some(ListedFile::new(&file).written_ms));
         }
         Ok(newest)
     }

@@ -1,20 +1,26 @@
-//! Removes backups, and never one that a remaining backup builds on.
+//! Removes backups: never one that is in use or that a remaining backup builds on, and only after it has
+//! verified what will remain.
 //!
-//! Increments go before their parents, and a marker precedes each removal. So an interrupted prune
-//! leaves every chain whole, and no half-removed backup that looks complete.
+//! It first marks all that are to go, and then looks at the location once more. A backup or a restore
+//! writes its own file and then looks for such a marker, so one of the two sees the other. Increments go
+//! before their parents. So an interrupted prune leaves every chain whole, and no half-removed backup
+//! that looks complete.
+
+mod in_use;
+mod successors;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use esker_client::ErrorKind;
+pub(crate) use in_use::InUse;
 
 use crate::catalog::{find, list};
-use crate::chain::Chain;
 use crate::format::{DATA, Header, MANIFEST, PLAN, PRUNED};
-use crate::{Backup, Error, Location, Result, State};
+use crate::{Backup, DEFAULT_RESUME_WITHIN, Error, Location, Progress, Result, State};
 
-/// An incomplete backup that has written nothing for so long is dead.
+/// An incomplete backup or a restore that has written nothing for so long is dead.
 const MAX_IDLE: Duration = Duration::from_secs(24 * 3_600);
 
 /// What [`prune`] removes. Dead incomplete backups go in any case, unless ids are given.
@@ -28,10 +34,12 @@ pub struct PruneOptions {
     pub keep_for: Option<Duration>,
     /// Removes exactly these backups, in any state, and ignores the other options.
     pub ids: Vec<String>,
-    /// Removes all incomplete backups. One that is running then fails.
+    /// Removes the incomplete backups that can no longer resume, without waiting for a day.
     pub incomplete: bool,
     /// Only reports what would be removed.
     pub dry_run: bool,
+    /// Where the verification counts its work.
+    pub progress: Progress,
 }
 
 /// What [`prune`] did.
@@ -44,82 +52,115 @@ pub struct Pruned {
     pub kept: Vec<String>,
     /// Those of them that stay only because a later increment builds on them.
     pub needed: Vec<String>,
+    /// Why others of them stay although the options select them, a line each.
+    pub notes: Vec<String>,
 }
 
 /// Removes old backups from a location.
 ///
 /// # Errors
 /// Nothing is removed if a backup named by its id is needed, or if one that stays is unreadable and
-/// so may need any earlier one. Nor if the newest backup, which would take the place of those that go,
-/// lacks a file or a part of the cluster's data.
+/// so may need any earlier one. Nor if the backups that would take the place of those that go have a
+/// faulty file, or lack a part of the cluster's data.
 pub async fn prune(location: &Location, options: &PruneOptions) -> Result<Pruned> {
-    let backups = list(location).await?;
-    let mut unwanted = BTreeSet::new();
+    let (backups, now, are_named) = (list(location).await?, now(), !options.ids.is_empty());
+    let (mut unwanted, mut notes) = (BTreeSet::new(), Vec::new());
     for id in &options.ids {
         unwanted.insert(find(location, &backups, id)?.id().to_owned());
     }
-    if options.ids.is_empty() {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    if !are_named {
         unwanted = expired(&backups, options, now);
-        for backup in &backups {
-            if backup.state() == State::Incomplete
-                && (options.incomplete || is_dead(location, backup, now).await?)
-            {
-                unwanted.insert(backup.id().to_owned());
+        for backup in backups.iter().filter(|backup| backup.state() == State::Incomplete) {
+            let id = backup.id();
+            let min_idle = if options.incomplete { Duration::ZERO } else { MAX_IDLE };
+            if is_dead(location, backup, min_idle, now).await? {
+                unwanted.insert(id.to_owned());
+            } else if options.incomplete {
+                notes.push(format!(
+                    "the backup {id} stays, because it may be running; --id removes it"
+                ));
             }
         }
     }
-    let needed = keep_needed(&backups, &mut unwanted, !options.ids.is_empty())?;
+    for backup in backups.iter().filter(|backup| backup.is_finished()) {
+        if let Some(reason) = in_use::reason(location, backup, now)
+            && unwanted.remove(backup.id())
+        {
+            if are_named {
+                return Err(refused(reason));
+            }
+            notes.push(reason);
+        }
+    }
+    let needed = keep_needed(&backups, &mut unwanted, are_named)?;
     let (removed, kept): (Vec<Backup>, Vec<Backup>) =
         backups.into_iter().partition(|backup| unwanted.contains(backup.id()));
-    if options.ids.is_empty() {
-        check_successors(location, &removed, &kept).await?;
-    }
-    if !options.dry_run {
+    successors::check(location, &removed, &kept, options).await?;
+    if !options.dry_run && !removed.is_empty() {
+        options.progress.begin("removing", None);
+        mark_all(location, &removed, &kept).await?;
         for backup in removed.iter().rev() {
-            remove(location, backup.id()).await?;
+            remove_marked(location, backup.id()).await?;
         }
     }
-    Ok(Pruned { removed, kept: kept.iter().map(|kept| kept.id().to_owned()).collect(), needed })
+    let kept = kept.iter().map(|kept| kept.id().to_owned()).collect();
+    Ok(Pruned { removed, kept, needed, notes })
 }
 
-/// Checks that the newest backup can be restored, in each series that loses a complete one.
-async fn check_successors(location: &Location, removed: &[Backup], kept: &[Backup]) -> Result<()> {
-    let mut ids = BTreeSet::new();
-    for gone in complete(removed) {
-        ids.extend(complete(kept).rfind(|it| it.is_same_series(gone)).map(|it| it.id.as_str()));
-    }
-    for id in ids {
-        match check_restorable(location, id).await {
-            Err(error) if error.is_about_a_file() || error.kind() == ErrorKind::DataLoss => {
-                let message = format!(
-                    "nothing was removed, because the newest backup, {id}, cannot be restored: \
-                     {error}; take a full backup first"
-                );
-                return Err(Error::new(ErrorKind::Refused, message));
-            }
-            checked => checked?,
-        }
-    }
-    Ok(())
+fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Checks that a backup is whole, and compares the sizes of its chain's files with the indexes. It reads no data.
-async fn check_restorable(location: &Location, id: &str) -> Result<()> {
-    let layers = Chain::load(location, id).await?.layers;
-    let newest = layers.last().expect("a loaded chain has a backup");
-    newest.check_whole()?;
-    newest.read_metadata(location).await?;
-    for layer in layers {
-        for part in &layer.parts {
-            let files = part.index(location, &layer.header).await?.files;
-            if let Some((_, fault)) = part.check_sizes(location, &layer.header, &files).await?.pop()
-            {
-                return Err(fault);
-            }
+fn refused(reason: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::Refused, format!("nothing was removed, because {reason}"))
+}
+
+/// Marks the backups that go, unless the location has changed so that one of them must stay.
+async fn mark_all(location: &Location, removed: &[Backup], kept: &[Backup]) -> Result<()> {
+    // The verification took long, and an interruption cannot take a marker back.
+    if let Some(reason) = conflict(location, removed, kept).await? {
+        return Err(refused(reason));
+    }
+    let unmarked = |backup: &&Backup| backup.listing.size_of(PRUNED).is_none();
+    let unmarked: Vec<&str> = removed.iter().filter(unmarked).map(Backup::id).collect();
+    for id in unmarked.iter().rev() {
+        mark(location, id).await?;
+    }
+    let Some(reason) = conflict(location, removed, kept).await? else { return Ok(()) };
+    for id in unmarked {
+        location.remove(&format!("{id}/{PRUNED}")).await?;
+    }
+    Err(refused(reason))
+}
+
+/// What has happened since the backups were listed, and forbids their removal.
+async fn conflict(
+    location: &Location,
+    removed: &[Backup],
+    kept: &[Backup],
+) -> Result<Option<String>> {
+    let (current, now) = (list(location).await?, now());
+    let changed =
+        |id: &str| format!("the backup {id} has changed meanwhile: run the command again");
+    let listed = |id: &str| removed.iter().find(|backup| backup.id() == id);
+    let has_manifest = |backup: &Backup| backup.listing.size_of(MANIFEST).is_some();
+    for backup in &current {
+        let is_changed = match listed(backup.id()) {
+            Some(before) => has_manifest(backup) && !has_manifest(before),
+            None => backup.parent().and_then(listed).is_some(),
+        };
+        if is_changed {
+            return Ok(Some(changed(backup.id())));
+        }
+        if listed(backup.id()).is_some_and(Backup::is_finished)
+            && let Some(reason) = in_use::reason(location, backup, now)
+        {
+            return Ok(Some(reason));
         }
     }
-    Ok(())
+    // Another prune may have counted on the backups that this one removes.
+    let is_gone = |header: &&Header| complete(&current).all(|other| other.id != header.id);
+    Ok(complete(kept).find(is_gone).map(|header| changed(&header.id)))
 }
 
 fn complete(backups: &[Backup]) -> impl DoubleEndedIterator<Item = &Header> {
@@ -143,13 +184,20 @@ fn expired(backups: &[Backup], options: &PruneOptions, now: Duration) -> BTreeSe
     expired
 }
 
-async fn is_dead(location: &Location, backup: &Backup, now: Duration) -> Result<bool> {
+/// Whether an incomplete backup can no longer resume, and has written nothing for `min_idle`.
+async fn is_dead(
+    location: &Location,
+    backup: &Backup,
+    min_idle: Duration,
+    now: Duration,
+) -> Result<bool> {
     // Without a plan it cannot resume.
     if backup.header.is_none() {
         return Ok(true);
     }
     let written = Duration::from_millis(location.last_written_ms(backup.id()).await?.unwrap_or(0));
-    Ok(now.saturating_sub(written) > MAX_IDLE)
+    let resume_within = backup.resume_within.unwrap_or(DEFAULT_RESUME_WITHIN);
+    Ok(now.saturating_sub(written) >= min_idle.max(resume_within))
 }
 
 /// Takes the backups that a remaining one builds on out of `unwanted`, and returns them. That is an
@@ -159,7 +207,6 @@ fn keep_needed(
     unwanted: &mut BTreeSet<String>,
     are_named: bool,
 ) -> Result<Vec<String>> {
-    let refused = |message: String| Error::new(ErrorKind::Refused, message);
     let mut needed = Vec::new();
     for (number, backup) in backups.iter().enumerate().rev() {
         let id = backup.id();
@@ -172,15 +219,14 @@ fn keep_needed(
             && backups[..number].iter().any(is_at_risk)
         {
             return Err(refused(format!(
-                "nothing was removed, because the backup {id} may need any earlier one: {problem}; \
+                "the backup {id} may need any earlier one: {problem}; \
                  repair it, or remove it with --id {id}"
             )));
         }
         if let Some(parent) = backup.parent().filter(|parent| unwanted.contains(*parent)) {
             if are_named {
                 return Err(refused(format!(
-                    "nothing was removed, because the backup {id} builds on {parent}: remove both, \
-                     or neither"
+                    "the backup {id} builds on {parent}: remove both, or neither"
                 )));
             }
             unwanted.remove(parent);
@@ -191,14 +237,28 @@ fn keep_needed(
     Ok(needed)
 }
 
-/// Removes one backup. The plan goes first, so that a backup that is still running notices.
+/// Whether a backup is being removed.
+pub(crate) async fn is_pruned(location: &Location, id: &str) -> Result<bool> {
+    Ok(location.list(id).await?.size_of(PRUNED).is_some())
+}
+
+/// Removes one backup.
 pub(crate) async fn remove(location: &Location, id: &str) -> Result<()> {
+    mark(location, id).await?;
+    remove_marked(location, id).await
+}
+
+async fn mark(location: &Location, id: &str) -> Result<()> {
     // A full disk takes no marker, and is a reason to prune. An interruption then leaves the backup
     // unreadable, which is not complete either.
     match location.write(&format!("{id}/{PRUNED}"), Bytes::new()).await {
-        Err(error) if error.kind() != ErrorKind::NoSpace => return Err(error),
-        _ => {}
+        Err(error) if error.kind() == ErrorKind::NoSpace => Ok(()),
+        written => written,
     }
+}
+
+/// The plan goes first, so that a backup that is still running notices.
+async fn remove_marked(location: &Location, id: &str) -> Result<()> {
     location.remove(&format!("{id}/{PLAN}")).await?;
     location.remove(&format!("{id}/{MANIFEST}")).await?;
     location.remove_folder(&format!("{id}/{DATA}")).await?;

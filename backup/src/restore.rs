@@ -1,8 +1,8 @@
 //! Restores a backup: checks the files and the target, marks the cluster and fences its keys, splits and scatters,
 //! writes, verifies, and removes the mark with the fence.
 //!
-//! The chain is merged here, so the cluster gets one value for each key, at a fresh timestamp. Nothing
-//! is written to the location. The mark is the only state: a run that finds its own compares each piece
+//! The chain is merged here, so the cluster gets one value for each key, at a fresh timestamp. The location
+//! gets only a marker against `prune`. The mark is the only state: a run that finds its own compares each piece
 //! with the cluster, and writes those that lack something. It never overwrites a value that differs.
 
 mod choose;
@@ -19,6 +19,7 @@ use esker_model::Timestamp;
 use esker_rpc::text::display_key;
 use piece::Piece;
 
+use crate::prune::InUse;
 use crate::scan::Session;
 use crate::tasks::run_all;
 use crate::time::describe;
@@ -105,6 +106,8 @@ pub async fn restore(
         Box::pin(fence::check_owners(&session, &target, &metadata)).await?;
     }
     client.restore_keyspaces(&metadata).await?;
+    let cluster_id = client.placement().cluster_id();
+    let in_use = InUse::begin(location, &target.newest().header.id, cluster_id).await?;
     let is_resumed = own_mark.is_some_and(|mark| mark.has_written);
     if is_resumed {
         client.begin_restore(&mark, &source, &fence::fenced_ranges(&target)).await?;
@@ -124,6 +127,7 @@ pub async fn restore(
         Error::new(error.kind(), format!("{error}; {outcome}"))
     })?;
     client.end_restore(&mark).await?;
+    in_use.end().await;
     if totals == Totals::default() {
         notes.push(format!("the backup has no records among {}", target.scope));
     }
@@ -197,6 +201,8 @@ pub async fn abort_restore(
         totals = totals + Box::pin(Piece { kind, range, bytes: 0 }.delete(&session)).await?;
     }
     session.client.end_restore(&target.mark()).await?;
+    let cluster_id = session.client.placement().cluster_id();
+    InUse::new(location, &target.newest().header.id, cluster_id).end().await;
     Ok(totals)
 }
 

@@ -3,6 +3,7 @@
 mod bad_files;
 mod history;
 mod pruning;
+mod races;
 mod s3;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,10 +106,11 @@ impl Bucket {
     }
 
     /// A backup that has only its plan.
-    async fn begin(&self, timestamp: u64, parent: Option<&str>) -> String {
+    async fn begin(&self, timestamp: u64, parent: Option<&str>, resume_within_s: u64) -> String {
         let layer = Layer { timestamp, parent: parent.map(str::to_owned), ..Layer::default() };
         let header = self.header(&layer).await;
-        let plan = Plan { header, slices: Vec::new(), restores: layer.restores };
+        let plan =
+            Plan { header, slices: Vec::new(), cut: None, resume_within_s: Some(resume_within_s) };
         self.replace(&format!("{}/{PLAN}", plan.header.id), encode_document(&plan)).await;
         plan.header.id
     }
@@ -116,6 +118,16 @@ impl Bucket {
     async fn replace(&self, file: &str, content: impl Into<Bytes>) {
         let content: Bytes = content.into();
         self.location.write(file, content).await.expect("memory takes it");
+    }
+
+    /// Changes one bit of a backup's data, and returns the file's name.
+    async fn alter(&self, id: &str) -> String {
+        let is_data = |file: &String| file.starts_with(id) && file.ends_with(".data");
+        let file = self.files().await.into_iter().find(is_data).expect("it has a record");
+        let mut content = self.location.read(&file).await.expect("it is listed").to_vec();
+        *content.last_mut().expect("it is not empty") ^= 1;
+        self.replace(&file, content).await;
+        file
     }
 
     async fn files(&self) -> Vec<String> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::catalog::{find, list, none_complete};
 use crate::chain::read_manifest;
 use crate::format::data::read_blocks;
-use crate::format::{DataFile, Header, Manifest};
+use crate::format::{DataFile, Header, Manifest, Part};
 use crate::scan::bytes_of;
 use crate::tasks::{WORKERS, run_all};
 use crate::{Backup, Error, Location, Progress, Result, State, Totals};
@@ -23,6 +23,15 @@ pub struct Verified {
     pub incomplete: Vec<String>,
     /// What the backups hold together.
     pub totals: Totals,
+}
+
+/// How closely files are checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Depth {
+    /// Reads the indexes, and compares the sizes of the data files with them.
+    Sizes,
+    /// Reads every byte.
+    Content,
 }
 
 /// The faults of files. Any other error, such as an unreachable store, ends the verification.
@@ -84,7 +93,6 @@ pub async fn verify(
             continue;
         }
         let manifest = Arc::new(read_manifest(location, backup.id()).await?.0);
-        faults.note(manifest.read_metadata(location).await)?;
         let is_successor = |other: &Header| {
             other.is_same_series(&manifest.header) && other.id > manifest.header.id
         };
@@ -93,12 +101,7 @@ pub async fn verify(
         {
             faults.push(fault);
         }
-        let task = |part: usize| {
-            verify_part(location.clone(), Arc::clone(&manifest), part, progress.clone())
-        };
-        for found in run_all(WORKERS, manifest.parts.len(), task).await? {
-            faults.extend(found);
-        }
+        faults.extend(verify_backup(location, &manifest, Depth::Content, progress).await?);
     }
     faults.into_result()?;
     let backups = chosen.iter().map(|backup| backup.id().to_owned()).collect();
@@ -127,19 +130,62 @@ fn choose(
     Ok((chosen, incomplete.iter().map(|backup| backup.id().to_owned()).collect()))
 }
 
-async fn verify_part(
-    location: Location,
-    manifest: Arc<Manifest>,
-    part: usize,
-    progress: Progress,
+/// Checks the files of these backups. The error names the missing, truncated and altered ones.
+pub(crate) async fn check_files(
+    location: &Location,
+    manifests: &[Arc<Manifest>],
+    depth: Depth,
+    progress: &Progress,
+) -> Result<()> {
+    let totals: Totals = manifests.iter().map(|manifest| manifest.totals()).sum();
+    progress.begin("verifying", Some(totals.stored_bytes));
+    for manifest in manifests {
+        verify_backup(location, manifest, depth, progress).await?.into_result()?;
+    }
+    Ok(())
+}
+
+/// Whether every byte of a part is right.
+pub(crate) async fn is_sound(location: &Location, header: &Header, part: &Part) -> Result<bool> {
+    let faults = verify_part(location, header, part, Depth::Content, &Progress::new()).await?;
+    Ok(faults.named.is_empty())
+}
+
+async fn verify_backup(
+    location: &Location,
+    manifest: &Arc<Manifest>,
+    depth: Depth,
+    progress: &Progress,
 ) -> Result<Faults> {
-    let (header, part, mut faults) = (&manifest.header, &manifest.parts[part], Faults::default());
-    let Some(index) = faults.note(part.index(&location, header).await)? else { return Ok(faults) };
-    let wrong_sizes = part.check_sizes(&location, header, &index.files).await?;
+    let mut faults = Faults::default();
+    faults.note(manifest.read_metadata(location).await)?;
+    let task = |at: usize| {
+        let (location, manifest, progress) =
+            (location.clone(), Arc::clone(manifest), progress.clone());
+        async move {
+            verify_part(&location, &manifest.header, &manifest.parts[at], depth, &progress).await
+        }
+    };
+    for found in run_all(WORKERS, manifest.parts.len(), task).await? {
+        faults.extend(found);
+    }
+    Ok(faults)
+}
+
+async fn verify_part(
+    location: &Location,
+    header: &Header,
+    part: &Part,
+    depth: Depth,
+    progress: &Progress,
+) -> Result<Faults> {
+    let mut faults = Faults::default();
+    let Some(index) = faults.note(part.index(location, header).await)? else { return Ok(faults) };
+    let wrong_sizes = part.check_sizes(location, header, &index.files).await?;
     for file in &index.files {
-        if !wrong_sizes.iter().any(|(name, _)| *name == file.name) {
+        if depth == Depth::Content && !wrong_sizes.iter().any(|(name, _)| *name == file.name) {
             let path = header.path(&part.folder, &file.name);
-            faults.note(verify_file(&location, &path, file, &progress).await)?;
+            faults.note(verify_file(location, &path, file, progress).await)?;
         }
         progress.advance(file.size);
     }

@@ -12,13 +12,14 @@
 pub mod records;
 
 use bytes::Bytes;
-use esker_model::{ClusterVersion, MemberId};
+use esker_model::{ClusterVersion, MemberId, Timestamp};
 use esker_rpc::proto::{bulkpb, esker as wire, keyspacepb, metapb, mvccpb};
 use futures_util::future::BoxFuture;
 use prost::Message;
 use thiserror::Error;
 use tokio::sync::watch;
 
+use crate::backup::BackupState;
 use crate::keyspaces::{Keyspaces, MAX_KEYSPACES};
 
 /// One change of the replicated key space.
@@ -448,7 +449,8 @@ const RECOVERY_GC_PAUSE_MS: u64 = 24 * 3_600_000;
 
 /// What a member must write before it goes on alone, because the majority of its group is
 /// permanently lost. `pairs` is its state under [`PREFIX`]. It may lack the newest windows of ids
-/// and timestamps, and the newest key spaces. Nothing of them may be handed out again.
+/// and timestamps, and the newest key spaces. Nothing of them may be handed out again. It may also
+/// lack records of deleted ranges, so the next incremental backup must copy all keys anew.
 pub fn skip_lost_windows(pairs: Pairs, wall_ms: u64) -> Result<Vec<StateWrite>, CorruptState> {
     let known = DurableState::decode(pairs)?;
 
@@ -456,10 +458,19 @@ pub fn skip_lost_windows(pairs: Pairs, wall_ms: u64) -> Result<Vec<StateWrite>, 
     let timestamps = known.timestamp_bound.unwrap_or(0).max(wall_ms).saturating_add(LOST_WINDOW_MS);
     let keyspaces = Keyspaces::resume(known.keyspaces).with_min_id(known.min_keyspace_id);
     let keyspace = keyspaces.next_id().saturating_add(MAX_KEYSPACES as u32);
+    let mut backup = BackupState::resume(known.backup);
+    backup
+        .record_bypass(
+            bulkpb::Bypass::of_recovery(),
+            Timestamp::new(timestamps, 0),
+            Timestamp::ZERO,
+        )
+        .expect("a recovery's record begins at the first timestamp");
     let facts = [
         Fact::IdBound(ids),
         Fact::TimestampBound(timestamps),
         Fact::MinKeyspaceId(keyspace),
+        Fact::Backup(backup.stored()),
         Fact::GcPausedUntil(timestamps.saturating_add(RECOVERY_GC_PAUSE_MS)),
     ];
     let default = keyspaces.default_after_recovery().map(Fact::Keyspace);
@@ -566,6 +577,9 @@ mod tests {
         assert!(next.timestamp_bound > Some(ms + 30_000), "{next:?}");
         assert!(next.min_keyspace_id as usize >= MAX_KEYSPACES, "{next:?}");
         assert!(next.gc_paused_until_ms > ms + RECOVERY_GC_PAUSE_MS, "{next:?}");
+        let backup = BackupState::resume(next.backup);
+        let bypasses = |ms| backup.bypasses(Timestamp::new(ms, 0)).count();
+        assert_eq!((bypasses(ms + 30_000), bypasses(next.timestamp_bound.unwrap())), (1, 0));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use esker_model::{
 };
 use thiserror::Error;
 
-use crate::proto::{eraftpb, metapb, pdpb};
+use crate::proto::{bulkpb, eraftpb, metapb, pdpb};
 
 /// What a message lacks, or what it contradicts itself in.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -467,6 +467,14 @@ impl TryFrom<pdpb::SplitId> for NewRegion {
             }),
             value => Err(Malformed::Impossible { what: "new region", value }),
         }
+    }
+}
+
+impl bulkpb::Bypass {
+    /// The record of an unsafe recovery, which may undo writes of any key and any age. All recoveries
+    /// share one record, whose end placement moves on.
+    pub fn of_recovery() -> Self {
+        bulkpb::Bypass { began_ts: 1, ..Default::default() }
     }
 }
 

@@ -4,7 +4,7 @@ mod view;
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgAction, Args, Subcommand};
 use esker_backup::{
     CreateOptions, KeyKind, Location, Progress, PruneOptions, RateLimit, RestoreOptions, S3Options,
     Selection,
@@ -137,20 +137,24 @@ impl SelectionArguments {
 
 /// Copies a running cluster, a keyspace or a range to a location
 ///
-/// Transactional keys are one snapshot. Raw keys keep their expiry, and are of one moment in each
-/// region. Keyspaces, rules and settings are included. After an interruption the same command resumes.
+/// Transactional and raw keys are of one moment, for which raw writes pause for under a second. Raw
+/// keys keep their expiry. Keyspaces, rules and settings are included. After an interruption the same command resumes.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  esker backup create /mnt/backups\n  \
                         esker backup create /mnt/backups --incremental --rate-limit 200MiB\n  \
-                        esker backup create s3://bucket/shop --keyspace shop --consistent")]
+                        esker backup create s3://bucket/shop --keyspace shop")]
 struct CreateArguments {
     #[command(flatten)]
     location: LocationArguments,
     /// Stores only the changes since the last backup there. Without one, takes a full backup
     #[arg(long)]
     incremental: bool,
-    /// Copies the raw keys of all regions as of one moment; raw writes pause for under a second
-    #[arg(long)]
+    /// Checks only the sizes of the files that an increment builds on, and does not read them
+    #[arg(long, requires = "incremental")]
+    skip_verify: bool,
+    /// With `false`, raw writes do not pause, and each region's raw keys are of another moment
+    #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set,
+          num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     consistent: bool,
     #[command(flatten)]
     selection: SelectionArguments,
@@ -186,7 +190,7 @@ fn hold(typed: &str) -> Result<Duration, String> {
 struct RestoreArguments {
     #[command(flatten)]
     location: LocationArguments,
-    /// The backup [default: the newest]
+    /// The backup [default: the newest, if all are of one cluster and the same keys]
     #[arg(long)]
     id: Option<String>,
     /// The moment to restore to: a timestamp, a time such as 2026-03-01T14:30:00Z, or -2h
@@ -220,8 +224,9 @@ fn restore_point(typed: &str) -> Result<Moment, String> {
 
 /// Removes old backups, and never one that a remaining increment needs. Needs no cluster
 ///
-/// The newest complete backup always stays, unless --id names it. Incomplete backups go when they have
-/// written nothing for a day.
+/// It first reads the backups that will remain, and removes nothing if one is faulty. The newest
+/// complete backup always stays, unless --id names it. Incomplete backups go when they have written
+/// nothing for a day.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  esker backup prune /mnt/backups --keep 7\n  \
                         esker backup prune /mnt/backups --keep-for 30d --dry-run")]
@@ -238,7 +243,7 @@ struct PruneArguments {
     /// Removes exactly this backup; may be repeated
     #[arg(long, conflicts_with_all = ["keep", "keep_for", "incomplete"])]
     id: Vec<String>,
-    /// Removes all incomplete backups, even one that is running
+    /// Removes the incomplete backups that can no longer resume
     #[arg(long)]
     incomplete: bool,
     /// Only shows what would be removed
@@ -314,6 +319,7 @@ impl CreateArguments {
         let mut options = CreateOptions::default();
         options.selection = self.selection.selection()?;
         (options.incremental, options.consistent) = (self.incremental, self.consistent);
+        options.skip_verify = self.skip_verify;
         (options.hold, options.resume_within) = (self.hold, self.resume_within);
         (options.restart, options.rate) = (self.restart, self.rate_limit);
         let client = connect(cluster).await?;
@@ -369,7 +375,9 @@ impl PruneArguments {
         (options.keep, options.keep_for) = (self.keep.map(|keep| keep as usize), self.keep_for);
         (options.ids, options.incomplete, options.dry_run) =
             (self.id, self.incomplete, self.dry_run);
-        let pruned = esker_backup::prune(&self.location.open()?, &options).await?;
+        let location = self.location.open()?;
+        let work = esker_backup::prune(&location, &options);
+        let pruned = progress::show(&options.progress, Box::pin(work)).await?;
         report(cluster, &PruneView::new(pruned, self.dry_run))
     }
 }

@@ -1,5 +1,5 @@
 //! `esker export`: the pairs of a range as JSON Lines or CSV. A file gets its name only when it is
-//! complete.
+//! complete, and only its owner can read it.
 
 use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal, Write};
@@ -111,8 +111,7 @@ impl ExportArguments {
         options: &ExportOptions,
     ) -> Result<Exported, CliError> {
         let failed = |error: io::Error| Error::io(format_args!("write {}", path.display()), &error);
-        let existing = path.metadata().ok();
-        if existing.as_ref().is_some_and(|found| !found.is_file()) {
+        if path.metadata().is_ok_and(|found| !found.is_file()) {
             let pipe = File::options().write(true).open(path).map_err(failed)?;
             // Only the reader of standard output may stop early, as `head` does.
             return self.export_to_stream(client, pipe, options).await.map_err(
@@ -124,10 +123,9 @@ impl ExportArguments {
         }
         // A symbolic link stays, and its target is replaced.
         let target = path.canonicalize().or_else(|_| std::path::absolute(path)).map_err(failed)?;
-        let permissions = existing.map_or(Permissions::from_mode(0o666), |old| old.permissions());
         let mut interrupt = Interrupt::listen().map_err(|error| CliError::Server(error.into()))?;
         let mut builder = tempfile::Builder::new();
-        builder.prefix(".esker-export-").permissions(permissions);
+        builder.prefix(".esker-export-").permissions(Permissions::from_mode(0o600));
         let partial = builder.tempfile_in(target.parent().unwrap_or(&target)).map_err(failed)?;
         let output = partial.as_file().try_clone().map_err(failed)?;
         let exported = tokio::select! {

@@ -211,7 +211,11 @@ impl Admin for AdminService {
         request: Request<RecoverRegionRequest>,
     ) -> Result<Response<RecoverRegionResponse>, Status> {
         let RecoverRegionRequest { region_id, survivors, living_stores } = request.into_inner();
-        let store = self.open()?.store().clone();
+        let service = self.open()?;
+        if let Err(refusal) = service.record_recovery().await {
+            return Ok(Response::new(RecoverRegionResponse { refusal, region: None }));
+        }
+        let store = service.store().clone();
         let survivors: Vec<StoreId> = survivors.into_iter().map(StoreId).collect();
         let living: Vec<StoreId> = living_stores.into_iter().map(StoreId).collect();
         // It goes on if the caller hangs up.
@@ -247,6 +251,9 @@ impl Admin for AdminService {
         let service = self.open()?;
         let region =
             convert::region(region).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        if let Err(refusal) = service.record_recovery().await {
+            return Ok(Response::new(CreateRegionResponse { refusal }));
+        }
         let created = service.store().create_region(&region, PeerId(spare_id)).await;
         let refusal = created.err().map_or_else(String::new, |error| error.to_string());
         Ok(Response::new(CreateRegionResponse { refusal }))

@@ -14,7 +14,7 @@ use esker_model::RegionId;
 use esker_raftstore::RequestError;
 use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_rpc::admission::responses::ResponsePermit;
-use esker_rpc::proto::bulkpb::Entry;
+use esker_rpc::proto::bulkpb::{Bypass, Entry};
 use esker_rpc::service::Caller;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -45,6 +45,15 @@ impl Default for Bulk {
     fn default() -> Self {
         let threads = Arc::new(Semaphore::new(MAX_CONCURRENT_CHUNKS));
         Bulk { threads, pins: Arc::default(), pause: pause::WritePause::default() }
+    }
+}
+
+impl Storage {
+    /// Has placement record that an unsafe recovery may undo any earlier write. Call it before the recovery: the
+    /// next incremental backup then copies all keys anew.
+    pub async fn record_recovery(&self) -> Result<(), String> {
+        let recorded = self.shared.cluster.record_bypass(Bypass::of_recovery()).await;
+        recorded.map_err(|error| format!("placement did not record the recovery: {error}"))
     }
 }
 

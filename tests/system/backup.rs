@@ -4,6 +4,7 @@
 
 mod bank;
 mod commands;
+mod consistency;
 mod increments;
 mod interruptions;
 mod sample;

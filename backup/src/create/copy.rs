@@ -1,22 +1,30 @@
 //! Copies the slices of a plan from the cluster into parts.
 //!
 //! A slice is copied whole or again, so a region's raw keys always come from one view. A part's index
-//! is its checkpoint.
+//! is its checkpoint. The slices of a cut come first, so a lost cut wastes no transactional slice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_client::bulk::{Entry, RawCut, Versions};
+use esker_client::ErrorKind;
+use esker_client::bulk::{BulkError, Entry, RawCut, Versions};
 use esker_model::{KeyRange, Timestamp};
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
+use super::plan::Prepared;
 use crate::chain::Chain;
-use crate::format::{DATA, INDEX, Index, Part, Plan, Section, read_document};
+use crate::format::{DATA, INDEX, Index, Part, Plan, Section, encode_document, read_document};
 use crate::scan::{Comparison, Difference, Scan, Session};
-use crate::tasks::{Attempts, run_all};
+use crate::tasks::{Attempts, WORKERS, run_all};
+use crate::verify::is_sound;
 use crate::writer::PartWriter;
-use crate::{KeyKind, Location, Result};
+use crate::{Error, KeyKind, Location, Result};
+
+/// The document that says that a cut is copied, under [`DATA`]. It lists the cut's slices without records.
+const CUT_FOLDER: &str = "cut";
+const EMPTY_SLICES: &str = "empty.json";
 
 /// A slice without records gets a checkpoint only if it took this long.
 const MIN_CHECKPOINT_TIME: Duration = Duration::from_secs(1);
@@ -31,90 +39,147 @@ struct Copier {
     /// What the backup builds on.
     parent: Chain,
     cut: Option<Arc<RawCut>>,
+    /// Set by the first slice that fails.
+    has_failed: Arc<SetOnce<()>>,
 }
 
 /// Copies what earlier runs have not, and returns all parts with records.
 pub(super) async fn copy(
     session: &Session,
-    location: &Location,
-    plan: &Arc<Plan>,
-    is_resumed: bool,
+    parent: &Chain,
+    prepared: &Prepared,
 ) -> Result<Vec<Part>> {
-    let header = &plan.header;
-    let parent = match &header.parent {
-        Some(parent) => Chain::load(location, &parent.id).await?,
-        None => Chain::empty(location),
+    let (location, plan) = (&parent.location, &prepared.plan);
+    let copier = Copier {
+        session: session.clone(),
+        plan: Arc::clone(plan),
+        parent: parent.clone(),
+        cut: prepared.cut.clone().map(Arc::new),
+        has_failed: Arc::default(),
     };
-    let copier = Copier { session: session.clone(), plan: Arc::clone(plan), parent, cut: None };
-    let mut parts = if is_resumed { checkpoints(location, plan).await? } else { Parts::new() };
-    let cut_range = header.scope.range(KeyKind::Raw).filter(|_| header.raw_consistent);
-    let mut raw: Vec<usize> = (0..plan.slices.len()).collect();
-    raw.retain(|number| plan.slices[*number].kind == KeyKind::Raw);
-    if cut_range.is_some() {
-        // A cut does not outlive its run.
-        parts.retain(|number, _| !raw.contains(number));
-    }
-    let mut attempts = Attempts::default();
-    loop {
-        session.progress.begin("copying", Some(plan.slices.len() as u64));
-        session.progress.skip(parts.len() as u64);
-        let Some(range) = cut_range else { break };
-        // First, because the stores keep the cut's data until it is dropped.
-        if let Some(copied) = attempts.settle(copier.copy_cut(range, &raw).await).await? {
-            parts.extend(copied);
-            break;
+    let mut parts =
+        if prepared.is_resumed { checkpoints(location, plan).await? } else { Parts::new() };
+    session.progress.begin("copying", Some(plan.slices.len() as u64));
+    session.progress.skip(parts.len() as u64);
+    if let Some(cut) = &prepared.cut {
+        match copier.copy_cut(cut, &mut parts).await {
+            // Another run may have copied the cut, and released it.
+            Err(error @ Error::Bulk(BulkError::ViewLost { .. })) => {
+                if empty_slices(location, plan).await?.is_some() {
+                    parts = checkpoints(location, plan).await?;
+                }
+                if remaining(plan, &parts).any(|number| is_raw(plan, number)) {
+                    return Err(error);
+                }
+            }
+            copied => copied?,
         }
+        // The stores keep overwritten data for as long as the cut lasts.
+        cut.release().await;
     }
-    let mut remaining: Vec<usize> = (0..plan.slices.len()).collect();
-    remaining.retain(|number| !parts.contains_key(number));
-    parts.extend(copier.copy_all(&remaining).await?);
+    let slices: Vec<usize> = remaining(plan, &parts).collect();
+    parts.extend(copier.copy_all(&slices).await?);
     Ok(parts.into_values().flatten().collect())
 }
 
-/// The slices that earlier runs have finished. One with a faulty file is copied again.
-async fn checkpoints(location: &Location, plan: &Plan) -> Result<Parts> {
-    let (header, mut parts) = (&plan.header, Parts::new());
-    for folder in location.list(&format!("{}/{DATA}", header.id)).await?.folders {
-        let (index, sha256) =
-            match read_document::<Index>(location, &header.path(&folder, INDEX)).await {
-                Ok(found) => found,
-                Err(error) if error.is_about_a_file() => continue,
-                Err(error) => return Err(error),
-            };
-        let part = Part::new(folder, sha256, &index);
-        if plan.slices.get(index.slice).is_some_and(|slice| slice.range == index.range)
-            && part.check_sizes(location, header, &index.files).await?.is_empty()
-        {
-            parts.insert(index.slice, (!index.files.is_empty()).then_some(part));
-        }
+fn remaining(plan: &Plan, parts: &Parts) -> impl Iterator<Item = usize> {
+    (0..plan.slices.len()).filter(|number| !parts.contains_key(number))
+}
+
+fn is_raw(plan: &Plan, slice: usize) -> bool {
+    plan.slices[slice].kind == KeyKind::Raw
+}
+
+/// The slices of the cut that have no records. `None` until a run has copied all of the cut.
+async fn empty_slices(location: &Location, plan: &Plan) -> Result<Option<Vec<usize>>> {
+    match read_document(location, &plan.header.path(CUT_FOLDER, EMPTY_SLICES)).await {
+        Ok((slices, _)) => Ok(Some(slices)),
+        Err(error) if error.is_about_a_file() => Ok(None),
+        Err(error) => Err(error),
     }
-    Ok(parts)
+}
+
+/// The slices that earlier runs have finished. One with a faulty file is copied again.
+async fn checkpoints(location: &Location, plan: &Arc<Plan>) -> Result<Parts> {
+    let empty = empty_slices(location, plan).await?.unwrap_or_default();
+    let folders = location.list(&format!("{}/{DATA}", plan.header.id)).await?.folders;
+    let task = |at: usize| checkpoint(location.clone(), Arc::clone(plan), folders[at].clone());
+    let found = run_all(WORKERS, folders.len(), task).await?.into_iter().flatten();
+    Ok(empty.into_iter().map(|slice| (slice, None)).chain(found).collect())
+}
+
+async fn checkpoint(
+    location: Location,
+    plan: Arc<Plan>,
+    folder: String,
+) -> Result<Option<(usize, Option<Part>)>> {
+    let (index, sha256) =
+        match read_document::<Index>(&location, &plan.header.path(&folder, INDEX)).await {
+            Ok(found) => found,
+            Err(error) if error.is_about_a_file() => return Ok(None),
+            Err(error) => return Err(error),
+        };
+    let part = Part::new(folder, sha256, &index);
+    let is_usable = plan.slices.get(index.slice).is_some_and(|slice| slice.range == index.range)
+        && is_sound(&location, &plan.header, &part).await?;
+    Ok(is_usable.then(|| (index.slice, (!index.files.is_empty()).then_some(part))))
 }
 
 impl Copier {
-    async fn copy_cut(&self, range: &KeyRange, slices: &[usize]) -> Result<Parts> {
-        let cut = self.session.client.raw_cut(range.clone()).await?;
-        Copier { cut: Some(Arc::new(cut)), ..self.clone() }.copy_all(slices).await
+    /// Adds the remaining raw slices to `parts`.
+    async fn copy_cut(&self, cut: &RawCut, parts: &mut Parts) -> Result<()> {
+        let plan = &self.plan;
+        let slices: Vec<usize> = remaining(plan, parts).filter(|it| is_raw(plan, *it)).collect();
+        if !slices.iter().all(|number| cut.covers(&plan.slices[*number].range.0)) {
+            let reason = "a store was restarted, or let it expire".to_owned();
+            return Err(BulkError::ViewLost { reason }.into());
+        }
+        parts.extend(self.copy_all(&slices).await?);
+        let empty = parts.iter().filter(|(_, part)| part.is_none()).map(|(number, _)| *number);
+        let document = encode_document(&empty.collect::<Vec<usize>>());
+        self.parent.location.write(&plan.header.path(CUT_FOLDER, EMPTY_SLICES), document).await
     }
 
+    /// After an error it waits for the writes in flight. One that arrived after the backup's removal would
+    /// leave a folder that is listed as unreadable.
     async fn copy_all(&self, slices: &[usize]) -> Result<Parts> {
-        let task = |at: usize| self.clone().copy_with_retries(slices[at]);
-        let parts = run_all(self.parent.workers(), slices.len(), task).await?;
-        Ok(slices.iter().copied().zip(parts).collect())
+        let copier = Copier { has_failed: Arc::default(), ..self.clone() };
+        let task = |at: usize| {
+            let (copier, slice) = (copier.clone(), slices[at]);
+            async move {
+                Ok(match copier.copy_with_retries(slice).await {
+                    // Only the first error is the cause.
+                    Err(_) if copier.has_failed.set(()).is_err() => Ok(None),
+                    copied => copied,
+                })
+            }
+        };
+        let copied = run_all(self.parent.workers(), slices.len(), task).await?;
+        slices.iter().zip(copied).map(|(slice, part)| Ok((*slice, part?))).collect()
     }
 
-    async fn copy_with_retries(self, slice: usize) -> Result<Option<Part>> {
+    async fn copy_with_retries(&self, slice: usize) -> Result<Option<Part>> {
         let mut attempts = Attempts::default();
-        loop {
+        while !self.has_failed.initialized() {
             let copied = self.copy_slice(slice).await;
             // A lost view of a cut cannot be had again.
-            if self.cut.is_some() && copied.is_err() {
+            if self.cut.is_some() && is_raw(&self.plan, slice) && copied.is_err() {
                 return copied;
             }
             if let Some(part) = attempts.settle(copied).await? {
                 self.session.progress.advance(1);
                 return Ok(part);
             }
+        }
+        Err(stopped())
+    }
+
+    /// Awaits a read, unless another slice fails first.
+    async fn read<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            biased;
+            done = read => done,
+            _ = self.has_failed.wait() => Err(stopped()),
         }
     }
 
@@ -137,12 +202,12 @@ impl Copier {
         let base = Versions::At(header.since().unwrap_or(header.timestamp));
         for rebased in &header.rebased {
             if let Some(range) = rebased.0.intersection(range) {
-                drain(self.session.scan_txn(&range, base), Section::Base, writer).await?;
+                self.drain(self.session.scan_txn(&range, base), Section::Base, writer).await?;
             }
         }
         if let Some(after) = header.since() {
             let versions = Versions::Between { after, until: header.timestamp };
-            drain(self.session.scan_txn(range, versions), Section::Versions, writer).await?;
+            self.drain(self.session.scan_txn(range, versions), Section::Versions, writer).await?;
         }
         Ok(())
     }
@@ -151,7 +216,7 @@ impl Copier {
     async fn copy_raw(&self, range: &KeyRange, writer: &mut PartWriter<'_>) -> Result<()> {
         let scan = self.session.scan_raw(range, self.cut.clone());
         let mut changes = Comparison::new(scan, &self.parent, KeyKind::Raw, range, Timestamp::MAX);
-        while let Some((space, difference)) = changes.next().await? {
+        while let Some((space, difference)) = self.read(changes.next()).await? {
             let record = match difference {
                 Difference::Live(record) => record,
                 Difference::Stored(record) => Entry::delete(record.key),
@@ -160,17 +225,26 @@ impl Copier {
         }
         Ok(())
     }
+
+    async fn drain(
+        &self,
+        mut scan: Scan,
+        section: Section,
+        writer: &mut PartWriter<'_>,
+    ) -> Result<()> {
+        while let Some((_, entries)) = self.read(scan.next()).await? {
+            for mut entry in entries {
+                if section == Section::Base {
+                    // Every timestamp that the chain restores to sees these values.
+                    entry.commit_ts = Timestamp::ZERO;
+                }
+                writer.push(section, &entry).await?;
+            }
+        }
+        Ok(())
+    }
 }
 
-async fn drain(mut scan: Scan, section: Section, writer: &mut PartWriter<'_>) -> Result<()> {
-    while let Some((_, entries)) = scan.next().await? {
-        for mut entry in entries {
-            if section == Section::Base {
-                // Every timestamp that the chain restores to sees these values.
-                entry.commit_ts = Timestamp::ZERO;
-            }
-            writer.push(section, &entry).await?;
-        }
-    }
-    Ok(())
+fn stopped() -> Error {
+    Error::new(ErrorKind::Closed, "another slice has failed")
 }

@@ -1,20 +1,22 @@
-//! Decides what a backup is: the interrupted one, an increment or a full one. Then takes its barrier,
-//! and divides its keys into slices.
+//! Decides what a backup is: the interrupted one, an increment or a full one. Then takes its cut and
+//! its barrier, and divides its keys into slices.
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_client::ErrorKind;
+use esker_client::bulk::{RawCut, UnfinishedRestore};
 use esker_model::{KeyRange, Timestamp};
 
 use super::hold::{Hold, live};
-use super::{CreateOptions, destroyed_since, running_restores};
+use super::{CreateOptions, destroyed_since};
 use crate::chain::MAX_CHAIN_LENGTH;
 use crate::format::{
     Header, PLAN, Parent, Plan, Slice, Span, encode_document, id_of, read_document,
 };
 use crate::scan::Session;
 use crate::scope::{coalesce, divide};
+use crate::tasks::Attempts;
 use crate::{Backup, Error, KeyKind, Location, Result, Scope, State};
 
 /// The most slices of one kind of keys. It bounds the plan and the manifest of any cluster.
@@ -23,21 +25,25 @@ const REGIONS_PER_REQUEST: u32 = 1_024;
 
 /// A plan that is stored, and whose barrier is set.
 pub(super) struct Prepared {
-    pub plan: Plan,
+    pub plan: Arc<Plan>,
+    /// What the stores have of the plan's cut.
+    pub cut: Option<RawCut>,
     pub is_resumed: bool,
     /// Why an increment became a full backup.
     pub note: Option<String>,
 }
 
+/// With a `chain_fault`, the backup is a full one in any case.
 pub(super) async fn prepare(
     session: &Session,
     location: &Location,
     options: &CreateOptions,
     backups: &[Backup],
+    chain_fault: Option<&str>,
 ) -> Result<Prepared> {
-    // Before the timestamp, so that none ends unseen in between.
-    let restores = running_restores(session).await?;
     let (scope, timestamp) = (resolve(session, options).await?, session.now().await?);
+    // Before the backup's own timestamp and again after it, so that no restore ends or begins unseen.
+    check_no_restore(session, &scope).await?;
     let mut header = Header {
         id: id_of(timestamp),
         release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -55,24 +61,33 @@ pub(super) async fn prepare(
     let mut note = None;
     if options.incremental {
         // An unreadable backup may be the one to build on.
-        for backup in previous.into_iter().chain(later) {
-            if let Some(problem) = backup.problem() {
-                let advice = "take a full backup, without --incremental";
-                return Err(Error::new(problem.kind(), format!("{problem}; {advice}")));
-            }
-        }
-        match parent(backups, previous, timestamp) {
+        let listed = previous.into_iter().chain(later).find_map(Backup::problem);
+        let fault = chain_fault.map(str::to_owned).or(listed.map(|problem| problem.to_string()));
+        match fault.map_or_else(|| parent(backups, previous, timestamp), Err) {
             Ok(parent) => header.parent = Some(parent),
             Err(reason) => note = Some(reason),
         }
     }
     if !options.restart
-        && let Some(mut plan) = resume(session, location, options, later, &header).await?
+        && let Some(plan) = resume(session, location, options, later, &header).await?
     {
-        plan.restores.extend(restores);
         let note = note.filter(|_| plan.header.parent.is_none()).map(full_because);
-        return Ok(Prepared { plan, is_resumed: true, note });
+        let cut = match plan.cut {
+            Some(id) => Some(session.client.resume_cut(id, plan.header.timestamp).await?),
+            None => None,
+        };
+        if let Some(cut) = &cut {
+            cut.keep_for(options.resume_within).await;
+        }
+        return Ok(Prepared { plan: Arc::new(plan), cut, is_resumed: true, note });
     }
+    let cut = take_cut(session, &header).await?;
+    header.timestamp = match &cut {
+        Some(cut) => cut.timestamp(),
+        None => session.now().await?,
+    };
+    header.id = id_of(header.timestamp);
+    check_no_restore(session, &header.scope).await?;
     while !Hold::new(session, &header, options.resume_within).take().await? {
         let Some(parent) = header.parent.take() else {
             let message = "the safe point passed the backup's timestamp: take it again";
@@ -81,12 +96,55 @@ pub(super) async fn prepare(
         note = Some(format!("garbage collection has passed the backup {}", parent.id));
     }
     let hold = Hold::new(session, &header, options.resume_within);
-    match hold.during(write_plan(session, location, header.clone(), restores)).await {
-        Ok(plan) => Ok(Prepared { plan, is_resumed: false, note: note.map(full_because) }),
+    let store_plan = async {
+        let plan = Plan {
+            header: Header { rebased: rebased(session, &header).await?, ..header.clone() },
+            slices: slices(session, &header.scope).await?,
+            cut: cut.as_ref().map(RawCut::id),
+            resume_within_s: Some(options.resume_within.as_secs()),
+        };
+        if let Some(cut) = &cut {
+            cut.keep_for(options.resume_within).await;
+        }
+        location.write_new(&format!("{}/{PLAN}", header.id), encode_document(&plan)).await?;
+        Ok::<_, Error>(Arc::new(plan))
+    };
+    match hold.during(Box::pin(store_plan)).await {
+        Ok(plan) => Ok(Prepared { plan, cut, is_resumed: false, note: note.map(full_because) }),
         Err(error) => {
-            // Nothing can resume. If this fails too, the barrier expires.
+            // Nothing can resume. What cannot be released now expires.
+            if let Some(cut) = &cut {
+                cut.release().await;
+            }
             let _ = hold.release().await;
             Err(error)
+        }
+    }
+}
+
+/// Refuses keys that are partly restored: that is no state which clients have written.
+async fn check_no_restore(session: &Session, scope: &Scope) -> Result<()> {
+    let (restores, ranges) = (session.client.status().await?.restores, scope.ranges());
+    let overlaps = |restore: &&UnfinishedRestore| {
+        ranges.iter().any(|(kind, range)| restore.overlaps(kind.space(), range))
+    };
+    let Some(restore) = restores.iter().find(overlaps) else { return Ok(()) };
+    let message = format!(
+        "the restore {} is unfinished, so a backup would be partial: finish it, or give it up with --abort",
+        restore.id
+    );
+    Err(Error::new(ErrorKind::InUse, message))
+}
+
+/// The cut of the raw keys, if the backup is consistent and has any.
+async fn take_cut(session: &Session, header: &Header) -> Result<Option<RawCut>> {
+    let range = header.scope.range(KeyKind::Raw).filter(|_| header.raw_consistent);
+    let Some(range) = range else { return Ok(None) };
+    let mut attempts = Attempts::default();
+    loop {
+        let cut = session.client.raw_cut(range.clone()).await;
+        if let Some(cut) = attempts.settle(cut.map_err(Error::from)).await? {
+            return Ok(Some(cut));
         }
     }
 }
@@ -153,16 +211,17 @@ async fn resume(
         Err(error) if error.is_about_a_file() => return Ok(None),
         Err(error) => return Err(error),
     };
+    // The plan is of release 0.2.0, which kept no cut, and may have begun during a restore.
+    if plan.resume_within_s.is_none() {
+        return Ok(None);
+    }
     let is_held = Hold::new(session, &plan.header, options.resume_within).take().await?;
     Ok(is_held.then_some(plan))
 }
 
-async fn write_plan(
-    session: &Session,
-    location: &Location,
-    mut header: Header,
-    restores: BTreeSet<String>,
-) -> Result<Plan> {
+/// The transactional keys that a backup copies whole: all of a full one, and those whose history was
+/// deleted since an increment's parent.
+async fn rebased(session: &Session, header: &Header) -> Result<Vec<Span>> {
     let rebased: Vec<KeyRange> = match header.since() {
         Some(since) => {
             let destroyed = destroyed_since(session, &header.scope, since).await?;
@@ -170,18 +229,18 @@ async fn write_plan(
         }
         None => header.scope.range(KeyKind::Txn).cloned().into_iter().collect(),
     };
-    header.rebased = rebased.into_iter().map(Span).collect();
+    Ok(rebased.into_iter().map(Span).collect())
+}
+
+async fn slices(session: &Session, scope: &Scope) -> Result<Vec<Slice>> {
     let mut slices: Vec<(usize, Slice)> = Vec::new();
-    for (kind, range) in header.scope.ranges() {
+    for (kind, range) in scope.ranges() {
         let ranges = slice(session, kind, &range).await?.into_iter().enumerate();
         slices.extend(ranges.map(|(number, range)| (number, Slice { kind, range: Span(range) })));
     }
     // The kinds alternate, so that progress is even if one of them is empty.
     slices.sort_by_key(|(number, _)| *number);
-    let slices = slices.into_iter().map(|(_, slice)| slice).collect();
-    let plan = Plan { header, slices, restores };
-    location.write_new(&format!("{}/{PLAN}", plan.header.id), encode_document(&plan)).await?;
-    Ok(plan)
+    Ok(slices.into_iter().map(|(_, slice)| slice).collect())
 }
 
 /// Divides a range at the boundaries of regions.

@@ -4,21 +4,20 @@
 //! metadata address, are fetched only on request. TLS has a configuration of its own, so the
 //! process's default provider of cryptography is neither needed nor set.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use esker_client::ErrorKind;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::path::Path;
-use object_store::{BackoffConfig, ClientOptions, RetryConfig};
+use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
 use parking_lot::Mutex;
-use reqwest::Url;
+use reqwest::{Method, StatusCode, Url};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
@@ -173,14 +172,20 @@ pub(super) fn open(address: &str, options: &S3Options) -> Result<Location> {
     }
     let retry =
         RetryConfig { backoff: BACKOFF, max_retries: usize::MAX, retry_timeout: RETRY_TIMEOUT };
-    let client =
-        Client { http: http_client(endpoint.as_ref(), &options)?, contacts: Arc::default() };
+    let is_plain = endpoint.as_ref().is_some_and(|url| url.scheme() == "http");
+    let client_options = ClientOptions::new()
+        .with_allow_http(is_plain)
+        .with_connect_timeout(CONNECT_TIMEOUT)
+        .with_timeout(REQUEST_TIMEOUT);
     let store = builder
         .with_bucket_name(bucket)
         .with_retry(retry)
         // Not every compatible server has the request that deletes many objects.
         .with_disable_bulk_delete(true)
-        .with_http_connector(client)
+        // A bucket with Object Lock takes no object without a checksum.
+        .with_checksum_algorithm(Checksum::SHA256)
+        .with_client_options(client_options)
+        .with_http_connector(Connector::new(endpoint.as_ref(), &options)?)
         .build()
         .map_err(|error| invalid(&error))?;
     Ok(Location { prefix, ..Location::new(Arc::new(store), &name) })
@@ -199,13 +204,24 @@ fn parse_endpoint(text: &str) -> Result<Url> {
     })
 }
 
-/// The one client for all requests of a location.
-#[derive(Clone, Debug)]
+/// Makes the clients of a location: the bucket's, and perhaps one that fetches credentials.
+#[derive(Debug)]
+struct Connector {
+    tls: ClientConfig,
+    is_loopback: bool,
+}
+
+/// The client of one server.
+#[derive(Debug)]
 struct Client {
     http: reqwest::Client,
-    /// By host: the bucket's, and perhaps one that gives credentials.
-    contacts: Arc<Mutex<HashMap<String, Contact>>>,
+    contact: Mutex<Contact>,
 }
+
+/// The status 501, which the library would retry for minutes as it does other failures of a server.
+#[derive(Debug, thiserror::Error)]
+#[error("the server does not implement this request (501 Not Implemented)")]
+struct Unimplemented;
 
 #[derive(Debug, Default)]
 struct Contact {
@@ -214,19 +230,79 @@ struct Contact {
     retries: usize,
 }
 
-impl HttpConnector for Client {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.clone()))
+impl Connector {
+    fn new(endpoint: Option<&Url>, options: &S3Options) -> Result<Self> {
+        let roots = match authorities(options.ca_file.clone()) {
+            Err(_) if endpoint.is_some_and(|url| url.scheme() == "http") => RootCertStore::empty(),
+            roots => roots?,
+        };
+        #[expect(
+            deprecated,
+            reason = "only aws-lc, a large C library, has post-quantum key exchange"
+        )]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let tls = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| {
+                Error::new(ErrorKind::Internal, format!("cannot set up TLS: {error}"))
+            })?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let host = endpoint.and_then(Url::host_str);
+        Ok(Connector {
+            tls,
+            is_loopback: matches!(host, Some("localhost" | "127.0.0.1" | "[::1]")),
+        })
+    }
+}
+
+impl HttpConnector for Connector {
+    /// The library varies the options by server. For one, it sends a web identity token only over HTTPS.
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let value = |key| options.get_config_value(&key).unwrap_or_default();
+        let time = |key, default| humantime::parse_duration(&value(key)).unwrap_or(default);
+        let mut builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(self.tls.clone())
+            .user_agent(concat!("esker/", env!("CARGO_PKG_VERSION")))
+            .redirect(reqwest::redirect::Policy::none())
+            .https_only(value(ClientConfigKey::AllowHttp) != "true")
+            .connect_timeout(time(ClientConfigKey::ConnectTimeout, CONNECT_TIMEOUT))
+            .timeout(time(ClientConfigKey::Timeout, REQUEST_TIMEOUT));
+        // A proxy would reach its own machine.
+        if self.is_loopback {
+            builder = builder.no_proxy();
+        }
+        let failed = |error: reqwest::Error| object_store::Error::Generic {
+            store: "S3",
+            source: error.into(),
+        };
+        let http = builder.build().map_err(failed)?;
+        Ok(HttpClient::new(Client { http, contact: Mutex::default() }))
     }
 }
 
 #[tonic::async_trait]
 impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
-        let host = request.uri().authority().map(ToString::to_string).unwrap_or_default();
-        let response = self.http.call(request).await;
-        let mut contacts = self.contacts.lock();
-        let contact = contacts.entry(host).or_default();
+        let is_put = request.method() == Method::PUT;
+        let response = match self.http.call(request).await {
+            Ok(response) if response.status() == StatusCode::NOT_IMPLEMENTED => {
+                return Err(HttpError::new(HttpErrorKind::Unknown, Unimplemented));
+            }
+            // The library repeats no conditional write that may have arrived. `Location::write_new`
+            // recognises its own content, so that is safe here.
+            Err(error)
+                if is_put
+                    && matches!(
+                        error.kind(),
+                        HttpErrorKind::Timeout | HttpErrorKind::Interrupted
+                    ) =>
+            {
+                Err(HttpError::new(HttpErrorKind::Request, error))
+            }
+            response => response,
+        };
+        let mut contact = self.contact.lock();
         contact.has_responded |= response.is_ok();
         if contact.has_responded {
             return response;
@@ -241,32 +317,10 @@ impl HttpService for Client {
     }
 }
 
-fn http_client(endpoint: Option<&Url>, options: &S3Options) -> Result<reqwest::Client> {
-    let internal = |error: &dyn fmt::Display| {
-        Error::new(ErrorKind::Internal, format!("cannot make an HTTP client: {error}"))
-    };
-    let roots = match authorities(options.ca_file.clone()) {
-        Err(_) if endpoint.is_some_and(|url| url.scheme() == "http") => RootCertStore::empty(),
-        roots => roots?,
-    };
-    #[expect(deprecated, reason = "only aws-lc, a large C library, has post-quantum key exchange")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let tls = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| internal(&error))?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    let mut builder = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .user_agent(concat!("esker/", env!("CARGO_PKG_VERSION")))
-        .redirect(reqwest::redirect::Policy::none())
-        .connect_timeout(CONNECT_TIMEOUT)
-        .timeout(REQUEST_TIMEOUT);
-    // A proxy would reach its own machine.
-    if matches!(endpoint.and_then(Url::host_str), Some("localhost" | "127.0.0.1" | "[::1]")) {
-        builder = builder.no_proxy();
-    }
-    builder.build().map_err(|error| internal(&error))
+/// Whether a store lacks the kind of request that failed.
+pub(super) fn is_unimplemented(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::NotImplemented { .. })
+        || causes(error).any(|cause| cause.is::<Unimplemented>())
 }
 
 fn authorities(file: Option<PathBuf>) -> Result<RootCertStore> {
@@ -325,4 +379,26 @@ pub(super) fn failure(action: &str, error: &object_store::Error) -> Error {
         (ErrorKind::Io, "check the server, and run the command again")
     };
     Error::new(kind, format!("cannot {action}: {reason}; {advice}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::client::HttpRequestBody;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_that_must_use_https_sends_nothing_over_http() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
+        listener.set_nonblocking(true).expect("it is a socket");
+        let url = format!("http://{}", listener.local_addr().expect("it is bound"));
+        let endpoint = parse_endpoint(&url).expect("it is valid");
+        let connector = Connector::new(Some(&endpoint), &S3Options::default()).expect("it is made");
+        let client = connector.connect(&ClientOptions::new().with_allow_http(false));
+        let mut request = HttpRequest::new(HttpRequestBody::empty());
+        *request.uri_mut() = url.parse().expect("it is valid");
+        let error = client.expect("it is made").execute(request).await.expect_err("it is refused");
+        assert_eq!(error.kind(), HttpErrorKind::InvalidRequest);
+        assert!(listener.accept().is_err(), "it has connected");
+    }
 }

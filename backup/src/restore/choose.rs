@@ -1,7 +1,9 @@
 //! Finds the chain, the timestamp and the keys that a restore's options stand for.
 //!
-//! It never falls back on an older backup in silence: an unreadable newer one is an error, and an
-//! incomplete one a note.
+//! It never guesses: backups of several clusters or of different keys are an error, and so is an
+//! unreadable newer one. An incomplete newer one is a note.
+
+use std::collections::BTreeMap;
 
 use esker_client::ErrorKind;
 use esker_model::Timestamp;
@@ -12,7 +14,7 @@ use crate::chain::{Chain, read_manifest};
 use crate::format::{Header, Manifest, encode_document, sha256};
 use crate::scan::Session;
 use crate::time::describe;
-use crate::{Backup, Error, Location, Result, Scope, State};
+use crate::{Backup, Error, KeyKind, Location, Result, Scope, Selection, State};
 
 /// What a restore writes.
 pub(super) struct Target {
@@ -53,23 +55,13 @@ pub(super) async fn choose(
             candidates.insert(0, find(location, &backups, parent)?);
         }
     }
-    let mut headers: Vec<&Header> = candidates.iter().flat_map(|it| &it.header).collect();
+    let headers: Vec<&Header> = candidates.iter().flat_map(|it| &it.header).collect();
     if headers.is_empty() {
         return Err(none_complete(location, &backups));
     }
     let marks = session.client.status().await?.restores;
     let is_marked = |header: &Header| marks.iter().any(|mark| mark.id.starts_with(&header.id));
-    let selected = match &options.selection.keyspace {
-        Some(name) => {
-            // Several clusters may have a keyspace of this name.
-            let mut ranked = headers.clone();
-            ranked.sort_by_key(|it| (options.at.is_some_and(|at| reaches(it, at)), is_marked(it)));
-            let (cluster_id, id) = find_keyspace(location, &ranked, name).await?;
-            headers.retain(|header| header.cluster_id == cluster_id);
-            options.selection.resolve(Some(id))?
-        }
-        None => options.selection.resolve(None)?,
-    };
+    let selected = resolve(location, &headers, &options.selection).await?;
     let fitting = fitting(location, &headers, &selected, options.at)?;
 
     // A newer backup may have appeared since a restore was interrupted.
@@ -84,6 +76,15 @@ pub(super) async fn choose(
         }
     }
     let (header, scope) = fitting.last().expect("none is an error");
+    if let Some((other, _)) =
+        fitting.iter().rfind(|(other, _)| other.cluster_id != header.cluster_id)
+    {
+        return Err(Error::invalid(format!(
+            "{location} holds backups of several clusters: {} is of cluster {}, and {} of cluster {}; \
+             choose one with --id",
+            header.id, header.cluster_id, other.id, other.cluster_id
+        )));
+    }
     if let Some((other, _)) = fitting.iter().rfind(|(_, other)| other.ranges() != scope.ranges()) {
         return Err(Error::invalid(format!(
             "{location} holds backups of different keys: {} has {}, and {} has {}; choose one with --id",
@@ -91,15 +92,6 @@ pub(super) async fn choose(
         )));
     }
     let mut notes = Vec::new();
-    if let Some((other, _)) =
-        fitting.iter().rfind(|(other, _)| other.cluster_id != header.cluster_id)
-    {
-        notes.push(format!(
-            "{location} holds backups of several clusters: {} is of cluster {}, and {} of cluster {}; \
-             --id chooses one",
-            header.id, header.cluster_id, other.id, other.cluster_id
-        ));
-    }
     if options.id.is_none() && options.at.is_none() {
         for newer in backups.iter().filter(|backup| backup.id() > header.id.as_str()) {
             match (newer.state(), newer.problem()) {
@@ -114,7 +106,35 @@ pub(super) async fn choose(
             }
         }
     }
-    Ok((load(location, header, scope, options).await?, notes))
+    let target = load(location, header, scope, options).await?;
+    // Release 0.2.0 completed backups of a cluster that was partly restored.
+    if let Some(line) = target.newest().unfinished_restores().next() {
+        let line = format!("the backup {} is not whole: {line}", header.id);
+        if !options.allow_gaps {
+            let advice = "choose another with --id, or take what it has with --allow-gaps";
+            return Err(Error::new(ErrorKind::DataLoss, format!("{line}; {advice}")));
+        }
+        notes.push(line);
+    }
+    notes.extend(raw_note(&target));
+    Ok((target, notes))
+}
+
+/// Says so if the raw keys are not of the restore's timestamp.
+fn raw_note(target: &Target) -> Option<String> {
+    target.scope.range(KeyKind::Raw)?;
+    let layers = &target.chain.layers;
+    layers.iter().find(|layer| layer.totals().raw_records > 0)?;
+    let source = &layers.iter().rfind(|layer| layer.header.timestamp <= target.at)?.header;
+    if !source.raw_consistent {
+        return Some(format!(
+            "the backup {} has each region's raw keys as of another moment",
+            source.id
+        ));
+    }
+    (source.timestamp < target.at).then(|| {
+        format!("raw keys have no versions, and are restored as of {}", describe(source.timestamp))
+    })
 }
 
 async fn load(
@@ -127,29 +147,49 @@ async fn load(
     Ok(Target { chain, at: options.at.unwrap_or(header.timestamp), scope: scope.clone() })
 }
 
-/// The cluster and the id of a keyspace, from the last of these backups that has it.
-async fn find_keyspace(location: &Location, headers: &[&Header], name: &str) -> Result<(u64, u32)> {
+/// The selected keys in each cluster. A keyspace has its own id in each, and a cluster without it is left out.
+async fn resolve(
+    location: &Location,
+    headers: &[&Header],
+    selection: &Selection,
+) -> Result<BTreeMap<u64, Scope>> {
+    let mut selected = BTreeMap::new();
     for header in headers.iter().rev() {
-        let (manifest, _) = read_manifest(location, &header.id).await?;
-        let metadata = manifest.read_metadata(location).await?;
-        if let Some(keyspace) = metadata.keyspaces().iter().find(|it| it.name == name) {
-            return Ok((header.cluster_id, keyspace.id()));
+        if selected.contains_key(&header.cluster_id) {
+            continue;
         }
+        let mut keyspace_id = None;
+        if let Some(name) = &selection.keyspace {
+            let (manifest, _) = read_manifest(location, &header.id).await?;
+            let metadata = manifest.read_metadata(location).await?;
+            let Some(found) = metadata.keyspaces().iter().find(|it| it.name == *name) else {
+                continue;
+            };
+            keyspace_id = Some(found.id());
+        }
+        selected.insert(header.cluster_id, selection.resolve(keyspace_id)?);
     }
-    let message = format!("the backup has no keyspace `{name}`: `esker backup show` lists them");
-    Err(Error::new(ErrorKind::NotFound, message))
+    if let Some(name) = selection.keyspace.as_ref().filter(|_| selected.is_empty()) {
+        let message =
+            format!("the backup has no keyspace `{name}`: `esker backup show` lists them");
+        return Err(Error::new(ErrorKind::NotFound, message));
+    }
+    Ok(selected)
 }
 
 /// The backups that have some of the selected keys at the timestamp, each with those keys. At least one.
 fn fitting<'a>(
     location: &Location,
     headers: &[&'a Header],
-    selected: &Scope,
+    selected: &BTreeMap<u64, Scope>,
     at: Option<Timestamp>,
 ) -> Result<Vec<(&'a Header, Scope)>> {
-    let with_keys = headers.iter().filter_map(|it| Some((*it, it.scope.intersection(selected)?)));
+    let with_keys = headers
+        .iter()
+        .filter_map(|it| Some((*it, it.scope.intersection(selected.get(&it.cluster_id)?)?)));
     let mut fitting: Vec<(&Header, Scope)> = with_keys.collect();
     if fitting.is_empty() {
+        let selected = selected.values().next().expect("some cluster has the selection");
         let message = format!("no backup in {location} covers {selected}");
         return Err(Error::new(ErrorKind::NotFound, message));
     }

@@ -106,7 +106,7 @@ async fn a_partial_backup_is_never_complete_and_other_files_are_ignored() {
     let bucket = Bucket::new();
     bucket.replace("notes/readme.txt", "text").await;
     assert!(bucket.verify_error().await.to_string().contains("holds no backup"));
-    let partial = bucket.begin(10, None).await;
+    let partial = bucket.begin(10, None, 300).await;
     assert_eq!(bucket.states().await, [State::Incomplete]);
     assert!(bucket.verify_error().await.to_string().contains("is incomplete"));
 
@@ -129,4 +129,16 @@ async fn a_folder_is_named_by_its_path_or_its_url() {
     for wrong in ["", "file://relative", "gs://bucket", "https://example.test/x"] {
         assert_eq!(Location::open(wrong, &s3).expect_err(wrong).kind(), ErrorKind::InvalidInput);
     }
+}
+
+#[tokio::test]
+async fn a_folder_takes_a_new_file_only_once() {
+    let root = tempfile::tempdir().expect("there is a temporary folder");
+    let location = Location::open(&root.path().to_string_lossy(), &S3Options::default());
+    let location = location.expect("it exists");
+    location.write_new("x/y", "first".into()).await.expect("it is new");
+    let error = location.write_new("x/y", "second".into()).await.expect_err("it exists");
+    assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
+    assert_eq!(location.read("x/y").await.expect("it is there"), "first");
+    assert_eq!(std::fs::read_dir(root.path().join("x")).expect("it exists").count(), 1);
 }

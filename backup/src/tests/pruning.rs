@@ -6,6 +6,7 @@ use esker_client::ErrorKind;
 
 use super::*;
 use crate::format::PRUNED;
+use crate::prune::InUse;
 use crate::{PruneOptions, prune};
 
 async fn removed(bucket: &Bucket, options: PruneOptions) -> Result<Vec<String>> {
@@ -69,11 +70,69 @@ async fn the_newest_backup_stays_however_old_it_is() {
 async fn a_running_increment_keeps_its_parent() {
     let bucket = Bucket::new();
     let parent = bucket.add(1, None).await;
-    let running = bucket.begin(2, Some(&parent)).await;
+    let running = bucket.begin(2, Some(&parent), 300).await;
     bucket.add(3, None).await;
-    assert!(removed(&bucket, keep(1)).await.expect("it prunes").is_empty());
     let options = PruneOptions { incomplete: true, ..keep(1) };
+    let pruned = prune(&bucket.location, &options).await.expect("it prunes");
+    assert!(pruned.removed.is_empty() && pruned.notes[0].contains(&running), "{pruned:?}");
+
+    // The same backup, when it can no longer resume.
+    bucket.begin(2, Some(&parent), 0).await;
+    assert!(removed(&bucket, keep(1)).await.expect("it prunes").is_empty());
     assert_eq!(removed(&bucket, options).await.expect("it prunes"), [parent, running]);
+}
+
+#[tokio::test]
+async fn nothing_goes_while_any_backup_that_would_remain_has_a_wrong_bit() {
+    for faulty in 1..4 {
+        let bucket = Bucket::new();
+        let mut ids = Vec::new();
+        for timestamp in 1..4 {
+            ids.push(bucket.add(timestamp, None).await);
+        }
+        ids.push(bucket.add(4, Some(&ids[2])).await);
+        let (file, files) = (bucket.alter(&ids[faulty]).await, bucket.files().await);
+        let error = removed(&bucket, keep(3)).await.expect_err("it refuses").to_string();
+        assert!(
+            error.contains(&file) && error.contains(&format!("--id {}", ids[faulty])),
+            "{error}"
+        );
+        assert_eq!(bucket.files().await, files);
+
+        bucket.add(5, None).await;
+        assert_eq!(removed(&bucket, keep(1)).await.expect("a sound one remains"), ids);
+    }
+}
+
+#[tokio::test]
+async fn a_named_backup_stays_if_it_is_sound_and_the_newest_is_not() {
+    let bucket = Bucket::new();
+    let sound = bucket.add(1, None).await;
+    let (faulty, newest) = (bucket.add(2, None).await, bucket.add(3, None).await);
+    bucket.alter(&faulty).await;
+    bucket.alter(&newest).await;
+    let error = removed(&bucket, only(&[&sound])).await.expect_err("it refuses");
+    assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
+    removed(&bucket, only(&[&faulty])).await.expect("it is of no use");
+    removed(&bucket, only(&[&newest])).await.expect("a sound one remains");
+    verify(&bucket.location, Some(&sound), &Progress::new()).await.expect("it is whole");
+}
+
+#[tokio::test]
+async fn a_chain_stays_until_its_restore_has_ended() {
+    let bucket = Bucket::new();
+    let full = bucket.add(1, None).await;
+    let increment = bucket.add(2, Some(&full)).await;
+    bucket.add(3, None).await;
+    // The restore is interrupted.
+    drop(InUse::begin(&bucket.location, &increment, 7).await.expect("it is complete"));
+    let pruned = prune(&bucket.location, &keep(1)).await.expect("it prunes");
+    assert!(pruned.removed.is_empty() && pruned.notes[0].contains("restoring-7"), "{pruned:?}");
+    let error = removed(&bucket, only(&[&increment])).await.expect_err("it refuses");
+    assert!(error.to_string().contains("is unfinished"), "{error}");
+
+    InUse::begin(&bucket.location, &increment, 7).await.expect("it resumes").end().await;
+    assert_eq!(removed(&bucket, keep(1)).await.expect("it prunes"), [full, increment]);
 }
 
 #[tokio::test]
@@ -91,7 +150,7 @@ async fn an_unreadable_backup_protects_all_earlier_ones() {
 #[tokio::test]
 async fn earlier_backups_stay_while_the_newest_chain_lacks_a_file() {
     let bucket = Bucket::new();
-    let first = bucket.add(1, None).await;
+    bucket.add(1, None).await;
     let full = bucket.add(2, None).await;
     bucket.add(3, Some(&full)).await;
     let is_data = |file: &String| file.starts_with(&full) && file.ends_with(".data");
@@ -100,7 +159,6 @@ async fn earlier_backups_stay_while_the_newest_chain_lacks_a_file() {
     let error = removed(&bucket, keep(1)).await.expect_err("it refuses");
     assert!(error.to_string().contains(&format!("{lost} is missing")), "{error}");
     assert_eq!(bucket.states().await, [State::Complete; 3]);
-    assert_eq!(removed(&bucket, only(&[&first])).await.expect("it is named"), [first]);
 }
 
 #[tokio::test]

@@ -50,6 +50,62 @@ async fn write_to(responses: &'static [(&'static str, &'static str)]) -> Result<
     written
 }
 
+/// Writes a new file with the content `mine`. Each step of the script is the request that the server
+/// expects, and the status and body of its response. Without a status it resets the connection.
+async fn write_new_to(script: &'static [(&'static str, &'static str, &'static str)]) -> Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback has a free port");
+    let endpoint = format!("http://{}", listener.local_addr().expect("it is bound"));
+    let server = tokio::spawn(async move {
+        for (expected, status, body) in script {
+            let (mut stream, _) = listener.accept().await.expect("the client connects");
+            let mut request = String::new();
+            while !request.ends_with(if *expected == "GET" { "\r\n\r\n" } else { "\r\n\r\nmine" }) {
+                request.push(stream.read_u8().await.expect("the request is whole").into());
+            }
+            let condition = if request.contains("if-none-match: *") { " if absent" } else { "" };
+            assert_eq!(format!("{}{condition}", &request[..3]), *expected);
+            // A bucket with Object Lock demands it.
+            assert!(*expected == "GET" || request.contains("x-amz-checksum-sha256: "), "{request}");
+            if status.is_empty() {
+                stream.set_zero_linger().expect("it is a socket");
+                continue;
+            }
+            let response = format!(
+                "HTTP/1.1 {status}\r\nETag: \"1\"\r\nLast-Modified: Sun, 01 Mar 2026 02:00:00 GMT\r\n\
+                 Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            stream.write_all(response.as_bytes()).await.expect("the client reads");
+        }
+    });
+    let location = Location::open("s3://bucket", &options(&endpoint))?;
+    let written = location.write_new("file", "mine".into()).await;
+    if !written.as_ref().is_err_and(|error| error.kind() != ErrorKind::AlreadyExists) {
+        server.await.expect("every request was as expected");
+    }
+    written
+}
+
+#[tokio::test]
+async fn a_server_without_conditional_writes_is_asked_for_the_file_first() {
+    const REFUSED: (&str, &str, &str) = ("PUT if absent", "501 Not Implemented", "");
+    let absent = &[REFUSED, ("GET", "404 Not Found", ""), ("PUT", "200 OK", "")];
+    write_new_to(absent).await.expect("it is written");
+    let error = write_new_to(&[REFUSED, ("GET", "200 OK", "other")]).await.expect_err("it exists");
+    assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
+}
+
+#[tokio::test]
+async fn a_write_whose_response_was_lost_is_not_mistaken_for_another_writer() {
+    const EXISTS: (&str, &str, &str) = ("PUT if absent", "412 Precondition Failed", "");
+    const MINE: (&str, &str, &str) = ("GET", "200 OK", "mine");
+    let failed = &[("PUT if absent", "500 Internal Server Error", ""), EXISTS, MINE];
+    write_new_to(failed).await.expect("the first attempt was stored");
+    write_new_to(&[("PUT if absent", "", ""), EXISTS, MINE]).await.expect("so was this");
+    let error = write_new_to(&[EXISTS, ("GET", "200 OK", "other")]).await.expect_err("it exists");
+    assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
+}
+
 #[tokio::test]
 async fn throttling_and_a_passing_failure_are_retried() {
     let responses = &[

@@ -2,12 +2,14 @@
 //!
 //! A [`RawView`] is one region at one moment. A [`RawCut`] is all regions at the same moment: every store holds new
 //! raw writes back, and when all do, each pins views of the regions that it leads and lets the writes go on.
+//! A timestamp is taken during that pause, so the transactional keys can be read as of the same moment.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::{KeyRange, StoreId};
+use esker_model::{KeyRange, StoreId, Timestamp};
 use esker_rpc::backoff::Backoff;
 use esker_rpc::convert::key_range;
 use esker_rpc::display_key;
@@ -15,7 +17,7 @@ use esker_rpc::proto::bulkpb::raw_pin_request::Step;
 use esker_rpc::proto::bulkpb::{RawExportRequest, RawExportResponse, RawPinRequest};
 use esker_rpc::proto::esker::KeyBounds;
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{BulkClient, BulkError, Entry, Family, Renewal, bounds, inner_bound};
 use crate::KvClient;
@@ -24,7 +26,7 @@ use crate::kv::{At, NoResponse, RegionRequest, Route, attempt_timeout};
 
 /// How long a store may take for a step of a cut.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same while other stores are paused. A pause ends by itself after 800 ms.
+/// How long a store or placement may take while other stores are paused. A pause ends by itself after 800 ms.
 const PAUSE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// How long the store of a single view may be unreachable. Then it is faster to read the region again elsewhere.
@@ -46,7 +48,7 @@ pub struct RawView {
     /// Where the next chunk begins.
     position: Option<(Family, Bytes)>,
     unreachable_timeout: Duration,
-    _renewal: Option<Arc<Renewal>>,
+    _renewal: Option<Arc<PinRenewal>>,
 }
 
 /// The raw pairs of a range as they were at one moment in all regions: see [`BulkClient::raw_cut`]. Cheap to clone.
@@ -54,9 +56,18 @@ pub struct RawView {
 pub struct RawCut {
     client: BulkClient,
     pin: u64,
+    timestamp: Timestamp,
     /// The pinned regions, in the order of their keys.
     regions: Arc<[(KeyRange, StoreId)]>,
-    renewal: Arc<Renewal>,
+    renewal: Arc<PinRenewal>,
+}
+
+/// Renews a pin on its stores until it is dropped.
+struct PinRenewal {
+    stores: Vec<StoreId>,
+    /// How long the pin outlasts the drop. With zero, the drop releases it.
+    ttl_ms: Arc<AtomicU64>,
+    _task: Renewal,
 }
 
 /// The part of a range up to the end of a region, and the part behind it.
@@ -123,14 +134,16 @@ async fn step(
     (done, regions)
 }
 
-/// Renews a pin on these stores, and releases it in the end.
-fn renew(kv: KvClient, stores: Vec<StoreId>, pin: u64) -> Arc<Renewal> {
-    Arc::new(Renewal::spawn(move |is_dropped| {
-        let (kv, stores) = (kv.clone(), stores.clone());
-        let kind = if is_dropped { Step::Release } else { Step::Renew };
-        let request = RawPinRequest { pin, step: kind.into(), ..Default::default() };
+fn renew(kv: KvClient, stores: Vec<StoreId>, pin: u64) -> Arc<PinRenewal> {
+    let ttl_ms = Arc::<AtomicU64>::default();
+    let (renewed, ttl) = (stores.clone(), Arc::clone(&ttl_ms));
+    let task = Renewal::spawn(move |is_dropped| {
+        let (kv, stores, ttl_ms) = (kv.clone(), renewed.clone(), ttl.load(Relaxed));
+        let kind = if is_dropped && ttl_ms == 0 { Step::Release } else { Step::Renew };
+        let request = RawPinRequest { pin, step: kind.into(), ttl_ms, ..Default::default() };
         async move { drop(step(&kv, &stores, request, STORE_TIMEOUT).await) }
-    }))
+    });
+    Arc::new(PinRenewal { stores, ttl_ms, _task: task })
 }
 
 impl BulkClient {
@@ -189,8 +202,8 @@ impl BulkClient {
         Ok(None)
     }
 
-    /// A cut of the raw keys of a range. There is a moment during this call such that the cut has every write that
-    /// was acknowledged before it, and none that began after it.
+    /// A cut of the raw keys of a range. It has every write that was acknowledged before its
+    /// [timestamp](RawCut::timestamp) was issued, and none that began after that.
     ///
     /// Raw writes to the range wait meanwhile: for some milliseconds as a rule, and never for more than 800. Reads
     /// and transactions go on. Stores that lead none of the range may be down.
@@ -207,8 +220,9 @@ impl BulkClient {
                     call: "consistent export",
                     key: display_key(&gap),
                     waited: waited_since(started),
-                    reason: "its region had no leader that responded within a pause of writes"
-                        .into(),
+                    reason:
+                        "its region's leader or placement did not respond within a pause of writes"
+                            .into(),
                 }));
             }
             sleep(backoff.step()).await;
@@ -219,13 +233,12 @@ impl BulkClient {
     async fn try_cut(&self, range: &KeyRange) -> Result<Result<RawCut, Bytes>, BulkError> {
         let (kv, pin) = (self.kv(), rand::random());
         let request = |kind: Step| RawPinRequest {
-            context: None,
             pin,
             step: kind.into(),
             range: Some(bounds(range)),
+            ..Default::default()
         };
-        let stores = self.placement().get_stores(true).await?;
-        let stores: Vec<_> = stores.into_iter().map(|store| StoreId(store.id)).collect();
+        let stores = self.stores().await?;
         // No write is held up for a store that is down, or for a cut that cannot succeed.
         let (stores, led) = step(kv, &stores, request(Step::Prepare), STORE_TIMEOUT).await;
         if let Some(gap) = first_gap(&led, range) {
@@ -233,15 +246,68 @@ impl BulkClient {
         }
         let renewal = renew(kv.clone(), stores.clone(), pin);
         let (paused, _) = step(kv, &stores, request(Step::Pause), PAUSE_TIMEOUT).await;
+        // A store pins only if its pause has lasted until then, so the timestamp lies within every pause.
+        let Ok(timestamp) = timeout(PAUSE_TIMEOUT, self.txn.timestamp()).await else {
+            return Ok(Err(range.start().clone()));
+        };
+        let timestamp = timestamp?;
         let (_, regions) = step(kv, &paused, request(Step::Pin), STORE_TIMEOUT).await;
-        Ok(match first_gap(&regions, range) {
-            Some(gap) => Err(gap),
-            None => Ok(RawCut { client: self.clone(), pin, regions: regions.into(), renewal }),
-        })
+        if let Some(gap) = first_gap(&regions, range) {
+            return Ok(Err(gap));
+        }
+        Ok(Ok(RawCut { client: self.clone(), pin, timestamp, regions: regions.into(), renewal }))
+    }
+
+    /// What the stores still have of a cut that was [kept](RawCut::keep_for), which may be nothing.
+    pub async fn resume_cut(&self, id: u64, timestamp: Timestamp) -> Result<RawCut, BulkError> {
+        let request = RawPinRequest { pin: id, step: Step::Resume.into(), ..Default::default() };
+        let (stores, regions) =
+            step(self.kv(), &self.stores().await?, request, STORE_TIMEOUT).await;
+        let renewal = renew(self.kv().clone(), stores, id);
+        Ok(RawCut { client: self.clone(), pin: id, timestamp, regions: regions.into(), renewal })
+    }
+
+    async fn stores(&self) -> Result<Vec<StoreId>, BulkError> {
+        let stores = self.placement().get_stores(true).await?;
+        Ok(stores.into_iter().map(|store| StoreId(store.id)).collect())
     }
 }
 
 impl RawCut {
+    /// What [`BulkClient::resume_cut`] finds the cut by.
+    pub fn id(&self) -> u64 {
+        self.pin
+    }
+
+    /// The moment of the cut. The transactional keys at this timestamp and the cut are one state of the cluster.
+    pub fn timestamp(&self) -> Timestamp {
+        self.timestamp
+    }
+
+    /// Whether the cut has views of all keys of a range.
+    pub fn covers(&self, range: &KeyRange) -> bool {
+        first_gap(&self.regions, range).is_none()
+    }
+
+    /// Has the stores keep the cut for so long after it is dropped or this process dies: 30 s at least, and a day
+    /// at most.
+    pub async fn keep_for(&self, time: Duration) {
+        let ttl_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        self.send(Step::Renew, ttl_ms).await;
+    }
+
+    /// Ends the cut now, for all who read it.
+    pub async fn release(&self) {
+        self.send(Step::Release, 0).await;
+    }
+
+    async fn send(&self, kind: Step, ttl_ms: u64) {
+        self.renewal.ttl_ms.store(ttl_ms, Relaxed);
+        let request =
+            RawPinRequest { pin: self.pin, step: kind.into(), ttl_ms, ..Default::default() };
+        step(self.client.kv(), &self.renewal.stores, request, STORE_TIMEOUT).await;
+    }
+
     /// The view of the part of a range that lay in its first region. It keeps the cut from being released.
     ///
     /// # Errors

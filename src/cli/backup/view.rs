@@ -399,12 +399,19 @@ pub struct PruneView {
     /// Kept only because a later increment builds on them.
     needed: Vec<String>,
     dry_run: bool,
+    notes: Vec<String>,
 }
 
 impl PruneView {
     pub fn new(pruned: Pruned, dry_run: bool) -> Self {
         let removed = pruned.removed.iter().map(BackupView::new).collect();
-        PruneView { removed, kept: pruned.kept, needed: pruned.needed, dry_run }
+        PruneView {
+            removed,
+            kept: pruned.kept,
+            needed: pruned.needed,
+            dry_run,
+            notes: pruned.notes,
+        }
     }
 }
 
@@ -423,5 +430,9 @@ impl View for PruneView {
             return text;
         }
         format!("{}\n\n{text}", backup_table(&self.removed))
+    }
+
+    fn notes(&self) -> &[String] {
+        &self.notes
     }
 }

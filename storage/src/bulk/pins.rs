@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::{Epoch, KeyRange, RegionId};
+use esker_model::KeyRange;
 use esker_raftstore::{RegionSnapshot, RequestError};
 use esker_rpc::convert::{end_key, key_range};
 use esker_rpc::proto::bulkpb::raw_pin_request::Step;
@@ -21,18 +21,19 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use super::pause::Led;
 use crate::target::context_of;
 use crate::{Storage, StorageError};
 
-/// How long a pin lasts after its last use.
+/// How long a pin lasts after its last use, and the most that a backup may ask for so that it can resume.
 const PIN_TTL: Duration = Duration::from_secs(30);
+const MAX_PIN_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Pins of one store. One may have a view of each of its regions.
 const MAX_PINS: usize = 256;
 
-/// How long leaders may take to confirm their leases before a pause, and when other stores are paused already.
+/// How long leaders may take to confirm their leadership before a pause.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(1);
-const PAUSE_TIMEOUT: Duration = Duration::from_millis(150);
 
 #[derive(Default)]
 pub struct Pins(Mutex<BTreeMap<u64, Pin>>);
@@ -42,6 +43,7 @@ struct Pin {
     views: Vec<RegionSnapshot>,
     /// The one reading of the clock by which all chunks judge expiries.
     now_s: u64,
+    ttl: Duration,
     expires_at: Instant,
     /// Its drop ends the task that waits for the expiry.
     _released: oneshot::Sender<()>,
@@ -62,19 +64,23 @@ impl Pins {
             return Err(RequestError::ServerIsBusy { reason }.into());
         }
         let (expires_at, (_released, released)) = (Instant::now() + PIN_TTL, oneshot::channel());
-        pins.insert(id, Pin { views, now_s, expires_at, _released });
+        pins.insert(id, Pin { views, now_s, ttl: PIN_TTL, expires_at, _released });
         tokio::spawn(Pins::expire(Arc::downgrade(self), id, expires_at, released));
         Ok(())
     }
 
-    /// Returns whether there is such a pin.
-    fn renew(&self, id: u64) -> bool {
-        self.0.lock().get_mut(&id).map(|pin| pin.expires_at = Instant::now() + PIN_TTL).is_some()
+    /// Renews a pin, whose time to live is at least `ttl` from now on. Returns whether there is such a pin.
+    fn renew(&self, id: u64, ttl: Duration) -> bool {
+        let mut pins = self.0.lock();
+        let Some(pin) = pins.get_mut(&id) else { return false };
+        pin.ttl = ttl.clamp(pin.ttl, MAX_PIN_TTL);
+        pin.expires_at = Instant::now() + pin.ttl;
+        true
     }
 
     /// The view of a pin that holds a key, and the pin's reading of the clock.
     pub fn view(&self, id: u64, key: &Bytes) -> Option<(RegionSnapshot, u64)> {
-        self.renew(id);
+        self.renew(id, PIN_TTL);
         let pins = self.0.lock();
         let pin = pins.get(&id)?;
         let above = pin.views.partition_point(|view| view.descriptor().range.start() <= key);
@@ -116,18 +122,24 @@ pub(crate) async fn raw_pin(
     let range = key_range(bounds.start_key, bounds.end_key)?;
     let mut response = RawPinResponse::default();
     match step {
-        Step::Renew => response.is_lost = !bulk.pins.renew(id),
+        Step::Renew => {
+            response.is_lost = !bulk.pins.renew(id, Duration::from_millis(request.ttl_ms));
+        }
+        Step::Resume => {
+            response.is_lost = !bulk.pins.renew(id, PIN_TTL);
+            let pins = bulk.pins.0.lock();
+            response.ranges = pins.get(&id).map(|pin| ranges(&pin.views)).unwrap_or_default();
+        }
         Step::Release => {
             bulk.pause.end(id);
             bulk.pins.release(id);
         }
-        Step::Prepare => response.ranges = ranges(&led(storage, &range, PREPARE_TIMEOUT).await),
+        Step::Prepare => {
+            let until = Instant::now() + PREPARE_TIMEOUT;
+            response.ranges = ranges(&views(storage, &led(storage, &range), until).await);
+        }
         Step::Pause => {
-            let leadership = |view: RegionSnapshot| {
-                Some((view.descriptor().id, (view.descriptor().epoch, view.term()?)))
-            };
-            let views = led(storage, &range, PAUSE_TIMEOUT).await;
-            if !bulk.pause.begin(id, views.into_iter().filter_map(leadership).collect()) {
+            if !bulk.pause.begin(id, led(storage, &range)) {
                 let reason = "another backup has paused raw writes".to_owned();
                 return Err(RequestError::ServerIsBusy { reason }.into());
             }
@@ -150,17 +162,17 @@ fn ranges(views: &[RegionSnapshot]) -> Vec<KeyBounds> {
         .collect()
 }
 
-/// Views of the regions of a range that this store leads.
-async fn led(storage: &Storage, range: &KeyRange, within: Duration) -> Vec<RegionSnapshot> {
-    let mut regions = Vec::new();
+/// The regions of a range that this store believes it leads. It asks no quorum, so that a pause begins at once.
+/// A later view with the same term proves that the store has led the region ever since.
+fn led(storage: &Storage, range: &KeyRange) -> Led {
+    let mut regions = Led::new();
     storage.store().delegates().for_each(|delegate| {
         let region = delegate.descriptor();
         if delegate.leads() && region.range.overlaps(range) {
-            regions.push((region.id, region.epoch));
+            regions.insert(region.id, (region.epoch, delegate.last_lease_term()));
         }
     });
-    regions.sort_unstable_by_key(|(region, _)| *region);
-    views(storage, regions, Instant::now() + within).await
+    regions
 }
 
 /// Views of the regions of a pause, which ends. `None` if it had ended before.
@@ -169,8 +181,7 @@ async fn led(storage: &Storage, range: &KeyRange, within: Duration) -> Vec<Regio
 async fn paused_views(storage: &Storage, id: u64) -> Option<Vec<RegionSnapshot>> {
     let pause = &storage.shared.bulk.pause;
     let (led, until) = pause.get(id)?;
-    let regions = led.iter().map(|(region, (epoch, _))| (*region, *epoch)).collect();
-    let mut views = views(storage, regions, until).await;
+    let mut views = views(storage, &led, until).await;
     views.retain(|view| {
         let region = view.descriptor();
         let (epoch, term) = led[&region.id];
@@ -180,13 +191,9 @@ async fn paused_views(storage: &Storage, id: u64) -> Option<Vec<RegionSnapshot>>
 }
 
 /// Linearizable views of those regions that give one in time.
-async fn views(
-    storage: &Storage,
-    regions: Vec<(RegionId, Epoch)>,
-    until: Instant,
-) -> Vec<RegionSnapshot> {
+async fn views(storage: &Storage, regions: &Led, until: Instant) -> Vec<RegionSnapshot> {
     let mut pending = Vec::with_capacity(regions.len());
-    for (region, epoch) in regions {
+    for (&region, &(epoch, _)) in regions {
         let Ok(target) = storage.target(Some(&context_of(region, epoch))) else { continue };
         pending.push(timeout_at(until, storage.view(target)));
     }

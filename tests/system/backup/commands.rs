@@ -1,5 +1,7 @@
 //! `esker backup`, as a user runs it.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use esker::client::kv::KeyTtl;
@@ -10,10 +12,36 @@ use crate::common::eventually;
 use crate::common::http::{create_keyspace, metric};
 use crate::common::process::MAX_WAIT;
 
+/// All files and folders below a folder.
+fn paths_below(folder: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
+    paths.flat_map(|path| [paths_below(&path), vec![path]].concat()).collect()
+}
+
 fn data_files(folder: &Path) -> Vec<PathBuf> {
-    let paths = std::fs::read_dir(folder).expect("it exists").map(|entry| entry.unwrap().path());
-    let below = paths.flat_map(|path| if path.is_dir() { data_files(&path) } else { vec![path] });
-    below.filter(|path| path.extension().is_some_and(|extension| extension == "data")).collect()
+    let paths = paths_below(folder).into_iter();
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == "data")).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_and_exports_are_private_also_in_a_public_folder() {
+    let (source, folder) = (Site::start(1).await, tempfile::tempdir().unwrap());
+    let (url, replaced) = (folder.path().display(), folder.path().join("old.csv"));
+    source.fill(numbered("k", 2, 1)).await;
+    std::fs::write(&replaced, "").unwrap();
+    std::fs::set_permissions(&replaced, Permissions::from_mode(0o644)).unwrap();
+    std::fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).unwrap();
+    for line in [
+        format!("backup create {url}"),
+        format!("export {url}/new.csv"),
+        format!("export {url}/old.csv"),
+    ] {
+        source.json(&line).await;
+    }
+    assert_eq!(data_files(folder.path()).len(), 2);
+    for path in paths_below(folder.path()) {
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o077, 0, "{path:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,7 +133,7 @@ async fn a_keyspace_or_a_range_is_restored_beside_other_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_keyspace_of_two_clusters_is_restored_from_the_one_that_has_the_timestamp() {
+async fn a_restore_chooses_among_two_clusters_only_by_an_id_or_a_timestamp() {
     let (old, new, target) = tokio::join!(Site::start(1), Site::start(1), Site::start(1));
     let folder = tempfile::tempdir().unwrap();
     let url = folder.path().display();
@@ -115,6 +143,10 @@ async fn a_keyspace_of_two_clusters_is_restored_from_the_one_that_has_the_timest
         site.put_in("shop", "apple", value).await;
         let created = site.json(&format!("backup create {url}")).await;
         timestamps.push(created["timestamp"].to_string().replace('"', ""));
+    }
+    for flags in ["", " --keyspace shop", " --txn"] {
+        let refusal = target.refusal(&format!("backup restore {url}{flags}")).await;
+        assert!(refusal.contains("several clusters") && refusal.contains("--id"), "{refusal}");
     }
     target.json(&format!("backup restore {url} --keyspace shop --at {}", timestamps[0])).await;
     assert_eq!(target.get_in("shop", "apple").await.as_deref(), Some("old"));
@@ -144,7 +176,10 @@ async fn a_faulty_file_stops_a_restore_which_is_marked_only_once_it_has_begun() 
     .await;
     // Its keys may still be empty, and the abort would delete what another restore put there.
     assert!(target.refusal(&format!("{line} --prefix z")).await.contains("one at a time"));
+    let is_marker = |path: &PathBuf| path.to_string_lossy().contains("/restoring-");
+    assert!(paths_below(folder.path()).iter().any(is_marker));
     target.json(&format!("{line} --abort")).await;
+    assert!(!paths_below(folder.path()).iter().any(is_marker));
     assert_eq!((target.txn_pairs().await.len(), target.raw_pairs().await.len()), (0, 0));
     assert!(target.refusal("backup unmark any").await.contains("the cluster has: none"));
 }

@@ -3,8 +3,13 @@
 use std::time::Duration;
 
 use esker::ErrorKind;
+use esker::backup::object_store::{ObjectStore, ObjectStoreExt};
+use futures_util::TryStreamExt;
 
 use super::*;
+use crate::common::cluster::{Cluster as Processes, Nodes, words};
+use crate::common::eventually;
+use crate::common::process::MAX_WAIT;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chain_restores_to_each_commit_between_its_backups() {
@@ -82,7 +87,8 @@ async fn a_destroyed_range_stays_destroyed_and_its_lost_history_is_refused() {
     assert_eq!(error.kind(), ErrorKind::DataLoss, "{error}");
     let mut options = RestoreOptions::default();
     (options.at, options.allow_gaps) = (Some(lost), true);
-    assert_eq!(restore(&target.txn, &location, &options).await.unwrap().notes.len(), 1);
+    let notes = restore(&target.txn, &location, &options).await.unwrap().notes;
+    assert!(notes.len() == 2 && notes[0].starts_with("raw keys have no versions"), "{notes:?}");
     assert_eq!(target.txn_pairs().await[&b"k0007"[..]], "7");
 }
 
@@ -109,31 +115,72 @@ async fn versions_are_held_for_the_next_increment_and_no_longer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consistent_backup_has_the_raw_keys_of_all_regions_at_one_moment() {
-    let (source, target) = tokio::join!(Site::start(3), Site::start(1));
-    let keys: Vec<Bytes> = (b'a'..=b'l').map(|letter| Bytes::from(vec![letter])).collect();
-    source.kv.split_region(keys[1..].to_vec()).await.unwrap();
-    source.kv.batch_put(keys.iter().map(|key| (key.clone(), "0".into())).collect()).await.unwrap();
-    let kv = source.kv.clone();
-    let writer = tokio::spawn(async move {
-        for round in 1_u64..u64::MAX {
-            for key in &keys {
-                kv.put(key.clone(), round.to_string()).await.expect("a pause fails no write");
-            }
+async fn an_increment_on_a_chain_with_a_faulty_file_becomes_a_full_backup() {
+    let (source, target) = tokio::join!(Site::start(1), Site::start(1));
+    source.fill(numbered("k", 5, 1)).await;
+    // Slice 0 has the transactional keys, and slice 1 the raw ones.
+    for (folder, name, is_lost) in [
+        ("/data/000-", ".data", false),
+        ("/data/000-", ".data", true),
+        ("/data/001-", ".data", false),
+        ("/data/", "metadata.pb", true),
+        ("/", "manifest.json", true),
+    ] {
+        let store = Arc::new(InMemory::new());
+        let location = Location::new(store.clone(), "memory");
+        let folder = source.back_up(&location, true).await.id + folder;
+        assert!(source.back_up(&location, true).await.parent.is_some());
+        let files: Vec<_> = store.list(None).map_ok(|it| it.location).try_collect().await.unwrap();
+        let file =
+            files.iter().find(|it| it.as_ref().starts_with(&folder) && it.as_ref().ends_with(name));
+        let file = file.unwrap_or_else(|| panic!("{files:?}"));
+        let mut content = store.get(file).await.unwrap().bytes().await.unwrap().to_vec();
+        *content.last_mut().unwrap() ^= 1;
+        store.put(file, content.into()).await.unwrap();
+        if is_lost {
+            store.delete(file).await.unwrap();
         }
-    });
-    for _ in 0..3 {
-        // Slow, so that the writer goes round while the regions are copied.
-        let (location, mut options) = (in_memory(), unlimited());
-        (options.consistent, options.rate) = (true, RateLimit::new(1 << 20));
-        create(&source.txn, &location, &options).await.unwrap();
+
+        let created = source.back_up(&location, true).await;
+        assert!(
+            created.parent.is_none() && created.notes[0].contains(file.as_ref()),
+            "{created:?}"
+        );
+        assert_eq!(source.back_up(&location, true).await.parent, Some(created.id));
         target.restore_at(&location, None).await.unwrap();
-        let round = |value: Bytes| std::str::from_utf8(&value).unwrap().parse::<u64>().unwrap();
-        let rounds: Vec<u64> = target.raw_pairs().await.into_values().map(round).collect();
-        let is_one_moment = rounds.is_sorted_by(|a, b| a >= b) && rounds[0] - rounds[11] <= 1;
-        assert!(is_one_moment, "{rounds:?}");
+        assert!(target.txn_pairs().await == source.txn_pairs().await);
+        assert!(target.raw_pairs().await == source.raw_pairs().await);
         target.clear().await;
     }
-    writer.abort();
-    assert!(writer.await.unwrap_err().is_cancelled());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_increment_after_an_unsafe_recovery_has_a_key_whose_deletion_was_undone() {
+    let mut nodes = Nodes::new(4, 1);
+    nodes[0].add_args(&["--roles", "placement"]);
+    let (source, target) = tokio::join!(Processes::of(nodes), Site::start(1));
+    let Processes { mut nodes, operator, stores } = source;
+    let (client, location, mut options) =
+        (TxnClient::new(operator.kv().clone()), in_memory(), unlimited());
+    options.incremental = true;
+    client.put("key", "live").await.unwrap();
+    client.flush().await;
+    operator.replicas_are_equal(3, MAX_WAIT).await;
+    nodes[3].terminate().await;
+    client.delete("key").await.unwrap();
+    let before = create(&client, &location, &options).await.unwrap();
+
+    nodes[1].kill().await;
+    nodes[2].kill().await;
+    nodes[3].start();
+    let line = words(format!("region recover --lost-stores {},{} --yes", stores[0], stores[1]));
+    eventually("the regions are recovered", MAX_WAIT, async || {
+        let finished = nodes.run(&line).await;
+        if finished.status.success() { Ok(()) } else { Err(finished.errors) }
+    })
+    .await;
+    assert_eq!(create(&client, &location, &options).await.unwrap().parent, Some(before.id));
+    target.restore_at(&location, None).await.unwrap();
+    assert_eq!(target.txn_pairs().await, Pairs::from([("key".into(), "live".into())]));
+    assert_eq!(create(&client, &location, &options).await.unwrap().totals.files, 0);
 }

@@ -5,6 +5,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use esker::ErrorKind;
+use esker::backup::object_store::throttle::{ThrottleConfig, ThrottledStore};
 use esker::backup::object_store::{ObjectStore, ObjectStoreExt};
 use esker::backup::{
     KeyKind, Progress, PruneOptions, Selection, State, abort_restore, list, prune, verify,
@@ -138,6 +139,9 @@ async fn an_unfinished_restore_is_served_to_nobody_and_can_be_aborted() {
     ];
     assert!(refusals.iter().all(|refusal| refusal.contains("is unfinished")), "{refusals:?}");
     target.kv.put("raw", "1").await.expect("raw keys are not restored");
+    let mut raw = unlimited();
+    raw.selection.kind = Some(KeyKind::Raw);
+    create(&target.txn, &in_memory(), &raw).await.expect("raw keys can be backed up");
 
     options.rate = RateLimit::unlimited();
     abort_restore(&target.txn, &location, &options).await.unwrap();
@@ -164,24 +168,6 @@ async fn a_restore_turns_no_plain_key_into_that_of_a_keyspace() {
 }
 
 #[tokio::test]
-async fn a_resumed_backup_names_a_restore_that_has_ended_since_its_timestamp() {
-    let source = Site::start(1).await;
-    source.fill(numbered("k", 2, 1)).await;
-    let (other, options) = (BulkClient::new(source.txn.clone()), unlimited());
-    other.begin_restore("other", "elsewhere", &[]).await.unwrap();
-    let location = in_memory();
-    let mut backup = Box::pin(create(&source.txn, &location, &options));
-    while list(&location).await.unwrap().is_empty() {
-        assert!(stop_after(1, &mut backup).await.is_none());
-    }
-    drop(backup);
-    other.end_restore("other").await.unwrap();
-    assert!(source.back_up(&location, false).await.is_resumed);
-    let error = verify(&location, None, &Progress::new()).await.unwrap_err().to_string();
-    assert!(error.contains("other was unfinished"), "{error}");
-}
-
-#[tokio::test]
 async fn a_restore_yields_to_another_that_is_marked_first_at_any_step() {
     let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
     source.fill(numbered("k", 2, 1)).await;
@@ -199,26 +185,6 @@ async fn a_restore_yields_to_another_that_is_marked_first_at_any_step() {
         assert_eq!(marks(&target).await, 1, "after {steps} steps");
         other.end_restore("other").await.unwrap();
     }
-}
-
-#[tokio::test]
-async fn a_backup_warns_of_a_restore_that_ends_while_it_copies() {
-    let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
-    source.fill(numbered("k", 500, 9_000)).await;
-    source.back_up(&location, false).await;
-    let mut options = RestoreOptions::default();
-    (options.selection.kind, options.rate) = (Some(KeyKind::Txn), RateLimit::new(2 << 20));
-    stop_in(&options.progress, "writing", restore(&target.txn, &location, &options)).await;
-
-    let (second, copy) = (in_memory(), unlimited());
-    let mut backup = pin!(create(&target.txn, &second, &copy));
-    while copy.progress.status().step != "copying" {
-        assert!(stop_after(1, &mut backup).await.is_none());
-    }
-    options.rate = RateLimit::unlimited();
-    restore(&target.txn, &location, &options).await.unwrap();
-    let notes = backup.await.unwrap().notes;
-    assert!(notes.len() == 1 && notes[0].contains("data is partial"), "{notes:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -278,8 +244,11 @@ async fn a_killed_command_resumes_at_its_timestamp_until_its_hold_expires() {
     })
     .await;
     assert_eq!(source.json(&format!("backup create {second}")).await["resumed"], false);
-    let pruned = source.json(&format!("backup prune {second} --incomplete")).await;
-    assert_eq!(pruned["removed"][0]["id"], id);
+    eventually("the dead backup is pruned", MAX_WAIT, async || {
+        let pruned = source.json(&format!("backup prune {second} --incomplete")).await;
+        if pruned["removed"][0]["id"] == id { Ok(()) } else { Err(pruned.to_string()) }
+    })
+    .await;
     assert_eq!(std::fs::read_dir(second).unwrap().count(), 1);
 }
 
@@ -302,6 +271,54 @@ async fn a_backup_begins_again_if_a_range_is_destroyed_under_it() {
     assert_eq!((list(&location).await.unwrap().len(), source.barriers().await.len()), (1, 0));
     target.restore_at(&location, None).await.unwrap();
     assert!(target.txn_pairs().await == source.txn_pairs().await);
+}
+
+#[tokio::test]
+async fn a_backup_that_deletions_keep_overtaking_fails_and_leaves_nothing() {
+    let (source, location, options) = (Site::start(1).await, in_memory(), unlimited());
+    source.fill(numbered("k", 9, 1)).await;
+    let mut backup = Box::pin(create(&source.txn, &location, &options));
+    for attempt in 0..3 {
+        for step in ["planning", "copying"] {
+            while options.progress.status().step != step {
+                assert!(stop_after(0, &mut backup).await.is_none(), "attempt {attempt}");
+                tokio::task::yield_now().await;
+            }
+        }
+        source.destroy_range(&format!("k000{attempt}"), &format!("k000{}", attempt + 1)).await;
+    }
+    assert_eq!(backup.await.unwrap_err().kind(), ErrorKind::DataLoss);
+    assert_eq!((list(&location).await.unwrap().len(), source.barriers().await.len()), (0, 0));
+    assert_eq!(BulkClient::new(source.txn.clone()).status().await.unwrap().last_backup, None);
+}
+
+#[tokio::test]
+async fn a_backup_that_is_pruned_at_any_step_fails_or_is_whole() {
+    let source = Site::start(1).await;
+    source.fill(numbered("k", 2, 1)).await;
+    let (mut options, mut pruning, mut failures) = (unlimited(), PruneOptions::default(), 0);
+    (options.resume_within, pruning.incomplete) = (Duration::ZERO, true);
+    // The delay makes the backup wait before each write.
+    let delay =
+        ThrottleConfig { wait_put_per_call: Duration::from_millis(1), ..Default::default() };
+    for steps in 0.. {
+        let store = Arc::new(InMemory::new());
+        let slow = Location::new(Arc::new(ThrottledStore::new(store.clone(), delay)), "memory");
+        let location = Location::new(store, "memory");
+        let mut backup = Box::pin(create(&source.txn, &slow, &options));
+        if stop_after(steps, &mut backup).await.is_some() {
+            break;
+        }
+        prune(&location, &pruning).await.unwrap();
+        match backup.await {
+            Ok(_) => drop(verify(&location, None, &Progress::new()).await.expect("it is whole")),
+            Err(error) => {
+                assert_eq!(list(&location).await.unwrap().len(), 0, "after {steps} steps: {error}");
+                failures += 1;
+            }
+        }
+    }
+    assert!(failures >= 3, "only {failures} runs were pruned");
 }
 
 #[tokio::test]
@@ -335,6 +352,8 @@ async fn a_backup_that_is_pruned_while_it_runs_leaves_nothing() {
     }
     let mut running = PruneOptions::default();
     running.incomplete = true;
+    assert!(prune(&location, &running).await.unwrap().removed.is_empty());
+    running.ids = vec![list(&location).await.unwrap()[0].id().to_owned()];
     assert_eq!(prune(&location, &running).await.unwrap().removed.len(), 1);
     let error = slow.await.expect_err("it was pruned");
     assert!(error.to_string().contains("pruned while it ran"), "{error}");

@@ -98,6 +98,11 @@ impl Client<'_> {
                         Some(_) => "backups: incremental",
                         None => "backups: full",
                     });
+                    // A faulty chain fails no backup: it causes a full one, whose note names the file.
+                    let file = format!("{location}/");
+                    if let Some(note) = created.notes.iter().find(|note| note.contains(&file)) {
+                        self.violated("a backup can be read", note.clone());
+                    }
                     if created.is_resumed {
                         journal.count("backups resumed");
                     }
