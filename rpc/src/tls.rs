@@ -7,9 +7,10 @@
 //! - no byte of a request is read or sent before the other side's certificate is verified, and no
 //!   session is resumed;
 //! - files that are unreadable or do not fit together never replace ones that work;
-//! - a connection ends within seconds of the other side's certificate expiring, being revoked,
-//!   losing its CA or changing its role;
-//! - a node whose certificate is invalid closes the connections that it made with an earlier one.
+//! - a revocation that was read once stays in effect, whatever becomes of its file;
+//! - a connection ends within seconds of the other side's certificate being revoked, losing its CA,
+//!   changing its role, or expiring without a renewal;
+//! - a node whose certificate is invalid closes its connections.
 //!
 //! Without the feature `tls` the types exist, and [`Tls::load`] fails.
 
@@ -26,9 +27,13 @@ mod material;
 #[cfg(feature = "tls")]
 mod reload;
 #[cfg(feature = "tls")]
+mod revocation;
+#[cfg(feature = "tls")]
 mod stream;
 #[cfg(feature = "tls")]
 mod trust;
+#[cfg(feature = "tls")]
+mod watched;
 #[cfg(feature = "tls")]
 mod x509;
 
@@ -48,6 +53,8 @@ pub use certificate::Certificate;
 pub use credentials::Credentials;
 #[cfg(feature = "tls")]
 pub use reload::Tls;
+#[cfg(feature = "tls")]
+pub use revocation::Holder;
 
 /// The first byte of every TLS connection: the type of a handshake record.
 pub(crate) const FIRST_BYTE: u8 = 0x16;

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::path::Path;
 use std::time::SystemTime;
 
 use tokio::net::TcpStream;
@@ -24,6 +25,10 @@ impl Tls {
     }
 
     pub fn check_node(&self, _: &str) -> Result<(), TlsError> {
+        match self.0 {}
+    }
+
+    pub fn keep_revocations_in(&self, _: &Path) -> Result<(), TlsError> {
         match self.0 {}
     }
 

@@ -4,7 +4,8 @@
 //! session, and keeps the verdict on the other side's certificate.
 
 use std::io;
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
@@ -25,6 +26,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::material::Material;
 use super::stream::{READ_BUFFER_BYTES, TlsStream};
 use super::trust::{self, Usage, Valid};
+use super::watched::{Handshake, Opened};
 use super::{ABANDONED, Accepted, Certificate, Peer, Protocol, Refused, Socket, Tls};
 
 const HTTP2: &[u8] = b"h2";
@@ -36,7 +38,11 @@ const HAS_VERSIONS: &str = "ring has cipher suites for TLS 1.2 and 1.3";
 impl Tls {
     /// The server's side. A failure returns the socket, on which the alert has been sent.
     pub(crate) async fn accept(&self, socket: TcpStream) -> Result<Accepted, (Refused, TcpStream)> {
-        let verifier = Verifier::new(self, Usage::Client);
+        let remote = match socket.peer_addr() {
+            Ok(remote) => remote,
+            Err(error) => return Err((server_failure(&error), socket)),
+        };
+        let verifier = Verifier::new(self, Usage::Client, remote);
         let Material { provider, pair, .. } = &*verifier.material;
         let mut config = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
@@ -53,10 +59,11 @@ impl Tls {
         })?;
         let is_peer_stream = stream.get_ref().1.alpn_protocol() == Some(PEER_STREAM);
         let protocol = if is_peer_stream { Protocol::PeerStream } else { Protocol::Http };
-        let Some(peer) = verifier.watch(self) else {
+        let Some((peer, handshake)) = verifier.finish() else {
             let refused = server_failure(&io::Error::other(Error::NoCertificatesPresented));
             return Err((refused, stream.into_inner().0.into_inner()));
         };
+        self.watch(Opened::new(&peer, handshake, false));
         let socket = Box::new(TlsStream::new(stream.into(), peer.clone(), self.clone()));
         Ok(Accepted { socket, peer, protocol })
     }
@@ -70,7 +77,7 @@ impl Tls {
     ) -> io::Result<Box<dyn Socket>> {
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| io::Error::other(format!("no certificate can name the host `{host}`")))?;
-        let verifier = Verifier::new(self, Usage::Server(name.clone()));
+        let verifier = Verifier::new(self, Usage::Server(name.clone()), socket.peer_addr()?);
         let Material { provider, pair, .. } = &*verifier.material;
         let mut config = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
@@ -88,11 +95,13 @@ impl Tls {
         };
         let stream = TlsConnector::from(Arc::new(config)).connect(name, socket).await;
         let stream = stream.map_err(failed)?;
-        let peer = verifier.watch(self).ok_or_else(|| invalid("the server has no certificate"))?;
-        let mut stream = TlsStream::new(stream.into(), peer, self.clone());
+        let (peer, handshake) =
+            verifier.finish().ok_or_else(|| invalid("the server has no certificate"))?;
+        let mut stream = TlsStream::new(stream.into(), peer.clone(), self.clone());
         if protocol == Protocol::Http {
             stream.await_acceptance().await.map_err(failed)?;
         }
+        self.watch(Opened::new(&peer, handshake, protocol == Protocol::Http));
         Ok(Box::new(stream))
     }
 }
@@ -172,14 +181,15 @@ fn client_failure(error: io::Error, own: &Certificate) -> io::Error {
 struct Verifier {
     material: Arc<Material>,
     usage: Usage,
+    remote: SocketAddr,
     verdict: Mutex<Option<Verdict>>,
 }
 
 type Verdict = Result<(Vec<CertificateDer<'static>>, Valid), Refused>;
 
 impl Verifier {
-    fn new(tls: &Tls, usage: Usage) -> Arc<Self> {
-        Arc::new(Verifier { material: tls.material(), usage, verdict: Mutex::default() })
+    fn new(tls: &Tls, usage: Usage, remote: SocketAddr) -> Arc<Self> {
+        Arc::new(Verifier { material: tls.material(), usage, remote, verdict: Mutex::default() })
     }
 
     fn verify(
@@ -203,15 +213,17 @@ impl Verifier {
         self.verdict.lock().take()?.err()
     }
 
-    /// The peer, after a handshake that has succeeded.
-    fn watch(&self, tls: &Tls) -> Option<Arc<Peer>> {
+    /// The peer and what it has shown, after a handshake that has succeeded.
+    fn finish(&self) -> Option<(Arc<Peer>, Handshake)> {
         let (chain, valid) = self.verdict.lock().take()?.ok()?;
-        Some(tls.watch(chain, self.usage.clone(), self.material.clone(), valid))
+        let peer = Arc::new(Peer { identity: valid.identity.clone(), invalid: OnceLock::new() });
+        let (usage, by) = (self.usage.clone(), self.material.clone());
+        Some((peer, Handshake { remote: self.remote, chain, usage, by, valid }))
     }
 
     /// Checks the signatures of a handshake, which is the same for both sides.
     fn signatures(&self) -> &dyn ClientCertVerifier {
-        &*self.material.trust.authorities.clients
+        &*self.material.trust.authorities.signatures
     }
 }
 

@@ -10,8 +10,9 @@ use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::sign::CertifiedKey;
 
 use super::credentials::{Content, Contents};
-use super::trust::{self, Authorities, Revocations, Trust, Usage};
-use super::x509::{self, Parsed, RevocationList};
+use super::revocation::Revocations;
+use super::trust::{self, Authorities, Trust, Usage};
+use super::x509::{self, Parsed};
 use super::{Certificate, TlsError};
 use crate::auth::{Role, RoleTable};
 use crate::text::to_utf8;
@@ -65,7 +66,7 @@ impl Pair {
 }
 
 /// What handshakes use at one time.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Material {
     pub(super) provider: Arc<CryptoProvider>,
     pub(super) trust: Trust,
@@ -73,8 +74,9 @@ pub(super) struct Material {
 }
 
 impl Material {
-    /// Fails unless everything can be read, and the key matches the certificate.
-    pub(super) fn new(contents: &Contents) -> Result<Material, TlsError> {
+    /// Fails unless everything can be read, and the key matches the certificate. What is `revoked`
+    /// stays so.
+    pub(super) fn new(contents: &Contents, revoked: &Revocations) -> Result<Material, TlsError> {
         // Never the process's default, which belongs to the program that embeds Esker.
         #[expect(
             deprecated,
@@ -84,7 +86,7 @@ impl Material {
         let authorities = Arc::new(Authorities::new(&contents.ca, &provider)?);
         let pair = Arc::new(Pair::new(contents, &provider)?);
         let roles = Arc::new(contents.roles.clone()?);
-        match revocations(contents, &Revocations::new()) {
+        match revocations(contents, revoked, &authorities) {
             (_, Some(error)) => Err(error),
             (revocations, None) => {
                 Ok(Material { provider, trust: Trust { authorities, revocations, roles }, pair })
@@ -122,7 +124,12 @@ impl Material {
         hosts: &BTreeSet<String>,
         now: SystemTime,
     ) -> (Material, Option<TlsError>) {
-        let (revocations, mut fault) = revocations(contents, &self.trust.revocations);
+        let Trust { authorities: old_authorities, roles: old_roles, .. } = &self.trust;
+        let mut fault = None;
+        let authorities = Authorities::new(&contents.ca, &self.provider);
+        let authorities = new_or(authorities, old_authorities, &mut fault);
+        let (revocations, of_lists) = revocations(contents, &self.trust.revocations, &authorities);
+        fault = of_lists.or(fault);
         let with =
             |authorities: &Arc<Authorities>, pair: &Arc<Pair>, roles: &Arc<RoleTable>| Material {
                 provider: self.provider.clone(),
@@ -133,9 +140,6 @@ impl Material {
                 },
                 pair: pair.clone(),
             };
-        let Trust { authorities: old_authorities, roles: old_roles, .. } = &self.trust;
-        let authorities = Authorities::new(&contents.ca, &self.provider);
-        let authorities = new_or(authorities, old_authorities, &mut fault);
         let pair = new_or(Pair::new(contents, &self.provider), &self.pair, &mut fault);
         let roles = new_or(contents.roles.clone(), old_roles, &mut fault);
         for roles in [&roles, old_roles] {
@@ -156,8 +160,7 @@ impl Material {
     /// When the first of the CAs above its certificate expires.
     pub(super) fn ca_expiry(&self) -> Option<SystemTime> {
         let chain = &self.pair.chain;
-        let is_issuer = |ca: &&Parsed| chain.iter().any(|link| link.issuer.is_same(&ca.subject));
-        let issuers = self.trust.authorities.all.iter().filter(is_issuer);
+        let issuers = self.trust.authorities.issuers_of(chain);
         // A CA that was renewed with its key may be in the bundle twice.
         let anchor = issuers.map(|ca| ca.certificate.not_after).max();
         chain[1..].iter().map(|link| link.certificate.not_after).chain(anchor).min()
@@ -171,25 +174,21 @@ fn new_or<T>(new: Result<T, TlsError>, old: &Arc<T>, fault: &mut Option<TlsError
     })
 }
 
-/// The lists of `contents`. A file that cannot be read keeps what it had `before`.
-fn revocations(contents: &Contents, before: &Revocations) -> (Revocations, Option<TlsError>) {
-    let files = match &contents.lists {
-        Ok(files) => files,
-        Err(error) => return (before.clone(), Some(error.clone())),
-    };
-    let (mut all, mut fault) = (Revocations::new(), None);
-    for Content { name, bytes } in files.values() {
-        let lists = bytes.as_ref().map_err(TlsError::clone).and_then(|bytes| {
-            RevocationList::parse_all(bytes).map_err(|why| TlsError(format!("{name} {why}")))
+/// What was revoked `before` and what the lists of `contents` add, and the first fault of a list.
+fn revocations(
+    contents: &Contents,
+    before: &Revocations,
+    authorities: &Authorities,
+) -> (Arc<Revocations>, Option<TlsError>) {
+    let (mut all, mut fault) = (before.clone(), contents.lists.as_ref().err().cloned());
+    for Content { name, bytes } in contents.lists.iter().flat_map(|files| files.values()) {
+        let parsed = bytes.as_ref().map_err(TlsError::clone).and_then(|bytes| {
+            Revocations::parse(bytes, authorities).map_err(|why| TlsError(format!("{name} {why}")))
         });
-        let lists = match lists {
-            Ok(lists) => Some(Arc::from(lists)),
-            Err(error) => {
-                fault.get_or_insert(error);
-                before.get(name).cloned()
-            }
-        };
-        all.extend(lists.map(|lists| (name.clone(), lists)));
+        match parsed {
+            Ok(revoked) => all.merge(revoked),
+            Err(error) => _ = fault.get_or_insert(error),
+        }
     }
-    (all, fault)
+    (Arc::new(all), fault)
 }

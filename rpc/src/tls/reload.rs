@@ -3,22 +3,23 @@
 //! It is a thread and not a task, because it reads files, and because the connections of one
 //! [`Tls`] may live on several runtimes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use rustls::pki_types::CertificateDer;
 
 use super::credentials::Contents;
-use super::material::{Material, Pair};
-use super::trust::{Usage, Valid};
-use super::{Certificate, Credentials, Peer, TlsError};
+use super::material::Material;
+use super::revocation::Revocations;
+use super::watched::{Connections, Opened};
+use super::{Certificate, Credentials, TlsError};
 use crate::channel::host;
 use crate::repeat::Repeated;
 
@@ -38,7 +39,7 @@ struct Shared {
     /// Whether something in the files is not in effect.
     is_failing: AtomicBool,
     /// The connections that the thread has not seen yet.
-    opened: Mutex<Vec<Watched>>,
+    opened: Mutex<Vec<Opened>>,
     /// Dropping it ends the thread.
     _stop: mpsc::Sender<Infallible>,
 }
@@ -51,23 +52,14 @@ struct Source {
     tried: Option<Result<(), TlsError>>,
     /// The hosts of the nodes that use the certificate.
     hosts: BTreeSet<String>,
+    /// The files in which those nodes keep revocations, and what each has.
+    saved: BTreeMap<PathBuf, Arc<Revocations>>,
     failures: Repeated,
     attempts: u32,
 }
 
 /// Intervals between two attempts with the same files, which the passing of time may make valid.
 const RETRY_AFTER_INTERVALS: u32 = 10;
-
-/// An open connection, and how its peer was last verified.
-struct Watched {
-    peer: Weak<Peer>,
-    chain: Vec<CertificateDer<'static>>,
-    usage: Usage,
-    by: Arc<Material>,
-    until: SystemTime,
-    /// What this side has presented.
-    pair: Arc<Pair>,
-}
 
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -83,12 +75,13 @@ impl Tls {
     /// does not match it.
     pub fn load(credentials: Credentials) -> Result<Tls, TlsError> {
         let contents = credentials.read();
-        let material = ArcSwap::from_pointee(Material::new(&contents)?);
+        let material = ArcSwap::from_pointee(Material::new(&contents, &Revocations::default())?);
         let source = Source {
             credentials,
             contents,
             tried: Some(Ok(())),
             hosts: BTreeSet::new(),
+            saved: BTreeMap::new(),
             failures: Repeated::new(),
             attempts: 0,
         };
@@ -102,14 +95,13 @@ impl Tls {
         });
         let weak = Arc::downgrade(&shared);
         let follow = move || {
-            let mut connections: Vec<Watched> = Vec::new();
+            let mut connections = Connections::default();
             while stopped.recv_timeout(RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let Some(shared) = weak.upgrade() else { return };
                 shared.reload();
-                connections.append(&mut shared.opened.lock());
-                let (material, now) = (shared.material.load_full(), SystemTime::now());
-                connections.retain_mut(|connection| connection.verify(&material, now));
-                shared.close_outdated(&mut connections, &material, now);
+                connections.extend(std::mem::take(&mut *shared.opened.lock()));
+                let hosts = shared.source.lock().hosts.clone();
+                connections.check(&Tls(shared), &hosts, SystemTime::now());
             }
         };
         std::thread::Builder::new()
@@ -119,16 +111,18 @@ impl Tls {
         Ok(Tls(shared))
     }
 
-    /// Uses other credentials from now on, in all clones. This is how bytes are rotated.
+    /// Uses other credentials from now on, in all clones. This is how bytes are rotated. What
+    /// was revoked stays so.
     ///
     /// # Errors
     /// As [`load`](Self::load); also when the certificate is out of date, or unfit for a node that
-    /// uses it. Nothing changes then.
+    /// uses it, or when a node cannot save new revocations. The old credentials stay in use then.
     pub fn replace(&self, credentials: Credentials) -> Result<(), TlsError> {
         let contents = credentials.read();
-        let material = Material::new(&contents)?;
         let mut source = self.0.source.lock();
+        let material = Material::new(&contents, &self.material().trust.revocations)?;
         material.check(&source.hosts, SystemTime::now())?;
+        source.save(&material.trust.revocations)?;
         (source.credentials, source.contents, source.tried) = (credentials, contents, Some(Ok(())));
         self.0.material.store(Arc::new(material));
         self.0.is_failing.store(false, Ordering::Relaxed);
@@ -146,6 +140,27 @@ impl Tls {
         let hosts = BTreeSet::from([host(address).to_owned()]);
         self.material().check(&hosts, SystemTime::now())?;
         source.hosts.extend(hosts);
+        Ok(())
+    }
+
+    /// Makes revocations outlast the process: adds those that the file has, and saves all in it now
+    /// and after every change. Blocks. The file's folder must exist.
+    ///
+    /// # Errors
+    /// When the file cannot be read, or revokes the certificate of a node that uses it.
+    pub fn keep_revocations_in(&self, file: &Path) -> Result<(), TlsError> {
+        let saved = Revocations::load(file)?;
+        let mut source = self.0.source.lock();
+        let mut material = Material::clone(&self.material());
+        Arc::make_mut(&mut material.trust.revocations).merge(saved.clone());
+        material.check(&source.hosts, SystemTime::now())?;
+        let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+        source.saved.insert(file, Arc::new(saved));
+        if source.save(&material.trust.revocations).is_err() {
+            // A full disk must not keep a node from starting. The next reload reports it, and retries.
+            source.tried = None;
+        }
+        self.0.material.store(Arc::new(material));
         Ok(())
     }
 
@@ -183,40 +198,26 @@ impl Tls {
         self.0.material.load_full()
     }
 
-    /// The peer of a new connection, whose `chain` was found `valid` by some material. It is marked
-    /// when the chain is no longer valid.
-    pub(super) fn watch(
-        &self,
-        chain: Vec<CertificateDer<'static>>,
-        usage: Usage,
-        by: Arc<Material>,
-        valid: Valid,
-    ) -> Arc<Peer> {
-        let Valid { identity, until } = valid;
-        let peer = Arc::new(Peer { identity, invalid: OnceLock::new() });
-        let pair = Arc::clone(&by.pair);
-        let watched = Watched { peer: Arc::downgrade(&peer), chain, usage, by, until, pair };
-        self.0.opened.lock().push(watched);
-        peer
+    /// Verifies the peer of a new connection again from now on, and marks it when it is no longer valid.
+    pub(super) fn watch(&self, opened: Opened) {
+        self.0.opened.lock().push(opened);
+    }
+}
+
+impl Source {
+    /// Brings the files of saved revocations up to date. A file whose folder is gone belonged to a
+    /// node that is gone, too.
+    fn save(&mut self, revocations: &Arc<Revocations>) -> Result<(), TlsError> {
+        self.saved.retain(|path, _| path.parent().is_some_and(Path::exists));
+        for (path, saved) in self.saved.iter_mut().filter(|(_, saved)| **saved != *revocations) {
+            revocations.save(path)?;
+            *saved = Arc::clone(revocations);
+        }
+        Ok(())
     }
 }
 
 impl Shared {
-    /// Closes a node's connections with an earlier certificate, if its present one is invalid. They
-    /// would let it lead regions that no new client can reach.
-    fn close_outdated(&self, connections: &mut Vec<Watched>, material: &Material, now: SystemTime) {
-        let is_outdated = |connection: &Watched| !Arc::ptr_eq(&connection.pair, &material.pair);
-        let hosts = self.source.lock().hosts.clone();
-        if hosts.is_empty() || !connections.iter().any(is_outdated) {
-            return;
-        }
-        let Err(fault) = material.check(&hosts, now) else { return };
-        let outdated = connections.extract_if(.., |connection| is_outdated(connection));
-        for peer in outdated.filter_map(|connection| connection.peer.upgrade()) {
-            let _ = peer.invalid.set(fault.to_string());
-        }
-    }
-
     fn reload(&self) {
         let mut source = self.source.lock();
         let contents = source.credentials.read();
@@ -233,6 +234,9 @@ impl Shared {
         }
         let before = self.material.load_full();
         let (material, fault) = before.updated(&contents, &source.hosts, SystemTime::now());
+        // They are saved first, so that a restart cannot undo a refusal. They take effect even if
+        // that fails.
+        let fault = fault.or(source.save(&material.trust.revocations).err());
         let certificate = material.pair.certificate().clone();
         // Every new material has all connections verified again, so a futile retry makes none.
         let is_renewed = certificate.serial != before.pair.certificate().serial;
@@ -250,31 +254,5 @@ impl Shared {
             Some(_) => {}
         }
         source.tried = Some(fault.map_or(Ok(()), Err));
-    }
-}
-
-impl Watched {
-    /// Verifies the peer again if anything has changed. Returns whether the connection goes on.
-    fn verify(&mut self, material: &Arc<Material>, now: SystemTime) -> bool {
-        let Some(peer) = self.peer.upgrade() else { return false };
-        if Arc::ptr_eq(&self.by, material) && now <= self.until {
-            return true;
-        }
-        match material.trust.verify(&self.chain, &self.usage, now) {
-            Ok(valid) if valid.identity != peer.identity => {
-                let name = peer.identity.as_ref().map_or("", |identity| identity.name());
-                let _ =
-                    peer.invalid.set(format!("the role of `{}` has changed", name.escape_debug()));
-                false
-            }
-            Ok(valid) => {
-                (self.by, self.until) = (material.clone(), valid.until);
-                true
-            }
-            Err(invalid) => {
-                let _ = peer.invalid.set(invalid.refused.cause);
-                false
-            }
-        }
     }
 }

@@ -1,6 +1,5 @@
 //! The decision whether a certificate is valid, and the cause in words if it is not.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -14,7 +13,8 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, Error, RootCertStore};
 
 use super::credentials::Content;
-use super::x509::{self, Parsed, RevocationList};
+use super::revocation::Revocations;
+use super::x509::{self, Parsed};
 use super::{Certificate, Refused, TlsError};
 use crate::auth::{Identity, RoleTable};
 
@@ -30,9 +30,10 @@ const MAX_CA_DEPTH: u32 = 6;
 pub(super) struct Authorities {
     /// The bundle's name, for messages.
     name: String,
-    pub(super) all: Vec<Parsed>,
-    pub(super) clients: Arc<dyn ClientCertVerifier>,
-    servers: Arc<WebPkiServerVerifier>,
+    pub(super) all: Vec<(CertificateDer<'static>, Parsed)>,
+    /// Only for the signatures of a handshake, because it also trusts CAs that have expired.
+    pub(super) signatures: Arc<dyn ClientCertVerifier>,
+    provider: Arc<CryptoProvider>,
 }
 
 impl Authorities {
@@ -41,17 +42,50 @@ impl Authorities {
         let unusable = |why: String| TlsError(format!("{name} {why}"));
         let no_ca = |error: &dyn std::error::Error| unusable(format!("has no usable CA: {error}"));
         let pem = bundle.bytes.as_ref().map_err(TlsError::clone)?;
-        let (mut roots, mut all) = (RootCertStore::empty(), Vec::new());
-        for (der, parsed) in x509::certificates(pem).map_err(unusable)? {
-            roots.add(der).map_err(|error| no_ca(&error))?;
-            all.push(parsed);
+        let (mut roots, all) = (RootCertStore::empty(), x509::certificates(pem).map_err(unusable)?);
+        for (der, _) in &all {
+            roots.add(der.clone()).map_err(|error| no_ca(&error))?;
         }
-        let roots = Arc::new(roots);
-        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let clients = clients.build().map_err(|error| no_ca(&error))?;
-        let servers = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
-        let servers = servers.build().map_err(|error| no_ca(&error))?;
-        Ok(Authorities { name, all, clients, servers })
+        let signatures =
+            WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
+        let signatures = signatures.build().map_err(|error| no_ca(&error))?;
+        Ok(Authorities { name, all, signatures, provider: provider.clone() })
+    }
+
+    /// The certificates of the bundle that one of these names as its issuer.
+    pub(super) fn issuers_of(&self, chain: &[Parsed]) -> impl Iterator<Item = &Parsed> {
+        let all = self.all.iter().map(|(_, ca)| ca);
+        all.filter(move |ca| chain.iter().any(|link| link.issuer.is_same(&ca.subject)))
+    }
+
+    /// Checks that a chain leads to a CA that is valid now. webpki takes any certificate for a trust
+    /// anchor, whatever its dates and constraints are, so it gets only those that may be one.
+    fn verify_path(
+        &self,
+        first: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        usage: &Usage,
+        now: SystemTime,
+    ) -> Result<(), Error> {
+        let anchors = self.all.iter().filter(|(_, ca)| anchor_fault(ca, now).is_none());
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(anchors.map(|(der, _)| der.clone()));
+        let (roots, provider) = (Arc::new(roots), self.provider.clone());
+        let no_anchor = |_| Error::from(CertificateError::UnknownIssuer);
+        let since_1970 = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let time = UnixTime::since_unix_epoch(since_1970);
+        match usage {
+            Usage::Client => {
+                let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
+                verifier.map_err(no_anchor)?.verify_client_cert(first, intermediates, time)?;
+            }
+            Usage::Server(name) => {
+                let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
+                let verifier = verifier.map_err(no_anchor)?;
+                verifier.verify_server_cert(first, intermediates, name, &[], time)?;
+            }
+        }
+        Ok(())
     }
 
     /// Whether a certificate is revoked, or an intermediate CA above it that is in the bundle. Verification ends at
@@ -62,7 +96,7 @@ impl Authorities {
         is_revoked: &impl Fn(&Parsed) -> bool,
         depth: u32,
     ) -> bool {
-        let mut issuers = self.all.iter().filter(|ca| link.issuer.is_same(&ca.subject)).peekable();
+        let mut issuers = self.issuers_of(std::slice::from_ref(link)).peekable();
         let is_revoked_above = |ca: &Parsed| {
             depth > 0
                 && !ca.issuer.is_same(&ca.subject)
@@ -73,19 +107,21 @@ impl Authorities {
     }
 }
 
-/// Revocation lists, by the name of their file.
-pub(super) type Revocations = BTreeMap<String, Arc<[RevocationList]>>;
+/// Why a certificate of the bundle cannot vouch for others, to continue a sentence about it.
+fn anchor_fault(ca: &Parsed, now: SystemTime) -> Option<String> {
+    if ca.may_sign { out_of_date(&ca.certificate, now) } else { Some("is no CA".to_owned()) }
+}
 
 /// Whom a process trusts at one time.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Trust {
     pub(super) authorities: Arc<Authorities>,
-    pub(super) revocations: Revocations,
+    pub(super) revocations: Arc<Revocations>,
     pub(super) roles: Arc<RoleTable>,
 }
 
 /// What a certificate is presented as.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Usage {
     Client,
     /// By the host that was dialled.
@@ -97,7 +133,9 @@ pub(super) enum Usage {
 pub(super) struct Valid {
     /// Of a client.
     pub(super) identity: Option<Arc<Identity>>,
-    /// When the first of its certificates expires.
+    /// When its first certificate became valid.
+    pub(super) since: SystemTime,
+    /// When the first of its certificates expires, its CA's included.
     pub(super) until: SystemTime,
 }
 
@@ -132,32 +170,19 @@ impl Trust {
         };
         let certificate = &leaf.certificate;
         let about = |why: &str| format!("{} {why}", named(certificate));
-        let since_1970 = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let time = UnixTime::since_unix_epoch(since_1970);
-        let Authorities { clients, servers, name: bundle, .. } = &*self.authorities;
-        let verified = match usage {
-            Usage::Client => clients.verify_client_cert(first, intermediates, time).map(drop),
-            Usage::Server(name) => {
-                servers.verify_server_cert(first, intermediates, name, &[], time).map(drop)
-            }
-        };
-        if let Err(error) = verified {
-            let (reason, why) = explain(&error, certificate, usage, bundle, now);
+        let authorities = &*self.authorities;
+        if let Err(error) = authorities.verify_path(first, intermediates, usage, now) {
+            let (reason, why) = explain(&error, &parsed, usage, authorities, now);
             return Err(invalid(error, reason, about(&why)));
         }
-        for (file, lists) in &self.revocations {
-            let is_revoked = |link: &Parsed| lists.iter().any(|list| list.revokes(link));
-            let is_revoked_above =
-                |link| self.authorities.is_revoked_above(link, &is_revoked, MAX_CA_DEPTH);
-            if parsed.iter().any(is_revoked_above) {
-                let what =
-                    if is_revoked(leaf) { "is revoked" } else { "is of a CA that is revoked" };
-                let cause = about(&format!("{what} by {file}"));
-                return Err(invalid(CertificateError::Revoked.into(), "revoked", cause));
-            }
+        let is_revoked = |link: &Parsed| self.revocations.contains(link);
+        if parsed.iter().any(|link| authorities.is_revoked_above(link, &is_revoked, MAX_CA_DEPTH)) {
+            let why = if is_revoked(leaf) { "is revoked" } else { "is of a CA that is revoked" };
+            return Err(invalid(CertificateError::Revoked.into(), "revoked", about(why)));
         }
         // A chain may have an expired certificate that it does not need.
-        let ends = parsed.iter().map(|link| link.certificate.not_after).filter(|end| *end > now);
+        let links = parsed.iter().chain(authorities.issuers_of(&parsed));
+        let ends = links.map(|link| link.certificate.not_after).filter(|end| *end >= now);
         let until = ends.fold(certificate.not_after, SystemTime::min);
         let identity =
             matches!(usage, Usage::Client).then(|| Identity::from_der(first, &self.roles));
@@ -165,7 +190,7 @@ impl Trust {
             let error = CertificateError::ApplicationVerificationFailure.into();
             invalid(error, "no_role", why.to_string())
         })?;
-        Ok(Valid { identity: identity.map(Arc::new), until })
+        Ok(Valid { identity: identity.map(Arc::new), since: certificate.not_before, until })
     }
 }
 
@@ -190,12 +215,13 @@ pub(super) fn out_of_date(certificate: &Certificate, now: SystemTime) -> Option<
 /// The label of the metric, and the words that continue a sentence about the certificate.
 fn explain(
     error: &Error,
-    certificate: &Certificate,
+    chain: &[Parsed],
     usage: &Usage,
-    bundle: &str,
+    authorities: &Authorities,
     now: SystemTime,
 ) -> (&'static str, String) {
     use CertificateError as Fault;
+    let (certificate, bundle) = (&chain[0].certificate, &authorities.name);
     if certificate.version < 3 {
         return ("certificate", VERSION_1.into());
     }
@@ -209,10 +235,11 @@ fn explain(
         // The signature is wrong if the bundle has another CA of the same name.
         (Fault::UnknownIssuer | Fault::BadSignature, _) => {
             let issuer = &certificate.issuer;
-            (
-                "unknown_ca",
-                format!("is signed by an unknown CA, `{issuer}`, which is not in {bundle}"),
-            )
+            let why = match authorities.issuers_of(chain).find_map(|ca| anchor_fault(ca, now)) {
+                Some(why) => format!("has an issuer in {bundle} that {why}"),
+                None => format!("is signed by an unknown CA, `{issuer}`, which is not in {bundle}"),
+            };
+            ("unknown_ca", why)
         }
         (Fault::ExpiredContext { .. } | Fault::NotValidYetContext { .. }, _) => {
             ("expired", "is of an intermediate CA that has expired or is not valid yet".into())

@@ -1,17 +1,16 @@
-//! Parsing of certificates and revocation lists. Nothing here checks a signature.
+//! Parsing of certificates. Nothing here checks a signature.
 
-use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use serde::{Deserialize, Serialize};
 use x509_parser::prelude::{
-    ASN1Time, CertificateRevocationList, FromDer, GeneralName, ParsedExtension, X509Certificate,
-    X509Extension, X509Name,
+    ASN1Time, FromDer, GeneralName, ParsedExtension, X509Certificate, X509Extension, X509Name,
 };
 
-use super::{Certificate, TlsError};
+use super::{Certificate, Holder, TlsError};
 use crate::text::to_utf8;
 
 /// The most characters of a name that a message shows. Anybody can present a certificate.
@@ -21,26 +20,32 @@ const MAX_NAME_CHARS: usize = 256;
 const MAX_TIME_SECONDS: i64 = 253_402_300_799;
 
 /// A CA, as certificates and revocation lists refer to it. A new CA may have the old one's name.
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Issuer {
-    name: Vec<u8>,
-    key_id: Option<Vec<u8>>,
+    /// The DER of its name, in hexadecimal.
+    name: String,
+    /// In hexadecimal.
+    key_id: Option<String>,
 }
 
 impl Issuer {
-    fn of(name: &X509Name<'_>, extensions: &[X509Extension<'_>]) -> Issuer {
+    pub(super) fn of(name: &X509Name<'_>, extensions: &[X509Extension<'_>]) -> Issuer {
         let key_id = extensions.iter().find_map(|extension| match extension.parsed_extension() {
             ParsedExtension::AuthorityKeyIdentifier(authority) => {
-                authority.key_identifier.as_ref().map(|id| id.0.to_vec())
+                authority.key_identifier.as_ref().map(|id| hex(id.0))
             }
             _ => None,
         });
-        Issuer { name: name.as_raw().to_vec(), key_id }
+        Issuer { name: hex(name.as_raw()), key_id }
     }
 
     pub(super) fn is_same(&self, other: &Issuer) -> bool {
         let key_ids = self.key_id.as_ref().zip(other.key_id.as_ref());
         self.name == other.name && key_ids.is_none_or(|(ours, theirs)| ours == theirs)
+    }
+
+    pub(super) fn has_same_key(&self, other: &Issuer) -> bool {
+        self.key_id.is_some() && self.key_id == other.key_id
     }
 }
 
@@ -51,6 +56,9 @@ pub(super) struct Parsed {
     pub(super) issuer: Issuer,
     /// How the certificates that it signs refer to it.
     pub(super) subject: Issuer,
+    pub(super) holder: Holder,
+    /// Whether it may sign certificates. RFC 5280, 6.1.4 (k) and (n).
+    pub(super) may_sign: bool,
 }
 
 impl Parsed {
@@ -68,17 +76,22 @@ impl Parsed {
             is_ca: x509.is_ca(),
             version: x509.version().0.saturating_add(1),
         };
-        let mut subject = Issuer { name: x509.subject().as_raw().to_vec(), key_id: None };
+        let mut subject = Issuer { name: hex(x509.subject().as_raw()), key_id: None };
         for extension in x509.extensions() {
             match extension.parsed_extension() {
-                ParsedExtension::SubjectKeyIdentifier(id) => subject.key_id = Some(id.0.to_vec()),
+                ParsedExtension::SubjectKeyIdentifier(id) => subject.key_id = Some(hex(id.0)),
                 ParsedExtension::SubjectAlternativeName(names) => {
                     names.general_names.iter().for_each(|name| certificate.add_name(name));
                 }
                 _ => {}
             }
         }
-        Ok(Parsed { certificate, issuer: Issuer::of(x509.issuer(), x509.extensions()), subject })
+        // A root of version 1 has no extensions in which it could say that it is a CA.
+        let is_old_root = certificate.version == 1 && x509.subject() == x509.issuer();
+        let may_sign = (certificate.is_ca || is_old_root)
+            && x509.key_usage().is_ok_and(|usage| usage.is_none_or(|it| it.value.key_cert_sign()));
+        let issuer = Issuer::of(x509.issuer(), x509.extensions());
+        Ok(Parsed { certificate, issuer, subject, holder: Holder::of(&x509), may_sign })
     }
 }
 
@@ -129,50 +142,15 @@ pub(super) fn certificates(pem: &[u8]) -> Result<Vec<(CertificateDer<'static>, P
     Ok(all)
 }
 
-/// The certificates that one CA has revoked. A list is as trusted as the CA bundle beside it, and
-/// holds after its `nextUpdate`, too.
-#[derive(Debug)]
-pub(super) struct RevocationList {
-    issuer: Issuer,
-    serials: HashSet<String>,
-}
-
-impl RevocationList {
-    /// The lists of a file in PEM or DER. An error continues a sentence about the file.
-    pub(super) fn parse_all(bytes: &[u8]) -> Result<Vec<RevocationList>, String> {
-        let lists: Result<Vec<_>, _> =
-            CertificateRevocationListDer::pem_slice_iter(&to_utf8(bytes)).collect();
-        let lists = lists.map_err(|_| "is malformed or incomplete PEM".to_owned())?;
-        if !lists.is_empty() {
-            return lists.iter().map(|der| Self::parse(der).map(|(list, _)| list)).collect();
-        }
-        let (mut lists, mut remainder) = (Vec::new(), bytes);
-        while lists.is_empty() || !remainder.is_empty() {
-            let (list, after) = Self::parse(remainder)?;
-            lists.push(list);
-            remainder = after;
-        }
-        Ok(lists)
-    }
-
-    fn parse(der: &[u8]) -> Result<(RevocationList, &[u8]), String> {
-        let (remainder, list) = CertificateRevocationList::from_der(der)
-            .map_err(|_| "is no certificate revocation list (CRL) in PEM or DER".to_owned())?;
-        let serials = list.iter_revoked_certificates().map(|it| serial(it.raw_serial())).collect();
-        let issuer = Issuer::of(list.issuer(), list.extensions());
-        Ok((RevocationList { issuer, serials }, remainder))
-    }
-
-    pub(super) fn revokes(&self, parsed: &Parsed) -> bool {
-        self.serials.contains(&parsed.certificate.serial) && self.issuer.is_same(&parsed.issuer)
-    }
-}
-
 /// Without the zeros that DER puts first to keep a number positive.
-fn serial(bytes: &[u8]) -> String {
+pub(super) fn serial(bytes: &[u8]) -> String {
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
-    let digits = &bytes[zeros.min(bytes.len().saturating_sub(1))..];
-    digits.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex(&bytes[zeros.min(bytes.len().saturating_sub(1))..])
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xF]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
 fn time(time: ASN1Time) -> SystemTime {

@@ -70,19 +70,25 @@ fn params(name: &str, hosts: &[&str]) -> CertificateParams {
 
 impl Ca {
     pub fn new(name: &str) -> Ca {
-        Ca::below(None, name)
+        Ca::below(None, name, |_| {})
+    }
+
+    /// A root whose certificate has something wrong.
+    pub fn adjusted(name: &str, adjust: impl FnOnce(&mut CertificateParams)) -> Ca {
+        Ca::below(None, name, adjust)
     }
 
     /// An intermediate CA.
     pub fn intermediate(&self, name: &str) -> Ca {
-        Ca::below(Some(self), name)
+        Ca::below(Some(self), name, |_| {})
     }
 
-    fn below(parent: Option<&Ca>, name: &str) -> Ca {
+    fn below(parent: Option<&Ca>, name: &str, adjust: impl FnOnce(&mut CertificateParams)) -> Ca {
         let (mut params, key) = (params(name, &[]), KeyPair::generate().expect("a key"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let serial = rand::random::<u64>() | (1 << 63);
         params.serial_number = Some(serial.into());
+        adjust(&mut params);
         let certificate = match parent {
             Some(parent) => params.signed_by(&key, &parent.issuer),
             None => params.self_signed(&key),

@@ -1,6 +1,8 @@
 //! Credentials, their reloading, and connections whose certificate stops being valid. The system
 //! tests have the refusals of a handshake.
 
+mod lasting;
+
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
