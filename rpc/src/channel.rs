@@ -31,6 +31,10 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the response to the ping may take before the connection counts as broken.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The least time between pings to a server of another program. PD closes a connection that pings
+/// more often than every five seconds, or without a call.
+const FOREIGN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The largest HTTP/2 frame that a server may send here. Each frame costs it a system call, so a
 /// batch of responses fits into one.
 const MAX_FRAME_BYTES: u32 = 128 << 10;
@@ -126,7 +130,7 @@ pub trait Dial: Send + Sync + 'static {
 
 impl std::fmt::Debug for Dialer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.0 {
+        match &self.way {
             Way::Tcp => f.write_str("Dialer(TCP)"),
             Way::Tls(tls) => write!(f, "Dialer({tls:?})"),
             Way::Other(_) => f.write_str("Dialer(other)"),
@@ -136,7 +140,10 @@ impl std::fmt::Debug for Dialer {
 
 /// The way in which a program reaches servers: by TCP, unless it is given another. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Dialer(Way);
+pub struct Dialer {
+    way: Way,
+    is_foreign: bool,
+}
 
 #[derive(Clone, Default)]
 enum Way {
@@ -149,17 +156,23 @@ enum Way {
 impl Dialer {
     /// Reaches servers by `dial`.
     pub fn new(dial: impl Dial) -> Self {
-        Dialer(Way::Other(Arc::new(dial)))
+        Dialer { way: Way::Other(Arc::new(dial)), is_foreign: false }
     }
 
     /// Reaches servers by mutual TLS, whatever scheme an address has. It never falls back to TCP.
     pub fn with_tls(tls: Tls) -> Self {
-        Dialer(Way::Tls(tls))
+        Dialer { way: Way::Tls(tls), is_foreign: false }
+    }
+
+    /// For servers that may not be Esker's: pings them seldom, and only during calls.
+    #[must_use]
+    pub fn for_foreign_servers(self) -> Self {
+        Dialer { is_foreign: true, ..self }
     }
 
     /// `https` if it uses TLS, and otherwise `http`.
     pub fn scheme(&self) -> &'static str {
-        if matches!(self.0, Way::Tls(_)) { "https" } else { "http" }
+        if matches!(self.way, Way::Tls(_)) { "https" } else { "http" }
     }
 
     /// As [`endpoint`], which with TLS may also have `https://` before it.
@@ -168,13 +181,21 @@ impl Dialer {
     /// When the text is no address.
     #[doc(hidden)]
     pub fn endpoint(&self, address: &str) -> Result<Endpoint, AddressError> {
-        if !matches!(self.0, Way::Tls(_)) {
-            return endpoint(address);
+        let with_pings = |endpoint: Endpoint| {
+            if !self.is_foreign {
+                return endpoint;
+            }
+            endpoint
+                .http2_keep_alive_interval(FOREIGN_KEEPALIVE_INTERVAL)
+                .keep_alive_while_idle(false)
+        };
+        if !matches!(self.way, Way::Tls(_)) {
+            return endpoint(address).map(with_pings);
         }
         // The two steps have timeouts of their own, whose errors say more.
         let both = CONNECT_TIMEOUT + HANDSHAKE_TIMEOUT;
         endpoint(bare(address))
-            .map(|endpoint| endpoint.connect_timeout(both))
+            .map(|endpoint| with_pings(endpoint).connect_timeout(both))
             .map_err(|error| AddressError { address: address.into(), ..error })
     }
 
@@ -192,7 +213,7 @@ impl Dialer {
         let socket = connected.map_err(|_| late("connection", CONNECT_TIMEOUT))??;
         socket.set_nodelay(true)?;
         let reached = socket.peer_addr()?;
-        let socket: Box<dyn Socket> = match &self.0 {
+        let socket: Box<dyn Socket> = match &self.way {
             Way::Tls(tls) => {
                 timeout(HANDSHAKE_TIMEOUT, tls.connect(socket, host(address), protocol))
                     .await
@@ -204,7 +225,7 @@ impl Dialer {
     }
 
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
-        if let Way::Other(dial) = &self.0 {
+        if let Way::Other(dial) = &self.way {
             return dial.dial(address);
         }
         let (dialer, address) = (self.clone(), address.to_owned());
@@ -233,7 +254,7 @@ impl Dialer {
         adjusted: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Channel, String> {
         let endpoint = adjusted(self.endpoint(address).map_err(|error| error.to_string())?);
-        let connected = match &self.0 {
+        let connected = match &self.way {
             Way::Tcp => endpoint.connect().await,
             _ => endpoint.connect_with_connector(connector(self.clone())).await,
         };
@@ -247,7 +268,7 @@ impl Dialer {
     /// When the address is none.
     pub fn connect_lazy(&self, address: &str) -> Result<Channel, AddressError> {
         let endpoint = self.endpoint(address)?;
-        Ok(match &self.0 {
+        Ok(match &self.way {
             Way::Tcp => endpoint.connect_lazy(),
             _ => endpoint.connect_with_connector_lazy(connector(self.clone())),
         })

@@ -283,6 +283,7 @@ impl TikvArguments {
             }
             _ => Dialer::default(),
         };
+        let dialer = dialer.for_foreign_servers();
         let endpoints = self.from_tikv.iter().map(ToString::to_string).collect();
         let source =
             PlacementClient::connect_with_dialer(dialer, endpoints, None, CONNECT_DEADLINE);

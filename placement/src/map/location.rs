@@ -1,15 +1,23 @@
-//! Store locations, as their labels give them, and the distance between a region's replicas.
+//! Store locations, and the distance between a region's replicas.
+//!
+//! Labels give a store's location. Where they do not tell two stores apart, the hosts in the stores' addresses
+//! do, so replicas avoid sharing a machine without any label.
 
+use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use esker_model::labels::is_same;
+use esker_rpc::channel::host;
 use thiserror::Error;
 
 use super::Label;
 
 /// Labels that say where a store is.
 const MAX_LOCATION_LABELS: usize = 8;
-/// Those of a site for which nothing else was set.
+/// The level below those of all labels, at which the host of a store's address is its place.
+const ADDRESS_LEVEL: usize = MAX_LOCATION_LABELS;
+const LEVELS: usize = ADDRESS_LEVEL + 1;
+/// The labels of a site for which nothing else was set.
 const DEFAULT_LABELS: [&str; 3] = ["zone", "rack", "host"];
 
 /// The labels that say where a store is, from the largest place to the smallest. A rack of one zone is another
@@ -17,8 +25,8 @@ const DEFAULT_LABELS: [&str; 3] = ["zone", "rack", "host"];
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Site {
     labels: Vec<String>,
-    /// Whether some store has the label. What no store says tells no two places apart.
-    in_use: [bool; MAX_LOCATION_LABELS],
+    /// Whether a level can make one store a better place than another.
+    in_use: [bool; LEVELS],
 }
 
 /// Why some labels cannot say where stores are.
@@ -33,17 +41,17 @@ pub enum SiteError {
 }
 
 /// Where a store is: for each of the site's labels a number that stands for the value. Zero: the store does not
-/// say.
+/// say. The last number stands for the host of its address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Place([u64; MAX_LOCATION_LABELS]);
+pub struct Place([u64; LEVELS]);
 
 /// How near a replica is to others of its region. Less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Proximity {
     /// Others in the same place of the kind in which no two are to be.
     isolated: u16,
-    /// Others in the same place, for each of the site's labels.
-    shared: [u16; MAX_LOCATION_LABELS],
+    /// Others in the same place, for each level.
+    shared: [u16; LEVELS],
 }
 
 impl Default for Site {
@@ -78,14 +86,18 @@ impl Site {
         self.labels.iter().position(|known| is_same(known, label))
     }
 
-    /// Whether any store says where it is.
+    /// Whether it matters which stores have the replicas of a region.
     pub fn has_locations(&self) -> bool {
         self.in_use.contains(&true)
     }
 
-    /// Where a store with these labels is.
-    pub(super) fn place(&self, labels: &[Label]) -> Place {
+    /// Where a store with these labels and this address is.
+    pub(super) fn place(&self, labels: &[Label], address: &str) -> Place {
         let mut place = Place::default();
+        place.0[ADDRESS_LEVEL] = match host(address) {
+            "localhost" | "::1" => number("127.0.0.1"),
+            host => number(&host.to_ascii_lowercase()),
+        };
         for (level, name) in self.labels.iter().enumerate() {
             let label = labels.iter().find(|label| is_same(&label.key, name));
             place.0[level] = label.map_or(0, |label| number(&label.value.to_ascii_lowercase()));
@@ -96,11 +108,16 @@ impl Site {
     /// Takes in where all stores are.
     pub(super) fn detect_used_labels(&mut self, places: impl Iterator<Item = Place>) {
         self.in_use = Default::default();
+        let (mut stores, mut hosts) = (0, HashSet::new());
         for place in places {
+            stores += 1;
+            hosts.insert(place.0[ADDRESS_LEVEL]);
             for (in_use, number) in self.in_use.iter_mut().zip(place.0) {
                 *in_use |= number != 0;
             }
         }
+        // With a single host, or one for each store, every choice of stores is as good as any other.
+        self.in_use[ADDRESS_LEVEL] = (2..stores).contains(&hosts.len());
     }
 
     /// How near a place is to others. `isolation` is the level at which no two are to be in the same place. A
@@ -113,7 +130,7 @@ impl Site {
     ) -> Proximity {
         let mut near = Proximity::default();
         for other in others {
-            for level in (0..self.labels.len()).filter(|level| self.in_use[*level]) {
+            for level in (0..LEVELS).filter(|level| self.in_use[*level]) {
                 let (here, there) = (place.0[level], other.0[level]);
                 if here != 0 && there != 0 && here != there {
                     break;
@@ -136,16 +153,18 @@ fn number(value: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::cmp::Ordering;
+
     use super::*;
     use crate::testing::labels;
 
     #[test]
     fn the_nearest_replica_is_the_one_that_shares_the_largest_places() {
         let mut site = Site::default();
-        let here = site.place(&labels("zone=a,rack=1,host=x"));
+        let here = site.place(&labels("zone=a,rack=1,host=x"), "a:1");
         let others =
             ["zone=a,rack=1,host=x", "zone=a,rack=1,host=y", "zone=a,rack=2", "zone=b,rack=1"];
-        let places = others.map(|other| site.place(&labels(other)));
+        let places = others.map(|other| site.place(&labels(other), "a:1"));
         site.detect_used_labels(places.into_iter());
         let near =
             |isolation| places.map(|place| site.nearness(here, std::iter::once(place), isolation));
@@ -160,7 +179,7 @@ mod tests {
     #[test]
     fn a_store_that_does_not_say_where_it_is_counts_as_near_and_a_label_that_none_has_not_at_all() {
         let mut site = Site::default();
-        let places = ["zone=a", "zone=b", ""].map(|store| site.place(&labels(store)));
+        let places = ["zone=a", "zone=b", ""].map(|store| site.place(&labels(store), "a:1"));
         let near = |site: &Site, one: usize, other: usize| {
             site.nearness(places[one], std::iter::once(places[other]), None)
         };
@@ -169,6 +188,28 @@ mod tests {
         site.detect_used_labels(places.into_iter());
         assert_eq!(near(&site, 0, 1), far);
         assert!(near(&site, 0, 2) > far && near(&site, 2, 2) > far);
+    }
+
+    #[test]
+    fn addresses_tell_hosts_apart_where_labels_do_not() {
+        let is_near = |mut site: Site, stores: [(&str, &str); 3]| {
+            let places = stores.map(|(store, address)| site.place(&labels(store), address));
+            site.detect_used_labels(places.into_iter());
+            let near = |other: usize| site.nearness(places[0], [places[other]].into_iter(), None);
+            (site.has_locations(), near(1).cmp(&near(2)))
+        };
+        let without_host = || Site::new(vec!["zone".to_owned()]).expect("one label");
+        for label in ["", "zone=a"] {
+            let shared = ["127.0.0.1:1", "localhost:2", "127.0.0.2:1"].map(|it| (label, it));
+            assert_eq!(is_near(Site::default(), shared), (true, Ordering::Greater));
+            assert_eq!(is_near(without_host(), shared), (true, Ordering::Greater));
+        }
+        for addresses in [["a:1", "a:2", "A:3"], ["a:1", "b:1", "[::2]:1"]] {
+            let stores = addresses.map(|address| ("", address));
+            assert_eq!(is_near(Site::default(), stores), (false, Ordering::Equal));
+        }
+        let labelled = [("host=x", "a:1"), ("host=y", "a:2"), ("host=x", "b:1")];
+        assert_eq!(is_near(Site::default(), labelled), (true, Ordering::Less));
     }
 
     #[test]

@@ -120,7 +120,7 @@ pub struct Store {
     pub settings: StoreSettings,
     /// The labels that count: those of its start, unless operators have set others.
     pub labels: Vec<Label>,
-    /// Where it is, as these labels say.
+    /// Where it is, as these labels and its address say.
     pub place: Place,
     pub stats: StoreStats,
     /// The last sign of life, or when this leader learned of the store.
@@ -322,6 +322,7 @@ impl StoreMap {
         let known = self.stores.get(&id).map(|known| &known.descriptor);
         let is_as_before = known.is_some_and(|known| {
             (known.state, &known.labels) == (descriptor.state, &descriptor.labels)
+                && known.address == descriptor.address
         });
         match self.stores.get_mut(&id) {
             Some(known) => {
@@ -403,7 +404,7 @@ impl StoreMap {
     fn locate(&mut self, id: StoreId) {
         if let Some(store) = self.stores.get_mut(&id) {
             store.labels = store.settings.over(&store.descriptor.labels);
-            store.place = self.site.place(&store.labels);
+            store.place = self.site.place(&store.labels, &store.descriptor.address);
         }
     }
 

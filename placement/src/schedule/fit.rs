@@ -338,6 +338,25 @@ mod tests {
     }
 
     #[test]
+    fn without_labels_a_replica_joins_no_other_on_its_host_unless_all_share_one() {
+        let (region, config) = (report(1, "", "").voters(&[1, 2, 3]).build(), Default::default());
+        let movable_to_4 = |addresses: [&str; 4]| {
+            let mut stores = labelled(&[""; 4], NOW);
+            for (id, address) in (1..).map(StoreId).zip(addresses) {
+                let mut descriptor = stores.get(id).expect("it was put").descriptor.clone();
+                descriptor.address = address.to_owned();
+                stores.put(descriptor, NOW);
+            }
+            let voters = [1, 2, 3].map(StoreId);
+            with_view(&stores, &config, |view| {
+                voters.map(|from| may_move(view, &region, &voters, from, StoreId(4)))
+            })
+        };
+        assert_eq!(movable_to_4(["a:1", "b:1", "c:1", "a:2"]), [true, false, false]);
+        assert_eq!(movable_to_4(["a:1", "a:2", "a:3", "a:4"]), [true; 3]);
+    }
+
+    #[test]
     fn a_replica_moves_for_balance_only_where_it_lies_as_well() {
         let at = ["zone=a", "zone=b", "zone=c", "zone=a", "zone=b", "zone=d"];
         let stores = labelled(&at, NOW);
