@@ -22,6 +22,7 @@ pub(crate) use self::size::FILE as SIZE_FILE;
 use self::size::Size;
 use crate::Error;
 use crate::node::migration::{self, Folder};
+use crate::node::security::make_private_if_dedicated;
 use crate::node::{
     Node, NodeBuilder, NodeConfig, PLACEMENT_FOLDER, Roles, STORE_FOLDER, descriptors, tag_of,
 };
@@ -30,8 +31,10 @@ use crate::store::local_transport::LocalTransport;
 
 /// The most stores of `esker playground`. With more, the cluster only gets slower.
 pub const MAX_STORES: u32 = 32;
+/// The folder of a secure playground's certificates, in its data directory.
+pub(crate) const CERTS_FOLDER: &str = "certs";
 /// The file in a node's folder that keeps the port at which the node listened last.
-const PORT_FILE: &str = "PORT";
+pub(crate) const PORT_FILE: &str = "PORT";
 
 /// The size and the settings of a cluster. By default it has three stores and one placement member,
 /// keeps nothing, and takes free ports.
@@ -266,12 +269,12 @@ impl Cluster {
             let folder = node_folder(&directory, number + 1);
             let path = folder.join(PORT_FILE);
             let port = node.address().rsplit(':').next().unwrap_or_default();
-            std::fs::write(&path, port).map_err(|source| Error::File {
-                what: "cannot write",
-                path,
-                source,
-            })?;
+            esker_engine::replace_file(&folder, PORT_FILE, port.as_bytes())
+                .map_err(|source| Error::File { what: "cannot write", path, source })?;
         }
+        let is_own =
+            |name: &str| [SIZE_FILE, CERTS_FOLDER].contains(&name) || name.starts_with("node-");
+        make_private_if_dedicated(&directory, is_own);
         // If some node's store did not come up, the cluster is not complete. It may be started
         // again as it is.
         if nodes.iter().all(|node| node.store_id().is_some()) {

@@ -5,6 +5,7 @@
 //! [`Roles`], the settings in [`NodeConfig`], and an [`Address`] as it was typed.
 
 pub(crate) mod address;
+mod catch_up;
 mod config;
 mod corruption;
 mod critical_task;
@@ -76,6 +77,7 @@ pub struct Roles {
 /// # async fn example() -> Result<(), esker::Error> {
 /// let node = Node::builder()
 ///     .data_dir("/var/lib/example/esker")
+///     .certs_dir("/etc/example/certs")
 ///     .listen("0.0.0.0:2379")
 ///     .advertise("db-1:2379")
 ///     .join(["db-1:2379", "db-2:2379", "db-3:2379"])
@@ -386,7 +388,8 @@ impl NodeBuilder {
 
     /// `host:port` to serve on; `127.0.0.1:0` by default. Others reach this node by it, unless
     /// [`advertise`](Self::advertise) sets another address. Port 0 takes any free port. All
-    /// addresses of the machine (`0.0.0.0` or `[::]`) need `advertise`.
+    /// addresses of the machine (`0.0.0.0` or `[::]`) need `advertise`. Any address but loopback
+    /// needs [certificates](Self::certs_dir), or [`insecure`](Self::insecure).
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = address.into();
         self

@@ -43,7 +43,6 @@ use tonic::service::Routes;
 
 use connections::Connections;
 use opening::Opener;
-use origin::OriginPolicy;
 use wake_relay::WakeRelay;
 
 use crate::auth::Guard;
@@ -62,6 +61,7 @@ pub use connections::{
 pub use dispatch::Dispatch;
 pub use feed::FeedService;
 pub use inline::InlineService;
+pub use origin::OriginPolicy;
 #[doc(hidden)]
 pub use recipient::{OTHER_CLUSTER_ADVICE, set_recipient};
 pub use socket::{LISTEN_BACKLOG, listen};
@@ -155,7 +155,7 @@ pub async fn serve_port(
 ) -> Result<(), ServeError> {
     let opener = Arc::new(Opener::new(&options));
     let PortOptions { names, limits, tls, guard, inline, .. } = options;
-    let origin = OriginPolicy::new(listener.local_addr().ok().map(|it| it.ip()), &names);
+    let origin = OriginPolicy::new(&names);
     // Two routers that both have a fallback cannot be merged.
     let router = http.merge(services.into_axum_router().reset_fallback()).with_state(());
     // Without a relay, tasks are woken directly.

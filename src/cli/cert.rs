@@ -8,6 +8,8 @@ mod authority;
 pub(super) mod folder;
 mod list;
 mod pem;
+mod record;
+mod renewal;
 mod revocation;
 
 use std::net::IpAddr;
@@ -99,26 +101,32 @@ enum CertCommand {
         /// Lets an unconfined client move the safe point of the whole cluster
         #[arg(long)]
         safe_point: bool,
+        /// Allows rights that the last certificate of this name did not have
+        #[arg(long)]
+        widen: bool,
         #[command(flatten)]
         issue: IssueArguments,
     },
     /// Lists the certificates in the folder, with their roles and states
     #[command(after_help = "Example:\n  esker cert list --certs-dir certs")]
     List,
-    /// Adds a certificate to the revocation list, ca.crl
+    /// Adds all certificates of a name, or a single one, to the revocation list, ca.crl
     ///
-    /// A node refuses the certificate, and closes its connections, once that file is in the node's
-    /// own folder.
+    /// A node refuses them, and closes their connections, once that file is in the node's own
+    /// folder. That cannot be undone. A certificate that is issued for the name afterwards is valid.
     #[command(after_help = "Examples:\n  esker cert revoke alice --certs-dir certs\n  \
                             esker cert revoke db-1/node.crt --certs-dir certs")]
     Revoke {
-        /// A client's name, `node`, or a certificate file
+        /// A name as `esker cert list` shows it, `node`, or the file of a single certificate
         #[arg(value_name = "NAME|FILE", required_unless_present = "serial")]
         certificate: Option<PathBuf>,
         /// The serial number, as the audit log has it, of a certificate that is not at hand
         #[arg(long, value_name = "HEX", conflicts_with = "certificate",
               value_parser = revocation::serial)]
         serial: Option<String>,
+        /// Also if the folder knows no certificate of this name, or one that another CA has signed
+        #[arg(long, conflicts_with = "serial")]
+        force: bool,
     },
     /// Ends a rotation of the CA: removes every CA but the one that signs
     #[command(after_help = "Example:\n  esker cert drop-old-ca --certs-dir certs")]
@@ -148,7 +156,7 @@ impl CertArguments {
         let path = self.certs_dir.ok_or_else(|| CliError::Usage(missing.to_owned()))?;
         let folder = Folder::new(&path);
         let ca_key = self.ca_key.unwrap_or_else(|| folder.file(folder::CA_KEY));
-        let (subject, issue) = match self.command {
+        let (subject, issue, may_widen) = match self.command {
             CertCommand::List => return list::print(&list::all(&folder)?, self.json),
             CertCommand::CreateCa { rotate, lifetime } => {
                 Authority::create(&folder, &ca_key, lifetime, rotate)?;
@@ -169,27 +177,46 @@ impl CertArguments {
                 );
                 return list::print(&list::of(&folder, folder::CA)?, self.json);
             }
-            CertCommand::Revoke { certificate, serial } => {
+            CertCommand::Revoke { certificate, serial, force } => {
                 let authority = Authority::open(&folder, &ca_key)?;
-                return revocation::execute(&authority, certificate.as_deref(), serial, self.json);
+                return revocation::execute(
+                    &authority,
+                    certificate.as_deref(),
+                    serial,
+                    force,
+                    self.json,
+                );
             }
-            CertCommand::CreateNode { hosts, issue } => (Subject::node(hosts), issue),
-            CertCommand::CreateClient { name, role, keyspace, prefix, safe_point, issue } => {
+            CertCommand::CreateNode { hosts, issue } => (Subject::node(hosts), issue, false),
+            CertCommand::CreateClient {
+                name,
+                role,
+                keyspace,
+                prefix,
+                safe_point,
+                widen,
+                issue,
+            } => {
                 let tenant = keyspace.map(Tenant::Keyspace);
                 let tenant = tenant.or(prefix.map(|prefix| Tenant::Prefix(prefix.0)));
                 let grant = Grant::new(role, tenant, safe_point);
                 let grant = grant.map_err(|error| CliError::Usage(error.to_string()))?;
-                (Subject::client(name, grant), issue)
+                (Subject::client(name, grant), issue, widen)
             }
         };
-        let target = issue.execute(&Authority::open(&folder, &ca_key)?, &subject)?;
+        let target = issue.execute(&Authority::open(&folder, &ca_key)?, &subject, may_widen)?;
         list::print(&list::of(&target, &subject.stem)?, self.json)
     }
 }
 
 impl IssueArguments {
     /// Returns the folder that has the new certificate.
-    fn execute(&self, authority: &Authority, subject: &Subject) -> Result<Folder, CliError> {
+    fn execute(
+        &self,
+        authority: &Authority,
+        subject: &Subject,
+        may_widen: bool,
+    ) -> Result<Folder, CliError> {
         let source = &authority.folder;
         let target = self.out.as_deref().map_or_else(|| source.clone(), Folder::new);
         let (certificate, key) =
@@ -203,19 +230,22 @@ impl IssueArguments {
             )));
         }
         let replaced = list::of(&target, &subject.stem).unwrap_or_default();
+        let old = pem::certificates(&certificate).ok().map(|mut chain| chain.swap_remove(0));
+        let last = record::of_name(source, &subject.name)?.pop();
+        // A node has every right already.
+        if !may_widen && subject.grant.role() != Role::Node {
+            for previous in [&old, &last].into_iter().flatten() {
+                renewal::check(&subject.name, previous, &subject.grant)?;
+            }
+        }
         let issued = authority.issue(subject, self.lifetime)?;
         if self.out.is_some() {
             authority.share_trust(&target, subject, self.overwrite)?;
         }
+        // First, so that no certificate exists without being on record.
+        record::add(source, old.into_iter().chain([issued.certificate.clone()]))?;
         folder::write(&key, issued.key.as_bytes(), folder::PRIVATE)?;
-        folder::write(&certificate, issued.certificate.as_bytes(), folder::PUBLIC)?;
-        for (old, new) in replaced.iter().zip(list::of(&target, &subject.stem)?) {
-            let is_client = new.role != Some(Role::Node.name());
-            let (old, new) = (old.rights(), new.rights());
-            if is_client && old != new {
-                note(&format!("warning: the certificate was for {old}, and is now for {new}"));
-            }
-        }
+        folder::write(&certificate, issued.certificate.text.as_bytes(), folder::PUBLIC)?;
         for old in replaced.iter().filter(|old| old.is_usable()) {
             note(&format!(
                 "The replaced certificate is valid until {}, unless you run `esker cert revoke \
@@ -237,7 +267,11 @@ pub(super) fn complete_for_loopback(path: &Path) -> Result<(), CliError> {
     let node = Subject::node(vec!["localhost".to_owned(), "127.0.0.1".to_owned()]);
     for subject in [node, Subject::client(folder::ADMIN.to_owned(), Role::Admin.into())] {
         if !folder.certificate(&subject.stem).exists() {
-            IssueArguments::default().execute(&Authority::open(&folder, &ca_key)?, &subject)?;
+            IssueArguments::default().execute(
+                &Authority::open(&folder, &ca_key)?,
+                &subject,
+                false,
+            )?;
         }
     }
     Ok(())

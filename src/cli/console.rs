@@ -19,6 +19,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use clap::Args;
 use esker_rpc::channel::Dialer;
 use esker_rpc::members::forward_http;
+use esker_rpc::server::OriginPolicy;
 use serde_json::json;
 use tokio::net::TcpListener;
 
@@ -89,6 +90,9 @@ impl ConsoleArguments {
 }
 
 async fn serve(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
+    if let Some(refused) = OriginPolicy::new(&[]).refusal(&request, false) {
+        return refused;
+    }
     let (request, _) = request.into_parts();
     let Some(path) = behind_token(request.uri.path(), &proxy.token) else {
         let reason = "the token is missing or wrong: open the address that `esker console` printed";

@@ -10,7 +10,7 @@ use super::cluster::quoted;
 use super::error::CliError;
 use super::interrupt::Interrupt;
 use super::process::{block_on, raise_descriptors, read_settings};
-use crate::cluster::{Cluster, ClusterOptions};
+use crate::cluster::{CERTS_FOLDER, Cluster, ClusterOptions};
 use crate::{Error, NodeSettings};
 
 /// The options of `esker playground`.
@@ -24,9 +24,6 @@ pub struct PlaygroundOptions {
     /// Settings by name, which win over those of the file.
     pub set: Vec<(String, String)>,
 }
-
-/// The folder of certificates in the data directory.
-const CERTS_FOLDER: &str = "certs";
 
 /// Makes the certificates that are missing, and turns on TLS. Returns their folder if it is temporary.
 pub(super) fn secure(options: &mut PlaygroundOptions) -> Result<Option<TempDir>, CliError> {

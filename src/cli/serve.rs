@@ -78,10 +78,11 @@ impl From<PlaygroundArguments> for PlaygroundOptions {
 ///
 /// Serves clients, Raft and placement over gRPC, and metrics and status over HTTP. A
 /// node whose own address is in --join is a member of the placement driver, and every
-/// node runs a store, unless --roles is given. Ctrl-C or SIGTERM stops it.
+/// node runs a store, unless --roles is given. Beyond loopback it needs --certs-dir,
+/// or --insecure. Ctrl-C or SIGTERM stops it.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example:\n  esker start --data-dir /var/lib/esker --listen 10.0.0.1:2379 --join 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379"
+    after_help = "Example:\n  esker start --certs-dir /etc/esker/certs --data-dir /var/lib/esker --listen 10.0.0.1:2379 --join 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379"
 )]
 pub struct StartArguments {
     /// Where the node keeps its data
@@ -126,6 +127,9 @@ struct SettingArguments {
     /// Turns on mutual TLS, with the files that `esker cert` makes in this folder
     #[arg(long, value_name = "DIR", value_parser = flag("certs-dir"), help_heading = SECURITY)]
     certs_dir: Option<(String, String)>,
+    /// Lets a node without certificates listen beyond loopback, where anybody has all rights
+    #[arg(long, help_heading = SECURITY)]
+    insecure: bool,
     /// accept, prefer or require: the steps from plain connections to TLS [default: require]
     #[arg(long, value_name = "MODE", value_parser = flag("tls-mode"), help_heading = SECURITY)]
     tls_mode: Option<(String, String)>,
@@ -154,7 +158,8 @@ impl SettingArguments {
             &self.audit_log,
             &self.probe_listen,
         ];
-        self.set.iter().chain(flags.into_iter().flatten()).cloned().collect()
+        let insecure = self.insecure.then(|| ("insecure".to_owned(), "true".to_owned()));
+        self.set.iter().chain(flags.into_iter().flatten()).cloned().chain(insecure).collect()
     }
 }
 

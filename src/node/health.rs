@@ -52,6 +52,8 @@ struct State {
     store: Option<Readiness>,
     placement: Option<Readiness>,
     stopped: bool,
+    /// An obstacle to readiness only, because the store serves meanwhile.
+    is_catching_up: bool,
 }
 
 impl State {
@@ -101,12 +103,17 @@ impl Health {
         self.update(|state| state.store = Some(Readiness::Removed)).await;
     }
 
+    /// Sets whether the store's replicas may still be behind after a restart.
+    pub async fn set_catching_up(&self, is_catching_up: bool) {
+        self.update(|state| state.is_catching_up = is_catching_up).await;
+    }
+
     /// Sets that nothing serves any more. Later calls do not change that.
     pub async fn stop(&self) {
         self.update(|state| state.stopped = true).await;
     }
 
-    /// Why parts of the node do not serve. Empty if all do.
+    /// Why the node is not ready. Empty if it is.
     pub async fn obstacles(&self) -> Vec<&'static str> {
         let state = *self.state.lock().await;
         let store = match state.store {
@@ -114,6 +121,9 @@ impl Health {
             Some(Readiness::Failed) => Some("the store has stopped, because its data is corrupt"),
             Some(Readiness::Removed) if state.placement.is_none() => {
                 Some("the store has left the cluster")
+            }
+            Some(Readiness::Ready) if state.is_catching_up => {
+                Some("the store's replicas are catching up")
             }
             _ => None,
         };

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use esker_rpc::server::{self, ConnectionLimits};
+use esker_rpc::server::{self, ConnectionLimits, PortOptions};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
-use super::Address;
+use super::{Address, NodeBuilder};
 use crate::Error;
 use crate::error::AddressesError;
 use crate::monitoring::Monitor;
@@ -23,10 +23,19 @@ use crate::store::http;
 const MAX_PROBE_CONNECTIONS: usize = 32;
 
 /// The socket of the probe port, bound before the node makes anything on disk.
-pub(super) struct ProbePort(TcpListener);
+pub(super) struct ProbePort {
+    listener: TcpListener,
+    /// The addresses whose hosts a request may name.
+    names: Vec<String>,
+}
 
 impl ProbePort {
-    pub(super) async fn bind(text: &str) -> Result<Self, Error> {
+    /// Binds `text` for the node that others reach at `advertised`.
+    pub(super) async fn bind(
+        text: &str,
+        advertised: &str,
+        node: &NodeBuilder,
+    ) -> Result<Self, Error> {
         let address = Address::to_listen_on(text).map_err(|source| AddressesError::Malformed {
             option: "--probe-listen",
             text: text.to_owned(),
@@ -36,8 +45,9 @@ impl ProbePort {
         let failed = |source| Error::Listen { address: address.clone(), source };
         let listener = server::listen(&address).await.map_err(failed)?;
         let bound = listener.local_addr().map_err(failed)?;
+        node.check_exposure(bound)?;
         tracing::info!(address = %bound, "serving health and metrics without TLS");
-        Ok(ProbePort(listener))
+        Ok(ProbePort { listener, names: vec![address, advertised.to_owned(), node.listen.clone()] })
     }
 
     /// Serves until `stopped` is true.
@@ -47,7 +57,9 @@ impl ProbePort {
             let _ = stopped.wait_for(|stop| *stop).await;
         };
         let router: Router = http::probes(monitor).fallback(not_found);
-        if let Err(error) = server::serve(self.0, limits, Routes::default(), router, shutdown).await
+        let port = PortOptions { names: self.names, limits, ..Default::default() };
+        if let Err(error) =
+            server::serve_port(self.listener, port, Routes::default(), router, shutdown).await
         {
             tracing::error!("the probe port is closed: {error}");
         }

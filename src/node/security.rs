@@ -1,18 +1,21 @@
 //! The security settings of a node: its folder of certificates, role table, audit log and probe
 //! port.
 //!
-//! Paths flow in. The node's TLS identity and its audit log flow out. A setting that would have no
-//! effect without certificates is refused, so that nobody takes a plain node for a secure one.
+//! Paths flow in. The node's TLS identity and its audit log flow out. A node without certificates
+//! listens beyond loopback only if `insecure` is set. A setting that would have no effect without
+//! certificates is refused, so that nobody takes a plain node for a secure one.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use esker_rpc::auth::AuditLog;
 use esker_rpc::channel::Dialer;
 use esker_rpc::tls::{Credentials, Tls, TlsError, TlsMode};
 
-use super::{NodeBuilder, NodeSettings};
+use super::{NodeBuilder, NodeSettings, PLACEMENT_FOLDER, STORE_FOLDER};
 use crate::Error;
+use crate::cluster::PORT_FILE;
 use crate::error::{Cause, ErrorKind};
 
 /// The stem of the files that cert-manager and Kubernetes write: `tls.crt` and `tls.key`.
@@ -20,6 +23,9 @@ pub(crate) const MANAGED_STEM: &str = "tls";
 
 /// The audit log in a node's data directory.
 const AUDIT_FILE: &str = "audit.log";
+
+/// The revocations that a node has read, in its data directory.
+const REVOCATIONS_FILE: &str = "REVOKED";
 
 /// The value of `audit-log` that turns it off.
 pub(super) const OFF: &str = "off";
@@ -33,6 +39,7 @@ pub(super) struct SecurityOptions {
     pub(super) probe_listen: Option<String>,
     /// Only if a setting named it.
     tls_mode: Option<TlsMode>,
+    insecure: Option<bool>,
 }
 
 impl NodeBuilder {
@@ -41,6 +48,13 @@ impl NodeBuilder {
     /// they change. [`tls`](Self::tls) takes other files, or bytes, and wins over this.
     pub fn certs_dir(mut self, folder: impl Into<PathBuf>) -> Self {
         self.security.certs_dir = Some(folder.into());
+        self
+    }
+
+    /// Lets a node without certificates listen beyond loopback. Whoever reaches its port can then
+    /// read, change and delete everything. Without this, such a node does not start.
+    pub fn insecure(mut self, insecure: bool) -> Self {
+        self.security.insecure = Some(insecure);
         self
     }
 
@@ -67,6 +81,7 @@ impl NodeBuilder {
             audit_log: new.audit_log.or(own.audit_log),
             probe_listen: new.probe_listen.or(own.probe_listen),
             tls_mode: new.tls_mode.or(own.tls_mode),
+            insecure: new.insecure.or(own.insecure),
         };
         match new.tls_mode {
             Some(mode) => self.tls_mode(mode),
@@ -83,6 +98,51 @@ impl NodeBuilder {
             return Err(invalid(advice.to_owned()));
         }
         Ok(())
+    }
+
+    /// Refuses a socket that would serve other machines without certificates, unless that is wanted.
+    pub(super) fn check_exposure(&self, bound: SocketAddr) -> Result<(), Error> {
+        if self.tls.is_some() || bound.ip().to_canonical().is_loopback() {
+            return Ok(());
+        }
+        if self.security.insecure != Some(true) {
+            return Err(invalid(format!(
+                "{bound} is open to other machines, and this node has no certificates: add \
+                 --certs-dir (see `esker cert --help`), or --insecure to let in anybody who reaches it"
+            )));
+        }
+        tracing::warn!("listening on {bound} without TLS: anybody who can reach it is served");
+        Ok(())
+    }
+
+    /// Checks the node's certificate and the socket that it has bound, and returns its dialer.
+    pub(super) fn secure(&self, address: &str, bound: SocketAddr) -> Result<Dialer, Error> {
+        self.check_exposure(bound)?;
+        let Some(tls) = &self.tls else { return Ok(Dialer::default()) };
+        tls.check_node(address).map_err(|error| invalid(error.to_string()))?;
+        let mode = self.tls_mode;
+        if mode.allows_plain() {
+            tracing::warn!("tls-mode is {mode}: callers without TLS are served, with all rights");
+        } else if self.security.insecure == Some(true) {
+            // Left in place, it would open the node on the day that its certificates are left out.
+            let advice =
+                "--insecure contradicts certificates, which are required: remove one of the two";
+            return Err(invalid(advice.to_owned()));
+        }
+        Ok(if mode == TlsMode::Accept { Dialer::default() } else { Dialer::with_tls(tls.clone()) })
+    }
+
+    /// Makes the data directory private, and keeps revocations in it. The node must have locked it.
+    pub(super) fn secure_directory(&self, directory: &Path) -> Result<(), Error> {
+        let own = [STORE_FOLDER, PLACEMENT_FOLDER, AUDIT_FILE, REVOCATIONS_FILE, PORT_FILE];
+        make_private_if_dedicated(directory, |name| own.contains(&name));
+        // A part that this node does not run now may have data from an earlier start.
+        for part in [STORE_FOLDER, PLACEMENT_FOLDER] {
+            let _ = esker_engine::make_private(&directory.join(part));
+        }
+        let Some(tls) = &self.tls else { return Ok(()) };
+        let kept = tls.keep_revocations_in(&directory.join(REVOCATIONS_FILE));
+        kept.map_err(|error| invalid(error.to_string()))
     }
 
     /// How a client with this node's certificate reaches the cluster.
@@ -111,6 +171,7 @@ impl NodeBuilder {
             role_table: self.security.role_table.clone(),
             audit_log: self.audit_path(directory),
             probe_listen: self.security.probe_listen.clone(),
+            insecure: self.security.insecure,
             ..NodeSettings::default()
         };
         settings.texts().into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
@@ -139,6 +200,17 @@ impl SecurityOptions {
             if has(stem) { "" } else { "; `esker cert --help` shows how to make the files" };
         let failed = |error: TlsError| invalid(format!("{error}{advice}"));
         Tls::load(credentials).map(Some).map_err(failed)
+    }
+}
+
+/// Makes a folder private unless it also holds something that is not Esker's, as a home directory
+/// would. The folders with data are private either way, so a failure is not reported: the root of a
+/// volume often belongs to another user.
+pub(crate) fn make_private_if_dedicated(folder: &Path, is_own: impl Fn(&str) -> bool) {
+    let Ok(entries) = std::fs::read_dir(folder) else { return };
+    let mut names = entries.flatten().map(|entry| entry.file_name());
+    if names.all(|name| name == "lost+found" || name.to_str().is_some_and(&is_own)) {
+        let _ = esker_engine::make_private(folder);
     }
 }
 

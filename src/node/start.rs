@@ -1,6 +1,5 @@
 //! The startup sequence of a node: socket, directories, placement member, server, store.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -22,7 +21,6 @@ use esker_rpc::proto::esker::admin_server::AdminServer;
 use esker_rpc::proto::esker::founding_server::FoundingServer;
 use esker_rpc::repeat::Repeated;
 use esker_rpc::server::{self, TikvService};
-use esker_rpc::tls::TlsMode;
 use esker_rpc::transport::TransportService;
 use esker_storage::Storage;
 use futures_util::future::BoxFuture;
@@ -34,6 +32,7 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
 use super::address::{self, Address};
+use super::catch_up;
 use super::config::Machine;
 use super::descriptors::{self, Share};
 use super::directory::ClusterDirectory;
@@ -45,7 +44,6 @@ use super::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption
 use crate::Error;
 use crate::cluster;
 use crate::console::{self, Console};
-use crate::error::{Cause, ErrorKind};
 use crate::monitoring::Monitor;
 use crate::node::health::{Health, Part};
 use crate::placement_member::bootstrap::{self as member_bootstrap, MemberIdentity, PendingMember};
@@ -159,9 +157,9 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     addresses.recognise(bound, builder.roles.map(|roles| roles.placement)).await?;
     let address = addresses.own(bound).to_string();
     builder.load_certificates()?;
-    let dialer = secure(&builder, &address, bound)?;
+    let dialer = builder.secure(&address, bound)?;
     let probes = match builder.security.probe_listen.clone() {
-        Some(address) => Some(ProbePort::bind(&address).await?),
+        Some(listen) => Some(ProbePort::bind(&listen, &address, &builder).await?),
         None => None,
     };
     let was_member = directory.join(PLACEMENT_FOLDER).join(IDENT).is_file();
@@ -202,6 +200,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         Err(error) if member_continues && error.concerns_one_store() => (None, Some(error)),
         Err(error) => return Err(error),
     };
+    builder.secure_directory(&directory)?;
     let (shutdown, _) = watch::channel(false);
     let health = Health::new(runs_store, members.is_some()).await;
     let store_service = Arc::new(StoreSlot::default());
@@ -288,26 +287,6 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         node.tasks.extend(etcd.start(client, node.store_id));
     }
     Ok(node)
-}
-
-/// Checks the node's certificate, warns of callers that need none, and returns the node's dialer.
-fn secure(builder: &NodeBuilder, address: &str, bound: SocketAddr) -> Result<Dialer, Error> {
-    let Some(tls) = &builder.tls else {
-        if !bound.ip().to_canonical().is_loopback() {
-            tracing::warn!(
-                "listening on {bound} without TLS: anybody who can reach it has all rights; see \
-                 `esker cert --help`"
-            );
-        }
-        return Ok(Dialer::default());
-    };
-    tls.check_node(address)
-        .map_err(|error| Cause::new(ErrorKind::InvalidInput, error.to_string()))?;
-    let mode = builder.tls_mode;
-    if mode.allows_plain() {
-        tracing::warn!("tls-mode is {mode}: callers without TLS are served, with all rights");
-    }
-    Ok(if mode == TlsMode::Accept { Dialer::default() } else { Dialer::with_tls(tls.clone()) })
 }
 
 /// The placement member that is starting.
@@ -598,7 +577,7 @@ async fn open_store(
     builder: &NodeBuilder,
     share: Share,
 ) -> Result<(), Error> {
-    let placement = node.placement.clone();
+    let (placement, is_restart) = (node.placement.clone(), data.was_started());
 
     let options = EngineOptions { max_open_files: share.engine_files, ..builder.config.engine() };
     let registration = bootstrap::Registration {
@@ -670,6 +649,10 @@ async fn open_store(
         run_until_removed(reports, node.health.clone(), node.departed.clone(), stop.clone());
     *node.store.lock() = Some(store);
     node.tasks.push(critical_task::spawn("reporting to placement", reports));
+    if is_restart {
+        let report_interval = builder.config.store().region_report_interval;
+        node.tasks.push(catch_up::begin(&node.health, &node.placement, id, report_interval).await);
+    }
     node.health.set(Part::Store, true).await;
     node.store_id = Some(StoreId(ident.store_id));
     let directory = data.path().to_owned();

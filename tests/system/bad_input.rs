@@ -193,35 +193,6 @@ async fn a_directory_of_another_number_of_stores_says_so_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_tells_others_the_address_that_it_is_to_advertise() {
-    let root = tempfile::tempdir().expect("a temporary directory");
-    let address = free_address();
-    let listen = address.replace("127.0.0.1", "0.0.0.0");
-    let mut node = Process::spawn(&[
-        "start",
-        "--data-dir",
-        text(root.path()),
-        "--listen",
-        &listen,
-        "--advertise",
-        &address,
-        "--join",
-        &address,
-    ]);
-    let ready = node.line_after("ready: node at ").await;
-    assert!(ready.starts_with(&address), "{ready}");
-    eventually("it warns that it has no TLS", MAX_WAIT, async || {
-        let log = node.log();
-        if log.contains(&format!("listening on {listen} without TLS")) { Ok(()) } else { Err(log) }
-    })
-    .await;
-    let operator = Operator::connect(std::slice::from_ref(&address)).await;
-    // The store and the placement member are both found by that address.
-    operator.store_at(&address).await;
-    assert_eq!(operator.placement().leader_address(), address);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_placement_member_is_named_where_one_is_expected() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let [member, store, listen] = [(); 3].map(|()| free_address());

@@ -1,6 +1,7 @@
 //! `esker cert`: the files that it writes, what it refuses, and how a client command chooses among them.
 
 mod cluster;
+mod defaults;
 mod tikv_client;
 
 use std::fs;
@@ -42,7 +43,8 @@ fn assert_refused(finished: &Finished, status: i32, reason: &str) {
 async fn three_commands_write_the_files_of_a_node_and_a_client() {
     let certs = Certs::new().await;
     let stems = ["ca", "client.admin", "node"];
-    let expected = stems.map(|stem| [format!("{stem}.crt"), format!("{stem}.key")]).concat();
+    let mut expected = stems.map(|stem| [format!("{stem}.crt"), format!("{stem}.key")]).concat();
+    expected.insert(4, "issued.pem".to_owned());
     assert_eq!(files(certs.dir()), expected);
     for stem in stems {
         let key = fs::metadata(certs.dir().join(format!("{stem}.key"))).expect("it exists");
@@ -111,15 +113,39 @@ async fn a_folder_for_one_machine_is_complete_and_has_no_other_key() {
 }
 
 #[tokio::test]
-async fn a_renewal_that_changes_the_rights_says_so() {
-    let certs = Certs::new().await;
+async fn a_renewal_widens_rights_only_when_told_to() {
+    let (certs, out) = (Certs::new().await, tempfile::tempdir().expect("a temporary directory"));
     let renewal = ["create-client", "bill", "--role", "client", "--overwrite"];
-    let confined = [&renewal[..], &["--prefix", "bill/"]].concat();
-    certs.run(&confined).await;
-    assert!(!certs.try_run(&confined).await.errors.contains("warning"));
-    let warning = "warning: the certificate was for client (prefix bill/), and is now for client\n";
-    let widened = certs.try_run(&renewal).await;
-    assert!(widened.status.success() && widened.errors.contains(warning), "{widened:?}");
+    let with = |flags: &[&'static str]| [&renewal[..], flags].concat();
+    let elsewhere = [&renewal[..], &["--out", out.path().to_str().expect("UTF-8")]].concat();
+    certs.run(&with(&["--prefix", "bill/"])).await;
+    certs.run(&with(&["--prefix", "bill/"])).await;
+    let before = fs::read(&certs.files("bill")[1]).expect("it was issued");
+    for words in [&with(&[]), &with(&["--prefix", "b"]), &with(&["--keyspace", "bill"]), &elsewhere]
+    {
+        assert_refused(&certs.try_run(words).await, 1, "--widen");
+    }
+    // A folder of release 0.2.0 has no record.
+    fs::remove_file(certs.dir().join("issued.pem")).expect("it exists");
+    assert_refused(&certs.try_run(&renewal).await, 1, "prefix bill/");
+    assert_eq!(fs::read(&certs.files("bill")[1]).ok(), Some(before));
+    assert_eq!(files(out.path()), [""; 0]);
+    assert!(certs.run(&with(&["--widen"])).await[0]["prefix"].is_null());
+}
+
+#[tokio::test]
+async fn a_corrupt_revocation_list_is_not_signed_again() {
+    let certs = Certs::new().await;
+    certs.run(&["revoke", "--serial", "1f"]).await;
+    let path = certs.dir().join("ca.crl");
+    let mut list = fs::read(&path).expect("it was written");
+    // The list ends with its signature.
+    let end = list.windows(9).position(|bytes| bytes == b"\n-----END").expect("it is PEM");
+    let at = (0..end - 12).rfind(|at| list[*at] != b'\n').expect("it has digits");
+    list[at] = if list[at] == b'A' { b'B' } else { b'A' };
+    fs::write(&path, &list).expect("it is writable");
+    assert_refused(&certs.try_run(&["revoke", ADMIN]).await, 1, "wrong signature");
+    assert_eq!(fs::read(&path).ok(), Some(list));
 }
 
 #[tokio::test]
@@ -193,6 +219,7 @@ async fn a_node_with_unusable_security_settings_makes_nothing_on_disk() {
     for (flags, status, reason) in [
         (["--tls-mode", "require"], 1, "tls-mode needs certificates"),
         (["--tls-mode", "on"], 2, "accept, prefer or require"),
+        (["--set", "insecure=perhaps"], 2, "insecure"),
         (["--certs-dir", ""], 2, "certs-dir is empty"),
         (["--certs-dir", empty], 1, "esker cert"),
         (["--probe-listen", "9090"], 2, "the port is missing"),

@@ -60,7 +60,7 @@ impl Calls {
         let relay = self.relay.as_ref().filter(|_| request.uri().path() == BATCH_COMMANDS_PATH);
         let waker = relay.map(WakeRelay::waker);
         let kept = SharedBody::keep(&mut request);
-        let response = if let Some(refusal) = self.origin.refusal(&request) {
+        let response = if let Some(refusal) = self.origin.refusal(&request, identity.is_some()) {
             drop(request);
             refusal
         } else {

@@ -29,9 +29,9 @@ pub(super) const BACKDATING: Duration = Duration::from_secs(3_600);
 /// Whom a certificate is for.
 pub(super) struct Subject {
     pub stem: String,
-    name: String,
+    pub name: String,
     hosts: Vec<String>,
-    grant: Grant,
+    pub grant: Grant,
 }
 
 impl Subject {
@@ -50,7 +50,7 @@ impl Subject {
 
 /// A certificate and its private key, in PEM.
 pub(super) struct Issued {
-    pub certificate: String,
+    pub certificate: Block,
     pub key: String,
 }
 
@@ -67,7 +67,7 @@ impl Signer {
 }
 
 /// How the names of the CAs begin that are made here.
-const CA_NAME: &str = "Esker CA";
+pub(super) const CA_NAME: &str = "Esker CA";
 
 /// The CAs of a folder, which is locked meanwhile.
 pub(super) struct Authority {
@@ -169,11 +169,10 @@ impl Authority {
         }
     }
 
-    /// The names of the trusted CAs whose keys are not at hand.
-    pub fn without_key(&self) -> impl Iterator<Item = String> {
+    /// The trusted CAs whose keys are not at hand.
+    pub fn without_key(&self) -> impl Iterator<Item = &Block> {
         let has_key = |ca: &Block| self.signers.iter().any(|it| it.certificate.der == ca.der);
-        let others = self.trusted.iter().filter(move |ca| !has_key(ca));
-        others.map(|ca| ca.certificate().subject().to_string())
+        self.trusted.iter().filter(move |ca| !has_key(ca))
     }
 
     /// Signs a certificate for a new key. It does not outlive the CA.
@@ -192,6 +191,10 @@ impl Authority {
             )));
         }
         let mut params = parameters(&subject.name);
+        let holder = revocation::unrevoked_holder(self, &subject.name)?;
+        if let Some(unit) = holder.organizational_unit() {
+            params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
+        }
         params.not_after = wanted.min(expiry);
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
@@ -206,7 +209,8 @@ impl Authority {
         params.subject_alt_names.push(SanType::URI(grant));
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
         let certificate = params.signed_by(&key, &signer.issuer).map_err(cannot_sign)?;
-        Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
+        let certificate = Block { text: certificate.pem(), der: certificate.der().to_vec() };
+        Ok(Issued { certificate, key: key.serialize_pem() })
     }
 
     /// Copies to another folder what `subject` needs to verify others.

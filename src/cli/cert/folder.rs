@@ -20,6 +20,7 @@ const CLIENT_PREFIX: &str = "client.";
 
 pub(super) const CA_KEY: &str = "ca.key";
 pub(super) const REVOCATIONS: &str = "ca.crl";
+pub(super) const RECORD: &str = "issued.pem";
 pub(super) const ROLES: &str = "roles.toml";
 
 /// The client that is preferred when a folder has several.

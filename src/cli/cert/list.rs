@@ -44,12 +44,6 @@ impl CertificateView {
         [VALID, EXPIRING].contains(&self.state)
     }
 
-    /// The role, and what it is confined to or extended by.
-    pub fn rights(&self) -> String {
-        let (role, scope) = (self.role.unwrap_or("none"), self.scope());
-        if scope.is_empty() { role.to_owned() } else { format!("{role} ({scope})") }
-    }
-
     fn scope(&self) -> String {
         let mut scope = self.hosts.clone();
         scope.extend(self.keyspace.iter().map(|name| format!("keyspace {name}")));

@@ -1,10 +1,11 @@
 //! `esker cert revoke`, and the file `ca.crl`: one standard revocation list for each CA, in PEM.
 //!
 //! A list is signed anew with every entry that it had. It is valid as long as its CA, so nobody has
-//! to refresh it.
+//! to refresh it. A revoked name has an entry of its own, which [`Holder`] explains.
 
 use std::path::Path;
 
+use esker_rpc::tls::Holder;
 use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams};
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -12,10 +13,10 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::num_bigint::BigUint;
 use x509_parser::parse_x509_crl;
 
-use super::authority::{Authority, BACKDATING, Signer, cannot_sign};
-use super::failure;
+use super::authority::{Authority, BACKDATING, CA_NAME, Signer, cannot_sign};
 use super::folder::{self, Folder};
 use super::pem::{self, Block};
+use super::{failure, record};
 use crate::cli::error::CliError;
 use crate::cli::output::{note, print, print_json};
 
@@ -26,10 +27,23 @@ const MAX_SERIAL_DIGITS: usize = 40;
 
 #[derive(Serialize)]
 struct RevocationView {
-    serial: String,
+    /// Present if all certificates of a name are revoked.
+    name: Option<String>,
+    /// The last of `serials`.
+    serial: Option<String>,
+    /// Those that are known here, oldest first.
+    serials: Vec<String>,
     file: String,
-    /// `false` if it was revoked before.
+    /// `false` if all of it was revoked before.
     changed: bool,
+}
+
+/// What a command revokes.
+struct Target<'a> {
+    serials: Vec<BigUint>,
+    /// With the last generation of the name that has certificates.
+    holder: Option<Holder>,
+    signers: Vec<&'a Signer>,
 }
 
 /// A serial number in lower case, as typed or as OpenSSL prints it.
@@ -44,80 +58,165 @@ pub(super) fn serial(typed: &str) -> Result<String, String> {
     Ok(digits.to_owned())
 }
 
-/// Revokes a certificate by its name or file, or else a serial number under every CA.
+/// Revokes all certificates of a name, or that of a file, or else a serial number under every CA.
 pub(super) fn execute(
     authority: &Authority,
-    certificate: Option<&Path>,
+    named: Option<&Path>,
     serial: Option<String>,
+    force: bool,
     json: bool,
 ) -> Result<(), CliError> {
-    let (serial, signers) = match certificate {
-        Some(named) => find(authority, named).map(|(serial, signer)| (serial, vec![signer]))?,
+    let Target { serials, holder, signers } = match named {
+        Some(named) => find(authority, named, force)?,
         None => {
             let digits = serial.unwrap_or_default();
             let serial = BigUint::parse_bytes(digits.as_bytes(), 16).expect("clap has checked it");
-            for name in authority.without_key() {
-                note(&format!(
-                    "If `{}` has signed it, it stays valid: that CA's key is not here.",
-                    name.escape_debug()
-                ));
-            }
-            (serial, authority.signers.iter().collect())
+            Target { serials: vec![serial], holder: None, signers: all_signers(authority) }
         }
     };
+    let mut entries = serials.clone();
+    if let Some(Holder { name, generation }) = &holder {
+        let holders = (0..=*generation).map(|generation| Holder { name: name.clone(), generation });
+        entries.extend(holders.map(|holder| entry_of(&holder)));
+    }
     let path = authority.folder.file(folder::REVOCATIONS);
-    let mut lists = read(&path)?;
+    let mut lists = read_verified(authority)?;
     let mut signed = String::new();
     for signer in signers {
-        if !has(&lists, signer.certificate.certificate().subject().as_raw(), &serial) {
+        let ca = signer.certificate.certificate();
+        let is_new = |serial: &&BigUint| !has(&lists, ca.subject().as_raw(), serial);
+        let new: Vec<_> = entries.iter().filter(is_new).collect();
+        if !new.is_empty() {
             let (own, others) = lists.into_iter().partition(|it| is_of(it, &signer.certificate));
             let own: Vec<Block> = own;
             lists = others;
-            signed += &sign(signer, &own, &serial)?;
+            signed += &sign(signer, &own, &new)?;
         }
     }
     let (changed, file) = (!signed.is_empty(), path.display().to_string());
     if changed {
         folder::write(&path, (signed + &pem::join(&lists)).as_bytes(), folder::PUBLIC)?;
     }
-    let serial = serial.to_str_radix(16);
     note(&format!("Copy {file} to the folder of every node. None needs a restart."));
+    let name = holder.map(|holder| holder.name);
+    let serials: Vec<_> = serials.iter().map(|serial| serial.to_str_radix(16)).collect();
     if json {
-        return print_json(&RevocationView { serial, file, changed });
+        let serial = serials.last().cloned();
+        return print_json(&RevocationView { name, serial, serials, file, changed });
     }
-    print(&format!("{} {serial}", if changed { "revoked" } else { "already revoked:" }))
+    let verb = if changed { "revoked" } else { "already revoked:" };
+    let all = name.map(|name| format!("every certificate of {}", name.escape_debug()));
+    let known = serials.iter().map(|serial| format!("{verb} {serial}"));
+    print(
+        &all.map(|all| format!("{verb} {all}"))
+            .into_iter()
+            .chain(known)
+            .collect::<Vec<_>>()
+            .join("\n"),
+    )
 }
 
-/// The serial number and the CA of a client, of the node, or of a file.
-fn find<'a>(authority: &'a Authority, named: &Path) -> Result<(BigUint, &'a Signer), CliError> {
+/// Every CA whose key is at hand. Notes the others.
+fn all_signers(authority: &Authority) -> Vec<&Signer> {
+    for ca in authority.without_key() {
+        note(&format!(
+            "If `{}` has signed it, it stays valid: that CA's key is not here.",
+            ca.certificate().subject().to_string().escape_debug()
+        ));
+    }
+    authority.signers.iter().collect()
+}
+
+/// What a word stands for: a name, the name in `client.WORD.crt` or `node.crt`, or else a file.
+fn find<'a>(authority: &'a Authority, named: &Path, force: bool) -> Result<Target<'a>, CliError> {
     let folder = &authority.folder;
-    let by_name = named.to_str().map(|name| folder.certificate(&folder::stem_of(name)));
-    let mut candidates = by_name.into_iter().chain([named.to_owned(), folder.path().join(named)]);
-    let path = candidates.find(|path| path.is_file()).ok_or_else(|| {
-        failure(format!(
-            "`{}` is neither a file nor a client in {}: see `esker cert list`, or use --serial",
-            named.display(),
-            folder.path().display()
-        ))
-    })?;
-    let block = pem::certificates(&path)?.swap_remove(0);
+    let word = named.to_string_lossy();
+    let own_file = folder.certificate(&folder::stem_of(&word));
+    let in_file = pem::certificates(&own_file).ok().map(|chain| record::holder(&chain[0]).name);
+    if in_file.as_deref() == Some("") {
+        return of_file(authority, &own_file);
+    }
+    let name = in_file.unwrap_or_else(|| word.to_string());
+    let known = record::of_name(folder, &name)?;
+    if known.is_empty() {
+        let mut files = [named.to_owned(), folder.path().join(named)].into_iter();
+        if let Some(path) = files.find(|path| path.is_file()) {
+            return of_file(authority, &path);
+        }
+        // A misspelt name must not pass for a revocation.
+        if !force {
+            return Err(failure(format!(
+                "`{word}` is neither a file nor a name that {} knows: see `esker cert list`, or add \
+                 --force if its certificates were issued elsewhere, or by 0.2.0 with --out",
+                folder.path().display()
+            )));
+        }
+    }
+    let is_of_signer = |it: &Block| signer_of(authority, it).is_some();
+    // One of Esker's own CAs is in the bundle unless it was dropped. Another may be an intermediate.
+    let may_be_trusted = |it: &Block| {
+        !it.certificate().issuer().to_string().contains(CA_NAME)
+            || authority.without_key().any(|ca| pem::is_signed_by(it, ca))
+    };
+    let would_stay_valid = |it: &Block| {
+        !is_of_signer(it) && may_be_trusted(it) && it.certificate().validity().is_valid()
+    };
+    if !force && known.iter().any(would_stay_valid) {
+        return Err(failure(format!(
+            "another CA has signed a certificate of `{word}`: put that CA's list into the folder as \
+             *.crl, and add --force to revoke the others"
+        )));
+    }
+    let last = known.iter().map(|it| record::holder(it).generation).max().unwrap_or(0);
+    let unrecorded = if force { unrevoked_holder(authority, &name)?.generation } else { 0 };
+    let serials = known.iter().filter(|it| is_of_signer(it));
+    Ok(Target {
+        // Nodes of 0.2.0, and other programs, understand only these.
+        serials: serials.map(|it| it.certificate().serial.clone()).collect(),
+        holder: Some(Holder { name, generation: last.max(unrecorded) }),
+        signers: all_signers(authority),
+    })
+}
+
+fn of_file<'a>(authority: &'a Authority, path: &Path) -> Result<Target<'a>, CliError> {
+    let block = pem::certificates(path)?.swap_remove(0);
     let (certificate, path) = (block.certificate(), path.display());
     if certificate.is_ca() {
         return Err(failure(format!(
             "{path} is a CA: replace it with `esker cert create-ca --rotate` and `drop-old-ca`"
         )));
     }
-    let signer = authority.signers.iter().find(|it| pem::is_signed_by(&block, &it.certificate));
-    let signer = signer.ok_or_else(|| {
+    let signer = signer_of(authority, &block).ok_or_else(|| {
         failure(format!(
             "another CA has signed {path}: put that CA's list into the folder as *.crl"
         ))
     })?;
-    Ok((certificate.serial.clone(), signer))
+    Ok(Target { serials: vec![certificate.serial.clone()], holder: None, signers: vec![signer] })
 }
 
-/// A list with the entries of `old`, and one more.
-fn sign(signer: &Signer, old: &[Block], serial: &BigUint) -> Result<String, CliError> {
+fn signer_of<'a>(authority: &'a Authority, certificate: &Block) -> Option<&'a Signer> {
+    authority.signers.iter().find(|signer| pem::is_signed_by(certificate, &signer.certificate))
+}
+
+/// The entry that revokes all certificates of a holder.
+fn entry_of(holder: &Holder) -> BigUint {
+    BigUint::from_bytes_be(&holder.revocation_serial())
+}
+
+/// The first generation of a name that no CA of the folder has revoked.
+pub(super) fn unrevoked_holder(authority: &Authority, name: &str) -> Result<Holder, CliError> {
+    let lists = read_verified(authority)?;
+    let is_revoked = |holder: &Holder| {
+        let mut cas = authority.signers.iter().map(|signer| signer.certificate.certificate());
+        cas.any(|ca| has(&lists, ca.subject().as_raw(), &entry_of(holder)))
+    };
+    let mut holders = (0..=u16::MAX).map(|generation| Holder { name: name.to_owned(), generation });
+    let found = holders.find(|holder| !is_revoked(holder));
+    found.ok_or_else(|| failure(format!("`{name}` was revoked too often: choose another name")))
+}
+
+/// A list with the entries of `old`, and more.
+fn sign(signer: &Signer, old: &[Block], serials: &[&BigUint]) -> Result<String, CliError> {
     let now = OffsetDateTime::now_utc();
     let entry = |serial: &BigUint, revocation_time| RevokedCertParams {
         serial_number: serial.to_bytes_be().into(),
@@ -132,7 +231,7 @@ fn sign(signer: &Signer, old: &[Block], serial: &BigUint) -> Result<String, CliE
         revoked_certs
             .extend(entries.map(|it| entry(it.serial(), it.revocation_date.to_datetime())));
     }
-    revoked_certs.push(entry(serial, now));
+    revoked_certs.extend(serials.iter().map(|serial| entry(serial, now)));
     let ca = signer.certificate.certificate();
     let key_id = ca.iter_extensions().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(id) => Some(KeyIdMethod::PreSpecified(id.0.to_vec())),
@@ -155,6 +254,27 @@ fn read(path: &Path) -> Result<Vec<Block>, CliError> {
     let lists = if path.exists() { pem::blocks(path, LABEL)? } else { Vec::new() };
     if lists.iter().any(|list| parse_x509_crl(&list.der).is_err()) {
         return Err(failure(format!("{} has a malformed revocation list", path.display())));
+    }
+    Ok(lists)
+}
+
+/// The lists in `ca.crl`. One with a wrong signature is an error, because a new signature would make
+/// its corrupt entries valid.
+fn read_verified(authority: &Authority) -> Result<Vec<Block>, CliError> {
+    let path = authority.folder.file(folder::REVOCATIONS);
+    let lists = read(&path)?;
+    for block in &lists {
+        let Ok((_, list)) = parse_x509_crl(&block.der) else { continue };
+        let cas = authority.signers.iter().map(|signer| &signer.certificate);
+        let mut cas = cas.filter(|ca| is_of(block, ca)).peekable();
+        if cas.peek().is_some()
+            && cas.all(|ca| list.verify_signature(ca.certificate().public_key()).is_err())
+        {
+            return Err(failure(format!(
+                "{} has a list with a wrong signature: put back a node's copy of it",
+                path.display()
+            )));
+        }
     }
     Ok(lists)
 }
@@ -183,8 +303,10 @@ pub(super) fn is_revoked(folder: &Folder, certificate: &Block) -> Result<bool, C
             lists.extend(read(&path)?);
         }
     }
-    let certificate = certificate.certificate();
-    Ok(has(&lists, certificate.issuer().as_raw(), &certificate.serial))
+    let (of_name, certificate) =
+        (entry_of(&record::holder(certificate)), certificate.certificate());
+    let issuer = certificate.issuer().as_raw();
+    Ok(has(&lists, issuer, &certificate.serial) || has(&lists, issuer, &of_name))
 }
 
 /// Removes the lists of all other CAs from `ca.crl`.

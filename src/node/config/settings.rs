@@ -44,6 +44,8 @@ pub struct NodeSettings {
     pub audit_log: Option<PathBuf>,
     /// `probe-listen`: see [`NodeBuilder::probe_listen`](crate::NodeBuilder::probe_listen).
     pub probe_listen: Option<String>,
+    /// `insecure`: see [`NodeBuilder::insecure`](crate::NodeBuilder::insecure).
+    pub insecure: Option<bool>,
 }
 
 /// Stores a value of any TOML type, or says in one line why it is refused. The text is the value as
@@ -63,6 +65,12 @@ const ADDED: &[(Spec, Setter)] = &[
         let accepted = accept(spec, spec.name, value::from_toml(value, spec.unit), typed);
         settings.pessimistic_locks_in_memory =
             Some(accepted.map_err(|error| error.to_string())? == 1);
+        Ok(())
+    }),
+    (INSECURE_SPEC, |settings, value, typed| {
+        let spec = &INSECURE_SPEC;
+        let accepted = accept(spec, spec.name, value::from_toml(value, spec.unit), typed);
+        settings.insecure = Some(accepted.map_err(|error| error.to_string())? == 1);
         Ok(())
     }),
 ];
@@ -116,6 +124,13 @@ const VOLATILE_LOCKS_SPEC: Spec = Spec::new(
     "`true` or 1: pessimistic locks skip the Raft log, and a leader change, split or merge fails their transactions",
 );
 
+const INSECURE_SPEC: Spec = Spec::new(
+    "insecure",
+    Unit::Bool,
+    0..=1,
+    "`true` or 1: a node without certificates may listen beyond loopback, where anybody has all rights",
+);
+
 const DESCRIPTORS_SPEC: Spec = Spec::new(
     "max-descriptors",
     Unit::Count,
@@ -165,7 +180,7 @@ impl NodeSettings {
         all
     }
 
-    /// The settings of text that are set.
+    /// The security settings that are set, as text.
     pub(crate) fn texts(&self) -> Vec<(&'static str, String)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let values = [
@@ -175,7 +190,8 @@ impl NodeSettings {
             path(&self.audit_log),
             self.probe_listen.clone(),
         ];
-        TEXTS.iter().zip(values).filter_map(|((name, _), value)| Some((*name, value?))).collect()
+        let texts = TEXTS.iter().zip(values).filter_map(|((name, _), value)| Some((*name, value?)));
+        texts.chain(self.insecure.map(|is_on| (INSECURE_SPEC.name, is_on.to_string()))).collect()
     }
 
     fn parse(text: &str, path: PathBuf) -> Result<Self, ConfigError> {

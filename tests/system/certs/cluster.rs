@@ -7,6 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::assert_refused;
+use super::defaults::status_under;
 use crate::common::certs::{ADMIN, Certs};
 use crate::common::cluster::{Nodes, words};
 use crate::common::eventually;
@@ -114,6 +115,7 @@ async fn the_console_is_served_behind_its_token_and_only_reads() {
             response.starts_with(&format!("HTTP/1.1 {code}")) && response.contains(content);
         assert!(is_right, "{path}: {response}");
     }
+    assert_eq!(status_under(address, "site.example", &format!("/{token}/")).await, "403");
     let mut stream = TcpStream::connect(address).await.expect("it listens");
     let post = format!("POST /{token}/ HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(post.as_bytes()).await.expect("it reads");

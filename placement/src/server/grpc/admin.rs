@@ -194,6 +194,7 @@ async fn store_states(
         store: Some(convert::store_message(store)),
         replicas: load(store).map_or(0, |load| load.replicas.len() as u64),
         leaders: load(store).map_or(0, |load| load.leaders.len() as u64),
+        pending_replicas: load(store).map_or(0, |load| load.pending as u64),
         bytes: load(store).map_or(0, |load| load.size),
         settings: Some(convert::rules::settings_message(&store.settings)),
         stranded_region_id: stranded(store).map_or(0, |region| region.0),
