@@ -77,6 +77,8 @@ create_pod() {
 start_pod() {
     local words=${arguments//\$(POD)/esker-$1}
     words=${words//\$(NAMESPACE)/$NAMESPACE}
+    words=${words//\$(NODE)/machine-$1}
+    words=${words//\/etc\/esker-certs/node}
     words=${words//\/var\/lib\/esker/volume-$1}
     read -ra words <<<"${words//\/etc\/esker/.}"
     ip netns exec "esker-$1" setpriv --reuid "$user" --regid "$user" --clear-groups \
@@ -85,18 +87,16 @@ start_pod() {
 }
 
 is_live() {
-    curl --silent --fail --noproxy '*' --max-time 5 "http://$SUBNET.1$1:$port$liveness_path" >/dev/null
+    curl --silent --fail --noproxy '*' --max-time 5 "http://$SUBNET.1$1:$probe_port$liveness_path" >/dev/null
 }
 
-# Prints the last byte of the gRPC health response: 1 is SERVING, 2 is NOT_SERVING.
-health() {
-    head -c 5 /dev/zero | curl --silent --noproxy '*' --max-time 5 --http2-prior-knowledge \
-        --header 'content-type: application/grpc' --data-binary @- \
-        "http://$SUBNET.1$1:$port/grpc.health.v1.Health/Check" | tail -c 1 | od -An -tu1 | tr -d ' '
+readiness() {
+    curl --silent --noproxy '*' --max-time 5 --output /dev/null --write-out '%{http_code}' \
+        "http://$SUBNET.1$1:$probe_port$readiness_path"
 }
 
 is_ready() {
-    [[ $(health "$1") == 1 ]]
+    [[ $(readiness "$1") == 200 ]]
 }
 
 is_replicated() {
@@ -116,16 +116,25 @@ kube label namespace "$NAMESPACE" pod-security.kubernetes.io/warn=restricted
 kube apply --validate=strict --warnings-as-errors -f "$manifest"
 arguments=$(pod_spec 'containers[0].args[*]')
 liveness_path=$(pod_spec 'containers[0].livenessProbe.httpGet.path')
-port=$(pod_spec 'containers[0].readinessProbe.grpc.port')
+readiness_path=$(pod_spec 'containers[0].readinessProbe.httpGet.path')
+port=$(pod_spec 'containers[0].ports[0].containerPort')
+probe_port=$(pod_spec 'containers[0].ports[1].containerPort')
 user=$(pod_spec securityContext.runAsUser)
 kube get configmap esker -o 'jsonpath={.data.esker\.toml}' >esker.toml
 echo "verify: the API server accepts the manifest"
+
+export ESKER_CERTS_DIR=ca
+./esker cert create-ca >/dev/null
+./esker cert create-node "*.esker.$NAMESPACE.svc" --out node >/dev/null
+./esker cert create-client admin --role admin >/dev/null
+kube create secret generic esker-certs --from-file node
+chown -R "$user" node
 
 pids=()
 for pod in 0 1 2; do create_pod "$pod"; done
 start_pod 0
 await is_live 0
-[[ $(health 0) == 2 ]]
+[[ $(readiness 0) == 503 ]]
 echo "verify: a pod that waits for the others is live and not ready"
 
 start_pod 1

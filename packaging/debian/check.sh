@@ -49,7 +49,7 @@ fi
 # dpkg, unlike apt, fails if the minimal system does not satisfy Depends.
 dpkg --install esker_*.deb
 [[ -z $(dpkg --verify esker) ]]
-[[ $(stat -c '%U %a' /var/lib/esker) == "esker 750" ]]
+[[ $(stat -c '%U %a' /var/lib/esker) == "esker 700" ]]
 [[ -s /usr/share/man/man1/esker.1.gz && -s /usr/share/man/man1/esker-start.1.gz ]]
 [[ -s /usr/share/esker/monitoring/alerts.yml && -s /usr/share/esker/monitoring/grafana.json ]]
 [[ -s /usr/share/zsh/vendor-completions/_esker ]]
