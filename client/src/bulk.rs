@@ -45,7 +45,6 @@ use esker_model::limits::KEYS_TOP;
 use esker_model::{Feature, FeatureGate, KeyRange, Timestamp, memcomparable};
 use esker_rpc::backoff::Backoff;
 use esker_rpc::convert::end_key;
-use esker_rpc::display_key;
 use esker_rpc::feed::Keys;
 use esker_rpc::proto::bulkpb::{self, TxnId};
 use esker_rpc::proto::esker::KeyBounds;
@@ -394,7 +393,7 @@ impl LockWait {
     ) -> Result<Vec<TxnId>, ClientError> {
         if let Some(lock) = locks.first().filter(|_| self.since.elapsed() >= client.kv().deadline) {
             return Err(ClientError::LockWaitTimeout {
-                key: display_key(&lock.key),
+                key: lock.key.clone(),
                 other: Timestamp(lock.lock_version),
                 waited: waited_since(self.since),
             });

@@ -5,10 +5,12 @@ mod kind;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_model::limits::MAX_KEY_BYTES;
 use esker_model::{RegionId, StoreId, Timestamp};
 use esker_rpc::channel::AddressError;
 use esker_rpc::display_key;
 use esker_rpc::proto::pdpb::ErrorType;
+use esker_rpc::text::Printable;
 use tokio::time::Instant;
 
 pub use kind::{Cause, ErrorKind};
@@ -30,8 +32,7 @@ pub use kind::{Cause, ErrorKind};
 /// | find out what happened, then decide | [`OutcomeUnknown`](Self::OutcomeUnknown), and after a change by an operator [`NoAnswer`](Self::NoAnswer), [`ChangeUnknown`](Self::ChangeUnknown), [`NotTransferred`](Self::NotTransferred), [`MemberUnknown`](Self::MemberUnknown) |
 /// | report a bug, or look for a server that is not Esker's | [`PlacementAnswer`](Self::PlacementAnswer) |
 ///
-/// Keys are shown as text of at most 64 bytes of the key, by [`esker_rpc::display_key`], unless
-/// they are [`Bytes`].
+/// An error that concerns a key has all of it, as bytes: see [`key`](Self::key).
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
     /// Something that was given as an address is not one. Nothing was asked.
@@ -104,10 +105,10 @@ pub enum ClientError {
     /// The cluster has no regions yet, because no store has started in it. Esker's own placement
     /// driver responds with [`PlacementRefused`](Self::PlacementRefused) and
     /// [`ErrorType::NotBootstrapped`] instead.
-    #[error("no region holds key {key}: the cluster is not bootstrapped yet")]
+    #[error("no region holds key {shown}: the cluster is not bootstrapped yet", shown = show(.key))]
     NoRegion {
         /// The key that was looked up.
-        key: String,
+        key: Bytes,
     },
 
     /// Placement knows no store with this id. A store that has left the cluster is still known.
@@ -119,12 +120,12 @@ pub enum ClientError {
 
     /// The deadline of an operation on keys has passed, and nothing was written. To be expected
     /// while a region has no majority, or while the cluster is overloaded.
-    #[error("{call} of key {key} gave up after {waited:?}: {reason}")]
+    #[error("{call} of key {shown} gave up after {waited:?}: {reason}", shown = show(.key))]
     Deadline {
         /// The operation, such as `put`.
         call: &'static str,
         /// Its first key.
-        key: String,
+        key: Bytes,
         /// For how long the client tried.
         waited: Duration,
         /// Why the last attempt failed.
@@ -140,26 +141,25 @@ pub enum ClientError {
     /// compare-and-swap between values that are written only once:
     /// [`KvClient::compare_and_swap`](crate::KvClient::compare_and_swap) has an example.
     #[error(
-        "{call} of key {key} may or may not have happened ({reason}): it can still happen after \
-         a read, so repeat it only if it is safe to apply twice"
-    )]
+        "{call} of key {shown} may or may not have happened ({reason}): it can still happen after \
+         a read, so repeat it only if it is safe to apply twice", shown = show(.key))]
     OutcomeUnknown {
         /// The operation, such as `put`.
         call: &'static str,
         /// Its first key.
-        key: String,
+        key: Bytes,
         /// Why the outcome is not known.
         reason: String,
     },
 
     /// A store refuses the request, and would refuse it again: for an empty key, a key of more than
     /// 8 KiB, or a response that exceeds the store's memory quota for responses.
-    #[error("store {store} refused {call} of key {key} in region {region}: {message}")]
+    #[error("store {store} refused {call} of key {shown} in region {region}: {message}", shown = show(.key))]
     Refused {
         /// The operation, such as `put`.
         call: &'static str,
         /// Its first key.
-        key: String,
+        key: Bytes,
         /// The id of the region that the key is in.
         region: RegionId,
         /// The id of the store that was asked.
@@ -182,13 +182,12 @@ pub enum ClientError {
 
     /// Another transaction has written or locked the key since this one began.
     #[error(
-        "key {key} was written or locked by transaction {} after this one began: run the \
+        "key {shown} was written or locked by transaction {} after this one began: run the \
          transaction again",
-        other.0
-    )]
+        other.0, shown = show(.key))]
     Conflict {
         /// The key that both want.
-        key: String,
+        key: Bytes,
         /// The start timestamp of the other transaction.
         other: Timestamp,
     },
@@ -196,22 +195,21 @@ pub enum ClientError {
     /// Transactions wait for each other's locks in a circle. This one was rolled back, so that the
     /// others go on.
     #[error(
-        "deadlock: key {key} is locked by transaction {}, which waits for this one: run the \
+        "deadlock: key {shown} is locked by transaction {}, which waits for this one: run the \
          transaction again",
-        other.0
-    )]
+        other.0, shown = show(.key))]
     Deadlock {
         /// The key that this transaction asked for.
-        key: String,
+        key: Bytes,
         /// The start timestamp of the transaction that holds its lock.
         other: Timestamp,
     },
 
     /// A transaction that is still alive held a lock for longer than the caller would wait.
-    #[error("key {key} is still locked by transaction {} after {waited:?}: try again", other.0)]
+    #[error("key {shown} is still locked by transaction {} after {waited:?}: try again", other.0, shown = show(.key))]
     LockWaitTimeout {
         /// The key that is locked.
-        key: String,
+        key: Bytes,
         /// The start timestamp of the transaction that holds the lock.
         other: Timestamp,
         /// For how long the client waited.
@@ -220,29 +218,29 @@ pub enum ClientError {
 
     /// The transaction cannot commit any more. Most often its locks had expired, and another client
     /// has removed them.
-    #[error("the transaction was rolled back at key {key} ({reason}): run it again")]
+    #[error("the transaction was rolled back at key {shown} ({reason}): run it again", shown = show(.key))]
     RolledBack {
         /// The key at which that was found.
-        key: String,
+        key: Bytes,
         /// What happened.
         reason: String,
     },
 
     /// A key that a transaction inserts has a value.
-    #[error("key {key} exists already: put it to replace its value")]
+    #[error("key {shown} exists already: put it to replace its value", shown = show(.key))]
     AlreadyExists {
         /// The key.
-        key: String,
+        key: Bytes,
     },
 
     /// A store refuses a request of a transaction, and would refuse it again: for a timestamp below
     /// the safe point, say, or for a key that holds a raw value.
-    #[error("{call} of key {key} was refused: {reason}")]
+    #[error("{call} of key {shown} was refused: {reason}", shown = show(.key))]
     TxnRefused {
         /// The request, such as `prewrite`.
         call: &'static str,
         /// Its first key.
-        key: String,
+        key: Bytes,
         /// The store's reason.
         reason: String,
     },
@@ -329,7 +327,7 @@ pub enum ClientError {
     /// A region is not split by a key at or before its start, or at or behind its end.
     #[error(
         "key {} does not split region {region}, which goes from {} to {}",
-        display_key(key),
+        show(key),
         display_key(start),
         display_key(end)
     )]
@@ -458,6 +456,25 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// The key that the error concerns, if there is one. For a conflict or a failed insert it is the
+    /// key at fault, and otherwise the first key of the request.
+    pub fn key(&self) -> Option<&Bytes> {
+        match self {
+            Self::NoRegion { key }
+            | Self::Deadline { key, .. }
+            | Self::OutcomeUnknown { key, .. }
+            | Self::Refused { key, .. }
+            | Self::Conflict { key, .. }
+            | Self::Deadlock { key, .. }
+            | Self::LockWaitTimeout { key, .. }
+            | Self::RolledBack { key, .. }
+            | Self::AlreadyExists { key }
+            | Self::TxnRefused { key, .. }
+            | Self::KeyOutside { key, .. } => Some(key),
+            _ => None,
+        }
+    }
+
     /// Whether a transaction failed because of other transactions. It has not committed and never
     /// will. A new transaction that does everything again, the reads too, may succeed.
     pub fn is_retryable(&self) -> bool {
@@ -468,6 +485,16 @@ impl ClientError {
                 | Self::LockWaitTimeout { .. }
                 | Self::RolledBack { .. }
         )
+    }
+}
+
+/// A key as text. It is shortened only if it is too long to be stored, because keys that share a long
+/// prefix differ at their ends.
+fn show(key: &[u8]) -> String {
+    if (1..=MAX_KEY_BYTES).contains(&key.len()) {
+        Printable(key).to_string()
+    } else {
+        display_key(key)
     }
 }
 

@@ -7,7 +7,7 @@
 //! same process are function calls. Requests to other stores share one `BatchCommands` stream for
 //! each store.
 //!
-//! It guarantees that an operation ends within the deadline, with one of three outcomes: it
+//! It guarantees that an operation ends by its deadline (`kv/deadline.rs`), with one of three outcomes: it
 //! happened, it did not and will not, or [`ClientError::OutcomeUnknown`]. An operation on many keys
 //! also ends with the third when only a part of it happened. Reads, puts and deletes are repeated
 //! until they succeed. A write whose outcome is unknown is repeated under a tag that its region
@@ -19,11 +19,14 @@ mod attempt;
 mod batch;
 mod cache;
 mod connections;
+mod deadline;
 mod dedup;
 mod direct;
 mod fan_out;
+mod local;
 mod lookup;
 mod ops;
+mod page;
 mod replica;
 mod request;
 mod send_error;
@@ -34,7 +37,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::{RegionId, StoreId};
 use esker_rpc::backoff::Backoff;
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::Requester;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::service::StoreService;
@@ -45,30 +47,23 @@ use tokio::time::Instant;
 
 use crate::error::{ClientError, waited_since};
 use crate::placement::PlacementClient;
+use deadline::Timeout;
 
 pub(crate) use attempt::feed::FeedError;
 pub(crate) use cache::Route;
+pub(crate) use deadline::{Operation, attempt_timeout};
 pub(crate) use dedup::{WriteState, unknown};
 pub(crate) use direct::NoResponse;
 pub(crate) use fan_out::FanOut;
 pub(crate) use lookup::At;
-pub(crate) use ops::after;
+pub(crate) use ops::{MAX_SCAN_PAGE, after};
+pub(crate) use page::{MAX_PAGE_BYTES, is_last_page, unread_keys};
 pub(crate) use request::{MAX_INGEST_BYTES, RegionRequest};
 
 pub use batch::{MAX_IN_FLIGHT, MAX_REQUESTS_PER_BATCH};
 pub use cache::MAX_CACHED_REGIONS;
+pub use deadline::DEFAULT_DEADLINE;
 pub use ops::{KeyTtl, Pair, Swap};
-
-/// How long one operation may take, retries included, unless
-/// [`with_deadline`](KvClient::with_deadline) sets another time. An operation that goes
-/// through regions in turn (a scan, a delete of a range, a split) may take as long for each region.
-pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(20);
-
-/// How long one attempt may take before the client rediscovers the leader again.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How much longer it may take for each MiB that it carries. A MiB takes four round trips to the leader, and four more
-/// from there.
-const SEND_TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -135,7 +130,8 @@ const MAX_CONCURRENT_REGIONS: usize = 16;
 ///
 /// # Errors
 ///
-/// Every operation ends within its deadline ([`DEFAULT_DEADLINE`]). It fails
+/// An operation gives up after [`DEFAULT_DEADLINE`] without progress, or at the deadline that
+/// [`with_deadline`](Self::with_deadline) sets. It fails
 ///
 /// - with [`ClientError::Deadline`] if there was no response by then;
 /// - with [`ClientError::Refused`] or [`ClientError::TooLarge`] if a store refuses it, for an empty
@@ -151,6 +147,8 @@ const MAX_CONCURRENT_REGIONS: usize = 16;
 pub struct KvClient {
     shared: Arc<Shared>,
     pub(crate) deadline: Duration,
+    /// Whether the deadline bounds a whole operation, and not the time without progress.
+    is_deadline_fixed: bool,
     pub(crate) scan_page: u32,
     /// The keyspace that requests name, in API v2. Keys carry its prefix already.
     pub(crate) keyspace: Option<u32>,
@@ -192,22 +190,27 @@ impl KvClient {
                 remote,
             }),
             deadline: DEFAULT_DEADLINE,
+            is_deadline_fixed: false,
             scan_page: ops::MAX_SCAN_PAGE,
             keyspace: None,
             requester: Requester::Client,
         }
     }
 
-    /// The same client with another deadline for each operation: see [`DEFAULT_DEADLINE`]. Clones
-    /// that were made before keep theirs.
+    /// The same client, each of whose calls ends within `deadline`, whatever it waits for: lookups of
+    /// regions, retries and all pages of a scan. In a [`TxnClient`](crate::TxnClient) that is made of
+    /// it, that includes timestamps, the locks of others and all phases of a commit. Clones that were
+    /// made before keep their deadline.
+    ///
+    /// Watches, bulk transfers and the sweeps of garbage collection may run for hours, and apply the
+    /// deadline to each of their steps.
     pub fn with_deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline;
+        (self.deadline, self.is_deadline_fixed) = (deadline, true);
         self
     }
 
     /// The same client that asks for at most so many pairs at a time in a scan. The nearest of 1 to
-    /// 1,024 is taken, and 1,024 is the default. Smaller pages suit large values, because a
-    /// response must fit into the store's memory quota: 168 MiB by default.
+    /// 1,024 is taken, and 1,024 is the default. A page also ends once it has 1 MiB.
     pub fn with_scan_page(mut self, pairs: u32) -> Self {
         self.scan_page = pairs.clamp(1, ops::MAX_SCAN_PAGE);
         self
@@ -216,6 +219,12 @@ impl KvClient {
     /// The client of the placement driver that this client finds regions and stores with.
     pub fn placement(&self) -> &PlacementClient {
         &self.shared.placement
+    }
+
+    /// The attempts of a request that is a step of the running operation, or an operation by itself.
+    fn attempts(&self, call: &'static str, key: Bytes) -> Attempts {
+        let attempts = Attempts::new(call, key, self.deadline_start(), self.deadline);
+        Attempts { is_deadline_fixed: self.is_deadline_fixed, ..attempts }
     }
 
     /// Waits before the next attempt, or returns why there will be none. Regions are looked up again in
@@ -235,17 +244,14 @@ impl KvClient {
     }
 }
 
-/// How long an attempt may take that carries so many bytes.
-pub(crate) fn attempt_timeout(bytes: usize) -> Duration {
-    ATTEMPT_TIMEOUT + SEND_TIMEOUT_PER_MIB * u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
-}
-
 /// The attempts of one operation: when to stop, and how long to wait between two.
 struct Attempts {
     call: &'static str,
     key: Bytes,
+    /// From when the deadline counts.
     started: Instant,
     deadline: Duration,
+    is_deadline_fixed: bool,
     backoff: Backoff,
     search: Backoff,
     immediate_retries: u32,
@@ -254,12 +260,13 @@ struct Attempts {
 }
 
 impl Attempts {
-    fn new(call: &'static str, key: Bytes, deadline: Duration) -> Self {
+    fn new(call: &'static str, key: Bytes, started: Instant, deadline: Duration) -> Self {
         Attempts {
             call,
             key,
-            started: Instant::now(),
+            started,
             deadline,
+            is_deadline_fixed: false,
             backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
             search: Backoff::new(MIN_RETRY_DELAY, MAX_LEADER_SEARCH_DELAY),
             immediate_retries: 0,
@@ -267,14 +274,18 @@ impl Attempts {
         }
     }
 
-    /// What is left for the next attempt.
-    fn timeout(&self) -> Duration {
-        self.timeout_for(0)
+    /// The timeout of the next attempt, which carries so many bytes.
+    fn timeout_for(&self, bytes: usize) -> Timeout {
+        let left = self.deadline.saturating_sub(self.started.elapsed());
+        let total = if self.is_deadline_fixed { left } else { Duration::MAX };
+        Timeout { silence: attempt_timeout(bytes).silence.min(left), total }
     }
 
-    /// The same for an attempt that carries so many bytes.
-    fn timeout_for(&self, bytes: usize) -> Duration {
-        attempt_timeout(bytes).min(self.deadline.saturating_sub(self.started.elapsed()))
+    /// Notes that one of many requests has succeeded. The default deadline begins anew then.
+    fn note_progress(&mut self) {
+        if !self.is_deadline_fixed {
+            self.started = Instant::now();
+        }
     }
 
     /// Waits for the lookup of a region until the operation's deadline. The failure of a lookup
@@ -311,7 +322,7 @@ impl Attempts {
         if self.started.elapsed() + wait >= self.deadline {
             return Err(ClientError::Deadline {
                 call: self.call,
-                key: display_key(&self.key),
+                key: self.key.clone(),
                 waited: waited_since(self.started),
                 reason,
             });
@@ -368,18 +379,18 @@ mod tests {
     #[tokio::test]
     async fn a_timed_out_attempt_keeps_the_previous_failure_reason() {
         let deadline = Duration::from_millis(60);
-        let mut attempts = Attempts::new("get", Bytes::from("k"), deadline);
+        let mut attempts = Attempts::new("get", Bytes::from("k"), Instant::now(), deadline);
         let retry = |reason: &str| Retry { wait: Wait::None, reason: reason.to_owned() };
         attempts.next(retry("store 1 is busy")).await.expect("there is time left");
-        while !attempts.timeout().is_zero() {
-            tokio::time::sleep(attempts.timeout()).await;
+        while !attempts.timeout_for(0).silence.is_zero() {
+            tokio::time::sleep(attempts.timeout_for(0).silence).await;
         }
         let error =
             attempts.next(retry("no response within 1ms")).await.expect_err("no time is left");
         assert!(error.to_string().ends_with(": store 1 is busy"), "{error}");
 
         // Where there was only one attempt, its reason is better than none.
-        let mut attempts = Attempts::new("get", Bytes::from("k"), Duration::ZERO);
+        let mut attempts = Attempts::new("get", Bytes::from("k"), Instant::now(), Duration::ZERO);
         let error = attempts.next(retry("no response")).await.expect_err("no time is left");
         assert!(error.to_string().ends_with(": no response"), "{error}");
     }

@@ -6,12 +6,14 @@
 //! | module | what it does |
 //! |---|---|
 //! | `transaction` | what a transaction has read, written and locked |
+//! | `buffer` | its writes, and the scans that include them |
+//! | `autocommit` | writes of one key that are whole transactions |
 //! | `snapshot`, `cursor` | reads at a timestamp, and the position of a scan among the regions |
 //! | `pessimistic` | locks that are taken before the commit, and the heartbeat that keeps them |
 //! | `commit` | the three kinds of commit, and what is known when one fails |
 //! | `second_phase` | the commit of secondaries, shared among transactions under load |
 //! | `resolve` | what to do about the locks of others |
-//! | `background` | what is left to do when the caller has its result |
+//! | `background` | what is left to do when the caller has its result, or has gone |
 //! | `inspect`, `gc` | inspection of locks and versions, and garbage collection |
 //!
 //! It guarantees that
@@ -19,10 +21,13 @@
 //! - a transaction takes effect as a whole or not at all, wherever its coordinator stops;
 //! - a commit that fails with any error but [`ClientError::OutcomeUnknown`] has not happened and
 //!   never will;
-//! - the writes of a transaction that failed are never run again. They may depend on reads that
-//!   are out of date, and only the caller can repeat those (tidb#10075).
+//! - the writes of a program's transaction that failed are never run again. They may depend on reads
+//!   that are out of date, and only the caller can repeat those (tidb#10075);
+//! - a future that is dropped leaves its locks to a task that finishes or releases them.
 
+mod autocommit;
 mod background;
+mod buffer;
 mod commit;
 mod cursor;
 mod foreign;
@@ -41,7 +46,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::{KeyError, Requester};
 use tokio::time::Instant;
@@ -57,7 +61,7 @@ pub use gc::Collected;
 pub use inspect::{Change, History, Lock, Version};
 pub use pessimistic::MAX_LOCK_LIFE;
 pub use resolve::Resolved;
-pub use snapshot::Snapshot;
+pub use snapshot::{Page, Snapshot};
 pub use transaction::Transaction;
 
 /// What a key counts for in the size of a request, beside its bytes. It bounds the keys of one
@@ -83,7 +87,7 @@ pub struct TxnOptions {
     /// client that has died. 3 s by default.
     pub lock_ttl: Duration,
     /// How long one call waits for the locks of others before it locks a key or commits. 10 s by
-    /// default. Reads wait until the client's deadline.
+    /// default, and never beyond the client's deadline. Reads wait until that deadline.
     pub lock_wait: Duration,
 }
 
@@ -133,7 +137,7 @@ pub struct TxnClient {
 }
 
 impl TxnClient {
-    /// A client that reaches the stores as `kv` does, with its deadline for each request.
+    /// A client that reaches the stores as `kv` does, and has its [deadline](KvClient::with_deadline).
     pub fn new(kv: KvClient) -> Self {
         TxnClient {
             kv,
@@ -161,7 +165,7 @@ impl TxnClient {
 
     /// A timestamp from placement. A snapshot at it contains every commit that has returned.
     pub async fn timestamp(&self) -> Result<Timestamp, ClientError> {
-        let now = self.kv.placement().tso(1).await?;
+        let now = self.kv.call_placement(self.kv.placement().tso(1)).await?;
         self.latest.fetch_max(now.0, Relaxed);
         Ok(now)
     }
@@ -198,34 +202,12 @@ impl TxnClient {
         Snapshot::new(self.clone(), at)
     }
 
-    /// Writes one key in a transaction of its own. Returns and fails as [`Transaction::commit`]
-    /// does, and needs one timestamp less.
-    pub async fn put(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-    ) -> Result<Timestamp, ClientError> {
-        let mut txn = self.begin_autocommit().await?;
-        txn.put(key, value).await?;
-        txn.commit().await
-    }
-
-    /// Removes one key in a transaction of its own, as [`put`](Self::put) writes one.
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Timestamp, ClientError> {
-        let mut txn = self.begin_autocommit().await?;
-        txn.delete(key).await?;
-        txn.commit().await
-    }
-
-    /// A transaction that begins and commits within one call. Its start is the fresh timestamp that
-    /// a commit needs.
-    async fn begin_autocommit(&self) -> Result<Transaction, ClientError> {
-        self.begin(TxnOptions { causal: true, ..TxnOptions::default() }).await
-    }
-
     /// Waits until nothing is left to do in the background: the second phase of commits that have
-    /// returned, and the release of the locks of transactions that failed or were dropped. A
-    /// process calls this before it ends. Otherwise others wait for those locks to expire.
+    /// returned, and the cleanup after transactions and calls that failed or were dropped. A process
+    /// calls this before it ends. Otherwise others wait for those locks to expire.
+    ///
+    /// That work gives up after [`DEFAULT_DEADLINE`](crate::kv::DEFAULT_DEADLINE) without progress,
+    /// whatever the client's own deadline.
     pub async fn flush(&self) {
         self.background.idle().await;
     }
@@ -271,25 +253,23 @@ fn key_size(key: &Bytes) -> usize {
 /// What the error of a key means for the caller. `key` is named if the error names none.
 fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
     let rolled_back = |key: &[u8], reason: &str| ClientError::RolledBack {
-        key: display_key(key),
+        key: Bytes::copy_from_slice(key),
         reason: reason.to_owned(),
     };
     const EXPIRED: &str = "its locks had expired";
     match error {
         KeyError { conflict: Some(conflict), .. } => match conflict.reason() {
             Reason::SelfRolledBack => rolled_back(&conflict.key, EXPIRED),
-            _ => ClientError::Conflict {
-                key: display_key(&conflict.key),
-                other: Timestamp(conflict.conflict_ts),
-            },
+            _ => {
+                ClientError::Conflict { key: conflict.key, other: Timestamp(conflict.conflict_ts) }
+            }
         },
         KeyError { already_exist: Some(found), .. } => {
-            ClientError::AlreadyExists { key: display_key(&found.key) }
+            ClientError::AlreadyExists { key: found.key }
         }
-        KeyError { deadlock: Some(deadlock), .. } => ClientError::Deadlock {
-            key: display_key(&deadlock.lock_key),
-            other: Timestamp(deadlock.lock_ts),
-        },
+        KeyError { deadlock: Some(deadlock), .. } => {
+            ClientError::Deadlock { key: deadlock.lock_key, other: Timestamp(deadlock.lock_ts) }
+        }
         KeyError { txn_lock_not_found: Some(lost), .. } => rolled_back(&lost.key, EXPIRED),
         KeyError { retryable, .. } if !retryable.is_empty() => rolled_back(key, &retryable),
         // The protocol has only a text for these two.
@@ -298,7 +278,7 @@ fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
         }
         error => {
             let reason = if error.abort.is_empty() { format!("{error:?}") } else { error.abort };
-            ClientError::TxnRefused { call, key: display_key(key), reason }
+            ClientError::TxnRefused { call, key: Bytes::copy_from_slice(key), reason }
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Connections to other processes: their addresses, and the settings that all of them share.
 
+mod activity;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,6 +19,8 @@ use tower::{Service, service_fn};
 
 use crate::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::tls::{Protocol, Socket, Tls};
+
+pub use activity::{Activity, Observed};
 
 /// How long a connection attempt may take.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

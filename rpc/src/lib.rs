@@ -13,6 +13,7 @@
 //! | [`admission`] | the sizes of requests and responses | permits of a memory [`quota`], or backpressure |
 //! | [`auth`] | a certificate's names; calls | an identity; refusals and the audit log |
 //! | [`limits`] | | the largest message, and the flow-control windows |
+//! | [`page`] | the pairs of a scan or a batch get | whether they fill a page that is bounded in bytes |
 //! | [`server`] | a listener and services | one port that speaks gRPC and HTTP; `Tikv` and `BatchCommands` over a store |
 //! | [`transport`] | Raft messages and snapshots, from any thread | the same on another store, in order or not at all |
 //! | [`channel`] | an address | a connection with the settings that all of them share |
@@ -40,6 +41,7 @@ pub mod limits;
 pub mod members;
 pub mod metered;
 pub mod ownership;
+pub mod page;
 pub mod procedures;
 pub mod proto;
 pub mod repeat;

@@ -11,7 +11,8 @@
 //! [`StoreService`]: crate::service::StoreService
 
 use tonic::Status;
-use tonic::transport::Channel;
+use tonic::body::Body;
+use tonic::client::GrpcService;
 
 use self::messages::*;
 use crate::proto::tikvpb::tikv_client::TikvClient;
@@ -187,10 +188,10 @@ macro_rules! types {
             ///
             /// # Errors
             /// The status that the store returns instead of a response, or the connection's end.
-            pub async fn send_alone(
-                self,
-                client: &mut TikvClient<Channel>,
-            ) -> Result<Reply, Status> {
+            pub async fn send_alone<T>(self, client: &mut TikvClient<T>) -> Result<Reply, Status>
+            where
+                T: GrpcService<Body, ResponseBody = Body, Error = tonic::transport::Error>,
+            {
                 match self {
                     $(Request::$batched(request) => {
                         let response = client.$bm(request).await?;

@@ -53,7 +53,7 @@ enum TxnCommand {
     },
     /// Stores a value under a key, and prints the timestamp of the commit
     ///
-    /// On a conflict with another transaction, the command fails and writes nothing.
+    /// It waits for other writers of the key. After 10 s the command fails and writes nothing.
     #[command(after_help = "Example:\n  esker txn put balance/alice 100")]
     Put {
         /// The key

@@ -26,6 +26,8 @@ pub(crate) struct Pairs {
     block: BytesMut,
     /// Of the present block, as it was made.
     block_bytes: usize,
+    /// Of the keys and values that were pushed since the last [`take`](Self::take).
+    bytes: usize,
 }
 
 impl Pairs {
@@ -33,7 +35,12 @@ impl Pairs {
         self.pairs.len()
     }
 
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> &mut KvPair {
+        self.bytes += key.len() + value.len();
         let (key, value) = (self.copy(key), self.copy(value));
         self.pairs.push_mut(KvPair { key, value, ..KvPair::default() })
     }
@@ -57,6 +64,7 @@ impl Pairs {
 
     /// The pairs so far. Further ones lie behind them in the same block.
     pub fn take(&mut self) -> Vec<KvPair> {
+        self.bytes = 0;
         std::mem::take(&mut self.pairs)
     }
 

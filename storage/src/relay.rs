@@ -230,7 +230,15 @@ impl Relay {
                 let (lower, upper) = (part.start().clone(), end_key(&part));
                 let (start_key, end_key) =
                     if scan.reverse { (upper, lower) } else { (lower, upper) };
-                let part = kvrpcpb::RawScanRequest { start_key, end_key, limit, ..scan.clone() };
+                // A part that ended at its size would leave a gap before the next.
+                let max_bytes = 0;
+                let part = kvrpcpb::RawScanRequest {
+                    start_key,
+                    end_key,
+                    limit,
+                    max_bytes,
+                    ..scan.clone()
+                };
                 let pairs = self.send(&leader, part).await?.kvs;
                 limit = limit.saturating_sub(pairs.len() as u32);
                 found.add(pairs)?;
@@ -281,7 +289,7 @@ impl Relay {
     ) -> Result<(Vec<KvPair>, ResponsePermit), StorageError> {
         let (mut found, mut remaining) = (self.gather(), std::mem::take(&mut request.keys));
         while let Some((keys, leader)) = self.next_group(&mut remaining, |key| key).await? {
-            let part = kvrpcpb::RawBatchGetRequest { keys, ..request.clone() };
+            let part = kvrpcpb::RawBatchGetRequest { keys, max_bytes: 0, ..request.clone() };
             found.add(self.send(&leader, part).await?.pairs)?;
         }
         Ok(found.finish())

@@ -1,10 +1,14 @@
 //! Esker's own client for transactions, and its commands, against real clusters.
 
 mod bugs;
+mod cancellation;
 mod commands;
+mod deadlines;
 mod faults;
 mod gc;
+mod locked_reads;
 mod methods;
+mod pages;
 mod sizes;
 mod waits;
 mod world;

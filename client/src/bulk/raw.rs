@@ -218,7 +218,7 @@ impl BulkClient {
             if started.elapsed() >= self.kv().deadline {
                 return Err(BulkError::Client(ClientError::Deadline {
                     call: "consistent export",
-                    key: display_key(&gap),
+                    key: gap,
                     waited: waited_since(started),
                     reason:
                         "its region's leader or placement did not respond within a pause of writes"

@@ -12,21 +12,21 @@ use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_model::{Region, StoreId};
 use esker_mutants::bug;
 use esker_rpc::convert::optional_peer;
-use esker_rpc::display_key;
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::{ApiVersion, Context, WriteTag};
-use esker_rpc::service::{Caller, Reply, Request, StoreService};
+use esker_rpc::service::{Reply, Request, StoreService};
 use futures_util::FutureExt;
 use futures_util::future::Either;
 use tokio::time::Instant;
 
 use super::cache::Route;
 use super::connections::Connection;
+use super::deadline::Timeout;
 use super::dedup::WriteState;
 use super::lookup::At;
 use super::request::{Effect, RegionRequest};
 use super::send_error::SendError;
-use super::{Attempts, Failure, KvClient, Retry, Wait};
+use super::{Attempts, Failure, KvClient, Retry, Wait, local};
 use crate::error::ClientError;
 
 impl KvClient {
@@ -68,7 +68,7 @@ impl KvClient {
         make: impl Fn(&Route) -> R,
         write_state: &mut WriteState,
     ) -> Result<(Arc<Route>, R::Response), ClientError> {
-        let mut attempts = Attempts::new(R::CALL, key.clone(), self.deadline);
+        let mut attempts = self.attempts(R::CALL, key.clone());
         loop {
             match self.try_region(at, routing_key, key, &make, &mut attempts, write_state).await {
                 Ok(done) => return Ok(done),
@@ -105,7 +105,7 @@ impl KvClient {
         key: &Bytes,
     ) -> Result<Arc<Route>, ClientError> {
         let routing_key = R::routing_key(key);
-        let mut attempts = Attempts::new(R::CALL, key.clone(), self.deadline);
+        let mut attempts = self.attempts(R::CALL, key.clone());
         loop {
             match attempts.with_lookup_deadline(self.route(&routing_key)).await {
                 Ok(route) => return Ok(route),
@@ -122,7 +122,7 @@ impl KvClient {
         route: &Arc<Route>,
         key: &[u8],
         mut request: Box<R>,
-        mut timeout: Duration,
+        mut timeout: Timeout,
         write_state: &mut WriteState,
     ) -> Result<R::Response, Failure> {
         if request.context().as_ref().is_some_and(|asked| asked.stale_read || asked.replica_read) {
@@ -131,7 +131,7 @@ impl KvClient {
             if let Some(response) = asked.await {
                 return Ok(response);
             }
-            timeout = timeout.saturating_sub(started.elapsed());
+            timeout = timeout.after(started.elapsed());
         }
         self.send(route, key, request, timeout, write_state).await
     }
@@ -143,23 +143,29 @@ impl KvClient {
         route: &Arc<Route>,
         key: &[u8],
         request: Box<R>,
-        timeout: Duration,
+        mut timeout: Timeout,
         write_state: &mut WriteState,
     ) -> Result<R::Response, Failure> {
-        let until = Instant::now() + timeout;
+        let silence = timeout.silence;
         let (region, store) = (route.region.id, route.leader.store);
         check_size(R::CALL, route, request.encoded_len())?;
-        if timeout.is_zero() {
+        if silence.is_zero() {
             let reason = format!("there was no time left to ask store {store}");
             return Err(Failure::Again(Retry { wait: Wait::Backoff, reason }));
         }
         let refused = |message: String| {
-            let key = display_key(key);
+            let key = Bytes::copy_from_slice(key);
             Failure::Final(ClientError::Refused { call: R::CALL, key, region, store, message })
         };
         let opened = match self.open_transport(store) {
             Some(transport) => Ok(Ok(transport)),
-            None => Box::pin(tokio::time::timeout_at(until, self.connect_transport(store))).await,
+            None => {
+                let started = Instant::now();
+                let connecting = tokio::time::timeout(silence, self.connect_transport(store));
+                let opened = Box::pin(connecting).await;
+                timeout = timeout.after(started.elapsed());
+                opened
+            }
         };
         let transport = match opened {
             Ok(Ok(transport)) => transport,
@@ -169,7 +175,7 @@ impl KvClient {
                 return Err(self.retry_on_next_peer(route, reason));
             }
             Err(_) => {
-                let reason = format!("no connection to store {store} within {timeout:?}");
+                let reason = format!("no connection to store {store} within {silence:?}");
                 return Err(self.retry_on_next_peer(route, reason));
             }
         };
@@ -193,10 +199,9 @@ impl KvClient {
         bug!(RetryCompareAndSwap, may_repeat = true);
         let seen = AtomicBool::new(false);
         let is_retry = write_state.unknown().is_some();
-        let sent = transport.send(self.address(request, route, tag, is_retry), &seen);
-        let sent = tokio::time::timeout_at(until, sent).await;
-        let sent = sent.unwrap_or_else(|_| {
-            let reason = format!("store {store}: no response within {timeout:?}");
+        let sent = transport.send(self.address(request, route, tag, is_retry), &seen, timeout);
+        let sent = sent.await.unwrap_or_else(|| {
+            let reason = format!("store {store}: no response within {silence:?}");
             if bug!(TreatTimeoutAsNotSent) {
                 return Err(SendError::NotSent(reason));
             }
@@ -302,7 +307,7 @@ impl KvClient {
     /// The transport to a store in this process, or to one that there is a connection to.
     fn open_transport(&self, store: StoreId) -> Option<Transport<'_>> {
         match self.shared.local.get(&store) {
-            Some(service) => Some(Transport::Local(store, service)),
+            Some(service) => Some(Transport::Local(service)),
             None => self.shared.remote.open(store).map(Transport::Remote),
         }
     }
@@ -402,14 +407,14 @@ impl KvClient {
 
 /// The transport to one store.
 enum Transport<'a> {
-    Local(StoreId, &'a Arc<dyn StoreService>),
+    Local(&'a Arc<dyn StoreService>),
     Remote(Arc<Connection>),
 }
 
 impl Transport<'_> {
     fn deduplicates_writes(&self) -> bool {
         match self {
-            Transport::Local(_, service) => service.remembers_writes(),
+            Transport::Local(service) => service.remembers_writes(),
             Transport::Remote(connection) => connection.deduplicates_writes(),
         }
     }
@@ -420,17 +425,14 @@ impl Transport<'_> {
         &'a self,
         request: Request,
         seen: &'a AtomicBool,
-    ) -> impl Future<Output = Result<Reply, SendError>> + Send + 'a {
+        timeout: Timeout,
+    ) -> impl Future<Output = Option<Result<Reply, SendError>>> + Send + 'a {
         match self {
-            Transport::Local(store, service) => {
-                seen.store(true, Ordering::Relaxed);
-                let response = service.handle(request, Caller::default());
-                Either::Left(response.map(move |response| match response {
-                    Ok(response) => Ok(response.reply),
-                    Err(status) => Err(SendError::of(format_args!("store {store}"), &status)),
-                }))
+            Transport::Local(service) => {
+                let response = local::send(service.as_ref(), Box::new(request), seen);
+                Either::Left(tokio::time::timeout(timeout.silence, response).map(Result::ok))
             }
-            Transport::Remote(connection) => Either::Right(connection.send(request, seen)),
+            Transport::Remote(connection) => Either::Right(connection.send(request, seen, timeout)),
         }
     }
 }
@@ -461,5 +463,9 @@ fn note_ambiguous<R: RegionRequest>(write_state: &mut WriteState, reason: &str) 
 
 /// The failure of a request that may have been applied and is not sent again.
 fn outcome_unknown<R: RegionRequest>(key: &[u8], reason: String) -> Failure {
-    Failure::Final(ClientError::OutcomeUnknown { call: R::CALL, key: display_key(key), reason })
+    Failure::Final(ClientError::OutcomeUnknown {
+        call: R::CALL,
+        key: Bytes::copy_from_slice(key),
+        reason,
+    })
 }

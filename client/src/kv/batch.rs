@@ -3,13 +3,13 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_rpc::admission::responses::MAX_RESPONSE_MESSAGE_BYTES;
-use esker_rpc::channel;
+use esker_rpc::channel::{self, Activity};
 use esker_rpc::procedures::{Batched, BatchedReply};
 use esker_rpc::proto::tikvpb::batch_commands_request::Request;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
@@ -21,9 +21,11 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::yield_now;
+use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
+use super::deadline::{ATTEMPT_TIMEOUT, Timeout};
 use super::send_error::SendError;
 
 /// Requests sent in one message.
@@ -55,6 +57,7 @@ struct Pending {
     callers: Mutex<Callers>,
     /// Whether `callers.ended` is set.
     has_ended: AtomicBool,
+    activity: Activity,
 }
 
 #[derive(Default)]
@@ -62,6 +65,8 @@ struct Callers {
     by_id: FnvHashMap<u64, Caller>,
     /// The ids of the requests that are not sent yet, and of those among them whose callers have gone.
     unsent: std::ops::Range<u64>,
+    /// The highest id that the store has responded to.
+    newest_completed: Option<u64>,
     /// Of the task that sends, while it has nothing to send.
     sender: Option<Waker>,
     /// Whether the last responses were for several callers.
@@ -98,12 +103,31 @@ impl BatchStream {
         self.0.callers.lock().ended.clone()
     }
 
-    /// Sends a request and waits for its reply. If the caller stops waiting before the request is
-    /// on its way, the request is not sent. If it is on its way already, `seen` is set.
+    /// Sends a request and waits for its reply; `None` if the timeout passes first. If the caller stops
+    /// waiting before the request is on its way, the request is not sent. If it is on its way already,
+    /// `seen` is set.
     pub(super) async fn send(
         &self,
         command: Box<Batched>,
         seen: &AtomicBool,
+        timeout: Timeout,
+    ) -> Option<Result<BatchedReply, SendError>> {
+        let (id, mut overdue) = (AtomicU64::new(u64::MAX), None);
+        let reply = pin!(self.round_trip(command, seen, &id));
+        let last_activity = || {
+            let overdue = overdue.get_or_insert_with(Overdue::new);
+            let is_stuck = overdue.poll_stuck(id.load(Ordering::Relaxed), &self.0.callers.lock());
+            self.0.activity.last().filter(|_| !is_stuck)
+        };
+        timeout.wait(reply, last_activity).await
+    }
+
+    /// Sets `assigned_id` once the request is in the queue.
+    async fn round_trip(
+        &self,
+        command: Box<Batched>,
+        seen: &AtomicBool,
+        assigned_id: &AtomicU64,
     ) -> Result<BatchedReply, SendError> {
         let not_sent = |reason: &dyn ToString| SendError::NotSent(reason.to_string());
         let _permit = match self.0.permits.try_acquire() {
@@ -112,6 +136,7 @@ impl BatchStream {
         };
         let (response_tx, response_rx) = oneshot::channel();
         let id = self.0.enqueue(Caller { command: Some(command), response_tx })?;
+        assigned_id.store(id, Ordering::Relaxed);
         let guard = CallerGuard { id, pending: &self.0, seen };
         let response = response_rx.await;
         // Whoever has responded has taken the caller off the list.
@@ -127,6 +152,34 @@ impl Drop for BatchStream {
         if let Some(sender) = callers.sender.take() {
             sender.wake();
         }
+    }
+}
+
+/// A request whose response is overdue on a stream that still moves bytes. It goes on waiting if the
+/// link holds it up, and gives up if the store does: another peer may lead its region by now.
+struct Overdue {
+    /// When the store has had the request for long enough to have its response ready.
+    ready_by: Instant,
+    /// The id of the first request that was made after that.
+    first_later_id: Option<u64>,
+}
+
+impl Overdue {
+    fn new() -> Self {
+        Overdue { ready_by: Instant::now(), first_later_id: None }
+    }
+
+    /// Whether the store holds up the request with this id. A store begins requests in their order, and
+    /// sends the responses that are ready before it begins further ones.
+    fn poll_stuck(&mut self, id: u64, callers: &Callers) -> bool {
+        let now = Instant::now();
+        if callers.newest_completed <= Some(id) {
+            // The store may not have begun it yet.
+            self.ready_by = now + ATTEMPT_TIMEOUT;
+        }
+        now >= self.ready_by
+            && callers.newest_completed
+                >= Some(*self.first_later_id.get_or_insert(callers.unsent.end))
     }
 }
 
@@ -184,7 +237,7 @@ impl Drop for End {
 
 /// Sends and receives until the stream breaks or is no longer held. Returns why it ended.
 async fn run_stream(channel: Channel, metadata: MetadataMap, pending: &Arc<Pending>) -> String {
-    let mut client = TikvClient::new(channel)
+    let mut client = TikvClient::new(pending.activity.observe(channel))
         .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let queue = Arc::clone(pending);
@@ -212,6 +265,7 @@ impl Pending {
             permits: Semaphore::new(MAX_IN_FLIGHT),
             callers: Mutex::default(),
             has_ended: AtomicBool::new(false),
+            activity: Activity::default(),
         }
     }
 
@@ -281,6 +335,7 @@ impl Pending {
             let mut callers = self.callers.lock();
             callers.is_busy = batch.responses.len() > 1;
             let ids = batch.request_ids.iter().take(batch.responses.len());
+            callers.newest_completed = callers.newest_completed.max(ids.clone().max().copied());
             ids.map(|id| callers.by_id.remove(id)).collect()
         };
         for (response, caller) in batch.responses.into_iter().zip(found) {
@@ -338,6 +393,29 @@ mod tests {
             send(pending);
             drop(std::mem::take(&mut pending.callers.lock().by_id));
         }));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_overdue_request_gives_up_once_the_store_has_had_time_and_serves_later_ones() {
+        let pending = Pending::new();
+        let serve_another = || {
+            let (request_ids, responses) = (vec![enqueue(&pending)], vec![Default::default()]);
+            pending.complete(BatchCommandsResponse {
+                responses,
+                request_ids,
+                ..Default::default()
+            });
+        };
+        let (id, mut overdue) = (enqueue(&pending), Overdue::new());
+        let mut poll_stuck = || overdue.poll_stuck(id, &pending.callers.lock());
+        tokio::time::advance(10 * ATTEMPT_TIMEOUT).await;
+        assert!(!poll_stuck(), "the link is busy with earlier responses");
+        serve_another();
+        assert!(!poll_stuck(), "the store may only just have begun it");
+        tokio::time::advance(ATTEMPT_TIMEOUT).await;
+        assert!(!poll_stuck(), "its own response may be arriving");
+        serve_another();
+        assert!(poll_stuck());
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use esker_model::StoreId;
 use esker_rpc::admission::responses::MAX_RESPONSE_MESSAGE_BYTES;
 use esker_rpc::auth::Denied;
+use esker_rpc::channel::Activity;
 use esker_rpc::procedures::{Batched, BatchedReply};
 use esker_rpc::proto::metapb::StoreState;
 use esker_rpc::proto::pdpb::ErrorType;
@@ -27,6 +29,7 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
 use super::batch::BatchStream;
+use super::deadline::Timeout;
 use super::send_error::SendError;
 use crate::error::ClientError;
 use crate::placement::PlacementClient;
@@ -53,39 +56,45 @@ impl Connection {
         self.deduplicates_writes
     }
 
-    /// Sends a request and waits for its response. `seen` is set once the store may have seen the
-    /// request, for a caller that stops waiting.
+    /// Sends a request and waits for its response; `None` if the timeout passes first. `seen` is set
+    /// once the store may have seen the request.
     pub(super) fn send<'a>(
         &'a self,
         request: Request,
         seen: &'a AtomicBool,
-    ) -> impl Future<Output = Result<Reply, SendError>> + Send + 'a {
+        timeout: Timeout,
+    ) -> impl Future<Output = Option<Result<Reply, SendError>>> + Send + 'a {
         // Boxed here, so that the future is small.
         let request = request.into_batched().map(Box::new);
         async move {
-            match request {
-                Ok(command) => {
-                    Reply::of_batched(self.batch.send(command, seen).await?).ok_or_else(|| {
-                        SendError::Unknown("the store's response is for another command".into())
-                    })
-                }
-                Err(request) => Box::pin(self.send_alone(request, seen)).await,
-            }
+            let command = match request {
+                Ok(command) => command,
+                Err(request) => return Box::pin(self.send_alone(request, seen, timeout)).await,
+            };
+            let reply = self.batch.send(command, seen, timeout).await?;
+            Some(reply.and_then(|reply| {
+                Reply::of_batched(reply).ok_or_else(|| {
+                    SendError::Unknown("the store's response is for another command".into())
+                })
+            }))
         }
     }
 
-    /// The same for a request that has no place in a batch.
+    /// Sends a request that has no place in a batch.
     async fn send_alone(
         &self,
         request: Box<Request>,
         seen: &AtomicBool,
-    ) -> Result<Reply, SendError> {
+        timeout: Timeout,
+    ) -> Option<Result<Reply, SendError>> {
         seen.store(true, Ordering::Relaxed);
-        let mut client = TikvClient::new(self.channel.clone())
+        let activity = Activity::default();
+        let mut client = TikvClient::new(activity.observe(self.channel.clone()))
             .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let outcome = request.send_alone(&mut client).await;
-        outcome.map_err(|status| SendError::of(&self.address, &status))
+        let outcome =
+            timeout.wait(pin!(request.send_alone(&mut client)), || activity.last()).await?;
+        Some(outcome.map_err(|status| SendError::of(&self.address, &status)))
     }
 }
 
@@ -248,7 +257,8 @@ impl super::KvClient {
     pub async fn send_to_store(&self, store: StoreId, request: Request) -> Result<Reply, String> {
         let connection =
             self.shared.remote.connection(store).await.map_err(|error| error.reason())?;
-        connection.send(request, &AtomicBool::new(false)).await.map_err(|error| error.reason())
+        let reply = connection.send(request, &AtomicBool::new(false), Duration::MAX.into()).await;
+        reply.ok_or("no response")?.map_err(|error| error.reason())
     }
 }
 
@@ -256,7 +266,8 @@ impl super::KvClient {
 /// store that does not know the field leaves it out.
 async fn deduplicates_writes(batch: &BatchStream) -> Result<bool, String> {
     let probe = Batched::Empty(BatchCommandsEmptyRequest::default());
-    match batch.send(Box::new(probe), &AtomicBool::new(false)).await {
+    let reply = batch.send(Box::new(probe), &AtomicBool::new(false), Duration::MAX.into()).await;
+    match reply.ok_or("no response")? {
         Ok(BatchedReply::Empty(response)) => Ok(response.remembers_writes),
         Ok(_) | Err(SendError::Refused(_)) => Ok(false),
         Err(SendError::NotSent(reason) | SendError::Unknown(reason)) => Err(reason),

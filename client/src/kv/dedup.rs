@@ -22,9 +22,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use esker_model::RegionId;
 use esker_mutants::bug;
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::WriteTag;
 use fnv::FnvHashMap;
 use parking_lot::RwLock;
@@ -147,7 +147,7 @@ pub(crate) fn unknown(call: &'static str, key: &[u8], error: ClientError) -> Cli
         }
         other => other.to_string(),
     };
-    ClientError::OutcomeUnknown { call, key: display_key(key), reason }
+    ClientError::OutcomeUnknown { call, key: Bytes::copy_from_slice(key), reason }
 }
 
 #[cfg(test)]

@@ -1,14 +1,15 @@
 //! Requests for a store itself, whichever regions it leads.
 
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
 use esker_model::StoreId;
 use esker_rpc::proto::kvrpcpb::Context;
-use esker_rpc::service::{Caller, Procedure};
+use esker_rpc::service::Procedure;
+use tokio::time::Instant;
 
-use super::KvClient;
+use super::deadline::Timeout;
 use super::send_error::SendError;
+use super::{KvClient, local};
 
 /// Why a store gave no response.
 pub(crate) enum NoResponse {
@@ -24,31 +25,35 @@ impl KvClient {
         &self,
         store: StoreId,
         mut request: P,
-        timeout: Duration,
+        timeout: impl Into<Timeout>,
     ) -> Result<P::Response, NoResponse> {
         let cluster_id = self.shared.placement.cluster_id();
         let requester = self.requester.into();
         request.set_context(Context { cluster_id, requester, ..Context::default() });
-        let send = async {
-            let Some(local) = self.shared.local.get(&store) else {
-                let connection = self.shared.remote.connection(store).await?;
-                let seen = AtomicBool::new(false);
-                let reply = connection.send(request.into(), &seen).await;
-                return reply;
-            };
-            match local.handle(request.into(), Caller::default()).await {
-                Ok(response) => Ok(response.reply),
-                Err(status) => Err(SendError::of(format_args!("store {store}"), &status)),
+        let (timeout, seen): (Timeout, _) = (timeout.into(), AtomicBool::new(false));
+        let (started, silence) = (Instant::now(), timeout.silence);
+        let sent = match self.shared.local.get(&store) {
+            Some(service) => {
+                let response = local::send(service.as_ref(), Box::new(request.into()), &seen);
+                tokio::time::timeout(silence, response).await.ok()
             }
+            None => match tokio::time::timeout(silence, self.shared.remote.connection(store)).await
+            {
+                Ok(Ok(connection)) => {
+                    connection.send(request.into(), &seen, timeout.after(started.elapsed())).await
+                }
+                Ok(Err(error)) => Some(Err(error)),
+                Err(_) => None,
+            },
         };
-        match tokio::time::timeout(timeout, send).await {
-            Ok(Ok(reply)) => P::response(reply).ok_or_else(|| {
+        match sent {
+            Some(Ok(reply)) => P::response(reply).ok_or_else(|| {
                 NoResponse::Refused(format!("store {store} responded to another request"))
             }),
-            Ok(Err(SendError::Refused(reason))) => Err(NoResponse::Refused(reason)),
-            Ok(Err(error)) => Err(NoResponse::Unreachable(error.reason())),
-            Err(_) => {
-                let reason = format!("store {store}: no response within {timeout:?}");
+            Some(Err(SendError::Refused(reason))) => Err(NoResponse::Refused(reason)),
+            Some(Err(error)) => Err(NoResponse::Unreachable(error.reason())),
+            None => {
+                let reason = format!("store {store}: no response within {silence:?}");
                 Err(NoResponse::Unreachable(reason))
             }
         }

@@ -33,7 +33,7 @@ pub(crate) struct FanOut<T, Response> {
 }
 
 impl KvClient {
-    /// The responses to all items: see [`fan_out`](Self::fan_out). A write of which a part may have
+    /// Writes all items: see [`fan_out`](Self::fan_out). A write of which a part may have
     /// happened fails with [`ClientError::OutcomeUnknown`].
     pub(super) async fn by_region<T: Clone + Send, R: RegionRequest>(
         &self,
@@ -41,16 +41,14 @@ impl KvClient {
         key: fn(&T) -> &Bytes,
         size: fn(&T) -> usize,
         make: fn(Vec<T>) -> R,
-    ) -> Result<Vec<R::Response>, ClientError> {
+    ) -> Result<(), ClientError> {
         let first = items.iter().map(key).min().cloned().unwrap_or_default();
         let FanOut { completed, lost, error } = self.fan_out(items, key, size, make).await;
         let begun = !completed.is_empty() || !lost.is_empty();
         bug!(ReportPartialBatchAsFailed, begun = false);
         match error {
-            None => Ok(completed.into_iter().map(|(_, response)| response).collect()),
-            Some(error) if R::EFFECT != Effect::Read && begun => {
-                Err(unknown(R::CALL, &first, error))
-            }
+            None => Ok(()),
+            Some(error) if begun => Err(unknown(R::CALL, &first, error)),
             Some(error) => Err(error),
         }
     }
@@ -69,7 +67,7 @@ impl KvClient {
         let Some(first) = left.first().map(|item| key(item).clone()) else {
             return done;
         };
-        let mut attempts = Attempts::new(R::CALL, first, self.deadline);
+        let mut attempts = self.attempts(R::CALL, first);
         // Whether the call ends as soon as the requests in flight have completed.
         let ending = AtomicBool::new(false);
         while done.error.is_none() && !(left.is_empty() && done.lost.is_empty()) {
@@ -82,27 +80,33 @@ impl KvClient {
                 }
                 Vec::new()
             });
-            let (timing, ending, make) = (&attempts, &ending, &make);
-            let mut unsent = parts.into_iter().map(|(route, mut part)| {
+            let (ending, make) = (&ending, &make);
+            let send = |(route, mut part): (Arc<Route>, Part<T>), attempts: &Attempts| {
+                let timeout = attempts.timeout_for(part.items.iter().map(size).sum());
                 Box::pin(async move {
                     if ending.load(Ordering::Relaxed) {
                         return (part, None);
                     }
                     let first = key(&part.items[0]);
                     let request = Box::new(make(part.items.clone()));
-                    // As of now, because a part may have waited for others.
-                    let timeout = timing.timeout_for(part.items.iter().map(size).sum());
                     let write_state = &mut part.write_state;
                     let response = self.attempt(&route, first, request, timeout, write_state).await;
                     (part, Some(response))
                 })
-            });
+            };
+            let mut unsent = parts.into_iter();
             // `FuturesUnordered` wakes its task after polling all its futures, and that wakes another thread.
-            let mut in_flight: Vec<_> = unsent.by_ref().take(MAX_CONCURRENT_REGIONS).collect();
+            let mut in_flight = Vec::new();
+            for part in unsent.by_ref().take(MAX_CONCURRENT_REGIONS) {
+                in_flight.push(send(part, &attempts));
+            }
             while !in_flight.is_empty() {
                 let ((part, response), _, others) = select_all(in_flight).await;
+                if matches!(response, Some(Ok(_))) {
+                    attempts.note_progress();
+                }
                 in_flight = others;
-                in_flight.extend(unsent.next());
+                in_flight.extend(unsent.next().map(|part| send(part, &attempts)));
                 match response {
                     Some(Ok(response)) => {
                         done.completed.push((part, response));

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_rpc::display_key;
 
 use super::cache::Route;
 use super::{Failure, KvClient, Retry, Wait};
@@ -86,7 +85,7 @@ impl KvClient {
 
     fn cache_route(&self, found: Option<RegionInfo>, key: &[u8]) -> Result<Arc<Route>, Failure> {
         let Some(found) = found else {
-            let key = display_key(key);
+            let key = Bytes::copy_from_slice(key);
             return Err(Failure::Final(ClientError::NoRegion { key }));
         };
         // Without a known leader any peer will do, because each peer knows better than placement.

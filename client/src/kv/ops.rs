@@ -12,12 +12,13 @@ use parking_lot::Mutex;
 use super::cache::Route;
 use super::dedup::{WriteState, unknown};
 use super::lookup::At;
+use super::page::{MAX_PAGE_BYTES, is_last_page, unread_keys};
 use super::request::RegionRequest;
-use super::{Attempts, Failure, KvClient};
+use super::{Failure, FanOut, KvClient};
 use crate::error::ClientError;
 
 /// Pairs asked for in one request of a scan.
-pub(super) const MAX_SCAN_PAGE: u32 = 1024;
+pub(crate) const MAX_SCAN_PAGE: u32 = 1024;
 
 /// A key and its value.
 pub type Pair = (Bytes, Bytes);
@@ -163,19 +164,29 @@ impl KvClient {
         Ok(Swap { swapped: response.succeed, previous })
     }
 
-    /// The pairs of those keys that exist, in key order. The keys of different regions are read at
-    /// the same time, and not at one moment.
+    /// The pairs of those keys that exist, in key order, each once. They are not read at one moment,
+    /// unless they lie in one region and have less than 1 MiB together.
     pub async fn batch_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, ClientError> {
-        let responses = self
-            .by_region(
-                keys,
-                |key| key,
-                Bytes::len,
-                |keys| RawBatchGetRequest { keys, ..Default::default() },
-            )
-            .await?;
-        let pairs = responses.into_iter().flat_map(|response| response.pairs);
-        let mut pairs: Vec<Pair> = pairs.map(|pair| (pair.key, pair.value)).collect();
+        self.operation().run(self.get_pages(keys)).await
+    }
+
+    async fn get_pages(&self, mut left: Vec<Bytes>) -> Result<Vec<Pair>, ClientError> {
+        left.sort_unstable();
+        left.dedup();
+        let mut pairs: Vec<Pair> = Vec::new();
+        while !left.is_empty() {
+            let request =
+                |keys| RawBatchGetRequest { keys, max_bytes: MAX_PAGE_BYTES, ..Default::default() };
+            let FanOut { completed, error, .. } =
+                self.fan_out(std::mem::take(&mut left), |key| key, Bytes::len, request).await;
+            if let Some(error) = error {
+                return Err(error);
+            }
+            for (part, response) in completed {
+                left.extend_from_slice(unread_keys(&part.items, &response.pairs));
+                pairs.extend(response.pairs.into_iter().map(|pair| (pair.key, pair.value)));
+            }
+        }
         pairs.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         Ok(pairs)
     }
@@ -203,7 +214,6 @@ impl KvClient {
             },
         )
         .await
-        .map(|_| ())
     }
 
     /// Removes keys, whether they exist or not. As atomic as [`batch_put`](Self::batch_put), and
@@ -216,7 +226,6 @@ impl KvClient {
             |keys| RawBatchDeleteRequest { keys, ..Default::default() },
         )
         .await
-        .map(|_| ())
     }
 
     /// Up to `limit` pairs in key order, from `start` up to `end` (exclusive; empty means the last
@@ -231,7 +240,15 @@ impl KvClient {
         end: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        let (mut cursor, end) = (start.into(), end.into());
+        self.operation().run(self.scan_up(start.into(), end.into(), limit)).await
+    }
+
+    async fn scan_up(
+        &self,
+        mut cursor: Bytes,
+        end: Bytes,
+        limit: u32,
+    ) -> Result<Vec<Pair>, ClientError> {
         let mut pairs = Vec::new();
         while (pairs.len() as u32) < limit && (end.is_empty() || cursor < end) {
             let wanted = (limit - pairs.len() as u32).min(self.scan_page);
@@ -239,11 +256,11 @@ impl KvClient {
                 start_key: cursor.clone(),
                 end_key: lower_end(&end, &end_key(&route.region.range)),
                 limit: wanted,
+                max_bytes: MAX_PAGE_BYTES,
                 ..Default::default()
             };
             let (route, response) = self.call_region_at(At::Key, &cursor, request).await?;
-            // The region returned fewer than were asked for, so it has no more.
-            let region_done = (response.kvs.len() as u32) < wanted;
+            let region_done = is_last_page(&response.kvs, wanted);
             let last = response.kvs.last().map(|pair| pair.key.clone());
             let found = response.kvs;
             bug!(
@@ -276,7 +293,15 @@ impl KvClient {
         end: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        let (mut cursor, end) = (start.into(), end.into());
+        self.operation().run(self.scan_down(start.into(), end.into(), limit)).await
+    }
+
+    async fn scan_down(
+        &self,
+        mut cursor: Bytes,
+        end: Bytes,
+        limit: u32,
+    ) -> Result<Vec<Pair>, ClientError> {
         let mut pairs = Vec::new();
         while (pairs.len() as u32) < limit && (cursor.is_empty() || cursor > end) {
             let wanted = (limit - pairs.len() as u32).min(self.scan_page);
@@ -287,12 +312,13 @@ impl KvClient {
                     start_key: cursor.clone(),
                     end_key: lowest,
                     limit: wanted,
+                    max_bytes: MAX_PAGE_BYTES,
                     reverse: true,
                     ..Default::default()
                 }
             };
             let (route, response) = self.call_region_at(At::Below, &cursor, request).await?;
-            let region_done = (response.kvs.len() as u32) < wanted;
+            let region_done = is_last_page(&response.kvs, wanted);
             let last = response.kvs.last().map(|pair| pair.key.clone());
             pairs.extend(response.kvs.into_iter().map(|pair| (pair.key, pair.value)));
             cursor = match last {
@@ -317,7 +343,10 @@ impl KvClient {
         start: impl Into<Bytes>,
         end: impl Into<Bytes>,
     ) -> Result<(), ClientError> {
-        let (mut cursor, end) = (start.into(), end.into());
+        self.operation().run(self.delete_by_region(start.into(), end.into())).await
+    }
+
+    async fn delete_by_region(&self, mut cursor: Bytes, end: Bytes) -> Result<(), ClientError> {
         let mut begun = false;
         while end.is_empty() || cursor < end {
             // A part must not grow with a merge: the region would take the retry for a duplicate of the
@@ -355,8 +384,11 @@ impl KvClient {
     /// several stores take the load.
     /// [`AdminClient::split_region`](crate::AdminClient::split_region) splits one region by its id.
     pub async fn split_region(&self, keys: Vec<Bytes>) -> Result<Vec<Region>, ClientError> {
+        self.operation().run(self.split_by_region(keys)).await
+    }
+
+    async fn split_by_region(&self, mut left: Vec<Bytes>) -> Result<Vec<Region>, ClientError> {
         let mut regions = Vec::new();
-        let mut left = keys;
         left.sort_unstable();
         left.dedup();
         // The first region begins at the empty key already.
@@ -365,7 +397,7 @@ impl KvClient {
             return Ok(regions);
         };
         let call = SplitRegionRequest::CALL;
-        let mut attempts = Attempts::new(call, first, self.deadline);
+        let mut attempts = self.attempts(call, first);
         let mut write_state = WriteState::default();
         let (mut begun, mut is_retry) = (false, false);
         while let Some(key) = left.first().cloned() {
@@ -388,7 +420,7 @@ impl KvClient {
                 }
                 let request =
                     SplitRegionRequest { split_keys, is_raw_kv: true, ..Default::default() };
-                let timeout = attempts.timeout();
+                let timeout = attempts.timeout_for(0);
                 let response = self
                     .attempt(&route, &key, Box::new(request), timeout, &mut write_state)
                     .await?;
@@ -403,7 +435,7 @@ impl KvClient {
                     left.drain(..inside);
                     regions.extend(made);
                     let next = left.first().cloned().unwrap_or_default();
-                    attempts = Attempts::new(call, next, self.deadline);
+                    attempts = self.attempts(call, next);
                     (write_state, is_retry) = (WriteState::default(), false);
                     continue;
                 }

@@ -7,10 +7,11 @@ use esker_model::Peer;
 
 use super::KvClient;
 use super::cache::Route;
+use super::deadline::Timeout;
 use super::dedup::WriteState;
 use super::request::RegionRequest;
 
-/// How long a replica has for a read before the leader is asked instead.
+/// How long a replica may be silent before the leader is asked instead.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl KvClient {
@@ -22,7 +23,7 @@ impl KvClient {
         route: &Route,
         key: &[u8],
         request: &mut R,
-        timeout: Duration,
+        timeout: Timeout,
     ) -> Option<R::Response> {
         let mut theirs = Box::new(request.clone());
         let context = request.context().as_mut()?;
@@ -48,7 +49,7 @@ impl KvClient {
         // This route is not in the cache, so a replica's failure does not change who is taken for
         // the leader.
         let route = Arc::new(Route::new(region.clone(), peer));
-        let timeout = REPLICA_TIMEOUT.min(timeout / 2);
+        let timeout = Timeout { silence: REPLICA_TIMEOUT.min(timeout.silence / 2), ..timeout };
         self.send(&route, key, theirs, timeout, &mut WriteState::default()).await.ok()
     }
 }

@@ -47,7 +47,7 @@ pub(crate) trait RegionRequest: Procedure + Message + Clone {
     /// The keys and values of one request of a batch, so that it fits in a log entry.
     const MAX_BYTES: usize = 256 << 10;
 
-    /// For how many bytes of a response an attempt is given time.
+    /// For how many bytes of other responses on the same link an attempt is given time.
     const RESPONSE_BYTES: usize = 0;
 
     /// The form of a key that is compared with the bounds of regions.

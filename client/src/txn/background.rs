@@ -1,5 +1,6 @@
-//! Background completion of transactions, after the caller has its result. None of it is needed for
-//! correctness: whoever meets a lock that was left behind finishes the work.
+//! Work that finishes transactions in tasks of its own: second phases, rollbacks and the release of
+//! locks. It goes on when a caller's deadline passes or its future is dropped. None of it is needed for
+//! correctness: whoever meets a lock that was left behind finishes the work, once the lock has expired.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,58 +9,63 @@ use esker_model::Timestamp;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
-use crate::error::ClientError;
+use super::TxnClient;
+use crate::error::{Cause, ClientError, ErrorKind};
 
-/// Transactions of one client that are being finished in the background. Further ones are finished
-/// before their calls return. The locks of further ones that are dropped are left to expire.
+/// Transactions of one client that are finished in the background without backpressure. Further
+/// commits wait for their second phase.
 pub const MAX_BACKGROUND: usize = 1024;
 
-#[derive(Default)]
+/// All transactions that are being finished. It is far higher, because a future that is dropped cannot
+/// wait. The locks of further ones are left to expire.
+const MAX_TASKS: usize = 1 << 16;
+
 pub(super) struct Background {
     running: watch::Sender<usize>,
     /// The commit timestamps of those that have committed, by their start. The next transaction of
     /// this client often meets their locks, and need not ask what became of them.
     committed: Mutex<BTreeMap<Timestamp, Timestamp>>,
+    /// The runtime in which the client was made, for a transaction that is dropped outside of any.
+    runtime: Option<Handle>,
 }
 
 /// The permit of one transaction to run in the background.
 pub(super) struct Permit {
     background: Arc<Background>,
-    runtime: Handle,
     start: Timestamp,
 }
 
-impl Background {
-    /// A permit for the transaction that began at `start`, if one is free.
-    pub(super) fn try_permit(self: &Arc<Self>, start: Timestamp) -> Option<Permit> {
-        let runtime = Handle::try_current().ok()?;
-        let mut is_free = false;
-        // Nobody waits for the number to grow.
-        self.running.send_if_modified(|running| {
-            is_free = *running < MAX_BACKGROUND;
-            *running += usize::from(is_free);
-            false
-        });
-        is_free.then(|| Permit { background: Arc::clone(self), runtime, start })
-    }
+/// Work in the background; `None` if it could not begin. It goes on when this is dropped.
+pub(super) struct Task(Option<JoinHandle<Result<(), ClientError>>>);
 
-    /// Finishes a transaction in the background, or now if no permit is free.
-    pub(super) async fn finish(
+impl Default for Background {
+    fn default() -> Self {
+        let (running, committed) = Default::default();
+        Background { running, committed, runtime: Handle::try_current().ok() }
+    }
+}
+
+impl Background {
+    /// A permit for the transaction that began at `start`, if one is free. `commit` says when it
+    /// committed, if that is known.
+    pub(super) fn try_permit(
         self: &Arc<Self>,
         start: Timestamp,
         commit: Option<Timestamp>,
-        work: impl Future<Output = Result<(), ClientError>> + Send + 'static,
-    ) {
-        match self.try_permit(start) {
-            Some(permit) => {
-                if let Some(commit) = commit {
-                    permit.record_commit(commit);
-                }
-                permit.run(work);
-            }
-            None => log_failure(start, work.await),
+    ) -> Option<Permit> {
+        let mut is_free = false;
+        // Nobody waits for the number to grow.
+        self.running.send_if_modified(|running| {
+            is_free = *running < MAX_TASKS;
+            *running += usize::from(is_free);
+            false
+        });
+        if let Some(commit) = commit.filter(|_| is_free) {
+            self.committed.lock().insert(start, commit);
         }
+        is_free.then(|| Permit { background: Arc::clone(self), start })
     }
 
     /// When a transaction committed whose locks this client is turning into versions.
@@ -78,17 +84,48 @@ impl Background {
     }
 }
 
-impl Permit {
-    /// Notes when the transaction committed, until the permit is dropped.
-    pub(super) fn record_commit(&self, commit: Timestamp) {
-        self.background.committed.lock().insert(self.start, commit);
+impl TxnClient {
+    /// The same client for work that no caller waits for.
+    pub(super) fn for_background(&self) -> TxnClient {
+        let client = self.clone();
+        TxnClient { kv: client.kv.for_background(), ..client }
     }
 
-    pub(super) fn run(self, work: impl Future<Output = Result<(), ClientError>> + Send + 'static) {
-        self.runtime.clone().spawn(async move {
-            log_failure(self.start, work.await);
-            drop(self);
-        });
+    /// Finishes the transaction that began at `start` in the background. [`flush`](Self::flush) waits
+    /// for it. `commit` says when the transaction committed, if that is known.
+    pub(super) fn finish<F>(
+        &self,
+        start: Timestamp,
+        commit: Option<Timestamp>,
+        work: impl FnOnce(TxnClient) -> F,
+    ) -> Task
+    where
+        F: Future<Output = Result<(), ClientError>> + Send + 'static,
+    {
+        let runtime = Handle::try_current().ok().or_else(|| self.background.runtime.clone());
+        let permit = self.background.try_permit(start, commit);
+        Task(runtime.zip(permit).map(|(runtime, permit)| {
+            let work = Box::pin(work(self.for_background()));
+            runtime.spawn(async move {
+                let ended = work.await;
+                log_failure(start, &ended);
+                drop(permit);
+                ended
+            })
+        }))
+    }
+
+    /// Waits for a task, until the deadline.
+    pub(super) async fn join(&self, task: Task) -> Result<(), ClientError> {
+        let why = match task.0 {
+            Some(task) => match self.kv.within_deadline(task).await {
+                Some(ended) => return ended.unwrap_or(Err(ClientError::Closed)),
+                None => "the deadline has passed, and their release goes on in the background",
+            },
+            None => "too many transactions are being finished, so they are left to expire",
+        };
+        let message = format!("the transaction's locks are not released yet: {why}");
+        Err(Cause::new(ErrorKind::Unavailable, message).into())
     }
 }
 
@@ -96,7 +133,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         self.background.committed.lock().remove(&self.start);
         self.background.running.send_if_modified(|running| {
-            assert!((1..=MAX_BACKGROUND).contains(running), "every permit is counted");
+            assert!((1..=MAX_TASKS).contains(running), "every permit is counted");
             *running -= 1;
             *running == 0
         });
@@ -104,7 +141,7 @@ impl Drop for Permit {
 }
 
 /// Logs a failure that changes nothing about a transaction's outcome.
-pub(super) fn log_failure(start: Timestamp, ended: Result<(), ClientError>) {
+pub(super) fn log_failure(start: Timestamp, ended: &Result<(), ClientError>) {
     if let Err(error) = ended {
         tracing::debug!(start_ts = start.0, %error, "locks are left for others to resolve");
     }

@@ -12,21 +12,22 @@
 //! rolled back, if lost requests could complete the last column (tidb#20976). It is known again if
 //! a store responds with something that every attempt would meet, such as a newer version. Another
 //! transaction's lock may go, so after that conflict the client settles the outcome at once.
+//!
+//! A commit that is dropped, or whose outcome stays unknown, is settled in the background. Its locks
+//! would otherwise block readers until they expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use esker_model::{Timestamp, memcomparable};
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
 use esker_rpc::proto::kvrpcpb::{
-    BatchRollbackRequest, CommitRequest, CommitRole, Context, LockInfo, Mutation, Op,
-    PrewriteRequest, PrewriteResponse,
+    CommitRequest, CommitRole, Context, LockInfo, Mutation, Op, PrewriteRequest, PrewriteResponse,
 };
 use tokio::time::Instant;
 
-use super::background::log_failure;
+use super::buffer::Entry;
 use super::pessimistic::Locks;
 use super::resolve::{LockWaiter, Purpose, TxnStatus, is_pessimistic};
 use super::{TxnClient, TxnOptions, failure, key_size, lock_ttl};
@@ -42,17 +43,6 @@ pub const MAX_ASYNC_KEY_BYTES: usize = 4 << 10;
 /// 200 as one entry. After an error for a later key, the primary would be committed all the same.
 const MAX_KEYS_WITH_PRIMARY: usize = 128;
 
-/// What a transaction does to one key.
-#[derive(Default)]
-pub(super) struct Entry {
-    /// What the transaction's reads return for the key, if not what the snapshot has.
-    pub(super) value: Option<Option<Bytes>>,
-    /// Whether that value is written. Otherwise the key is only locked.
-    pub(super) is_written: bool,
-    /// Whether the commit has yet to check that the key had no value.
-    pub(super) must_be_new: bool,
-}
-
 pub(super) struct Commit<'a> {
     client: &'a TxnClient,
     start: Timestamp,
@@ -65,6 +55,8 @@ pub(super) struct Commit<'a> {
     is_async: bool,
     /// Whether a request has asked for a commit in one phase.
     tried_one_phase: AtomicBool,
+    /// Whether locks may have been written that no background task takes care of yet.
+    is_unfinished: AtomicBool,
 }
 
 /// What is known of the prewrites so far.
@@ -152,6 +144,7 @@ impl<'a> Commit<'a> {
             primary,
             is_async,
             tried_one_phase,
+            is_unfinished: AtomicBool::new(false),
         }
     }
 
@@ -188,6 +181,7 @@ impl<'a> Commit<'a> {
             return Err(Box::pin(self.roll_back(progress, error)).await);
         }
         if progress.is_done {
+            self.is_unfinished.store(false, Ordering::Relaxed);
             return Ok(progress.commit);
         }
         // Without async commit, a store returns a timestamp only if it has found the transaction
@@ -202,6 +196,7 @@ impl<'a> Commit<'a> {
                 Err(error) => return Err(Box::pin(self.roll_back(progress, error)).await),
             }
         };
+        self.is_unfinished.store(false, Ordering::Relaxed);
         if !progress.written.is_empty() {
             let request = self.second_phase(commit, is_decided);
             self.client.commit_secondaries(request, progress.written, started.elapsed()).await;
@@ -227,8 +222,9 @@ impl<'a> Commit<'a> {
         let asks = !self.options.causal || is_ahead;
         let after = if stores_choose && asks { self.client.timestamp().await? } else { self.start };
         let least = after.max(self.locks.map_or(self.start, |locks| locks.for_update)).next();
-        let mut waiter = LockWaiter::new(self.options.lock_wait);
+        let mut waiter = LockWaiter::new(&self.client.kv, self.options.lock_wait);
         let mut left = self.mutations.clone();
+        self.is_unfinished.store(true, Ordering::Relaxed);
         loop {
             let is_retry = !progress.ambiguous.is_empty();
             let request = |mutations| self.first_phase(mutations, least, is_retry);
@@ -344,7 +340,7 @@ impl<'a> Commit<'a> {
         waiter: &mut LockWaiter,
     ) -> Result<(), ClientError> {
         let conflict = |lock: &LockInfo| ClientError::Conflict {
-            key: display_key(&lock.key),
+            key: lock.key.clone(),
             other: Timestamp(lock.lock_version),
         };
         let (mut awaited, mut gone) = (None, None);
@@ -422,7 +418,7 @@ impl<'a> Commit<'a> {
                         if started.elapsed() < kv.deadline {
                             continue;
                         }
-                        let (key, waited) = (display_key(primary), waited_since(started));
+                        let (key, waited) = (primary.clone(), waited_since(started));
                         let reason = "readers kept moving the commit behind their reads".into();
                         return Err(ClientError::Deadline { call, key, waited, reason });
                     }
@@ -439,28 +435,38 @@ impl<'a> Commit<'a> {
 
     /// Whether it is certain that no version at this timestamp has been collected.
     async fn is_above_safe_point(&self, commit: Timestamp) -> bool {
-        let state = self.client.kv.placement().gc_state().await;
-        state.is_ok_and(|state| state.gc_safe_point < commit.0)
+        self.client.gc_safe_point().await.is_ok_and(|safe_point| safe_point < commit)
     }
 
     /// Removes what was prewritten of a transaction that cannot commit, and returns `error`.
     async fn roll_back(&self, progress: Progress, error: ClientError) -> ClientError {
+        self.is_unfinished.store(false, Ordering::Relaxed);
         let keys: Vec<Bytes> = progress.written.into_iter().chain(progress.ambiguous).collect();
         if keys.is_empty() {
             return error;
         }
-        let (client, start) = (self.client.clone(), self.start);
-        let undo = async move {
-            let request =
-                |keys| BatchRollbackRequest { start_version: start.0, keys, context: None };
-            client.send_for_keys(keys, request, |response| response.error.map(|error| *error)).await
-        };
-        match error {
-            // A store does not respond, and the caller has waited for it long enough.
-            ClientError::Deadline { .. } => self.client.background.finish(start, None, undo).await,
-            // The next run of the transaction would meet these locks.
-            _ => log_failure(start, undo.await),
+        let start = self.start;
+        let task = self
+            .client
+            .finish(start, None, |client| async move { client.roll_back(start, keys).await });
+        // The next run of the transaction would meet these locks. But after a deadline a store does not
+        // respond, and the caller has waited for it long enough.
+        if !matches!(error, ClientError::Deadline { .. }) {
+            let _ = self.client.join(task).await;
         }
         error
+    }
+}
+
+impl Drop for Commit<'_> {
+    fn drop(&mut self) {
+        if !*self.is_unfinished.get_mut() {
+            return;
+        }
+        let (start, primary) = (self.start, self.primary.clone());
+        let keys = self.mutations.drain(..).map(|mutation| mutation.key).collect();
+        self.client.finish(start, None, |client| async move {
+            client.finish_undecided(start, primary, keys).await
+        });
     }
 }

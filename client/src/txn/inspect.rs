@@ -92,7 +92,11 @@ impl TxnClient {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Lock>, ClientError> {
-        let mut scan = ScanCursor::new(from.into(), to.into(), false);
+        let scan = ScanCursor::new(from.into(), to.into(), false);
+        self.kv.operation().run(self.list_locks(scan, limit)).await
+    }
+
+    async fn list_locks(&self, mut scan: ScanCursor, limit: u32) -> Result<Vec<Lock>, ClientError> {
         let now = self.timestamp().await?;
         let mut locks = Vec::new();
         while (locks.len() as u32) < limit {
@@ -146,7 +150,7 @@ impl TxnClient {
         up_to: Timestamp,
         mut limit: u32,
     ) -> Result<Option<Vec<LockInfo>>, ClientError> {
-        let mut waiter = LockWaiter::new(self.kv.deadline);
+        let mut waiter = LockWaiter::new(&self.kv, self.kv.deadline);
         loop {
             let request = || ScanLockRequest {
                 max_version: up_to.0,

@@ -2,7 +2,7 @@
 //!
 //! The first key that is locked is the primary, and no other key is asked for until it is held. So
 //! the primary never changes once a lock may name it (tidb#42937). If it is not known whether a
-//! lock was taken, the transaction cannot commit any more.
+//! lock was taken, the transaction cannot commit any more, and releases all its locks at once.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -10,17 +10,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{
-    Mutation, Op, PessimisticLockRequest, PessimisticLockResponse, PessimisticLockWakeUpMode,
-    TxnHeartBeatRequest,
+    CheckSecondaryLocksRequest, Mutation, Op, PessimisticLockRequest, PessimisticLockResponse,
+    PessimisticLockWakeUpMode, TxnHeartBeatRequest,
 };
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::background::log_failure;
+use super::background::{Task, log_failure};
 use super::resolve::{LockWaiter, Purpose, TxnStatus};
-use super::{TxnClient, TxnOptions, failure, key_size, lock_ttl, millis};
+use super::{Snapshot, TxnClient, TxnOptions, failure, key_size, lock_ttl, millis};
 use crate::error::ClientError;
 use crate::kv::{FanOut, RegionRequest};
 
@@ -35,11 +34,13 @@ const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 const MIN_QUEUE_WAIT: Duration = Duration::from_millis(100);
 const MAX_QUEUE_WAIT: Duration = Duration::from_secs(1);
 
+const PLACEMENT_IS_BEHIND: &str = "placement has not reached the last commit of a locked key";
+
 /// Since when a key must not have changed, if it is to be locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Since {
-    /// The transaction's start.
-    Start,
+    /// The timestamp of what the transaction has read.
+    Read(Timestamp),
     /// The moment at which it is locked: any version will do.
     Now,
 }
@@ -57,12 +58,11 @@ pub(super) struct Locks {
     pub(super) held: BTreeMap<Bytes, Timestamp>,
     /// Keys that were asked for, and may or may not be locked.
     ambiguous: Vec<Bytes>,
-    /// A key whose newer version could not be read, or whose commit wait has not ended.
-    unread: Option<Bytes>,
     /// Whether `for_update` is that of a commit, which placement may not have handed out yet.
     is_ahead: bool,
-    /// The key at which the transaction was aborted to break a deadlock.
-    deadlock_key: Option<Bytes>,
+    /// At which key and why the transaction became unable to commit. A step that must not be left half
+    /// done sets this beforehand, because its future may be dropped, and clears it afterwards.
+    failure: Option<(Bytes, &'static str)>,
     heartbeat: Option<JoinHandle<Infallible>>,
 }
 
@@ -82,9 +82,8 @@ impl Locks {
             primary: None,
             held: BTreeMap::new(),
             ambiguous: Vec::new(),
-            unread: None,
             is_ahead: false,
-            deadlock_key: None,
+            failure: None,
             heartbeat: None,
         }
     }
@@ -95,13 +94,8 @@ impl Locks {
 
     /// Fails if the transaction cannot commit any more.
     pub(super) fn check(&self) -> Result<(), ClientError> {
-        let (key, reason) = match (&self.deadlock_key, self.ambiguous.first(), &self.unread) {
-            (Some(key), ..) => (key, "it was aborted to break a deadlock"),
-            (_, Some(key), _) => (key, "a lock request got no response"),
-            (.., Some(key)) => (key, "a read of the locked key failed or was cancelled"),
-            (None, None, None) => return Ok(()),
-        };
-        Err(ClientError::RolledBack { key: display_key(key), reason: reason.to_owned() })
+        let Some((key, reason)) = &self.failure else { return Ok(()) };
+        Err(ClientError::RolledBack { key: key.clone(), reason: (*reason).to_owned() })
     }
 
     /// Locks those of the keys that are not locked yet.
@@ -114,12 +108,13 @@ impl Locks {
         keys.retain(|key| !self.held.contains_key(key));
         keys.sort_unstable();
         keys.dedup();
-        let mut waiter = LockWaiter::new(self.options.lock_wait);
-        if self.primary.is_none() && !keys.is_empty() {
-            self.acquire(vec![keys.remove(0)], since, false, &mut waiter).await?;
+        let mut waiter = LockWaiter::new(&self.client.kv, self.options.lock_wait);
+        let guard = ReleaseOnFailure(self);
+        if guard.0.primary.is_none() && !keys.is_empty() {
+            guard.0.acquire(vec![keys.remove(0)], since, false, &mut waiter).await?;
         }
         if !keys.is_empty() {
-            self.acquire(keys, since, false, &mut waiter).await?;
+            guard.0.acquire(keys, since, false, &mut waiter).await?;
         }
         Ok(())
     }
@@ -133,56 +128,43 @@ impl Locks {
         self.check()?;
         // A key that is locked has not changed since, unless its lock was lost. It must not be
         // locked again past a newer version then.
-        let since = match self.held.get(&key) {
-            Some(as_of) if *as_of == self.start => Since::Start,
-            Some(_) => Since::Now,
-            None => since,
-        };
-        let mut waiter = LockWaiter::new(self.options.lock_wait);
-        let value = self.acquire(vec![key.clone()], since, true, &mut waiter).await?;
+        let since = self.held.get(&key).map_or(since, |as_of| Since::Read(*as_of));
+        let mut waiter = LockWaiter::new(&self.client.kv, self.options.lock_wait);
+        let guard = ReleaseOnFailure(self);
+        let value = guard.0.acquire(vec![key.clone()], since, true, &mut waiter).await?;
         // Otherwise a transaction that begins next could read an older value.
-        if self.is_ahead {
-            // Until this call returns, because it may be dropped.
-            self.unread = Some(key.clone());
-            self.commit_wait(&key).await?;
-            self.unread = None;
+        if guard.0.is_ahead {
+            guard.0.commit_wait(&key).await?;
         }
         Ok(value)
     }
 
     /// Waits until placement has reached the commit that `key` was locked past.
-    async fn commit_wait(&self, key: &Bytes) -> Result<(), ClientError> {
+    async fn commit_wait(&mut self, key: &Bytes) -> Result<(), ClientError> {
+        self.failure = Some((key.clone(), PLACEMENT_IS_BEHIND));
         if self.client.commit_wait(self.for_update).await? {
-            return Ok(());
+            self.failure = None;
         }
-        let reason = "placement has not reached the key's last commit".to_owned();
-        Err(ClientError::RolledBack { key: display_key(key), reason })
+        self.check()
     }
 
-    /// The newest values of those of the keys that are locked, and may have changed since the start.
-    pub(super) async fn read_newer(
-        &mut self,
-        mut keys: Vec<Bytes>,
-    ) -> Result<BTreeMap<Bytes, Option<Bytes>>, ClientError> {
-        keys.retain(|key| self.held.get(key).is_some_and(|as_of| *as_of > self.start));
-        let mut values: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), None)).collect();
-        if keys.is_empty() || self.unread.is_some() {
-            return Ok(BTreeMap::new());
-        }
-        // Until this call returns, because it may be dropped.
-        self.unread = keys.first().cloned();
+    /// A snapshot that has every commit which a key was locked past; `None` if the one at the
+    /// transaction's start has them all.
+    pub(super) async fn newer_snapshot(&self) -> Result<Option<Snapshot>, ClientError> {
+        let Some(key) = self.primary.as_ref().filter(|_| self.for_update > self.start) else {
+            return Ok(None);
+        };
         let mut now = self.client.timestamp().await?;
-        // The commit that a key was locked past may still be in its commit wait. A read below it would return the
-        // value that it has replaced.
+        // The last of these commits may still be in its commit wait. A read below it would return the
+        // values that it has replaced.
         if now < self.for_update {
-            self.commit_wait(&keys[0]).await?;
+            if !self.client.commit_wait(self.for_update).await? {
+                let (key, reason) = (key.clone(), PLACEMENT_IS_BEHIND.to_owned());
+                return Err(ClientError::RolledBack { key, reason });
+            }
             now = self.client.timestamp().await?;
         }
-        let now = self.client.snapshot(now);
-        values
-            .extend(now.batch_get(keys).await?.into_iter().map(|(key, value)| (key, Some(value))));
-        self.unread = None;
-        Ok(values)
+        Ok(Some(self.client.snapshot(now)))
     }
 
     /// Asks until all keys are locked. With `read` there is one key, whose value is returned.
@@ -194,7 +176,6 @@ impl Locks {
         waiter: &mut LockWaiter,
     ) -> Result<Option<Bytes>, ClientError> {
         let primary = self.primary.clone().unwrap_or_else(|| keys[0].clone());
-        // Until this call returns, because it may be dropped.
         self.ambiguous.clone_from(&keys);
         let mut call = Call { primary, left: keys, since, read, value: None, is_lost: false };
         let mut ended = Ok(());
@@ -206,14 +187,16 @@ impl Locks {
         }
         if self.primary.is_none() && ended.is_ok() {
             debug_assert!(self.held.contains_key(&call.primary), "the primary is locked first");
-            let (client, start, ttl) = (self.client.clone(), self.start, self.options.lock_ttl);
+            let (client, start, ttl) =
+                (self.client.for_background(), self.start, self.options.lock_ttl);
             self.primary = Some(call.primary.clone());
             let heartbeat = async move { client.keep_alive(call.primary, start, ttl).await };
             self.heartbeat = Some(tokio::spawn(heartbeat));
         }
-        if let Err(ClientError::Deadlock { .. }) = ended {
-            self.deadlock_key = call.left.first().cloned();
-            log_failure(self.start, self.release().await);
+        if let Err(ClientError::Deadlock { key, .. }) = &ended {
+            self.failure = Some((key.clone(), "it was aborted to break a deadlock"));
+            // The caller learns of the deadlock, whatever becomes of this.
+            let _ = self.release().await;
         }
         ended.map(|()| call.value)
     }
@@ -226,20 +209,20 @@ impl Locks {
     ) -> Result<(), ClientError> {
         // A lock request is a read. One ahead of placement would make a store commit above the timestamp of the
         // next transaction that begins, which would miss that commit.
-        if self.is_ahead && call.since == Since::Now {
+        if self.is_ahead {
             let now = self.client.timestamp().await?;
             if now < self.for_update {
-                // Until this call returns, so that the transaction cannot commit after a failure.
-                self.unread = Some(call.left[0].clone());
                 self.commit_wait(&call.left[0]).await?;
-                self.unread = None;
             }
             (self.for_update, self.is_ahead) = (self.for_update.max(now), false);
         }
-        let as_of = if call.since == Since::Start { self.start } else { self.for_update };
+        let as_of = match call.since {
+            Since::Read(at) => at,
+            Since::Now => self.for_update,
+        };
         // The lock is written when the wait is over, and must live until the first heartbeat.
         let wait = (self.options.lock_ttl / 3).clamp(MIN_QUEUE_WAIT, MAX_QUEUE_WAIT);
-        let wait = wait.min(waiter.left()).min(self.client.kv.deadline / 2);
+        let wait = wait.min(waiter.left());
         // Then a waiter gets the lock when its turn comes, although the holder has committed. It
         // would lose its turn if it had to come again with a newer timestamp.
         let wake_up_mode = match (call.since, call.left.len()) {
@@ -331,29 +314,59 @@ impl Locks {
         value
     }
 
-    /// Ends the heartbeat, and returns the keys that may be locked. They are no longer released.
+    /// Ends the heartbeat, and returns the keys that are locked. They are no longer released.
     pub(super) fn forget(&mut self) -> Vec<Bytes> {
         if let Some(heartbeat) = self.heartbeat.take() {
             heartbeat.abort();
         }
-        self.ambiguous.retain(|key| !self.held.contains_key(key));
-        std::mem::take(&mut self.held).into_keys().chain(self.ambiguous.drain(..)).collect()
+        std::mem::take(&mut self.held).into_keys().collect()
     }
 
+    /// Releases all locks, and waits for that until the deadline.
     pub(super) async fn release(&mut self) -> Result<(), ClientError> {
-        let keys = self.forget();
-        self.client.unlock(self.start, Timestamp::MAX, keys).await
+        match self.release_in_background() {
+            Some(task) => self.client.join(task).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns `None` if there is nothing to release.
+    fn release_in_background(&mut self) -> Option<Task> {
+        let (start, held, ambiguous) =
+            (self.start, self.forget(), std::mem::take(&mut self.ambiguous));
+        if held.is_empty() && ambiguous.is_empty() {
+            return None;
+        }
+        Some(self.client.finish(start, None, |client| async move {
+            let (unlocked, cancelled) = tokio::join!(
+                client.unlock(start, Timestamp::MAX, held),
+                client.cancel_lock_requests(start, ambiguous),
+            );
+            unlocked.and(cancelled)
+        }))
     }
 }
 
 impl Drop for Locks {
     fn drop(&mut self) {
-        let keys = self.forget();
-        if !keys.is_empty()
-            && let Some(permit) = self.client.background.try_permit(self.start)
-        {
-            let (client, start) = (self.client.clone(), self.start);
-            permit.run(async move { client.unlock(start, Timestamp::MAX, keys).await });
+        self.release_in_background();
+    }
+}
+
+/// Releases all locks if a call ends, or is dropped, in a state from which the transaction cannot
+/// commit. The program may keep the transaction for long, and its heartbeat would keep the locks.
+struct ReleaseOnFailure<'a>(&'a mut Locks);
+
+impl Drop for ReleaseOnFailure<'_> {
+    fn drop(&mut self) {
+        let locks = &mut *self.0;
+        if let Some(key) = locks.ambiguous.first() {
+            locks
+                .failure
+                .get_or_insert((key.clone(), "a lock request was cancelled or got no response"));
+        }
+        if locks.failure.is_some() {
+            locks.release_in_background();
         }
     }
 }
@@ -370,6 +383,20 @@ struct Call {
 }
 
 impl TxnClient {
+    /// Releases keys whose lock requests got no response. Such a request may still wait in a store's
+    /// queue, and would take its locks after a plain release. The check leaves a rollback record on
+    /// the first key in each region, which makes the request fail as a whole.
+    async fn cancel_lock_requests(
+        &self,
+        start: Timestamp,
+        keys: Vec<Bytes>,
+    ) -> Result<(), ClientError> {
+        let check =
+            |keys| CheckSecondaryLocksRequest { keys, start_version: start.0, context: None };
+        let barred = self.for_keys(keys.clone(), check).await.map(drop);
+        self.unlock(start, Timestamp::MAX, keys).await.and(barred)
+    }
+
     /// Keeps the primary lock from expiring until this future is dropped. A heartbeat that fails is
     /// no error: the commit finds out whether the locks are still there.
     pub(super) async fn keep_alive(
@@ -399,7 +426,7 @@ impl TxnClient {
             if let Ok(ended) =
                 tokio::time::timeout(pause.max(MAX_QUEUE_WAIT), Box::pin(heartbeat())).await
             {
-                log_failure(start, ended);
+                log_failure(start, &ended);
             }
         }
         std::future::pending().await

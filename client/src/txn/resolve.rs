@@ -20,11 +20,10 @@ use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_model::limits::MAX_KEY_BYTES;
 use esker_rpc::backoff::Backoff;
-use esker_rpc::display_key;
 use esker_rpc::proto::bulkpb::TxnId;
 use esker_rpc::proto::kvrpcpb::{
-    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo,
-    Op, PessimisticRollbackRequest, ResolveLockRequest,
+    Action, BatchRollbackRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest,
+    CheckTxnStatusResponse, LockInfo, Op, PessimisticRollbackRequest, ResolveLockRequest,
 };
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -32,7 +31,7 @@ use tokio::time::Instant;
 
 use super::{TxnClient, failure};
 use crate::error::{ClientError, waited_since};
-use crate::kv::RegionRequest;
+use crate::kv::{KvClient, RegionRequest};
 
 /// Transactions that one call asks about at the same time.
 const MAX_CONCURRENT_CHECKS: usize = 16;
@@ -159,45 +158,83 @@ impl TxnClient {
         start_ts: Timestamp,
         key: impl Into<Bytes>,
     ) -> Result<Option<Timestamp>, ClientError> {
-        let (call, key) = (CheckSecondaryLocksRequest::CALL, key.into());
-        // Every kind of commit needs this key's prewrite. If that has not come, the check bars it.
-        let keys = vec![key.clone()];
-        let check = CheckSecondaryLocksRequest { keys, start_version: start_ts.0, context: None };
-        let found = self.kv.call_region(&key, check).await?;
-        if let Some(error) = found.error {
-            return Err(failure(call, &key, *error));
-        }
+        self.kv.operation().run(self.outcome(start_ts, key.into())).await
+    }
+
+    async fn outcome(
+        &self,
+        start_ts: Timestamp,
+        key: Bytes,
+    ) -> Result<Option<Timestamp>, ClientError> {
         let unknown = |reason: &str| ClientError::OutcomeUnknown {
             call: "commit",
-            key: display_key(&key),
+            key: key.clone(),
             reason: reason.to_owned(),
         };
-        let txn_status = if found.commit_ts != 0 {
-            Some(TxnStatus::Committed(Timestamp(found.commit_ts)))
-        } else {
-            let resolution = self.resolve(found.locks, Purpose::Evict).await?.pop();
-            resolution.map(|resolution| resolution.txn_status)
-        };
-        match txn_status {
-            Some(TxnStatus::Committed(commit)) if self.commit_wait(commit).await? => {
-                Ok(Some(commit))
-            }
-            Some(TxnStatus::Committed(_)) => Err(unknown("placement has not reached its commit")),
-            Some(TxnStatus::Alive | TxnStatus::Later) => {
+        match self.settle(start_ts, &key).await? {
+            TxnStatus::Committed(commit) if self.commit_wait(commit).await? => Ok(Some(commit)),
+            TxnStatus::Committed(_) => Err(unknown("placement has not reached its commit")),
+            TxnStatus::Alive | TxnStatus::Later => {
                 Err(unknown("a store has not ended the transaction"))
             }
-            _ if self.kv.placement().gc_state().await?.gc_safe_point > start_ts.0 => {
+            _ if self.gc_safe_point().await? > start_ts => {
                 Err(unknown("garbage collection may have removed its records"))
             }
             _ => Ok(None),
         }
     }
 
+    /// Decides a transaction by a key that it wrote, unless it is decided already.
+    async fn settle(&self, start: Timestamp, key: &Bytes) -> Result<TxnStatus, ClientError> {
+        // Every kind of commit needs this key's prewrite. If that has not come, the check bars it.
+        let keys = vec![key.clone()];
+        let check = CheckSecondaryLocksRequest { keys, start_version: start.0, context: None };
+        let found = self.kv.call_region(key, check).await?;
+        if let Some(error) = found.error {
+            return Err(failure(CheckSecondaryLocksRequest::CALL, key, *error));
+        }
+        if found.commit_ts != 0 {
+            return Ok(TxnStatus::Committed(Timestamp(found.commit_ts)));
+        }
+        let resolution = self.resolve(found.locks, Purpose::Evict).await?.pop();
+        Ok(resolution.map_or(TxnStatus::RolledBack, |resolution| resolution.txn_status))
+    }
+
+    /// Decides a commit of this client that ended without an outcome, and removes the locks of all its keys.
+    pub(super) async fn finish_undecided(
+        &self,
+        start: Timestamp,
+        primary: Bytes,
+        keys: Vec<Bytes>,
+    ) -> Result<(), ClientError> {
+        match self.settle(start, &primary).await? {
+            TxnStatus::Committed(commit) => self.end_locks(start, commit, keys).await,
+            TxnStatus::RolledBack | TxnStatus::Unlocked => self.roll_back(start, keys).await,
+            TxnStatus::Alive | TxnStatus::Later => Ok(()),
+        }
+    }
+
+    /// Rolls back keys of a transaction that cannot commit. A prewrite that is still in flight fails then.
+    pub(super) async fn roll_back(
+        &self,
+        start: Timestamp,
+        keys: Vec<Bytes>,
+    ) -> Result<(), ClientError> {
+        let request = |keys| BatchRollbackRequest { start_version: start.0, keys, context: None };
+        self.send_for_keys(keys, request, |response| response.error.map(|error| *error)).await
+    }
+
+    /// The timestamp below which versions may have been collected.
+    pub(super) async fn gc_safe_point(&self) -> Result<Timestamp, ClientError> {
+        let state = self.kv.call_placement(Box::pin(self.kv.placement().gc_state())).await?;
+        Ok(Timestamp(state.gc_safe_point))
+    }
+
     /// Waits until every transaction that begins would see a commit, as a store does before it responds
     /// to a prewrite. Returns whether that was within the deadline.
     pub(super) async fn commit_wait(&self, commit: Timestamp) -> Result<bool, ClientError> {
         let (began, mut backoff) =
-            (Instant::now(), Backoff::new(MIN_LOCK_BACKOFF, MAX_LOCK_BACKOFF));
+            (self.kv.deadline_start(), Backoff::new(MIN_LOCK_BACKOFF, MAX_LOCK_BACKOFF));
         while self.timestamp().await? < commit.previous() {
             if began.elapsed() >= self.kv.deadline {
                 return Ok(false);
@@ -434,7 +471,12 @@ pub(super) struct LockWaiter {
 }
 
 impl LockWaiter {
-    pub(super) fn new(limit: Duration) -> Self {
+    /// Waits for `limit` at most. It ends somewhat before the operation's deadline, so that the last
+    /// request gets its response and the error names the lock's holder.
+    pub(super) fn new(kv: &KvClient, mut limit: Duration) -> Self {
+        if let Some(left) = kv.time_left() {
+            limit = limit.min(left - left / 8);
+        }
         let backoff = Backoff::new(MIN_LOCK_BACKOFF, MAX_LOCK_BACKOFF);
         LockWaiter { started: Instant::now(), limit, backoff, late_rounds: 0 }
     }
@@ -455,7 +497,7 @@ impl LockWaiter {
             return Ok(());
         }
         Err(ClientError::LockWaitTimeout {
-            key: display_key(&lock.key),
+            key: lock.key.clone(),
             other: Timestamp(lock.lock_version),
             waited: waited_since(self.started),
         })

@@ -12,7 +12,7 @@ use esker_model::Timestamp;
 use esker_rpc::proto::kvrpcpb::{CommitRequest, ResolveLockRequest, TxnInfo};
 use parking_lot::Mutex;
 
-use super::background::{Permit, log_failure};
+use super::background::{MAX_BACKGROUND, Permit, log_failure};
 use super::{TxnClient, failure, key_size};
 use crate::error::ClientError;
 use crate::kv::{FanOut, RegionRequest};
@@ -43,8 +43,8 @@ struct Batch {
 }
 
 impl TxnClient {
-    /// Has the keys of a committed transaction committed, in the background if a permit is free.
-    /// `took` is the duration of its commit so far.
+    /// Has the keys of a committed transaction committed, in the background. It waits for that only
+    /// under backpressure. `took` is the duration of its commit so far.
     pub(super) async fn commit_secondaries(
         &self,
         request: CommitRequest,
@@ -52,11 +52,11 @@ impl TxnClient {
         took: Duration,
     ) {
         let (start, commit) = (Timestamp(request.start_version), Timestamp(request.commit_version));
+        let running = self.background.running();
         if keys.len() <= MAX_GATHERED_TXN_KEYS
-            && self.background.running() >= MIN_BUSY_TXNS
-            && let Some(permit) = self.background.try_permit(start)
+            && (MIN_BUSY_TXNS..MAX_BACKGROUND).contains(&running)
+            && let Some(permit) = self.background.try_permit(start, Some(commit))
         {
-            permit.record_commit(commit);
             let txn = TxnInfo { txn: start.0, status: commit.0 };
             return self.gather(
                 permit,
@@ -65,12 +65,14 @@ impl TxnClient {
                 (took / 2).clamp(MIN_GATHER_TIME, MAX_GATHER_TIME),
             );
         }
-        let client = self.clone();
-        let alone = async move {
+        let task = self.finish(start, Some(commit), |client| async move {
             let request = |keys| CommitRequest { keys, ..request.clone() };
             client.send_for_keys(keys, request, |response| response.error.map(|error| *error)).await
-        };
-        self.background.finish(start, Some(commit), Box::pin(alone)).await;
+        });
+        if running >= MAX_BACKGROUND {
+            // The transaction has committed, whatever becomes of this.
+            let _ = Box::pin(self.join(task)).await;
+        }
     }
 
     fn gather(&self, permit: Permit, txn: TxnInfo, keys: Vec<Bytes>, time: Duration) {
@@ -88,12 +90,12 @@ impl TxnClient {
         let batch = Arc::new(Mutex::new(Batch { keys, permits: vec![permit], is_sent: false }));
         *gathering = Arc::downgrade(&batch);
         drop(gathering);
-        let client = self.clone();
+        let client = self.for_background();
         tokio::spawn(async move {
             tokio::time::sleep(time).await;
             let sent = Batch { is_sent: true, ..Batch::default() };
             let Batch { keys, permits, .. } = std::mem::replace(&mut *batch.lock(), sent);
-            log_failure(Timestamp(txn.txn), client.commit_together(keys).await);
+            log_failure(Timestamp(txn.txn), &client.commit_together(keys).await);
             drop(permits);
         });
     }

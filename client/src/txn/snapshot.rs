@@ -18,7 +18,7 @@ use super::gc::holds::Hold;
 use super::resolve::{LockWaiter, Purpose, TxnStatus};
 use super::{TxnClient, failure};
 use crate::error::ClientError;
-use crate::kv::{At, Pair, RegionRequest, Route};
+use crate::kv::{At, MAX_PAGE_BYTES, Pair, RegionRequest, Route, is_last_page, unread_keys};
 
 /// Transactions that one read names to the stores as decided, and the bytes of their primary keys. Then it
 /// begins the list anew.
@@ -27,6 +27,15 @@ const MAX_PRIMARY_BYTES: usize = 1 << 20;
 
 /// Placement is taken to have passed the timestamp of a stale read that is so old by the local clock.
 const MIN_STALE_AGE: Duration = Duration::from_secs(1);
+
+/// The first pairs of a range: see [`Snapshot::scan_page`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    /// In the order of the scan.
+    pub pairs: Vec<Pair>,
+    /// Whether the page ended at its limit or its size, so that the range may go on behind its last pair.
+    pub has_more: bool,
+}
 
 /// The keys as they were at one timestamp. Cheap to clone.
 ///
@@ -96,7 +105,10 @@ impl Snapshot {
 
     /// A key's value; `None` if there is none. A value may be empty.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
-        let key = key.into();
+        self.client.kv.operation().run(self.read_key(key.into())).await
+    }
+
+    async fn read_key(&self, key: Bytes) -> Result<Option<Bytes>, ClientError> {
         self.sync_with_oracle().await?;
         let mut read = Read::new(self, GetRequest::CALL);
         loop {
@@ -120,7 +132,11 @@ impl Snapshot {
         &self,
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> Result<Vec<Pair>, ClientError> {
-        let mut left: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        let keys = keys.into_iter().map(Into::into).collect();
+        self.client.kv.operation().run(self.read_keys(keys)).await
+    }
+
+    async fn read_keys(&self, mut left: Vec<Bytes>) -> Result<Vec<Pair>, ClientError> {
         left.sort_unstable();
         left.dedup();
         let mut pairs = Vec::with_capacity(left.len());
@@ -131,9 +147,11 @@ impl Snapshot {
                 context: Some(read.context()),
                 keys,
                 version: self.at.0,
+                max_bytes: MAX_PAGE_BYTES,
                 ..Default::default()
             };
             let responses = self.client.for_keys(std::mem::take(&mut left), request).await?;
+            let before = pairs.len();
             for (keys, response) in responses {
                 // The keys are not missing: they were not read (tikv#9069).
                 if let Some(error) = response.error {
@@ -141,12 +159,16 @@ impl Snapshot {
                     left.extend(keys);
                     continue;
                 }
+                left.extend_from_slice(unread_keys(&keys, &response.pairs));
                 for pair in response.pairs {
                     match pair.error {
                         Some(error) => left.push(read.note_lock(&keys[0], *error)?),
                         None => pairs.push((pair.key, pair.value)),
                     }
                 }
+            }
+            if pairs.len() > before {
+                read.waiter = None;
             }
             read.resolve_pending_locks().await?;
         }
@@ -162,7 +184,7 @@ impl Snapshot {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.scan_with(ScanCursor::new(from.into(), to.into(), false), limit).await
+        self.scan_with(&mut ScanCursor::new(from.into(), to.into(), false), limit).await
     }
 
     /// Up to `limit` pairs in descending order, from below `from` (exclusive; empty means the last
@@ -173,7 +195,39 @@ impl Snapshot {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.scan_with(ScanCursor::new(from.into(), to.into(), true), limit).await
+        self.scan_with(&mut ScanCursor::new(from.into(), to.into(), true), limit).await
+    }
+
+    /// As [`scan`](Self::scan), but it also ends once the pairs have reached about 1 MiB. So a caller
+    /// can walk a range of any values in bounded memory.
+    pub async fn scan_page(
+        &self,
+        from: impl Into<Bytes>,
+        to: impl Into<Bytes>,
+        limit: u32,
+    ) -> Result<Page, ClientError> {
+        let mut scan = ScanCursor::new(from.into(), to.into(), false);
+        self.client
+            .kv
+            .operation()
+            .run(self.read_range(&mut scan, limit, MAX_PAGE_BYTES as usize))
+            .await
+    }
+
+    /// As [`scan_page`](Self::scan_page), in the order and with the bounds of
+    /// [`scan_reverse`](Self::scan_reverse).
+    pub async fn scan_page_reverse(
+        &self,
+        from: impl Into<Bytes>,
+        to: impl Into<Bytes>,
+        limit: u32,
+    ) -> Result<Page, ClientError> {
+        let mut scan = ScanCursor::new(from.into(), to.into(), true);
+        self.client
+            .kv
+            .operation()
+            .run(self.read_range(&mut scan, limit, MAX_PAGE_BYTES as usize))
+            .await
     }
 
     async fn sync_with_oracle(&self) -> Result<(), ClientError> {
@@ -185,16 +239,27 @@ impl Snapshot {
         Ok(())
     }
 
+    /// Reads up to `limit` pairs, and leaves the cursor behind them.
     pub(super) async fn scan_with(
         &self,
-        mut scan: ScanCursor,
+        scan: &mut ScanCursor,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
+        let page = self.client.kv.operation().run(self.read_range(scan, limit, usize::MAX));
+        Ok(page.await?.pairs)
+    }
+
+    async fn read_range(
+        &self,
+        scan: &mut ScanCursor,
+        limit: u32,
+        max_bytes: usize,
+    ) -> Result<Page, ClientError> {
         let kv = &self.client.kv;
-        let mut pairs: Vec<Pair> = Vec::new();
+        let (mut pairs, mut bytes) = (Vec::<Pair>::new(), 0);
         self.sync_with_oracle().await?;
         let mut read = Read::new(self, ScanRequest::CALL);
-        while (pairs.len() as u32) < limit {
+        while (pairs.len() as u32) < limit && bytes < max_bytes {
             let wanted = (limit - pairs.len() as u32).min(kv.scan_page);
             let request = || ScanRequest {
                 context: Some(read.context()),
@@ -202,12 +267,15 @@ impl Snapshot {
                 end_key: scan.end.clone(),
                 reverse: scan.reverse,
                 limit: wanted,
+                max_bytes: MAX_PAGE_BYTES,
                 key_only: self.keys_only,
                 version: self.at.0,
                 ..Default::default()
             };
-            let Some((route, response)) = scan.next_page(kv, request).await? else { break };
-            let (before, is_last_page) = (pairs.len(), (response.pairs.len() as u32) < wanted);
+            let Some((route, response)) = scan.next_page(kv, request).await? else {
+                return Ok(Page { pairs, has_more: false });
+            };
+            let (before, is_last) = (pairs.len(), is_last_page(&response.pairs, wanted));
             if let Some(error) = response.error {
                 read.note_lock(&scan.cursor, *error)?;
             }
@@ -220,7 +288,9 @@ impl Snapshot {
                     None => {}
                 }
             }
-            if is_last_page && read.locks.is_empty() {
+            bytes +=
+                pairs[before..].iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+            if is_last && read.locks.is_empty() {
                 scan.pass_region(&route);
                 read.waiter = None;
             } else if let Some((last, _)) = pairs[before..].last() {
@@ -229,7 +299,7 @@ impl Snapshot {
             }
             read.resolve_pending_locks().await?;
         }
-        Ok(pairs)
+        Ok(Page { pairs, has_more: true })
     }
 }
 
@@ -283,7 +353,8 @@ impl<'a> Read<'a> {
 
     async fn resolve_and_wait(&mut self, first: LockInfo) -> Result<(), ClientError> {
         let Snapshot { client, at, .. } = self.snapshot;
-        let waiter = self.waiter.get_or_insert_with(|| LockWaiter::new(client.kv.deadline));
+        let waiter =
+            self.waiter.get_or_insert_with(|| LockWaiter::new(&client.kv, client.kv.deadline));
         let (unseen, seen) = (&mut self.unseen, &mut self.seen);
         let bytes: usize = unseen.iter().chain(&*seen).map(|(_, primary)| primary.len()).sum();
         if unseen.len() + seen.len() >= MAX_RESOLVED_TXNS || bytes >= MAX_PRIMARY_BYTES {

@@ -1,41 +1,50 @@
 //! The state of a transaction until its commit: its snapshot, buffered writes and locks.
+//!
+//! All that a transaction reads is true at one moment. A pessimistic transaction may lock a key past
+//! a commit that is newer than its start, and must then see the whole of that commit. So its moment
+//! stays open while it has read only keys that it holds locked, which nobody else can change. Its first
+//! other read fixes the moment, after all commits that it has locked past. From then on it cannot lock
+//! a key that has changed since.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::borrow::Cow;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_rpc::display_key;
+use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 
-use super::commit::{Commit, Entry};
+use super::buffer::Buffer;
+use super::commit::Commit;
 use super::cursor::ScanCursor;
 use super::pessimistic::{Locks, Since};
 use super::{Snapshot, TxnOptions};
 use crate::error::ClientError;
-use crate::kv::Pair;
+use crate::kv::{Operation, Pair};
 
 /// Reads and writes that take effect together, or not at all.
 ///
 /// Reads see the snapshot at [`start_ts`](Self::start_ts), and the transaction's own writes. Writes
 /// stay in this value's memory until [`commit`](Self::commit). Of two transactions that overlap in
 /// time and write the same key, an optimistic one fails with [`ClientError::Conflict`] if it is the
-/// second to commit. A pessimistic one waits for the other's lock.
+/// second to commit. A pessimistic one waits for the other's lock, and may then read a later
+/// snapshot: see [`lock`](Self::lock).
 ///
 /// Two transactions that each write what the other has only read both commit: snapshot isolation
 /// permits that *write skew*. [`lock`](Self::lock) the keys that were read to prevent it.
 ///
 /// A transaction that is dropped is rolled back. Its locks are released in the background.
 pub struct Transaction {
+    /// At the start.
     snapshot: Snapshot,
+    /// Set by the first read of a key that is not locked: the snapshot of all reads from then on, or
+    /// `None` for the one at the start.
+    fixed: OnceLock<Option<Snapshot>>,
     options: TxnOptions,
     began: Instant,
-    entries: BTreeMap<Bytes, Entry>,
+    buffer: Buffer,
     /// `None` in an optimistic transaction.
     locks: Option<Locks>,
-    /// Whether the snapshot was read, so that writes may depend on it.
-    has_read: AtomicBool,
 }
 
 impl Transaction {
@@ -43,11 +52,11 @@ impl Transaction {
         let (began, client) = (Instant::now(), &snapshot.client);
         let locks = || Locks::new(client.clone(), snapshot.timestamp(), options, began);
         let locks = options.pessimistic.then(locks);
-        let (entries, has_read) = Default::default();
-        Transaction { snapshot, options, began, entries, locks, has_read }
+        let (fixed, buffer) = Default::default();
+        Transaction { snapshot, fixed, options, began, buffer, locks }
     }
 
-    /// The timestamp of the snapshot, which is also the transaction's name in locks and errors.
+    /// The timestamp at which the transaction began, which is also its name in locks and errors.
     pub fn start_ts(&self) -> Timestamp {
         self.snapshot.timestamp()
     }
@@ -55,20 +64,21 @@ impl Transaction {
     /// A key's value; `None` if there is none.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         let key = key.into();
-        match self.own(&key) {
-            Some(value) => Ok(value.clone()),
-            None => self.read().get(key).await,
+        if let Some(value) = self.buffer.value(&key) {
+            consume_budget().await;
+            return Ok(value.clone());
         }
+        let read = async { self.view_of(std::slice::from_ref(&key)).await?.get(key.clone()).await };
+        self.operation().run(read).await
     }
 
-    /// Reads a key and locks it. A pessimistic transaction waits for the lock, and gets the *newest*
-    /// value, which may be newer than its snapshot. Its later reads of the key return that value. An
-    /// optimistic one reads its snapshot, and fails at the commit if the key has changed.
+    /// Locks a key as [`lock`](Self::lock) does, and reads it. A pessimistic transaction gets the
+    /// newest value. An optimistic one reads its snapshot, and fails at the commit if the key has changed.
     pub async fn get_for_update(
         &mut self,
         key: impl Into<Bytes>,
     ) -> Result<Option<Bytes>, ClientError> {
-        self.read_locked(key.into(), Since::Now).await
+        self.operation().run(self.read_locked(key.into())).await
     }
 
     /// The pairs of those keys that exist, in key order, each once.
@@ -77,11 +87,15 @@ impl Transaction {
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> Result<Vec<Pair>, ClientError> {
         let (own, others): (Vec<Bytes>, Vec<Bytes>) =
-            keys.into_iter().map(Into::into).partition(|key| self.own(key).is_some());
-        let mut pairs = self.read().batch_get(others).await?;
-        pairs.extend(
-            own.into_iter().filter_map(|key| Some((key.clone(), self.own(&key)?.clone()?))),
-        );
+            keys.into_iter().map(Into::into).partition(|key| self.buffer.value(key).is_some());
+        consume_budget().await;
+        let mut pairs = Vec::new();
+        if !others.is_empty() {
+            let read = async { self.view_of(&others).await?.batch_get(others.clone()).await };
+            pairs = self.operation().run(read).await?;
+        }
+        let own_pair = |key: Bytes| self.buffer.value(&key)?.clone().map(|value| (key, value));
+        pairs.extend(own.into_iter().filter_map(own_pair));
         pairs.sort_by(|a, b| a.0.cmp(&b.0));
         pairs.dedup_by(|a, b| a.0 == b.0);
         Ok(pairs)
@@ -130,47 +144,43 @@ impl Transaction {
         value: impl Into<Bytes>,
     ) -> Result<(), ClientError> {
         let (key, value) = (key.into(), value.into());
+        consume_budget().await;
         if self.locks.is_some() {
-            self.read_locked(key.clone(), self.unchanged_since()).await?;
+            self.operation().run(self.read_locked(key.clone())).await?;
         }
-        match self.own(&key) {
-            Some(Some(_)) => return Err(ClientError::AlreadyExists { key: display_key(&key) }),
+        match self.buffer.value(&key) {
+            Some(Some(_)) => return Err(ClientError::AlreadyExists { key }),
             Some(None) => {}
-            None => self.entries.entry(key.clone()).or_default().must_be_new = true,
+            None => self.buffer.entry(key.clone()).must_be_new = true,
         }
-        self.write(key, Some(value)).await
+        self.buffer.set(key, Some(value)).is_written = true;
+        Ok(())
     }
 
     /// Makes keys count as written, without a change of their values.
     ///
-    /// A pessimistic transaction waits for their locks now. If it has read its snapshot before, and
-    /// a key has changed since, it fails with [`ClientError::Conflict`]: what it writes may depend on
-    /// what it has read. [`get_for_update`](Self::get_for_update) never fails so. If it has not
-    /// read before, its later reads of these keys return their newest values.
+    /// A pessimistic transaction waits for their locks now. Afterwards every get and scan sees all that
+    /// the previous holders committed, in any keys. If the transaction has already read a key that it
+    /// had not locked, its snapshot cannot move, and a key that has changed since then fails with
+    /// [`ClientError::Conflict`]. So lock first, and then read. An optimistic transaction finds the
+    /// conflict at its commit.
     ///
     /// After [`ClientError::Conflict`] and [`ClientError::LockWaitTimeout`] the transaction may go
-    /// on, and some of the keys may be locked. After [`ClientError::Deadlock`] it is rolled back. It
-    /// also is if a request for a lock was lost, or if such a call is dropped before it returns.
+    /// on, and some of the keys may be locked. After [`ClientError::Deadlock`] it is rolled back, and
+    /// its locks are released. It also is if a request for a lock was lost, or if such a call is
+    /// dropped while it waits.
     pub async fn lock(
         &mut self,
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> Result<(), ClientError> {
         let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        let since = self.unchanged_since();
+        consume_budget().await;
+        let (operation, since) = (self.operation(), self.unchanged_since());
         if let Some(locks) = &mut self.locks {
-            let taken = Box::pin(locks.take(keys.clone(), since)).await;
-            // The snapshot's value of a key that was locked past a newer version must not be read: a write that
-            // depends on it would lose an update.
-            let is_unread =
-                |key: &Bytes| self.entries.get(key).is_none_or(|entry| entry.value.is_none());
-            let keys = keys.into_iter().filter(is_unread).collect();
-            for (key, value) in Box::pin(locks.read_newer(keys)).await? {
-                self.entries.entry(key).or_default().value = Some(value);
-            }
-            return taken;
+            return Box::pin(operation.run(locks.take(keys, since))).await;
         }
         for key in keys {
-            self.entries.entry(key).or_default();
+            self.buffer.entry(key);
         }
         Ok(())
     }
@@ -181,30 +191,36 @@ impl Transaction {
     /// # Errors
     /// [`ClientError::OutcomeUnknown`] if the transaction may have committed, or may commit yet.
     /// The same holds if this future is dropped. [`TxnClient::resolve_outcome`](super::TxnClient::resolve_outcome)
-    /// settles that. After any other error it has not committed, and never will.
+    /// tells which. The client settles such a commit in the background, so its locks do not stay.
+    /// After any other error it has not committed, and never will.
     /// [`ClientError::is_retryable`] says whether it is worth running again.
-    pub async fn commit(mut self) -> Result<Timestamp, ClientError> {
+    pub async fn commit(self) -> Result<Timestamp, ClientError> {
+        self.operation().run(self.commit_buffer()).await
+    }
+
+    async fn commit_buffer(mut self) -> Result<Timestamp, ClientError> {
         let start = self.start_ts();
         if let Some(locks) = &self.locks {
             locks.check()?;
             for key in locks.keys() {
-                self.entries.entry(key.clone()).or_default();
+                self.buffer.entry(key.clone());
             }
         }
-        if self.entries.is_empty() {
+        let entries = self.buffer.into_entries();
+        if entries.is_empty() {
             return Ok(start);
         }
         // No mutation both checks and deletes. If the key changes after this read, that is a conflict.
-        for (key, entry) in &self.entries {
+        for (key, entry) in &entries {
             if entry.must_be_new
                 && entry.value == Some(None)
                 && Box::pin(self.snapshot.get(key.clone())).await?.is_some()
             {
-                return Err(ClientError::AlreadyExists { key: display_key(key) });
+                return Err(ClientError::AlreadyExists { key: key.clone() });
             }
         }
         let (client, locks) = (&self.snapshot.client, self.locks.as_ref());
-        let commit = Commit::new(client, start, self.options, self.began, self.entries, locks);
+        let commit = Commit::new(client, start, self.options, self.began, entries, locks);
         let ended = commit.run().await;
         // After an unknown outcome, too, it is safe to release what is still a pessimistic lock.
         if let Some(locks) = &mut self.locks
@@ -226,71 +242,83 @@ impl Transaction {
         }
     }
 
-    fn own(&self, key: &[u8]) -> Option<&Option<Bytes>> {
-        self.entries.get(key)?.value.as_ref()
+    fn operation(&self) -> Operation {
+        self.snapshot.client.kv.operation()
     }
 
-    fn read(&self) -> &Snapshot {
-        self.has_read.store(true, Ordering::Relaxed);
-        &self.snapshot
+    /// The snapshot that has all commits which keys were locked past, if that is not the one at the start.
+    async fn newer_snapshot(&self) -> Result<Option<Snapshot>, ClientError> {
+        let Some(locks) = &self.locks else { return Ok(None) };
+        // Without its locks, what the transaction has read under them may no longer be true.
+        locks.check()?;
+        Box::pin(locks.newer_snapshot()).await
+    }
+
+    /// The snapshot of the transaction's reads, which this call fixes.
+    async fn view(&self) -> Result<&Snapshot, ClientError> {
+        let fixed = match self.fixed.get() {
+            Some(fixed) => fixed,
+            None => {
+                let newer = self.newer_snapshot().await?;
+                self.fixed.get_or_init(|| newer)
+            }
+        };
+        Ok(fixed.as_ref().unwrap_or(&self.snapshot))
+    }
+
+    /// A snapshot for reading these keys. Keys that are locked do not fix the transaction's snapshot.
+    async fn view_of(&self, keys: &[Bytes]) -> Result<Cow<'_, Snapshot>, ClientError> {
+        let holds_all = |locks: &Locks| keys.iter().all(|key| locks.held.contains_key(key));
+        if self.fixed.get().is_none() && self.locks.as_ref().is_some_and(holds_all) {
+            return Ok(self
+                .newer_snapshot()
+                .await?
+                .map_or(Cow::Borrowed(&self.snapshot), Cow::Owned));
+        }
+        self.view().await.map(Cow::Borrowed)
     }
 
     /// A write over a version that is newer than what was read would lose an update (tidb#10075).
     fn unchanged_since(&self) -> Since {
-        if self.has_read.load(Ordering::Relaxed) { Since::Start } else { Since::Now }
+        match self.fixed.get() {
+            Some(fixed) => Since::Read(fixed.as_ref().unwrap_or(&self.snapshot).timestamp()),
+            None => Since::Now,
+        }
     }
 
-    async fn read_locked(
-        &mut self,
-        key: Bytes,
-        since: Since,
-    ) -> Result<Option<Bytes>, ClientError> {
-        if let Some(value) = self.own(&key) {
+    async fn read_locked(&mut self, key: Bytes) -> Result<Option<Bytes>, ClientError> {
+        consume_budget().await;
+        if let Some(value) = self.buffer.value(&key) {
             return Ok(value.clone());
         }
+        let since = self.unchanged_since();
         let Some(locks) = &mut self.locks else {
-            let value = self.read().get(key.clone()).await?;
-            self.entries.entry(key).or_default();
+            let value = self.snapshot.get(key.clone()).await?;
+            self.buffer.entry(key);
             return Ok(value);
         };
         let value = Box::pin(locks.take_and_read(key.clone(), since)).await?;
-        self.entries.entry(key).or_default().value = Some(value.clone());
+        self.buffer.set(key, value.clone());
         Ok(value)
     }
 
-    async fn write(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), ClientError> {
-        let since = self.unchanged_since();
+    pub(super) async fn write(
+        &mut self,
+        key: Bytes,
+        value: Option<Bytes>,
+    ) -> Result<(), ClientError> {
+        consume_budget().await;
+        let (operation, since) = (self.operation(), self.unchanged_since());
         if let Some(locks) = &mut self.locks {
-            Box::pin(locks.take(vec![key.clone()], since)).await?;
+            Box::pin(operation.run(locks.take(vec![key.clone()], since))).await?;
         }
-        let entry = self.entries.entry(key).or_default();
-        (entry.value, entry.is_written) = (Some(value), true);
+        self.buffer.set(key, value).is_written = true;
         Ok(())
     }
 
     async fn scan_with(&self, scan: ScanCursor, limit: u32) -> Result<Vec<Pair>, ClientError> {
-        let reverse = scan.reverse;
-        let (low, high) =
-            if reverse { (&scan.end, &scan.cursor) } else { (&scan.cursor, &scan.end) };
-        let own: Vec<(&Bytes, &Option<Bytes>)> = self
-            .entries
-            .range::<Bytes, _>((Bound::Included(low), Bound::Unbounded))
-            .take_while(|(key, _)| high.is_empty() || *key < high)
-            .filter_map(|(key, entry)| Some((key, entry.value.as_ref()?)))
-            .collect();
-        // Each key that was deleted may take the place of one that is wanted.
-        let deleted = own.iter().filter(|(_, value)| value.is_none()).count();
-        let wanted = limit.saturating_add(u32::try_from(deleted).unwrap_or(u32::MAX));
-        let mut pairs = self.read().scan_with(scan, wanted).await?;
-        if !own.is_empty() {
-            pairs.retain(|(key, _)| self.own(key).is_none());
-            pairs.extend(
-                own.into_iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))),
-            );
-            pairs.sort_by(|a, b| if reverse { b.0.cmp(&a.0) } else { a.0.cmp(&b.0) });
-            pairs.truncate(limit as usize);
-        }
-        Ok(pairs)
+        let read = async { self.buffer.scan(self.view().await?, scan, limit).await };
+        self.operation().run(read).await
     }
 }
 

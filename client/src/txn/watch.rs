@@ -42,7 +42,7 @@ impl TxnClient {
                 );
                 return Err(Cause::new(ErrorKind::InvalidInput, why).into());
             }
-            let safe_point = self.kv.placement().gc_state().await?.gc_safe_point;
+            let safe_point = self.gc_safe_point().await?.0;
             if since < safe_point {
                 let why = format!(
                     "timestamp {since} is below the GC safe point {safe_point}, so changes after it \

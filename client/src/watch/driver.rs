@@ -28,13 +28,12 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::delivery::Delivery;
-use self::snapshot::Page;
 use super::session::Session;
 use super::span::{Span, Stage};
 use super::{Event, WatchOptions};
 use crate::error::{Cause, ClientError, ErrorKind, waited_since};
 use crate::kv::{FeedError, KvClient, Route};
-use crate::txn::{Snapshot, TxnClient};
+use crate::txn::{Page, Snapshot, TxnClient};
 
 /// Lookups of one watch that are in flight at the same time.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
@@ -178,7 +177,7 @@ impl Driver {
     fn deadline_error(&mut self, since: Instant) -> ClientError {
         let silence = || (self.range.start().clone(), "there was no response".to_owned());
         let (key, reason) = self.last_failure.take().unwrap_or_else(silence);
-        let (key, waited) = (display_key(&key), waited_since(since));
+        let waited = waited_since(since);
         ClientError::Deadline { call: "watch", key, waited, reason }
     }
 

@@ -8,6 +8,7 @@ use esker_mutants::bug;
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::{RegionSnapshot, RequestError};
 use esker_rpc::admission::responses::ResponsePermit;
+use esker_rpc::page::page_limit;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
 
@@ -29,15 +30,17 @@ struct Gets {
     /// The key that is next.
     next: usize,
     found: Pairs,
+    /// The size at which the [page](esker_rpc::page) ends.
+    max_bytes: usize,
 }
 
 impl Read for Gets {
     type Output = Vec<KvPair>;
 
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Vec<KvPair>>, StorageError> {
-        let Gets { view, now_s, cf, keys, next, found } = self;
+        let Gets { view, now_s, cf, keys, next, found, max_bytes } = self;
         let mut bytes = 0;
-        while let Some((stored, key)) = keys.get(*next) {
+        while let Some((stored, key)) = keys.get(*next).filter(|_| found.bytes() < *max_bytes) {
             if slice.charge(bytes) {
                 return Ok(None);
             }
@@ -68,6 +71,7 @@ pub(crate) async fn batch_get(
 ) -> Result<(RawBatchGetResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let cf = family(&request.cf)?;
+    let max_bytes = page_limit(request.max_bytes);
     let keys = request
         .keys
         .into_iter()
@@ -80,6 +84,7 @@ pub(crate) async fn batch_get(
         keys: Arc::clone(&keys),
         next: 0,
         found: Pairs::default(),
+        max_bytes,
     };
     let (pairs, permit) = storage.read(target, caller.connection, begin).await?;
     Ok((RawBatchGetResponse { pairs, ..Default::default() }, permit))

@@ -10,6 +10,7 @@ use esker_raftstore::RegionSnapshot;
 use esker_rpc::admission::responses::{ConnectionQuota, ResponsePermit};
 use esker_rpc::convert::end_key;
 use esker_rpc::display_key;
+use esker_rpc::page::page_limit;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::{Caller, ScanQuirk};
 
@@ -32,6 +33,8 @@ struct ScanOptions {
     layout: KeyLayout,
     /// Of pairs in each range.
     limit: u32,
+    /// The size at which the [page](esker_rpc::page) ends.
+    max_bytes: usize,
     key_only: bool,
     direction: Direction,
 }
@@ -119,7 +122,7 @@ impl Read for Scan {
                     slice.add_pair(key.len(), value.len())?;
                     found.push(&key, value);
                 }
-                Ok(found.len() < limit)
+                Ok(found.len() < limit && found.bytes() < options.max_bytes)
             })?;
             if !is_done {
                 return Ok(None);
@@ -166,6 +169,7 @@ pub(crate) async fn scan(
         cf: family(&request.cf)?,
         layout: target.layout,
         limit: request.limit,
+        max_bytes: page_limit(request.max_bytes),
         key_only: request.key_only,
         direction: direction(request.reverse),
     };
@@ -188,6 +192,7 @@ pub(crate) async fn batch_scan(
         cf: family(&request.cf)?,
         layout: target.layout,
         limit: request.each_limit,
+        max_bytes: usize::MAX,
         key_only: request.key_only,
         direction: direction(request.reverse),
     };

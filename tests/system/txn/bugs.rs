@@ -8,7 +8,6 @@ use esker_rpc::service::Request;
 
 use super::faults::{SHORT_DEADLINE, writes};
 use super::world::{Delivery, World, options, some, spread};
-use crate::common::process::MAX_WAIT;
 
 type Outcome = Result<(), ClientError>;
 
@@ -59,12 +58,12 @@ async fn tidb_10075_no_update_is_lost() -> Outcome {
 
 /// These are the transactions of `esker txn put` and `esker txn delete`.
 #[tokio::test(flavor = "multi_thread")]
-async fn tidb_10076_not_even_a_transaction_of_one_call_is_run_again() -> Outcome {
+async fn tidb_10076_a_transaction_of_one_call_does_not_write_past_a_holder() -> Outcome {
     let world = World::start().await;
     let mut holder = world.client.begin_pessimistic().await?;
     holder.put("m/k", "held").await?;
     for deletes in [false, true] {
-        let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
+        let (client, tap) = world.tapped(SHORT_DEADLINE * 3, |_| Delivery::Arrives);
         let ended =
             if deletes { client.delete("m/k").await } else { client.put("m/k", "lost").await };
         assert!(matches!(ended, Err(ClientError::Conflict { .. })), "{ended:?}");

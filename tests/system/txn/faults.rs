@@ -266,7 +266,7 @@ fn with_primaries(world: &World, keys: &[Bytes], primaries: [usize; 3]) -> TxnCl
             let at = keys.iter().position(|key| *key == prewrite.mutations[0].key).expect("a key");
             prewrite.primary_lock = keys[primaries[at]].clone();
         }
-        if request.name() == "Commit" { Delivery::IsLost } else { Delivery::Arrives }
+        if request.name() == "Prewrite" { Delivery::Arrives } else { Delivery::IsLost }
     };
     world.tapped(SHORT_DEADLINE, rule).0
 }
@@ -547,14 +547,14 @@ async fn a_key_that_is_locked_past_a_commit_ahead_of_placement_is_read_above_it(
     let mut txn = client.begin_pessimistic().await?;
     let ahead = report_ahead_of_placement(&tap, world.write(keys, "new").await);
     txn.lock(keys.to_vec()).await?;
+    assert_eq!(txn.get(keys[0].clone()).await?, some("new"));
     let next = world.client.timestamp().await?;
     let read_at =
         tap.seen.borrow().served_requests.iter().find_map(|(_, request, _)| match request {
-            Request::BatchGet(get) => Some(Timestamp(get.version)),
+            Request::Get(get) => Some(Timestamp(get.version)),
             _ => None,
         });
     assert!(read_at.is_some_and(|at| ahead <= at && at < next), "{ahead}, {read_at:?}, {next}");
-    assert_eq!(txn.get(keys[0].clone()).await?, some("new"));
     txn.rollback().await?;
     world.stop().await;
     Ok(())

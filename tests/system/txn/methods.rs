@@ -179,7 +179,7 @@ async fn write_skew_is_permitted_unless_what_was_read_is_locked() -> Outcome {
 async fn an_insert_needs_a_key_without_a_value() -> Outcome {
     let world = World::start().await;
     for pessimistic in [false, true] {
-        let [free, taken, other] = spread(&pessimistic.to_string());
+        let [free, taken, other] = spread(&format!("{}/{pessimistic}", "p".repeat(100)));
         world.write(std::slice::from_ref(&taken), "old").await;
         for deletes in [false, true] {
             let mut txn = world.client.begin(options(true, true, pessimistic)).await?;
@@ -193,6 +193,8 @@ async fn an_insert_needs_a_key_without_a_value() -> Outcome {
             };
             let error = ended.await.expect_err("one of them exists");
             assert!(matches!(error, ClientError::AlreadyExists { .. }) && !error.is_retryable());
+            assert_eq!(error.key(), Some(&taken));
+            assert!(error.to_string().contains(str::from_utf8(&taken).expect("text")), "{error}");
         }
         let mut txn = world.client.begin(options(true, true, pessimistic)).await?;
         txn.insert(free.clone(), "new").await?;

@@ -99,7 +99,9 @@ async fn heartbeats_keep_the_locks_of_a_slow_transaction() -> Outcome {
     // It holds nothing, and may go on. An optimistic one does not wait for such a lock.
     other.put("a/elsewhere", "other").await?;
     other.commit().await?;
-    let lost = world.client.put(keys[1].clone(), "other").await;
+    let mut optimistic = world.client.begin_optimistic().await?;
+    optimistic.put(keys[1].clone(), "other").await?;
+    let lost = optimistic.commit().await;
     assert!(matches!(lost, Err(ClientError::Conflict { .. })), "{lost:?}");
     assert_eq!(world.client.resolve_abandoned("", "").await?.alive, 3);
     slow.put(keys[2].clone(), "slow").await?;
@@ -136,7 +138,6 @@ async fn a_transaction_that_ends_in_any_way_holds_nothing() -> Outcome {
     assert!(matches!(txn.put("a/k", "new").await, Err(ClientError::Deadline { .. })));
     *tap.rule.lock() = Box::new(|_| Delivery::Arrives);
     tap.until(|seen| seen.in_flight == 0).await;
-    assert_eq!(client.locks("", "", 10).await?.len(), 1);
     assert!(matches!(txn.put("m/k", "new").await, Err(ClientError::RolledBack { .. })));
     assert!(matches!(txn.commit().await, Err(ClientError::RolledBack { .. })));
     deaf.flush().await;
@@ -160,4 +161,22 @@ async fn a_key_that_was_locked_past_a_newer_version_is_read_as_that_version() {
     txn.commit().await.expect("it commits");
     assert_eq!(world.read(&keys).await, [some("new"), None, some("old")]);
     world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writers_of_a_hot_key_take_turns_and_none_fails() -> Outcome {
+    let world = World::start().await;
+    let writers = (0..32).map(async |_| {
+        // Clients that share nothing, as those of different processes.
+        let client = world.cluster.txn_client().await.expect("a client");
+        for _ in 0..4 {
+            client.put("m/hot", "value").await?;
+        }
+        Ok::<_, ClientError>(())
+    });
+    futures_util::future::try_join_all(writers).await?;
+    let versions = world.client.history("m/hot").await?.versions;
+    assert_eq!(versions.iter().filter(|version| version.value.is_some()).count(), 32 * 4);
+    world.stop().await;
+    Ok(())
 }

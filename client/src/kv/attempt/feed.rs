@@ -1,13 +1,14 @@
 //! The transport of a watch: lookups of regions, and steps of the change feed at one store. Each is
 //! tried once. Its failure corrects the region cache, and says how much of the watch must begin again.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::StoreId;
 use esker_rpc::admission::responses::MAX_RESPONSE_MESSAGE_BYTES;
-use esker_rpc::channel::describe;
+use esker_rpc::channel::{Activity, describe};
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::feedpb::feed_client::FeedClient;
 use esker_rpc::proto::feedpb::{FeedRequest, FeedResponse};
@@ -18,6 +19,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::Transport;
 use crate::error::{Cause, ClientError, ErrorKind};
+use crate::kv::deadline::Timeout;
 use crate::kv::{Failure, KvClient, Route};
 
 /// Why a step of a watch has failed.
@@ -98,7 +100,7 @@ impl KvClient {
     }
 
     /// Sends a step to the store that it names, by a function call if that is in this process. Returns
-    /// the last response, and hands those before it to `earlier`. Each may take `limit`.
+    /// the last response, and hands those before it to `earlier`. The store may be silent for `limit`.
     pub(crate) async fn send_feed_step(
         &self,
         request: FeedRequest,
@@ -107,34 +109,37 @@ impl KvClient {
     ) -> Result<FeedResponse, FeedError> {
         let store = StoreId(request.store_id);
         let failed = |status: Status| feed_error(store, &status);
-        let late = |_| FeedError::Session(format!("store {store}: no response within {limit:?}"));
-        let mut deadline = Instant::now() + limit;
+        let late = || FeedError::Session(format!("store {store}: no response within {limit:?}"));
+        let (deadline, activity) = (Instant::now() + limit, Activity::default());
         let transport = match self.open_transport(store) {
             Some(transport) => transport,
             None => {
-                let connected =
-                    timeout_at(deadline, self.connect_transport(store)).await.map_err(late)?;
+                let connected = timeout_at(deadline, self.connect_transport(store))
+                    .await
+                    .map_err(|_| late())?;
                 connected.map_err(|error| FeedError::Session(error.reason()))?
             }
         };
         let mut client = match transport {
-            Transport::Local(_, service) => {
+            Transport::Local(service) => {
                 let served = timeout_at(deadline, service.feed(request, Caller::default())).await;
-                return served.map_err(late)?.map(|(response, _)| response).map_err(failed);
+                return served.map_err(|_| late())?.map(|(response, _)| response).map_err(failed);
             }
-            Transport::Remote(connection) => FeedClient::new(connection.channel())
-                .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES),
+            Transport::Remote(connection) => {
+                FeedClient::new(activity.observe(connection.channel()))
+                    .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES)
+            }
         };
-        let call = timeout_at(deadline, client.step(request)).await.map_err(late)?;
+        let call = timeout_at(deadline, client.step(request)).await.map_err(|_| late())?;
         let mut responses = call.map_err(failed)?.into_inner();
         loop {
-            let response = timeout_at(deadline, next_response(&mut responses)).await;
-            let response = response.map_err(late)?.map_err(failed)?;
+            let next = pin!(next_response(&mut responses));
+            let response = Timeout::of_silence(limit).wait(next, || activity.last()).await;
+            let response = response.ok_or_else(late)?.map_err(failed)?;
             if !response.has_more {
                 return Ok(response);
             }
             earlier(response);
-            deadline = Instant::now() + limit;
         }
     }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_raftstore::RegionSnapshot;
 use esker_rpc::admission::responses::{ResponsePermit, SMALL_VALUE_BYTES};
+use esker_rpc::page::page_limit;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
 
@@ -97,8 +98,15 @@ pub(crate) async fn get(
             // The value holds no quota while its request waits for some.
             drop(found.take());
             let mut pairs;
-            (pairs, permit) =
-                Box::pin(read_all(storage, target, caller, reading.clone(), keys.into())).await?;
+            (pairs, permit) = Box::pin(read_all(
+                storage,
+                target,
+                caller,
+                reading.clone(),
+                keys.into(),
+                usize::MAX,
+            ))
+            .await?;
             found = match pairs.pop() {
                 Some(KvPair { error: Some(error), .. }) => return Err(StorageError::Key(error)),
                 pair => pair.map(|pair| (pair.value, pair.commit_ts)),
@@ -119,15 +127,17 @@ struct Gets {
     /// The key that is next.
     next: usize,
     found: Pairs,
+    /// The size at which the [page](esker_rpc::page) ends.
+    max_bytes: usize,
 }
 
 impl Read for Gets {
     type Output = Vec<KvPair>;
 
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Vec<KvPair>>, StorageError> {
-        let Gets { view, reading, keys, next, found } = self;
+        let Gets { view, reading, keys, next, found, max_bytes } = self;
         let mut bytes = 0;
-        while let Some(key) = keys.get(*next) {
+        while let Some(key) = keys.get(*next).filter(|_| found.bytes() < *max_bytes) {
             if slice.charge(bytes) {
                 return Ok(None);
             }
@@ -153,6 +163,7 @@ async fn read_all(
     caller: Caller,
     reading: ReadContext,
     keys: Arc<[Key]>,
+    max_bytes: usize,
 ) -> Result<(Vec<KvPair>, ResponsePermit), StorageError> {
     let reading = Arc::new(reading);
     let begin = |view, _| Gets {
@@ -161,6 +172,7 @@ async fn read_all(
         keys: keys.clone(),
         next: 0,
         found: Pairs::default(),
+        max_bytes,
     };
     storage.read(target, caller.connection, begin).await
 }
@@ -176,7 +188,8 @@ pub(crate) async fn batch_get(
     let asked = (request.context.as_ref(), request.version, request.need_commit_ts);
     let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
     let ts = reading.ts;
-    let (pairs, permit) = read_all(storage, target, caller, reading, keys).await?;
+    let max_bytes = page_limit(request.max_bytes);
+    let (pairs, permit) = read_all(storage, target, caller, reading, keys, max_bytes).await?;
     storage.end_read(target.region, ts).await?;
     Ok((BatchGetResponse { pairs, ..Default::default() }, permit))
 }

@@ -13,6 +13,7 @@ use esker_model::{KeyRange, Region, Timestamp, memcomparable};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{RegionIter, RegionSnapshot, ScanMode};
 use esker_rpc::admission::responses::ResponsePermit;
+use esker_rpc::page::{page_bytes, page_limit};
 use esker_rpc::proto::kvrpcpb::{KvPair, ScanRequest, ScanResponse};
 use esker_rpc::service::Caller;
 
@@ -36,6 +37,8 @@ struct ScanOptions {
     range: Option<KeyRange>,
     reading: ReadContext,
     limit: usize,
+    /// The size at which the [page](esker_rpc::page) ends.
+    max_bytes: usize,
     key_only: bool,
     is_reverse: bool,
     /// Every so many pairs one is returned.
@@ -51,6 +54,8 @@ struct Scan {
     /// The later parts of the range, between the keys of other owners.
     parts: std::vec::IntoIter<KeyRange>,
     found: Vec<KvPair>,
+    /// Of the keys and values in `found`.
+    found_bytes: usize,
     /// Pairs that were seen, also those that are no samples.
     seen: usize,
     /// The pairs of the present chunk.
@@ -68,6 +73,7 @@ impl Read for Scan {
             check_reverse_start(range, self.view.descriptor())?;
         }
         while self.found.len() < self.options.limit
+            && self.found_bytes < self.options.max_bytes
             && let Some(range) = self.next_range()
         {
             let (chunk, mut is_over) = self.read_versions(slice, &range)?;
@@ -81,6 +87,7 @@ impl Read for Scan {
                 self.keep_samples(slice, &mut pairs);
             }
             pairs.truncate(self.options.limit - self.found.len());
+            self.found_bytes += page_bytes(&pairs);
             if self.found.is_empty() {
                 self.found = pairs
             } else {
@@ -159,7 +166,8 @@ impl Scan {
                 self.read_forward(slice, &mut records)?
             };
             let is_over = slice.charge(bytes);
-            if is_over || self.chunk.len() >= wanted {
+            let is_full = self.found_bytes + self.chunk.bytes() >= self.options.max_bytes;
+            if is_over || is_full || self.chunk.len() >= wanted {
                 let read;
                 (read, self.remaining) = split_after(range, &self.stored, is_reverse);
                 return Ok((read.ok_or_else(|| key::no_key(&self.stored))?, is_over));
@@ -287,8 +295,8 @@ impl Scan {
         )?
     }
 
-    /// The pairs of a chunk as its locks leave them. Where the time slice is over before all locks
-    /// are read, these are the pairs up to the key that is returned.
+    /// The pairs of a chunk as its locks leave them. Where the time slice is over or the page is full
+    /// before all locks are read, these are the pairs up to the key that is returned.
     fn with_locks(
         &mut self,
         slice: &mut TimeSlice,
@@ -300,7 +308,8 @@ impl Scan {
             ScanMode::SkipLimited => view.iter_skip_limited(Cf::Lock, start, end),
             ScanMode::Unlimited | ScanMode::Uncached => view.iter(Cf::Lock, start, end),
         };
-        let ScanOptions { reading, key_only, is_reverse, limit, step, .. } = &*self.options;
+        let ScanOptions { reading, key_only, is_reverse, limit, max_bytes, step, .. } =
+            &*self.options;
         if *is_reverse {
             locks.seek_to_last()
         } else {
@@ -341,7 +350,7 @@ impl Scan {
                 }
                 LockCheck::Committed | LockCheck::Passed => {}
             }
-            if slice.charge(locks.value().len()) {
+            if slice.charge(locks.value().len()) || merged.bytes() >= *max_bytes {
                 merged.extend(pairs.next_if(|pair| pair.key == key.plain).into_iter());
                 pairs.for_each(|pair| slice.remove_pair(pair.key.len(), pair.value.len()));
                 return Ok((merged.take(), Some(key)));
@@ -392,6 +401,7 @@ pub(crate) async fn scan(
         range: range.clone(),
         reading,
         limit: request.limit as usize,
+        max_bytes: page_limit(request.max_bytes),
         key_only: request.key_only,
         is_reverse: request.reverse,
         step: request.sample_step.max(1) as usize,
@@ -405,6 +415,7 @@ pub(crate) async fn scan(
         view,
         options: options.clone(),
         found: Vec::new(),
+        found_bytes: 0,
         seen: 0,
         chunk: Pairs::default(),
         stored: Vec::new(),

@@ -1,0 +1,178 @@
+//! Deadlines of operations, and timeouts of their attempts.
+//!
+//! | limit | counts |
+//! |---|---|
+//! | an attempt's [`Timeout`] | silence: it does not end while a large request or response moves |
+//! | the default deadline | the time without progress. It begins anew with each step that succeeds |
+//! | a deadline that the program has set | all the time of one [`Operation`], whatever its steps |
+//!
+//! The start of an operation is a task-local value. So every step finds it, however deep it is
+//! nested, and the work that an operation leaves to another task is not bound by it.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use tokio::task::futures::TaskLocalFuture;
+use tokio::time::{Instant, timeout};
+
+use super::KvClient;
+use crate::error::{ClientError, waited_since};
+
+/// For how long an operation may make no progress, retries included, unless
+/// [`with_deadline`](KvClient::with_deadline) sets a limit for the whole of it.
+pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(20);
+
+/// How long a store may be silent before the client looks for the leader again.
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How much longer it may be silent for each MiB of a request, which its followers have to receive too.
+const TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
+
+/// How often an overdue attempt checks whether it still has a reason to wait.
+const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+tokio::task_local! {
+    static OPERATION: Operation;
+}
+
+/// When an operation began, if its client has a fixed deadline.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Operation(Option<Instant>);
+
+impl Operation {
+    /// Runs all steps of `work` under one deadline.
+    pub(crate) fn run<F: Future>(self, work: F) -> TaskLocalFuture<Operation, F> {
+        OPERATION.scope(self, work)
+    }
+}
+
+impl KvClient {
+    /// The operation that is running, or else one that begins now.
+    pub(crate) fn operation(&self) -> Operation {
+        Operation(self.is_deadline_fixed.then(|| {
+            OPERATION.try_with(|running| running.0).ok().flatten().unwrap_or_else(Instant::now)
+        }))
+    }
+
+    /// From when the deadline counts for a step that begins now.
+    pub(crate) fn deadline_start(&self) -> Instant {
+        self.operation().0.unwrap_or_else(Instant::now)
+    }
+
+    /// The time until a fixed deadline; `None` if the client has none.
+    pub(crate) fn time_left(&self) -> Option<Duration> {
+        self.operation().0.map(|started| self.deadline.saturating_sub(started.elapsed()))
+    }
+
+    /// Waits for a step that has a time limit of its own. Returns `None` if a fixed deadline passes first.
+    pub(crate) async fn within_deadline<F: Future>(&self, step: F) -> Option<F::Output> {
+        match self.time_left() {
+            Some(left) => timeout(left, step).await.ok(),
+            None => Some(step.await),
+        }
+    }
+
+    /// Waits for a call of placement, until the deadline.
+    pub(crate) async fn call_placement<T>(
+        &self,
+        call: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        let Some(started) = self.operation().0 else { return call.await };
+        let left = self.deadline.saturating_sub(started.elapsed());
+        Box::pin(timeout(left, call)).await.unwrap_or_else(|_| {
+            let failure = self.placement().search_failure_since(started);
+            Err(ClientError::PlacementUnreachable {
+                endpoints: self.placement().leader_address(),
+                waited: waited_since(started),
+                reason: failure.unwrap_or_else(|| "no response before the deadline".to_owned()),
+            })
+        })
+    }
+
+    /// The same client for work that no caller waits for, which a short deadline must not end.
+    pub(crate) fn for_background(mut self) -> Self {
+        (self.deadline, self.is_deadline_fixed) = (DEFAULT_DEADLINE, false);
+        self
+    }
+}
+
+/// How long one attempt may take.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timeout {
+    /// Without a sign that its request or response is on the way.
+    pub(super) silence: Duration,
+    /// In all. It is no shorter than `silence`.
+    pub(super) total: Duration,
+}
+
+/// The timeout of an attempt that carries so many bytes.
+pub(crate) fn attempt_timeout(bytes: usize) -> Timeout {
+    let mibs = u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
+    Timeout::of_silence(ATTEMPT_TIMEOUT + TIMEOUT_PER_MIB * mibs)
+}
+
+impl From<Duration> for Timeout {
+    /// A timeout that no activity extends.
+    fn from(total: Duration) -> Self {
+        Timeout { silence: total, total }
+    }
+}
+
+impl Timeout {
+    pub(super) fn of_silence(silence: Duration) -> Self {
+        Timeout { silence, total: Duration::MAX }
+    }
+
+    /// What is left when so much time has been spent on something else.
+    pub(super) fn after(self, spent: Duration) -> Self {
+        Timeout {
+            silence: self.silence.saturating_sub(spent),
+            total: self.total.saturating_sub(spent),
+        }
+    }
+
+    /// Waits for a response; `None` if the timeout passes first. `last_activity` is asked only once
+    /// the response is overdue. It returns when bytes last moved that the response may be among or
+    /// behind, or `None` if there is no reason to wait.
+    pub(super) async fn wait<F: Future>(
+        self,
+        mut response: Pin<&mut F>,
+        mut last_activity: impl FnMut() -> Option<Instant>,
+    ) -> Option<F::Output> {
+        let (started, mut wait) = (Instant::now(), self.silence);
+        loop {
+            if let Ok(response) = timeout(wait, response.as_mut()).await {
+                return Some(response);
+            }
+            let silence_left = self.silence.saturating_sub(last_activity()?.elapsed());
+            let total_left = self.total.saturating_sub(started.elapsed());
+            wait = silence_left.min(total_left).min(OVERDUE_CHECK_INTERVAL);
+            if wait.is_zero() {
+                return None;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::pin::pin;
+
+    use super::*;
+
+    /// When an attempt gives up whose bytes move for so many seconds.
+    async fn gives_up_after(timeout: Timeout, active_s: u64) -> Duration {
+        let started = Instant::now();
+        let last = || Some(Instant::now().min(started + Duration::from_secs(active_s)));
+        assert_eq!(timeout.wait(pin!(pending::<()>()), last).await, None);
+        started.elapsed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_attempt_ends_after_its_silence_or_at_the_fixed_deadline() {
+        let (timeout, total) = (attempt_timeout(0), Duration::from_secs(5));
+        assert_eq!(gives_up_after(timeout, 0).await, ATTEMPT_TIMEOUT);
+        assert_eq!(gives_up_after(timeout, 60).await, Duration::from_secs(60) + ATTEMPT_TIMEOUT);
+        assert_eq!(gives_up_after(Timeout { total, ..timeout }, 60).await, total);
+    }
+}
