@@ -422,6 +422,7 @@ impl<R: LogReader> Group<R> {
                 next_index: tracker.next_index(),
                 state: if own { ProgressState::Replicate } else { tracker.state() },
                 last_ack,
+                acked_sent: tracker.acked_sent(),
                 recently_active: self.now - last_ack < self.config.election_timeout,
             };
             (*peer, progress)

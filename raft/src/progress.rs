@@ -23,6 +23,8 @@ pub struct Progress {
     pub state: ProgressState,
     /// When the leader last heard from the peer in this term, or the term's beginning.
     pub last_ack: Time,
+    /// When the latest message was sent that the peer has replied to. Zero if it has replied to none.
+    pub acked_sent: Time,
     /// Whether `last_ack` is less than an election timeout ago.
     pub recently_active: bool,
 }

@@ -11,7 +11,7 @@
 pub(crate) mod backlog;
 pub(crate) mod backpressure;
 pub(crate) mod balance;
-mod campaigns;
+pub(crate) mod campaigns;
 pub(crate) mod deadlines;
 mod inbox;
 pub(crate) mod interest;
@@ -73,7 +73,7 @@ pub struct Worker {
     pub(crate) merged_logs: MergedLogs,
     pub(crate) stalls: stalls::Stalls,
     pub(crate) elections: elections::ElectionPacer,
-    campaigns: Campaigns,
+    pub(crate) campaigns: Campaigns,
     removal_notices: RemovalNotices,
     /// Regions that something happened to in this turn.
     pub(crate) touched: Touched,
@@ -170,7 +170,7 @@ impl Worker {
                 self.deadlines.schedule(peer);
                 continue;
             }
-            if !self.campaigns.enqueue_if_due(now, peer) {
+            if !self.campaigns.enqueue_if_due(now, peer, self.shared.quiescence.liveness()) {
                 let region = peer.id();
                 self.on_timer(now, region);
                 timers += 1;

@@ -89,7 +89,9 @@ impl Worker {
                     followers.push(*region);
                     share += 1.0 / peer.rivals_without(store) as f64;
                 }
-            } else if !peer.stays_quiescent(now, &liveness) {
+            } else if !peer.stays_quiescent(now, &liveness)
+                && !self.campaigns.enqueue_if_due(now, peer, &liveness)
+            {
                 peer.tick(now);
                 // It may have tried to take somebody along, and quiesce again.
                 self.touched.insert(*region);

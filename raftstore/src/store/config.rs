@@ -5,6 +5,8 @@ use std::time::Duration;
 use esker_model::{ClusterVersion, FeatureGate, QUIESCENT_REPORT_TTL_MS};
 use esker_rpc::backoff::Backoff;
 
+pub use crate::worker::campaigns::{INITIAL_CAMPAIGN_WINDOW, MAX_MINORITY_CAMPAIGNS};
+
 /// The Raft log of a region starts behind this index, in this term, on every
 /// first replica: what bootstrap and split create is "a snapshot at 5".
 pub const INITIAL_INDEX: u64 = 5;
@@ -158,9 +160,6 @@ pub const ELECTION_STEP_INTERVAL: Duration = Duration::from_millis(10);
 pub const MAX_UNPACED_ELECTIONS: usize = 64;
 /// Regions of one worker in one step, where that takes no longer than [`ELECTION_SPREAD_TIME`].
 pub const MIN_ELECTIONS_PER_STEP: usize = 4;
-/// Campaigns of one worker that began with an election timeout and are not over. So many keep a
-/// store busy, and their messages wait for far less than an election timeout.
-pub const MAX_CONCURRENT_CAMPAIGNS: usize = 256;
 
 /// When a store is back, the leaders of regions with a replica there check what has changed for
 /// placement after so long: then they have heard of it.

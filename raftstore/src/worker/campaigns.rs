@@ -1,37 +1,94 @@
-//! Admission of campaigns: at most [`MAX_CONCURRENT_CAMPAIGNS`] of a worker's election timeouts are
-//! acted on at a time.
+//! Admission of campaigns: a worker acts on only a window of its election timeouts at a time.
 //!
-//! After a restart of all stores, or a long partition, every region's election timeout passes at
-//! once. If all campaigned together, the replies to the winners would wait for longer than an
-//! election timeout. Those would step down, and the elections would repeat. With a bound, elections
-//! go at the speed of the stores. A region that a client asks for goes first.
+//! After a restart of all stores, or the loss of one, thousands of regions need a leader at once. If
+//! all campaigned together, the replies to the winners would wait for longer than an election timeout.
+//! Those would step down, and the elections would repeat. How many campaigns the stores can carry depends
+//! on their processors, so the [`Window`] follows the round-trip time of recent campaigns, as delay-based
+//! congestion control does. A campaign counts until its region is quiescent, because it causes messages until
+//! then. A region that a client asks for goes first.
 //!
-//! Waiting delays a peer's timers and nothing else, so it is safe. The peer still votes, and follows
-//! a leader.
+//! When a store returns, as many quiescent leaders must wake to take it along. They pass through the
+//! same window, and count as campaigns here.
+//!
+//! Waiting delays a peer's timers and nothing else, so it is safe. The peer still votes, follows a
+//! leader, and wakes for a request.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use esker_model::RegionId;
-use esker_raft::{RoleKind, Time};
+use esker_model::{RegionId, StoreId};
+use esker_raft::{LogIndex, RoleKind, Time};
 
 use super::Worker;
-use crate::config::{ELECTION_STEP_INTERVAL, MAX_CONCURRENT_CAMPAIGNS};
+use crate::config::{ELECTION_STEP_INTERVAL, StoreConfig};
 use crate::peer::Peer;
 use crate::quiesce::liveness::StoreLiveness;
 use crate::store::id_hash::IdMap;
 
+/// The window of a worker that has no recent measurement.
+pub const INITIAL_CAMPAIGN_WINDOW: usize = 64;
+/// The smallest window, so that elections go on however slow the replies are.
+const MIN_CAMPAIGN_WINDOW: usize = 16;
+/// The largest window. So many campaigns keep a fast store busy.
+const MAX_CAMPAIGN_WINDOW: usize = 1_024;
+/// Regions without a live majority that a worker lets campaign in one election timeout. They cannot
+/// win, but a replica that was removed learns of that by campaigning.
+pub const MAX_MINORITY_CAMPAIGNS: usize = 256;
+/// The window grows while a round trip takes less than the election timeout divided by this.
+const ROUND_TRIPS_PER_TIMEOUT: u32 = 5;
+/// A replica that loses its pre-vote is probed, caught up and asked to quiesce, after a heartbeat interval.
+const ROUND_TRIPS_PER_LOSS: u32 = 4;
+/// A campaign leaves the window after so many election timeouts, so that it cannot hold up others for ever.
+const MAX_CAMPAIGN_TIMEOUTS: u32 = 2;
+
 /// The campaigns of one worker. Each collection holds a region at most once.
 #[derive(Default)]
 pub(crate) struct Campaigns {
-    /// Regions whose election timeout has passed, the earliest first. Their timers may be unset, and
-    /// some may have campaigned since.
+    /// Regions that were due, the earliest first. Their timers may be unset, and some may have found a
+    /// leader since.
     waiting: RegionQueue,
     /// Those of them that a client has asked for.
     requested: RegionQueue,
-    /// Admitted campaigns, and until when each counts at most. Some may be over.
-    in_flight: IdMap<RegionId, Time>,
+    /// Regions that lacked a live majority when their turn came. They wait again from `refill_at` on.
+    in_minority: RegionQueue,
+    /// How many regions without a live majority may still campaign before `refill_at`.
+    minority_budget: usize,
+    refill_at: Time,
+    /// Admitted campaigns. Some may be over.
+    in_flight: IdMap<RegionId, Campaign>,
     /// When to look again for those that are over.
     check_at: Time,
+    window: Window,
+}
+
+#[derive(Clone, Copy)]
+struct Campaign {
+    began: Time,
+    /// The end of the peer's log at that time.
+    last_index: LogIndex,
+}
+
+/// How many campaigns may be in flight.
+struct Window(f64);
+
+impl Default for Window {
+    fn default() -> Self {
+        Window(INITIAL_CAMPAIGN_WINDOW as f64)
+    }
+}
+
+impl Window {
+    fn size(&self) -> usize {
+        self.0 as usize
+    }
+
+    /// Takes the round-trip time of a campaign that is over. One whole window of measurements changes
+    /// the size by at most a half, and by less the closer they are to the target.
+    fn adjust(&mut self, round_trip: Duration, election_timeout: Duration) {
+        let load = round_trip.div_duration_f64(election_timeout / ROUND_TRIPS_PER_TIMEOUT);
+        let size = self.0 + (1.0 - load).max(-1.0) / 2.0;
+        self.0 = size.clamp(MIN_CAMPAIGN_WINDOW as f64, MAX_CAMPAIGN_WINDOW as f64);
+    }
 }
 
 /// Regions in the order in which they came.
@@ -52,18 +109,27 @@ impl RegionQueue {
     fn pop(&mut self) -> Option<RegionId> {
         self.order.pop_front().inspect(|region| _ = self.members.remove(region))
     }
+
+    fn is_empty(&self) -> bool {
+        self.order.is_empty()
+    }
 }
 
 impl Campaigns {
     pub fn deadline(&self) -> Option<Time> {
-        self.waiting.order.front().map(|_| self.check_at)
+        let check = (!self.in_flight.is_empty()).then_some(self.check_at);
+        let refill = (!self.in_minority.is_empty()).then_some(self.refill_at);
+        check.into_iter().chain(refill).min()
     }
 
-    /// Has the peer wait if its election timeout has passed, unless it retries an admitted campaign.
-    /// Returns whether it waits.
-    pub fn enqueue_if_due(&mut self, now: Time, peer: &Peer) -> bool {
-        let is_admitted = || self.in_flight.get(&peer.id()).is_some_and(|until| now < *until);
-        let must_wait = peer.is_election_due(now) && !is_admitted();
+    /// Whether more regions wait than one window admits.
+    pub fn has_backlog(&self) -> bool {
+        self.waiting.order.len() > self.window.size()
+    }
+
+    /// Has the peer wait if it is due, unless it retries an admitted campaign. Returns whether it waits.
+    pub fn enqueue_if_due(&mut self, now: Time, peer: &Peer, liveness: &StoreLiveness) -> bool {
+        let must_wait = peer.is_due(now, liveness) && !self.is_retrying(peer);
         if must_wait {
             self.waiting.push(peer.id());
         }
@@ -73,71 +139,151 @@ impl Campaigns {
     /// A client asks for the peer's region, which goes first if it needs a leader.
     pub fn prioritize(&mut self, now: Time, peer: &mut Peer) {
         peer.check_support(now);
-        if self.enqueue_if_due(now, peer) {
+        if peer.is_election_due(now) && !self.is_retrying(peer) {
             self.requested.push(peer.id());
         }
     }
 
-    /// Takes the next region that waits, if there is capacity for its campaign.
-    fn pop(&mut self) -> Option<RegionId> {
-        if self.in_flight.len() >= MAX_CONCURRENT_CAMPAIGNS {
-            return None;
+    fn is_retrying(&self, peer: &Peer) -> bool {
+        peer.is_candidate() && self.in_flight.contains_key(&peer.id())
+    }
+
+    /// Takes the next region that may campaign, and whether a client has asked for it. Requested regions
+    /// may fill a second window, so that they need not wait for other campaigns to end.
+    fn pop(&mut self) -> Option<(RegionId, bool)> {
+        let (in_flight, window) = (self.in_flight.len(), self.window.size());
+        if in_flight < 2 * window
+            && let Some(region) = self.requested.pop()
+        {
+            return Some((region, true));
         }
-        self.requested.pop().or_else(|| self.waiting.pop())
+        if in_flight < window { Some((self.waiting.pop()?, false)) } else { None }
     }
 }
 
 impl Worker {
     /// Lets regions that wait campaign, as far as earlier campaigns are over.
     pub(super) fn admit_campaigns(&mut self, now: Time) {
-        let Some(check_at) = self.campaigns.deadline() else { return };
-        if now >= check_at && self.campaigns.in_flight.len() >= MAX_CONCURRENT_CAMPAIGNS {
-            self.campaigns.check_at = now + ELECTION_STEP_INTERVAL;
-            let liveness = self.shared.quiescence.liveness();
+        if !self.campaigns.in_flight.is_empty() && now >= self.campaigns.check_at {
+            self.end_campaigns(now);
+        }
+        let campaigns = &mut self.campaigns;
+        if now >= campaigns.refill_at {
+            campaigns.refill_at = now + self.shared.config.election_timeout;
+            campaigns.minority_budget = MAX_MINORITY_CAMPAIGNS;
+            while let Some(region) = campaigns.in_minority.pop() {
+                campaigns.waiting.push(region);
+            }
+        }
+        while let Some((region, is_requested)) = self.campaigns.pop() {
+            let Some(peer) = self.peers.get_mut(&region) else { continue };
+            let (campaigns, liveness) = (&mut self.campaigns, self.shared.quiescence.liveness());
+            if !peer.is_due(now, liveness) {
+                self.deadlines.schedule(peer);
+                continue;
+            }
+            let may_win = peer.has_live_majority(now, liveness);
+            if !may_win && !is_requested {
+                // If all of them went on campaigning, a store that returns would get their requests at once.
+                let Some(left) = campaigns.minority_budget.checked_sub(1) else {
+                    campaigns.in_minority.push(region);
+                    continue;
+                };
+                campaigns.minority_budget = left;
+            }
+            let campaign = Campaign { began: now, last_index: peer.group.last_index() };
+            self.on_timer(now, region);
+            // A leader that has only just quiesced does not wake.
+            if may_win && self.peers.get(&region).is_some_and(|peer| !peer.is_quiescent()) {
+                if self.campaigns.in_flight.is_empty() {
+                    self.campaigns.check_at = now + ELECTION_STEP_INTERVAL;
+                }
+                self.campaigns.in_flight.insert(region, campaign);
+            }
+        }
+    }
+
+    /// Takes the campaigns that are over out of the window, and adjusts it by their round trips.
+    fn end_campaigns(&mut self, now: Time) {
+        let (config, liveness) = (&self.shared.config, self.shared.quiescence.liveness());
+        let Campaigns { in_flight, window, waiting, check_at, .. } = &mut self.campaigns;
+        *check_at = now + ELECTION_STEP_INTERVAL;
+        in_flight.retain(|region, campaign| {
             // Regions that have lost their majority must not hold up the others. Without store
             // liveness, that may be any of them.
-            let has_liveness = self.shared.config.quiesce_idle_regions;
-            let is_in_flight = |peer: &Peer| {
-                has_liveness && peer.is_electing() && peer.has_live_majority(now, liveness)
-            };
-            self.campaigns.in_flight.retain(|region, until| {
-                now < *until && self.peers.get(region).is_some_and(is_in_flight)
-            });
-        }
-        while let Some(region) = self.campaigns.pop() {
-            let Some(peer) = self.peers.get_mut(&region) else { continue };
-            if peer.is_election_due(now) {
-                self.campaigns.in_flight.insert(region, now + self.shared.config.election_timeout);
-                self.on_timer(now, region);
-            } else {
-                self.deadlines.schedule(peer);
-            }
+            let may_win =
+                |peer: &&Peer| config.quiesce_idle_regions && peer.has_live_majority(now, liveness);
+            let Some(peer) = self.peers.get(region).filter(may_win) else { return false };
+            let round_trip = peer.round_trip_of(campaign, now, config, liveness);
+            round_trip.inspect(|time| window.adjust(*time, config.election_timeout)).is_none()
+        });
+        if in_flight.is_empty() && waiting.is_empty() {
+            *window = Window::default();
         }
     }
 }
 
 impl Peer {
+    /// Whether a tick would have this peer campaign, or wake it as a leader that could go on without.
+    fn is_due(&self, now: Time, liveness: &StoreLiveness) -> bool {
+        self.is_election_due(now)
+            || self.group.quiescent_lease().is_some_and(|lease| lease.lease_until() > now)
+                && !self.stays_quiescent(now, liveness)
+    }
+
     /// Whether a tick would have this peer campaign, if it may.
     fn is_election_due(&self, now: Time) -> bool {
         !self.is_destroying() && self.group.election_due().is_some_and(|due| due <= now)
     }
 
-    /// Whether this peer campaigns, or has won and not yet applied an entry of its term.
-    fn is_electing(&self) -> bool {
-        !self.is_destroying()
-            && match self.group.role() {
-                RoleKind::Follower => false,
-                RoleKind::PreCandidate | RoleKind::Candidate => true,
-                RoleKind::Leader => self.applied.term != self.group.term(),
-            }
+    fn is_candidate(&self) -> bool {
+        matches!(self.group.role(), RoleKind::PreCandidate | RoleKind::Candidate)
+    }
+
+    /// The round-trip time that this peer's campaign has met. `None` while the campaign is not over.
+    fn round_trip_of(
+        &self,
+        campaign: &Campaign,
+        now: Time,
+        config: &StoreConfig,
+        liveness: &StoreLiveness,
+    ) -> Option<Duration> {
+        let took = now - campaign.began;
+        let has_expired = took >= config.election_timeout * MAX_CAMPAIGN_TIMEOUTS;
+        // A region with more than the first entry of a new term is in use, and may never quiesce.
+        let is_in_use = self.group.last_index() > campaign.last_index.next();
+        let is_settled = has_expired || is_in_use || self.is_quiescent() || self.is_destroying();
+        if self.is_candidate() {
+            return has_expired.then_some(took);
+        }
+        if !self.is_leader() {
+            let round_trip = took.saturating_sub(config.heartbeat_interval) / ROUND_TRIPS_PER_LOSS;
+            let is_leaderless = self.leader().is_none() && took >= config.election_timeout;
+            return (is_settled || is_leaderless).then_some(round_trip);
+        }
+        if !is_settled {
+            return None;
+        }
+        // The slowest live follower counts, because a majority of fast stores would bury a slow one. Its
+        // last reply is mostly that to the request to quiesce, which waits for no disk.
+        let is_live =
+            |peer| self.meta_of(peer).is_some_and(|peer| !liveness.has_fallen_silent(peer.store));
+        let followers =
+            self.group.progress().filter(|(peer, _)| *peer != self.me.id && is_live(*peer));
+        let mut slowest = Duration::ZERO;
+        for (_, follower) in followers {
+            let has_replied = follower.acked_sent >= campaign.began;
+            let round_trip = has_replied.then(|| follower.last_ack - follower.acked_sent);
+            slowest = slowest.max(round_trip.or(has_expired.then_some(took))?);
+        }
+        Some(slowest)
     }
 
     /// Whether most voters are on stores that are not known to be silent.
     fn has_live_majority(&self, now: Time, liveness: &StoreLiveness) -> bool {
         let voters = &self.group.configuration().voters;
         let stores = voters.iter().filter_map(|voter| self.meta_of(*voter)).map(|peer| peer.store);
-        let live =
-            stores.filter(|store| *store == self.me.store || !liveness.is_silent(now, *store));
-        live.count() > voters.len() / 2
+        let is_live = |store: &StoreId| *store == self.me.store || !liveness.is_silent(now, *store);
+        stores.filter(is_live).count() > voters.len() / 2
     }
 }

@@ -16,7 +16,7 @@ use crate::config::{MAX_EMPTY_PEERS, MAX_INPUTS_PER_TURN};
 use crate::envelope::{Address, Consensus, Content, Envelope};
 use crate::error::{RequestError, StoreError};
 use crate::merge::is_later;
-use crate::message::{Event, Input};
+use crate::message::{Admin, AdminRequest, Event, Input};
 use crate::peer::Peer;
 use crate::router::validation::{Checked, ValidatedMessage, ValidationError, log_refusal};
 use crate::snapshot::ReceivedSnapshot;
@@ -109,6 +109,14 @@ impl Worker {
                     let _ = request.reply.send(Err(RequestError::RegionNotFound(request.region)));
                 }
             },
+            // A transfer is one more election, and placement balances leaders by counts that still change.
+            Input::Admin(AdminRequest { admin: Admin::TransferLeader(_), reply, .. })
+                if self.campaigns.has_backlog() =>
+            {
+                let reason =
+                    format!("many regions of store {} wait for an election", self.shared.store);
+                let _ = reply.send(Err(RequestError::ServerIsBusy { reason }));
+            }
             Input::Admin(request) => match self.peers.get_mut(&request.region) {
                 Some(peer) => {
                     self.campaigns.prioritize(now, peer);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use esker_model::{RegionId, StoreId};
 use esker_raftstore::StoreConfig;
-use esker_raftstore::config::MAX_CONCURRENT_CAMPAIGNS;
+use esker_raftstore::config::{INITIAL_CAMPAIGN_WINDOW, MAX_MINORITY_CAMPAIGNS};
 use esker_raftstore::envelope::Content;
 
 use super::cluster::{Cluster, TICK, config};
@@ -48,7 +48,7 @@ fn campaigned(cluster: &Cluster) -> BTreeSet<RegionId> {
 fn after_a_restart_of_all_stores_campaigns_wait_for_earlier_ones() {
     let mut cluster = restarted(&[1, 2, 3], true);
     cluster.run(ALL_DUE);
-    assert_eq!(campaigned(&cluster).len(), MAX_CONCURRENT_CAMPAIGNS);
+    assert_eq!(campaigned(&cluster).len(), INITIAL_CAMPAIGN_WINDOW);
     cluster.heal();
     // A pre-vote that was lost repeatedly is retried after up to two election timeouts.
     cluster.run(Duration::from_secs(2));
@@ -68,23 +68,27 @@ fn a_region_that_a_client_asks_for_campaigns_first() {
     for region in &requested {
         drop(cluster.start_read(1, region, Cluster::context(region)));
     }
-    cluster.run_until("more regions campaign", |cluster| {
-        campaigned(cluster).len() >= first.len() + requested.len()
-    });
-    let next = campaigned(&cluster);
-    assert!(next.len() < first.len() + 100, "{} have campaigned", next.len());
-    assert!(requested.iter().all(|region| next.contains(&region.id)));
+    cluster.settle();
+    let requested = requested.iter().map(|region| region.id);
+    assert_eq!(campaigned(&cluster), first.into_iter().chain(requested).collect());
 }
 
 #[test]
-fn regions_without_a_majority_hold_up_no_other_campaign() {
-    for quiesces in [true, false] {
-        let mut cluster = restarted(&[1], quiesces);
-        cluster.run(ALL_DUE);
-        // The other stores count as silent one election timeout after the first check.
-        cluster.run(30 * TICK);
-        assert_eq!(campaigned(&cluster).len(), REGIONS, "quiesces: {quiesces}");
-    }
+fn regions_without_a_majority_campaign_in_turns_and_all_of_them_do() {
+    let mut cluster = restarted(&[1], true);
+    // The other stores count as silent one election timeout after the first check.
+    cluster.run(ALL_DUE + 30 * TICK);
+    let first = campaigned(&cluster).len();
+    assert!(first <= INITIAL_CAMPAIGN_WINDOW + MAX_MINORITY_CAMPAIGNS, "{first} have campaigned");
+    cluster.run(3 * cluster.config.election_timeout);
+    assert_eq!(campaigned(&cluster).len(), REGIONS);
+}
+
+#[test]
+fn without_store_liveness_no_campaign_holds_up_another() {
+    let mut cluster = restarted(&[1], false);
+    cluster.run(ALL_DUE);
+    assert_eq!(campaigned(&cluster).len(), REGIONS);
 }
 
 #[test]

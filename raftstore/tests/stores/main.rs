@@ -13,6 +13,7 @@ mod dedup;
 mod deferral;
 mod divergence;
 mod durability;
+mod election_storms;
 mod full_disk;
 mod heartbeats;
 mod inline;
