@@ -14,6 +14,7 @@ use esker_placement::{MemberId, MemberInfo};
 use esker_rpc::channel::{Dialer, bare};
 use esker_rpc::proto::metapb::Store;
 use futures_util::future::{join_all, try_join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
@@ -369,7 +370,19 @@ impl Cluster {
 
     async fn wait_for(&self, goal: Goal) -> Result<(), Error> {
         let stores: Vec<StoreId> = self.nodes.iter().filter_map(Node::store_id).collect();
-        readiness::wait(&self.placement, &stores, goal).await
+        tokio::select! {
+            ready = readiness::wait(&self.placement, &stores, goal) => ready,
+            error = self.failed() => Err(error),
+        }
+    }
+
+    /// Completes with the cause when one of the nodes has stopped itself: see [`Node::failed`]. The others go on.
+    pub async fn failed(&self) -> Error {
+        let mut failures: FuturesUnordered<_> = self.nodes.iter().map(Node::failed).collect();
+        match failures.next().await {
+            Some(error) => error,
+            None => std::future::pending().await,
+        }
     }
 
     /// Stops all nodes and waits until their data is on disk, or deleted if it was temporary.

@@ -1,4 +1,4 @@
-//! The errors that keep a node or a cluster from starting, in one line each.
+//! The errors that keep a node or a cluster from starting or from going on, in one line each.
 
 mod kind;
 
@@ -15,7 +15,7 @@ use crate::cluster::MAX_STORES;
 pub use crate::node::{AddressError, AddressesError, ConfigError, SettingError};
 use esker_model::StoreId;
 
-/// Why a node or a cluster did not start.
+/// Why a node or a cluster did not start, or why a node has stopped itself.
 ///
 /// Each message is one line that says what failed, why, and what to do. It names options as `esker
 /// start` has them. [`NodeBuilder`](crate::NodeBuilder) and
@@ -227,6 +227,9 @@ pub enum Error {
         /// What is wrong with it.
         reason: String,
     },
+    /// The node could not keep its guarantees, and has stopped itself: see [`Node::failed`](crate::Node::failed).
+    #[error(transparent)]
+    Failed(Cause),
     /// An invariant of Esker does not hold. Please report it.
     #[error("this should not happen, please report it: {reason}")]
     Internal {

@@ -17,6 +17,7 @@ pub(crate) mod health;
 pub(crate) mod migration;
 mod probes;
 pub(crate) mod security;
+mod shutdown;
 mod start;
 
 use std::collections::BTreeSet;
@@ -140,9 +141,7 @@ impl std::panic::RefUnwindSafe for NodeBuilder {}
 ///
 /// - A node is started and used within a tokio runtime whose time and I/O are enabled. Besides
 ///   tasks of that runtime it has threads of its own: see [`NodeConfig`].
-/// - **It may end the process.** A store that cannot write, a placement member that cannot read its
-///   state, and a node without its port or a task of its own must not go on. The node then writes a
-///   line to standard error and aborts. After a restart everything that was acknowledged is there.
+/// - It never ends the process. A node that must not go on stops itself: see [`Node::failed`].
 ///   On a full disk the store waits for free space, and the node lives on. A store whose data does
 ///   not match its checksums is another matter: it stops serving, the node lives on to report that,
 ///   and other nodes take over.
@@ -161,12 +160,10 @@ pub struct Node {
     monitor: Arc<Monitor>,
     health: Health,
     ingress: Arc<RaftIngress>,
-    shutdown: watch::Sender<bool>,
-    server: Option<JoinHandle<()>>,
-    tasks: Vec<JoinHandle<()>>,
-    store: start::SharedStore,
-    directory: Option<esker_engine::DataDir>,
-    member: start::SharedMember,
+    tasks: shutdown::Tasks,
+    shutdown: Arc<shutdown::Shutdown>,
+    /// Stops the node when it fails. It begins when the start is complete.
+    supervisor: Option<JoinHandle<()>>,
     is_member: bool,
     /// Whether the store was emptied and has left the cluster.
     departed: watch::Sender<bool>,
@@ -226,6 +223,27 @@ impl Node {
         if self.is_member {
             std::future::pending::<()>().await;
         }
+    }
+
+    /// Completes with the cause when this node has stopped itself, because it could not keep its guarantees: a
+    /// write to its disk failed, one of its threads or tasks panicked, or placement refused its store as a
+    /// duplicate or as removed.
+    ///
+    /// From the failure on the node acknowledges and serves nothing, whether or not anybody waits here. When
+    /// this completes, its port and its directory are free, unless the disk hangs. A node that starts on the
+    /// directory has everything that was acknowledged.
+    ///
+    /// ```no_run
+    /// # async fn example(node: esker::Node) -> Result<(), esker::Error> {
+    /// tokio::select! {
+    ///     error = node.failed() => return Err(error),
+    ///     _ = tokio::signal::ctrl_c() => node.stop().await,
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn failed(&self) -> impl Future<Output = Error> + Send + use<> {
+        self.shutdown.failed()
     }
 
     /// A client of the placement driver of this node's cluster. With it the clients for other
@@ -308,10 +326,11 @@ impl Node {
     pub async fn stop(self) {
         // Watching clients turn to other nodes while calls still succeed.
         self.health.stop().await;
-        let store = self.store.lock().as_ref().map(|store| store.handle().clone());
-        let member = self.member.lock().as_ref().map(|member| member.store.handle().clone());
+        let store = self.shutdown.store.lock().as_ref().map(|store| store.handle().clone());
+        let member =
+            self.shutdown.member.lock().as_ref().map(|member| member.store.handle().clone());
         let leave = async |store: Option<StoreHandle>| {
-            if let Some(store) = store {
+            if let Some(store) = store.filter(|store| !store.failure().is_set()) {
                 store.prepare_shutdown().await;
             }
         };
@@ -320,50 +339,8 @@ impl Node {
     }
 
     /// The same where nobody is left to take over: the other nodes stop, too.
-    pub(crate) async fn stop_without_transfer(mut self) {
-        // Before anything stops, so that watching clients turn to other nodes while calls still
-        // succeed.
-        self.health.stop().await;
-        self.begin_stop();
-        if let Some(server) = self.server.take() {
-            let _ = server.await;
-        }
-        // The tasks hold the stores, whose directories must be free when this returns.
-        for task in self.tasks.drain(..) {
-            let _ = task.await;
-        }
-        let (store, member) = (self.store.lock().take(), self.member.lock().take());
-        let member = match member {
-            Some(start::RunningMember { store, watch }) => {
-                watch.abort();
-                let _ = watch.await;
-                Some(store)
-            }
-            None => None,
-        };
-        let directory = self.directory.take();
-        let stopping = tokio::task::spawn_blocking(move || {
-            if let Some(store) = store {
-                store.stop();
-            }
-            drop(directory);
-            if let Some(member) = member {
-                member.stop();
-            }
-        });
-        let _ = stopping.await;
-    }
-
-    fn begin_stop(&self) {
-        self.shutdown.send_replace(true);
-        self.ingress.clear();
-        self.store_service.close();
-        for task in &self.tasks {
-            task.abort();
-        }
-        if let Some(member) = &*self.member.lock() {
-            member.watch.abort();
-        }
+    pub(crate) async fn stop_without_transfer(self) {
+        self.shutdown.run().await;
     }
 }
 
@@ -371,9 +348,9 @@ impl Drop for Node {
     fn drop(&mut self) {
         // A drop cannot wait for the lock. If it is taken, watchers see their connections close instead.
         let _ = self.health.stop().now_or_never();
-        self.begin_stop();
-        if let Some(server) = &self.server {
-            server.abort();
+        self.shutdown.abort();
+        if let Some(supervisor) = &self.supervisor {
+            supervisor.abort();
         }
     }
 }

@@ -42,7 +42,8 @@ unsafe extern "C" {
 
 unsafe extern "C" fn close_deleted(descriptor: c_int) {
     // Safety: the file system has opened it, and gives it up.
-    deleter::close(unsafe { File::from_raw_fd(descriptor) });
+    let file = unsafe { File::from_raw_fd(descriptor) };
+    crate::callback::or_default(|| deleter::close(file));
 }
 
 /// Has a database keep its files in this file system.

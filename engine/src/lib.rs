@@ -37,6 +37,7 @@
 //! with crashes.
 
 mod atomic_file;
+mod callback;
 mod checksum;
 mod corruption;
 mod deleter;

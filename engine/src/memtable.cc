@@ -229,7 +229,11 @@ class HashIndex {
     const Key key = Key::Of(entry);
     const auto [bucket, tag] = Locate(key.user);
     const uint64_t address = reinterpret_cast<uintptr_t>(entry);
-    if (address & kTagMask) std::abort();
+    if (address & kTagMask) {
+      // An allocator that tags its pointers leaves no bits for the hash. The tree answers from now on.
+      is_incomplete_.store(true, std::memory_order_release);
+      return;
+    }
     for (Slot* slot = bucket; slot < bucket + kBucketSlots; ++slot) {
       uint64_t found = slot->load(std::memory_order_acquire);
       while (found == 0 || Holds(found, tag, key.user)) {
@@ -241,7 +245,7 @@ class HashIndex {
 
   // Returns whether the index knows the key's newest entry, which is null if there is none.
   bool Find(std::string_view key, const char** newest) const {
-    if (slots_.empty()) return false;
+    if (slots_.empty() || is_incomplete_.load(std::memory_order_acquire)) return false;
     const auto [bucket, tag] = Locate(key);
     for (const Slot* slot = bucket; slot < bucket + kBucketSlots; ++slot) {
       const uint64_t found = slot->load(std::memory_order_acquire);
@@ -271,6 +275,7 @@ class HashIndex {
   }
 
   const Zeroed<Slot> slots_;
+  std::atomic<bool> is_incomplete_{false};
 };
 
 // An insert hint for each key prefix. A flat table has fewer cache misses than RocksDB's own map of hints.

@@ -24,6 +24,7 @@ use rocksdb::{AsRawPtr, Options};
 
 use self::compactions::CompactionPace;
 use self::flushes::FlushPace;
+use crate::callback;
 
 /// A suspension takes effect after so long at the latest.
 const MAX_PACING_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
@@ -206,27 +207,32 @@ unsafe extern "C" {
 
 unsafe extern "C" fn set_debt(pacer: *const c_void, debt: u64, is_stalled: bool) {
     // Safety: the listener that calls this has a count of the pacer.
-    unsafe { &*pacer.cast::<Pacer>() }.set_debt(debt, is_stalled);
+    let pacer = unsafe { &*pacer.cast::<Pacer>() };
+    callback::or_default(|| pacer.set_debt(debt, is_stalled));
 }
 
 unsafe extern "C" fn compaction_pause(pacer: *const c_void, bytes: u64) -> u64 {
     // Safety: the listener that calls this has a count of the pacer.
-    unsafe { &*pacer.cast::<Pacer>() }.compaction_pause(bytes).as_micros() as u64
+    let pacer = unsafe { &*pacer.cast::<Pacer>() };
+    callback::or_default(|| pacer.compaction_pause(bytes).as_micros() as u64)
 }
 
 unsafe extern "C" fn delays_flush(pacer: *const c_void) -> bool {
     // Safety: the listener that calls this has a count of the pacer.
-    unsafe { &*pacer.cast::<Pacer>() }.delays_flush()
+    let pacer = unsafe { &*pacer.cast::<Pacer>() };
+    callback::or_default(|| pacer.delays_flush())
 }
 
 unsafe extern "C" fn begin_flush(pacer: *const c_void) {
     // Safety: the listener that calls this has a count of the pacer.
-    unsafe { &*pacer.cast::<Pacer>() }.begin_flush();
+    let pacer = unsafe { &*pacer.cast::<Pacer>() };
+    callback::or_default(|| pacer.begin_flush());
 }
 
 unsafe extern "C" fn flush_pause(pacer: *const c_void, bytes: u64) -> u64 {
     // Safety: the listener that calls this has a count of the pacer.
-    unsafe { &*pacer.cast::<Pacer>() }.flush_pause(bytes).as_micros() as u64
+    let pacer = unsafe { &*pacer.cast::<Pacer>() };
+    callback::or_default(|| pacer.flush_pause(bytes).as_micros() as u64)
 }
 
 unsafe extern "C" fn forget(pacer: *const c_void) {

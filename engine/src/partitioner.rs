@@ -162,7 +162,7 @@ unsafe extern "C" fn should_partition(
     let (compaction, before, next) = unsafe {
         (&mut *compaction.cast::<Compaction>(), key(before, before_bytes), key(next, next_bytes))
     };
-    compaction.should_partition(before, next, file_bytes)
+    crate::callback::or_default(|| compaction.should_partition(before, next, file_bytes))
 }
 
 /// # Safety

@@ -94,6 +94,7 @@ pub use snapshot::{
 pub use split::load::HotRegion;
 pub use split::size_scan::{MAX_PARTS, RegionChecksum, SizeScanError, SizeScanner};
 pub use store::config::{LoadLimits, RegionSizes, StoreConfig};
+pub use store::failure::{Failure, FailureLatch};
 pub use store::poller::StreamIngress;
 pub use store::threads::RunningStore;
 pub use store::usage::UsageChecker;

@@ -36,10 +36,11 @@ use crate::health::slow_disk::SlowDiskDetector;
 use crate::message::{Admin, Event, Input, RequestContext, WriteRequest};
 use crate::quiesce::count::QuiesceCounts;
 use crate::quiesce::liveness::{LivenessMessage, StoreLiveness};
-use crate::read::ReadDelegates;
 use crate::read::confirm::Confirmer;
+use crate::read::{ReadDelegate, ReadDelegates};
 use crate::router::validation::{Checked, ValidatedMessage, ValidationError};
 use crate::snapshot::{ReceivedSnapshot, SnapshotReceiver};
+use crate::store::failure::FailureLatch;
 use crate::worker::range_index::RangeIndex;
 use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
@@ -64,6 +65,7 @@ pub struct StoreHandle {
     pub(crate) log: LogEngine,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) stopped: Arc<AtomicBool>,
+    pub(crate) failure: FailureLatch,
     /// What was found corrupt.
     pub(crate) corruption: Arc<SetOnce<String>>,
     pub(crate) held: Arc<RetryPools>,
@@ -110,6 +112,16 @@ impl StoreHandle {
     /// The store's clock.
     pub fn clock(&self) -> &dyn Clock {
         &*self.clock
+    }
+
+    /// The latch that ends the store's service, and that of its whole node.
+    pub fn failure(&self) -> &FailureLatch {
+        &self.failure
+    }
+
+    /// The region's delegate, for a read under its lease. A store that has failed has no leases.
+    pub(crate) fn lease_delegate(&self, region: RegionId) -> Option<Arc<ReadDelegate>> {
+        self.delegates.get(region).filter(|_| !self.failure.is_set())
     }
 
     /// What of the store's data was found corrupt, by file or entry. Such a store transfers its
@@ -260,7 +272,7 @@ impl StoreHandle {
     /// Whether this store leads the region under a lease right now.
     pub fn holds_lease(&self, region: RegionId) -> bool {
         let now = self.clock.now();
-        self.delegates.get(region).is_some_and(|delegate| delegate.holds_lease(now))
+        self.lease_delegate(region).is_some_and(|delegate| delegate.holds_lease(now))
     }
 
     /// How many regions this store leads under a lease right now.
@@ -275,7 +287,7 @@ impl StoreHandle {
     /// The term in which this store leads the region under a lease right now.
     pub fn lease_term(&self, region: RegionId) -> Option<Term> {
         let now = self.clock.now();
-        self.delegates.get(region)?.lease_term(now)
+        self.lease_delegate(region)?.lease_term(now)
     }
 
     fn deliver(&self, region: RegionId, input: Input) -> Result<(), RequestError> {

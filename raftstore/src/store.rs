@@ -5,6 +5,7 @@
 //! what happens when takes the parts and calls their `turn`s itself.
 
 pub mod config;
+pub(crate) mod failure;
 pub(crate) mod id_hash;
 pub(crate) mod journal;
 pub mod migration;
@@ -241,6 +242,7 @@ impl Store {
             log: log.clone(),
             clock: clock.clone(),
             stopped: Arc::new(AtomicBool::new(false)),
+            failure: shared.config.failure.clone(),
             corruption: Arc::new(SetOnce::new()),
             held: shared.held.clone(),
             writes: Quota::new(shared.config.write_quota),

@@ -47,7 +47,7 @@ pub(super) fn secure(options: &mut PlaygroundOptions) -> Result<Option<TempDir>,
 /// Runs a cluster until Ctrl-C or SIGTERM.
 ///
 /// # Errors
-/// When the cluster did not start.
+/// When the cluster did not start, or one of its nodes has failed.
 pub fn run(options: PlaygroundOptions) -> Result<(), Error> {
     raise_descriptors(options.stores.into())?;
     block_on(async {
@@ -78,11 +78,16 @@ pub fn run(options: PlaygroundOptions) -> Result<(), Error> {
         let banner = banner(&cluster, &options, settings.certs_dir.as_deref());
         let _ = out.write_all(banner.as_bytes()).and_then(|()| out.flush());
         drop(out);
-        let signal = stop.recv().await;
-        tracing::info!("stopping: received {signal}");
+        let outcome = tokio::select! {
+            error = cluster.failed() => Err(error),
+            signal = stop.recv() => {
+                tracing::info!("stopping: received {signal}");
+                Ok(())
+            }
+        };
         cluster.stop().await;
         tracing::info!("stopped");
-        Ok(())
+        outcome
     })
 }
 

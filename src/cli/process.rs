@@ -3,9 +3,11 @@
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use esker_rpc::repeat::Repeated;
+use futures_util::FutureExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::interrupt::Interrupt;
@@ -38,7 +40,7 @@ pub struct NodeOptions {
 /// Runs a node until Ctrl-C or SIGTERM. Both end it cleanly at any time, also while it starts.
 ///
 /// # Errors
-/// When the node did not start.
+/// When the node did not start, or has failed.
 pub fn run_node(options: NodeOptions) -> Result<(), Error> {
     raise_descriptors(1)?;
     block_on(async {
@@ -60,7 +62,9 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
             // The program that started the node may have stopped reading.
             let _ = writeln!(std::io::stdout(), "ready: node at {}{store}", node.address());
             let is_disk_full = node.store_failure().is_some_and(Error::is_no_space);
+            let mut failed = pin!(node.failed());
             tokio::select! {
+                error = &mut failed => return Err(error),
                 signal = stop.recv() => tracing::info!("stopping: received {signal}"),
                 () = node.finished() => tracing::info!("stopping: this node has nothing left to do"),
                 () = wait_for_free_space(&options.data_dir), if is_disk_full => {
@@ -71,7 +75,7 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
             }
             node.stop().await;
             tracing::info!("stopped");
-            return Ok(());
+            return failed.now_or_never().map_or(Ok(()), Err);
         }
     })
 }

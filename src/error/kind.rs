@@ -2,12 +2,25 @@
 
 use std::io;
 
-use super::{Cause, DirError, EngineError, Error, ErrorKind, StoreError};
+use esker_raftstore::Failure;
+
+use super::{Cause, ClientError, DirError, EngineError, Error, ErrorKind, StoreError};
 
 impl From<Cause> for Error {
     /// For a cause that concerns no file. One that does goes into the source of [`Error::File`].
     fn from(cause: Cause) -> Self {
         Error::Client(cause.into())
+    }
+}
+
+impl From<&Failure> for Error {
+    fn from(failure: &Failure) -> Self {
+        let cause = &*failure.cause;
+        let kind = (cause.downcast_ref().map(of_store))
+            .or_else(|| cause.downcast_ref().map(Error::kind))
+            .or_else(|| cause.downcast_ref().map(ClientError::kind))
+            .or_else(|| cause.downcast_ref().map(|cause: &Cause| cause.kind));
+        Error::Failed(Cause::new(kind.unwrap_or(ErrorKind::Internal), failure.to_string()))
     }
 }
 
@@ -32,9 +45,9 @@ impl Error {
                 of_io(source)
             }
             Error::Directory(error) => of_directory(error),
-            Error::Engine(error) | Error::Store(StoreError::Engine(error)) => of_engine(error),
-            Error::Store(StoreError::Format { .. }) => ErrorKind::NewerFormat,
-            Error::Store(StoreError::Thread(source)) => of_io(source),
+            Error::Engine(error) => of_engine(error),
+            Error::Store(error) => of_store(error),
+            Error::Failed(cause) => cause.kind,
             Error::Client(error) => error.kind(),
             Error::Config(_)
             | Error::Setting(_)
@@ -55,9 +68,7 @@ impl Error {
             | Error::MemberLost { .. }
             | Error::ClusterLost { .. }
             | Error::PlaygroundPart { .. } => ErrorKind::DataLoss,
-            Error::Store(StoreError::Corrupt { .. })
-            | Error::Record { .. }
-            | Error::Damaged { .. } => ErrorKind::Corruption,
+            Error::Record { .. } | Error::Damaged { .. } => ErrorKind::Corruption,
             Error::MemberGivenUp { .. } => ErrorKind::Removed,
             Error::FewDescriptors { .. } => ErrorKind::Io,
             Error::Slow { .. } => ErrorKind::Unavailable,
@@ -76,6 +87,15 @@ fn of_directory(error: &DirError) -> ErrorKind {
         DirError::Locked { .. } => ErrorKind::InUse,
         DirError::UnknownFormat { .. } => ErrorKind::NewerFormat,
         DirError::OtherOwner { .. } => ErrorKind::IdentityMismatch,
+    }
+}
+
+fn of_store(error: &StoreError) -> ErrorKind {
+    match error {
+        StoreError::Engine(error) => of_engine(error),
+        StoreError::Corrupt { .. } => ErrorKind::Corruption,
+        StoreError::Format { .. } => ErrorKind::NewerFormat,
+        StoreError::Thread(source) => of_io(source),
     }
 }
 

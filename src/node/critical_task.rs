@@ -1,49 +1,63 @@
-//! Critical tasks, which a node cannot run without. A panic in one ends the process.
+//! Critical tasks, which a node cannot run without. A node without its scheduler, its port or its
+//! heartbeats would look alive, so a panic in one of them fails the whole node.
+//!
+//! A node's start and its critical tasks run in the [`scope`] of its failure latch.
 
-use std::any::Any;
+use std::error::Error;
 use std::panic::AssertUnwindSafe;
 
+use esker_raftstore::FailureLatch;
 use futures_util::future::maybe_done;
 use futures_util::{FutureExt, poll};
 use tokio::task::JoinHandle;
 
-/// Spawns a task that the node cannot run without. A node without its scheduler, its port or its
-/// heartbeats would look alive. If the task panics, the process ends with a line on standard error,
-/// and its supervisor starts it again.
+tokio::task_local! {
+    static FAILURE: FailureLatch;
+}
+
+/// Runs `future` as a part of the node with this latch.
+pub(super) fn scope<F: Future>(
+    failure: FailureLatch,
+    future: F,
+) -> impl Future<Output = F::Output> {
+    FAILURE.scope(failure, future)
+}
+
+/// The latch of the node that the caller is a part of.
+pub(super) fn failure() -> FailureLatch {
+    FAILURE.get()
+}
+
+/// Fails the node that the caller is a part of.
+pub(super) fn fail(what: &str, cause: impl Error + Send + Sync + 'static) {
+    failure().set(what, cause);
+}
+
+/// Spawns a critical task.
 pub(super) fn spawn(
     what: &'static str,
     task: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
-    tokio::spawn(abort_on_panic(what, task))
+    tokio::spawn(fail_on_panic(what, task))
 }
 
-/// The same for a task that must have run up to its first wait when this returns.
+/// Spawns a critical task that has run up to its first wait when this returns.
 pub(super) async fn start(
     what: &'static str,
     task: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
-    let mut task = Box::pin(maybe_done(abort_on_panic(what, task)));
+    let mut task = Box::pin(maybe_done(fail_on_panic(what, task)));
     let _ = poll!(&mut task);
     tokio::spawn(task)
 }
 
-fn abort_on_panic(what: &'static str, task: impl Future<Output = ()>) -> impl Future<Output = ()> {
-    metrics::scoped(watch(task, move |panic| {
-        eprintln!("esker: {what} stops: an invariant of its own is broken: {panic}");
-        std::process::abort();
-    }))
-}
-
-/// Runs a task. If the task panics, calls `ends` with the panic's message.
-async fn watch(task: impl Future<Output = ()>, ends: impl FnOnce(String)) {
-    if let Err(panic) = AssertUnwindSafe(task).catch_unwind().await {
-        ends(text(&*panic));
-    }
-}
-
-fn text(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(ToString::to_string);
-    text.or_else(|| panic.downcast_ref().cloned()).unwrap_or_else(|| "see above".to_owned())
+fn fail_on_panic(what: &'static str, task: impl Future<Output = ()>) -> impl Future<Output = ()> {
+    let caught = AssertUnwindSafe(task).catch_unwind().map(move |outcome| {
+        if let Err(panic) = outcome {
+            failure().set_panic(what, &*panic);
+        }
+    });
+    metrics::scoped(scope(failure(), caught))
 }
 
 #[cfg(test)]
@@ -59,17 +73,21 @@ mod tests {
             begin.send(()).unwrap();
             resumed.await.unwrap()
         };
-        let task = start("a task", task).now_or_never().expect("it does not wait");
+        let failure = FailureLatch::default();
+        let started = scope(failure.clone(), start("a task", task));
+        let task = started.now_or_never().expect("it does not wait");
         assert_eq!(begun.try_recv(), Ok(()));
         resume.send(()).unwrap();
         task.await.unwrap();
+        assert!(!failure.is_set(), "a task that ends is no failure");
     }
 
     #[tokio::test]
-    async fn a_panic_in_a_critical_task_is_reported() {
-        let mut reported = None;
-        watch(async { panic!("period of {} ms", 0) }, |panic| reported = Some(panic)).await;
-        assert_eq!(reported.as_deref(), Some("period of 0 ms"));
-        watch(async {}, |panic| panic!("a task that ends is no panic: {panic}")).await;
+    async fn a_panic_in_a_task_of_a_critical_task_fails_its_node() {
+        let failure = FailureLatch::default();
+        let outer = async { drop(spawn("the scheduler", async { panic!("period of {} ms", 0) })) };
+        scope(failure.clone(), async { drop(spawn("placement", outer)) }).await;
+        let message = failure.wait().await.to_string();
+        assert!(message.starts_with("the scheduler stops: ") && message.contains("period of 0 ms"));
     }
 }

@@ -12,7 +12,7 @@ use esker_model::{StoreId, SystemClock};
 use esker_placement::{
     Leadership, LocalTimestamps, PlacementConfig, PlacementServer, ReplicatedState,
 };
-use esker_raftstore::StoreConfig;
+use esker_raftstore::{FailureLatch, StoreConfig};
 use esker_rpc::auth::Guard;
 use esker_rpc::channel::Dialer;
 use esker_rpc::metered::Metered;
@@ -40,6 +40,7 @@ use super::effective::{effective_settings, log_start};
 use super::etcd::Etcd;
 use super::migration::{self, Folder};
 use super::probes::ProbePort;
+use super::shutdown::{Shutdown, Tasks};
 use super::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption, critical_task};
 use crate::Error;
 use crate::cluster;
@@ -132,7 +133,13 @@ impl Drop for Starting {
 /// Starts a node in a scope of metrics of its own, which its threads and tasks inherit.
 pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Error> {
     let registry = Registry::new();
-    registry.scope().wrap(Box::pin(start_in_scope(builder, registry))).await
+    let failure = FailureLatch::default();
+    let starting = registry.scope().wrap(Box::pin(start_in_scope(builder, registry)));
+    tokio::select! {
+        biased;
+        failure = failure.wait() => Err(failure.into()),
+        started = critical_task::scope(failure.clone(), starting) => started,
+    }
 }
 
 async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<Node, Error> {
@@ -250,6 +257,20 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         placement = find_placement(&dialer, &endpoints, belongs_to) => placement?,
     };
     let _ = starting.client.set(placement.clone());
+    let shutdown = Arc::new(Shutdown {
+        failure: critical_task::failure(),
+        health: starting.health.clone(),
+        ingress: starting.ingress.clone(),
+        store_service: starting.store_service.clone(),
+        signal: starting.shutdown.clone(),
+        server: Tasks::of(starting.server.take()),
+        tasks: Tasks::of(std::mem::take(&mut starting.tasks)),
+        store: SharedStore::default(),
+        directory: Mutex::default(),
+        member: std::mem::take(&mut starting.member),
+        once: Default::default(),
+        done: Arc::default(),
+    });
     let mut node = Node {
         address,
         store_id: None,
@@ -260,12 +281,9 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         monitor: starting.monitor.clone(),
         health: starting.health.clone(),
         ingress: starting.ingress.clone(),
-        shutdown: starting.shutdown.clone(),
-        server: starting.server.take(),
-        tasks: std::mem::take(&mut starting.tasks),
-        store: SharedStore::default(),
-        directory: None,
-        member: std::mem::take(&mut starting.member),
+        tasks: shutdown.tasks.clone(),
+        shutdown,
+        supervisor: None,
         is_member,
         departed: watch::Sender::new(false),
         store_failure,
@@ -286,6 +304,7 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
         let client = node.txn_client().await?;
         node.tasks.extend(etcd.start(client, node.store_id));
     }
+    node.supervisor = Some(tokio::spawn(metrics::scoped(node.shutdown.clone().run_on_failure())));
     Ok(node)
 }
 
@@ -314,7 +333,8 @@ impl StartingMember {
         let (health, dialer) = (starting.health.clone(), starting.dialer.clone());
         let open = move |member: MemberDirectory, members: &Members, identity: &MemberIdentity| {
             let folder = member.data().path().to_owned();
-            let (store, state) = member.start(members, identity, &ingress, &dialer)?;
+            let (store, state) =
+                member.start(members, identity, &ingress, &dialer, critical_task::failure())?;
             let handle = state.store().clone();
             member_slot.open(state);
             let id = handle.store_id().0;
@@ -407,8 +427,7 @@ fn report(opened: Result<(), Error>, failed: oneshot::Sender<Error>) {
     tracing::error!("the placement member does not start: {error}");
     if let Err(error) = failed.send(error) {
         // The start has returned, and the node would run without its member.
-        eprintln!("esker: the placement member stops: {error}");
-        std::process::abort();
+        critical_task::fail("the placement member", error);
     }
 }
 
@@ -468,9 +487,10 @@ fn serve(
             if let Err(error) = driver.await {
                 // What the members agreed on cannot be read. Going on could give out ids and
                 // timestamps twice.
-                tracing::error!("placement stops: {error}");
-                eprintln!("esker: placement stops: {error}");
-                std::process::abort();
+                critical_task::fail(
+                    "placement",
+                    Cause::new(ErrorKind::Corruption, error.to_string()),
+                );
             }
         }));
     }
@@ -505,9 +525,7 @@ fn serve(
         };
         if let Err(error) = server::serve_port(listener, port, routes, http, shutdown).await {
             // It is better to start a node again when it cannot be reached.
-            tracing::error!("{error}");
-            eprintln!("esker: the server of this node stops: {error}");
-            std::process::abort();
+            critical_task::fail("the server of this node", error);
         }
     }));
 }
@@ -593,7 +611,11 @@ async fn open_store(
     let store_options = StoreOptions {
         store: StoreId(ident.store_id),
         cluster: ident.cluster_id,
-        config: StoreConfig { features: versions.gate(), ..builder.config.store() },
+        config: StoreConfig {
+            features: versions.gate(),
+            failure: critical_task::failure(),
+            ..builder.config.store()
+        },
         snapshot_rate: builder.config.snapshot_rate(),
         max_lanes: share.lanes,
         addresses: Arc::new(PlacementAddresses(placement.clone())),
@@ -622,7 +644,7 @@ async fn open_store(
     let watching = space::watch(handle.clone(), free.clone());
     node.tasks.push(critical_task::spawn("watching the disk's space", watching));
     let (slot, ingress, service) =
-        (node.store.clone(), node.ingress.clone(), node.store_service.clone());
+        (node.shutdown.store.clone(), node.ingress.clone(), node.store_service.clone());
     // Blocks.
     let stop = move || {
         ingress.remove(ident.store_id);
@@ -647,7 +669,7 @@ async fn open_store(
     );
     let reports =
         run_until_removed(reports, node.health.clone(), node.departed.clone(), stop.clone());
-    *node.store.lock() = Some(store);
+    *node.shutdown.store.lock() = Some(store);
     node.tasks.push(critical_task::spawn("reporting to placement", reports));
     if is_restart {
         let report_interval = builder.config.store().region_report_interval;
@@ -659,6 +681,6 @@ async fn open_store(
     let health = (node.health.clone(), Part::Store);
     let watching = corruption::watch(handle, directory, health, stop);
     node.tasks.push(critical_task::spawn("watching for corruption", watching));
-    node.directory = Some(data);
+    *node.shutdown.directory.lock() = Some(data);
     Ok(())
 }

@@ -18,7 +18,7 @@ use esker_placement::{
 };
 use esker_raftstore::state::{RegionState, bootstrap_region, region_state};
 use esker_raftstore::{
-    Admin, Mutation, ReadMode, RequestContext, RequestError, StoreConfig, StoreHandle,
+    Admin, FailureLatch, Mutation, ReadMode, RequestContext, RequestError, StoreConfig, StoreHandle,
 };
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::{GroupMember, MemberMemory};
@@ -208,6 +208,7 @@ impl MemberDirectory {
         identity: &MemberIdentity,
         ingress: &RaftIngress,
         dialer: &Dialer,
+        failure: FailureLatch,
     ) -> Result<(MemberStore, Arc<MemberState>), Error> {
         let record = &identity.record;
         let me = store_of(identity.me);
@@ -230,7 +231,7 @@ impl MemberDirectory {
             max_lanes: 1,
             store: me,
             cluster: record.group,
-            config: store_config(),
+            config: StoreConfig { failure, ..store_config() },
             snapshot_rate: DEFAULT_SNAPSHOT_BYTES_PER_SECOND,
             addresses: Arc::new(MemberAddresses(registry.clone(), dialer.clone())),
             report_sink: ReportSink::Member(leaders),

@@ -79,6 +79,7 @@ impl OpenStore {
             transport: transport.clone(),
             report_sink,
             directory: data.path().to_owned(),
+            failure: config.failure.clone(),
         };
         let opened = Store::open(Parts {
             store,

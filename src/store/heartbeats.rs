@@ -173,15 +173,12 @@ async fn send_store_heartbeat(
         }
         // Two processes that run as the same store would vote twice. And regions that were
         // recovered without a lost store have other leaders than it knows.
-        Err(ClientError::PlacementRefused {
-            kind: ErrorType::DuplicatedEntry | ErrorType::StoreTombstone,
-            message,
-            ..
-        }) => {
-            tracing::error!("{message}");
-            eprintln!("esker: {message}");
-            std::process::abort();
-        }
+        Err(
+            error @ ClientError::PlacementRefused {
+                kind: ErrorType::DuplicatedEntry | ErrorType::StoreTombstone,
+                ..
+            },
+        ) => store.failure().set(format!("store {}", store.store_id()), error),
         Err(error) => {
             if let Some(times) = heartbeats.failed(now) {
                 tracing::warn!(times, %error, "placement did not take the store's heartbeat");

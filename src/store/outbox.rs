@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use esker_model::{Peer, PeerId, Region, RegionId, RegionReport, StoreId, Term};
-use esker_raftstore::{Envelope, HotRegion, Outbox, RegionSnapshotSource, StoreHandle};
+use esker_raftstore::{
+    Envelope, FailureLatch, HotRegion, Outbox, RegionSnapshotSource, StoreHandle,
+};
 use esker_rpc::transport::{
     RaftTransport, SentSnapshot, SnapshotError, SnapshotOutcome, SnapshotPart, SnapshotSource,
     TransportEvents,
@@ -113,6 +115,8 @@ pub struct NodeOutbox {
     pub report_sink: ReportSink,
     /// The store's directory.
     pub directory: PathBuf,
+    /// A node that has failed sends nothing, as if it had crashed.
+    pub failure: FailureLatch,
 }
 
 impl Outbox for NodeOutbox {
@@ -121,6 +125,9 @@ impl Outbox for NodeOutbox {
     }
 
     fn send_all(&self, messages: &mut Vec<Envelope>) {
+        if self.failure.is_set() {
+            return messages.clear();
+        }
         let to = |message: &Envelope| message.address.to.store;
         // Stable: the messages of a region stay in their order.
         messages.sort_by_key(to);
@@ -138,7 +145,9 @@ impl Outbox for NodeOutbox {
 
     fn send_snapshot(&self, message: Envelope, source: RegionSnapshotSource) {
         let to = message.address.to.store.0;
-        self.transport.send_snapshot(to, message.into_wire(), Box::new(Outgoing(source)));
+        if !self.failure.is_set() {
+            self.transport.send_snapshot(to, message.into_wire(), Box::new(Outgoing(source)));
+        }
     }
 
     fn report_region(&self, report: RegionReport) {

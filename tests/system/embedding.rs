@@ -1,5 +1,6 @@
 //! Nodes and clusters inside this process, on real disks and sockets.
 
+mod failure;
 mod restart;
 
 use std::os::unix::fs::MetadataExt;

@@ -30,12 +30,16 @@ pub struct SharedApplier {
     tasks: Receiver<Vec<ApplyTask>>,
     /// It has failed, and nobody takes what is in its queue.
     has_ended: Arc<AtomicBool>,
+    /// Set under the lock for the duration of each batch. It stays set after an error or a panic, so that no
+    /// other thread writes the half of a batch that is left.
+    is_poisoned: Arc<AtomicBool>,
 }
 
 impl SharedApplier {
     pub(crate) fn new(applier: Applier) -> SharedApplier {
         let tasks = applier.tasks.clone();
-        SharedApplier { applier: Arc::new(Mutex::new(applier)), tasks, has_ended: Arc::default() }
+        let (has_ended, is_poisoned) = Default::default();
+        SharedApplier { applier: Arc::new(Mutex::new(applier)), tasks, has_ended, is_poisoned }
     }
 
     /// Applies all that waits; tells whether there was anything.
@@ -59,12 +63,26 @@ impl SharedApplier {
             }
             Err(TryRecvError::Disconnected) => return Ok(false),
         };
-        applier.apply_with(first).inspect_err(|_| {
+        let applied = self.unless_poisoned(|| applier.apply_with(first));
+        if !matches!(applied, Ok(Some(()))) {
             // Those who wait for what is in the queue learn that nobody will respond.
             self.has_ended.store(true, Ordering::Release);
             self.tasks.try_iter().for_each(drop);
-        })?;
-        Ok(true)
+        }
+        Ok(applied?.is_some())
+    }
+
+    /// Applies a batch, unless an earlier one was left unfinished. The caller holds the lock.
+    fn unless_poisoned<T>(
+        &self,
+        apply: impl FnOnce() -> Result<T, StoreError>,
+    ) -> Result<Option<T>, StoreError> {
+        if self.is_poisoned.swap(true, Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let applied = apply()?;
+        self.is_poisoned.store(false, Ordering::Relaxed);
+        Ok(Some(applied))
     }
 
     /// The region's applied index, if its deduplication table has forgotten this tag. `None` also
@@ -104,10 +122,11 @@ impl SharedApplier {
         if !tasks.iter().all(|task| applier.is_quick(task)) {
             return Ok(Some(tasks));
         }
-        for task in tasks {
-            applier.take(task)?;
-        }
-        Ok(if applier.flush_quickly() { None } else { Some(Vec::new()) })
+        let is_written = self.unless_poisoned(|| {
+            tasks.into_iter().try_for_each(|task| applier.take(task))?;
+            Ok(applier.flush_quickly())
+        })?;
+        Ok((is_written == Some(false)).then(Vec::new))
     }
 }
 

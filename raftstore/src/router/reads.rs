@@ -85,7 +85,7 @@ impl StoreHandle {
     /// This store's replica of a region, if it holds the lease right now.
     pub fn leaseholder(&self, region: RegionId) -> Option<Leaseholder> {
         let now = self.clock.now();
-        let delegate = self.delegates.get(region)?;
+        let delegate = self.lease_delegate(region)?;
         Some(Leaseholder { term: delegate.lease_term(now)?, delegate })
     }
 
@@ -96,6 +96,9 @@ impl StoreHandle {
         region: RegionId,
         context: &RequestContext,
     ) -> Option<(RegionSnapshot, Leaseholder)> {
+        if self.failure.is_set() {
+            return None;
+        }
         let view = self.delegates.lease_read(&self.kv, region, context, self.clock.now())?;
         let holder = Leaseholder { delegate: view.delegate().clone(), term: view.term()? };
         Some((view, holder))
@@ -111,7 +114,7 @@ impl StoreHandle {
         key: &[u8],
     ) -> Option<(Result<Option<Vec<u8>>, EngineError>, Leaseholder)> {
         let now = self.clock.now();
-        let delegate = self.delegates.get(region).filter(|_| !context.replica_read)?;
+        let delegate = self.lease_delegate(region).filter(|_| !context.replica_read)?;
         let (value, term) = delegate.lease_get(|| self.kv.get(cf, key), key, context, now)?;
         Some((value, Leaseholder { delegate, term }))
     }
@@ -155,6 +158,8 @@ impl StoreHandle {
 
     /// Whether this replica holds the lease, and has every write that was acknowledged before `start`.
     pub fn leads_since(&self, replica: &ReadDelegate, start: ReadStart) -> bool {
-        self.confirmer.is_confirmed(replica, start) && replica.holds_lease(self.clock.now())
+        !self.failure.is_set()
+            && self.confirmer.is_confirmed(replica, start)
+            && replica.holds_lease(self.clock.now())
     }
 }

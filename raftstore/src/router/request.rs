@@ -118,6 +118,9 @@ impl<'a, C: Call> Request<'a, C> {
 
     fn send(&mut self, to: Recipient<C::Response>) -> Result<(), RequestError> {
         let (store, region) = (self.store, self.region);
+        if store.failure.is_set() {
+            return Err(store.stopped(region));
+        }
         let input = self.call.input(store, region, Reply::new(to, self.guard.clone()))?;
         store.deliver(region, input)?;
         self.guard = None;
@@ -138,7 +141,7 @@ impl<'a, C: Call> Request<'a, C> {
         self.retry.next_wait(&self.store.held, refused)
     }
 
-    /// The worker drops a reply only when the store stops.
+    /// The error of a request that was with its worker when the store stopped or failed.
     fn no_response(&self) -> RequestError {
         if C::CHANGES {
             RequestError::Undetermined(self.region)
@@ -155,6 +158,7 @@ impl<C: Call> Future for Request<'_, C> {
         let this = self.get_mut();
         loop {
             let (refused, retained) = match &mut this.at {
+                At::New if this.store.failure.is_set() => (this.store.stopped(this.region), None),
                 At::New => match this.call.serve_locally(this.store, this.region) {
                     Some(response) => return Poll::Ready(Ok(response)),
                     None => {
@@ -173,6 +177,9 @@ impl<C: Call> Future for Request<'_, C> {
                     }
                 }
                 At::Sent(response) => match ready!(Pin::new(response).poll(cx)) {
+                    Ok(Response { result: Ok(_), .. }) if this.store.failure.is_set() => {
+                        (this.no_response(), None)
+                    }
                     Ok(Response { result: Ok(response), .. }) => return Poll::Ready(Ok(response)),
                     Ok(Response { result: Err(refused), retained, guard }) => {
                         this.guard = guard;

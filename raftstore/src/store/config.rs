@@ -5,6 +5,7 @@ use std::time::Duration;
 use esker_model::{ClusterVersion, FeatureGate, QUIESCENT_REPORT_TTL_MS};
 use esker_rpc::backoff::Backoff;
 
+use crate::store::failure::FailureLatch;
 pub use crate::worker::campaigns::{INITIAL_CAMPAIGN_WINDOW, MAX_MINORITY_CAMPAIGNS};
 
 /// The Raft log of a region starts behind this index, in this term, on every
@@ -241,6 +242,8 @@ pub struct StoreConfig {
     /// What the cluster version allows. The default allows everything, which suits only a store whose
     /// peers all run this release: a node passes a gate that follows placement.
     pub features: FeatureGate,
+    /// Where the store records that it must not go on, and learns that another part of its node must not.
+    pub failure: FailureLatch,
     /// Threads that run the regions' Raft groups.
     pub workers: usize,
     /// Threads that apply committed entries.
@@ -403,6 +406,7 @@ impl Default for StoreConfig {
     fn default() -> Self {
         StoreConfig {
             features: FeatureGate::new(ClusterVersion::LATEST),
+            failure: FailureLatch::default(),
             workers: 2,
             apply_workers: 2,
             worker_excess: 2_000,

@@ -52,12 +52,12 @@ impl Watched {
     /// Nothing when the part must end, because the store's data is corrupt: the whole store is
     /// being stopped then, and the node lives on to say so. Or because the store was told to stop
     /// while the part waited for space on the disk: what it had to write was promised to nobody.
-    /// Any other error ends the process: a store that could not write, or that found what cannot
-    /// be, must not go on to promise anything.
+    /// Any other error fails the whole node: a store that could not write, or that found what cannot
+    /// be, must not go on to promise anything. All parts end after a failure.
     fn must_go_on<T>(&self, outcome: Result<T, StoreError>) -> Option<T> {
         let store = &self.name;
         match outcome {
-            Ok(value) => Some(value),
+            Ok(value) => (!self.handle.failure.is_set()).then_some(value),
             Err(error) if self.is_corrupt() => {
                 tracing::error!("a part of {store} stops: {error}");
                 None
@@ -67,9 +67,8 @@ impl Watched {
                 None
             }
             Err(error) => {
-                tracing::error!("{store} stops: {error}");
-                eprintln!("esker: {store} stops: {error}");
-                std::process::abort();
+                self.handle.failure.set(store, error);
+                None
             }
         }
     }
@@ -80,11 +79,11 @@ impl RunningStore {
         let Store {
             handle,
             workers,
-            log_writer,
+            mut log_writer,
             appliers,
             installer,
-            flusher,
-            reclaimer,
+            mut flusher,
+            mut reclaimer,
             mut size_scanner,
             mut usage_checker,
             fetcher,
@@ -97,32 +96,34 @@ impl RunningStore {
         let name = format!("store {}", handle.store_id());
         let watched = Watched { name: name.clone(), handle: handle.clone() };
         let mut threads = Vec::new();
-        let mut spawn = |role: String, body: Box<dyn FnOnce() + Send>| {
+        let mut spawn = |role: String, mut body: Box<dyn FnMut() + Send>| {
             // Linux shows fifteen characters of a thread's name.
             let (store, scope) = (name.clone(), metrics::Scope::current());
+            let failure = handle.failure.clone();
             let guarded = move || {
                 // A part that is gone would leave a store that still leads and serves nobody.
-                if catch_unwind(AssertUnwindSafe(|| scope.run(body))).is_err() {
-                    eprintln!("esker: {store} stops: an invariant of its own is broken, see above");
-                    std::process::abort();
+                if let Err(panic) = catch_unwind(AssertUnwindSafe(|| scope.run(&mut body))) {
+                    failure.set_panic(store, &*panic);
                 }
+                // Only now is the part dropped, which releases the latches of its undecided writes.
+                scope.run(|| drop(body));
             };
             let thread = Builder::new().name(role).spawn(guarded).map_err(StoreError::Thread)?;
             threads.push(thread);
             Ok::<(), StoreError>(())
         };
         let (pollers, streams) = Poller::all(&handle).map_err(StoreError::Thread)?;
-        for (number, (worker, poller)) in workers.into_iter().zip(pollers).enumerate() {
+        for (number, (mut worker, mut poller)) in workers.into_iter().zip(pollers).enumerate() {
             let (clock, watched) = (clock.clone(), watched.clone());
             spawn(
                 format!("region-{number}"),
-                Box::new(move || run_worker(worker, poller, &*clock, &watched)),
+                Box::new(move || run_worker(&mut worker, &mut poller, &*clock, &watched)),
             )?;
         }
         let (wakeup, writer_watched) = (shared.logs.writer_wakeup().clone(), watched.clone());
         spawn(
             "log-writer".into(),
-            Box::new(move || run_log_writer(log_writer, &wakeup, &writer_watched)),
+            Box::new(move || run_log_writer(&mut log_writer, &wakeup, &writer_watched)),
         )?;
         for (number, applier) in appliers.into_iter().enumerate() {
             let (wakeup, watched) =
@@ -190,7 +191,7 @@ impl RunningStore {
         spawn(
             "reclaim".into(),
             Box::new(move || {
-                run_reclaimer(reclaimer, &*reclaim_clock, &reclaim_stopped, &reclaim_watched);
+                run_reclaimer(&mut reclaimer, &*reclaim_clock, &reclaim_stopped, &reclaim_watched);
             }),
         )?;
         let (usage_stopped, usage_watched) = (stopped.clone(), watched.clone());
@@ -209,7 +210,7 @@ impl RunningStore {
         let flush_stopped = stopped.clone();
         spawn(
             "flush".into(),
-            Box::new(move || run_flusher(flusher, &*clock, &flush_stopped, &watched)),
+            Box::new(move || run_flusher(&mut flusher, &*clock, &flush_stopped, &watched)),
         )?;
         let (events, installs) = (shared.events.clone(), shared.snapshots.installs().clone());
         let kv = shared.kv.clone();
@@ -279,7 +280,7 @@ impl Drop for RunningStore {
     }
 }
 
-fn run_worker(mut worker: Worker, mut poller: Poller, clock: &dyn Clock, watched: &Watched) {
+fn run_worker(worker: &mut Worker, poller: &mut Poller, clock: &dyn Clock, watched: &Watched) {
     loop {
         let Some(is_busy) = watched.must_go_on(worker.turn(clock)) else { return };
         if worker.is_stopping() {
@@ -294,7 +295,7 @@ fn run_worker(mut worker: Worker, mut poller: Poller, clock: &dyn Clock, watched
     }
 }
 
-fn run_log_writer(mut writer: LogWriter, wakeup: &Wakeup, watched: &Watched) {
+fn run_log_writer(writer: &mut LogWriter, wakeup: &Wakeup, watched: &Watched) {
     loop {
         match writer.tasks.try_recv() {
             Ok(first) => {
@@ -309,7 +310,7 @@ fn run_log_writer(mut writer: LogWriter, wakeup: &Wakeup, watched: &Watched) {
 }
 
 fn run_reclaimer(
-    mut reclaimer: Reclaimer,
+    reclaimer: &mut Reclaimer,
     clock: &dyn Clock,
     stopped: &AtomicBool,
     watched: &Watched,
@@ -322,7 +323,7 @@ fn run_reclaimer(
     }
 }
 
-fn run_flusher(mut flusher: Flusher, clock: &dyn Clock, stopped: &AtomicBool, watched: &Watched) {
+fn run_flusher(flusher: &mut Flusher, clock: &dyn Clock, stopped: &AtomicBool, watched: &Watched) {
     while !stopped.load(Ordering::Acquire) {
         if watched.must_go_on(flusher.turn(clock.now())).is_none() {
             return;

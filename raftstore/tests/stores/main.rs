@@ -14,6 +14,7 @@ mod deferral;
 mod divergence;
 mod durability;
 mod election_storms;
+mod failure;
 mod full_disk;
 mod heartbeats;
 mod inline;
