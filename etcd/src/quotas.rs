@@ -9,6 +9,9 @@ use crate::error::{Error, Result};
 
 const MIB: usize = 1 << 20;
 
+/// With less, the largest request would not fit into its quota.
+const MIN_TOTAL_BYTES: usize = 48 * MIB;
+
 /// A message up to this size is always admitted, so that stalled clients cannot block small calls.
 pub const SMALL_MESSAGE_BYTES: usize = 16 << 10;
 
@@ -17,6 +20,8 @@ pub struct Quotas {
     pub requests: AsyncQuota,
     /// Large responses, from their first pair until the socket has their last byte.
     pub responses: Arc<Quota>,
+    /// The largest response. On a small node it exceeds the quota, and must have that to itself.
+    pub max_response_bytes: usize,
     /// Notified when a response finds no memory. Calls whose clients do not read then end.
     pub responses_wanted: Arc<Notify>,
     /// The same for the events of watches.
@@ -33,18 +38,19 @@ pub struct Quotas {
 }
 
 impl Quotas {
-    /// The quotas on a node with this memory budget.
-    pub fn new(node_bytes: usize) -> Quotas {
-        let share = |parts: usize, least_mib: usize| (node_bytes / parts).max(least_mib * MIB);
+    /// Quotas that take so many bytes together.
+    pub fn new(bytes: usize) -> Quotas {
+        let shares = |count: usize| bytes.max(MIN_TOTAL_BYTES) / 24 * count;
         Quotas {
-            requests: AsyncQuota::new(32 * MIB),
-            responses: Quota::new(share(8, 128)),
+            requests: AsyncQuota::new(shares(1)),
+            responses: Quota::new(shares(14)),
+            max_response_bytes: shares(14).max(128 * MIB),
             responses_wanted: Arc::default(),
-            events: Quota::new(share(16, 64)),
+            events: Quota::new(shares(2)),
             events_wanted: Arc::default(),
-            watches: Quota::new(share(8, 128)),
-            cache_bytes: share(8, 64),
-            recent_bytes: share(32, 32).min(256 * MIB),
+            watches: Quota::new(shares(3)),
+            cache_bytes: shares(3),
+            recent_bytes: shares(1).min(256 * MIB),
             journal_bytes: MIB,
         }
     }
@@ -74,7 +80,7 @@ impl<'a> Budget<'a> {
     pub fn charge(&mut self, bytes: usize) -> Result<()> {
         self.bytes += bytes;
         let quota = &self.quotas.responses;
-        let (held, limit) = (self.permit.bytes(), quota.limit());
+        let (held, limit) = (self.permit.bytes(), self.quotas.max_response_bytes);
         if self.bytes <= held.max(SMALL_MESSAGE_BYTES) {
             return Ok(());
         }
@@ -84,7 +90,8 @@ impl<'a> Budget<'a> {
                 limit / MIB
             )));
         }
-        if quota.used() + self.bytes - held > limit {
+        let of_others = quota.used().saturating_sub(held);
+        if of_others > 0 && of_others + self.bytes > quota.limit() {
             self.quotas.responses_wanted.notify_waiters();
             return Err(Error::TooManyRequests);
         }
@@ -102,5 +109,29 @@ impl<'a> Budget<'a> {
 
     pub fn into_permit(self) -> Permit {
         self.permit
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_quotas_together_stay_within_their_budget() {
+        for bytes in [MIN_TOTAL_BYTES, 80 * MIB, 768 * MIB, 50_000 * MIB] {
+            let quotas = Quotas::new(bytes);
+            let shared = [quotas.responses, quotas.events, quotas.watches].map(|it| it.limit());
+            let others = [quotas.requests.limit(), quotas.cache_bytes, quotas.recent_bytes];
+            assert!(shared.into_iter().chain(others).sum::<usize>() <= bytes);
+        }
+    }
+
+    #[test]
+    fn a_response_beyond_a_small_quota_is_served_only_alone() {
+        let quotas = Quotas::new(MIN_TOTAL_BYTES);
+        let (mut large, mut other) = (Budget::new(&quotas), Budget::new(&quotas));
+        large.charge(128 * MIB).unwrap();
+        assert!(matches!(other.charge(MIB), Err(Error::TooManyRequests)));
+        assert!(matches!(large.charge(1), Err(Error::Limit(_))));
     }
 }

@@ -133,7 +133,7 @@ pub struct EtcdServer(Arc<Shared>);
 
 impl EtcdServer {
     /// The server of the member that `placement` and `member` belong to. Its quotas are shares of
-    /// `memory_bytes`, the node's budget.
+    /// `memory_bytes`, its part of the node's budget.
     pub fn new(
         placement: PlacementServer,
         member: Arc<dyn ReplicatedState>,

@@ -49,8 +49,8 @@ use crate::quiesce::Quiescence;
 use crate::quiesce::liveness::StoreLiveness;
 use crate::read::ReadDelegates;
 use crate::read::confirm::{Confirmer, RoundDriver};
-use crate::router::StoreHandle;
 use crate::router::outbox::Outbox;
+use crate::router::{RetryPools, StoreHandle};
 use crate::snapshot::StoreSnapshots;
 use crate::snapshot::installer::Installer;
 use crate::split::load::LoadWatch;
@@ -136,7 +136,7 @@ impl Store {
         let (journal, records_left) = Journal::open(log.clone())?;
         let journal = Arc::new(journal);
         let watermarks = Arc::new(Watermarks::open(&kv)?);
-        let delegates = Arc::new(ReadDelegates::new(state::safe_point(&kv)?));
+        let delegates = Arc::new(ReadDelegates::new(state::safe_point(&kv)?, config.tap_queue));
         let disk = Arc::new(SlowDiskDetector::new(config.slow_disk, config.stalled_disk));
         // A store without a mark, as tests make it, is told apart by the time of its start.
         let start = log.stamp()?.map_or(clock.now().0, |stamp| stamp.generation);
@@ -177,7 +177,7 @@ impl Store {
         let shared = Arc::new(Shared {
             store,
             raft: Arc::new(config.raft()),
-            held: Arc::default(),
+            held: Arc::new(RetryPools::new(config.retry_quota)),
             config,
             kv: kv.clone(),
             log: log.clone(),

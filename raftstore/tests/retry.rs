@@ -11,7 +11,7 @@ use esker_engine::{Cf, EngineOptions, KvEngine, LogEngine, MemoryEnv};
 use esker_model::{
     Epoch, KeyRange, Peer, PeerId, Region, RegionId, RegionReport, StoreId, SystemClock, Term,
 };
-use esker_raftstore::config::{MAX_BUSY_RETRY_BYTES, MAX_INBOX_MESSAGES, RETRY_TIMEOUT};
+use esker_raftstore::config::{MAX_INBOX_MESSAGES, RETRY_TIMEOUT};
 use esker_raftstore::state::bootstrap_region;
 use esker_raftstore::{
     Envelope, Mutation, Outbox, Parts, RegionSnapshotSource, RequestContext, RequestError, Store,
@@ -165,7 +165,7 @@ async fn large_writes_are_retried_within_a_quota_and_others_fail_at_once() {
             Poll::Ready(other) => panic!("{other:?}"),
         }
     }
-    let held = MAX_BUSY_RETRY_BYTES / VALUE;
+    let held = StoreConfig::default().retry_quota / 2 / VALUE;
     assert_eq!((waiting.len(), refused), (4 + held, 96 - held));
     let running = store.start().expect("threads");
     let written = futures_util::future::join_all(waiting).await;

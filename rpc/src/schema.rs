@@ -65,6 +65,8 @@ struct MethodDescriptor {
     input: String,
     #[prost(string, tag = "3")]
     output: String,
+    #[prost(bool, tag = "5")]
+    client_streaming: bool,
 }
 
 /// Values of a field's label and kind.
@@ -101,6 +103,8 @@ pub(crate) struct Field {
 pub(crate) struct Method {
     pub request: MessageType,
     pub response: MessageType,
+    /// Whether a call has any number of requests.
+    pub is_streaming: bool,
 }
 
 struct Schemas {
@@ -138,7 +142,10 @@ static SCHEMAS: LazyLock<Schemas> = LazyLock::new(|| {
             for method in &service.methods {
                 let path = format!("/{}.{}/{}", file.package, service.name, method.name);
                 let (request, response) = (named(&method.input), named(&method.output));
-                methods.insert(path, Method { request, response });
+                methods.insert(
+                    path,
+                    Method { request, response, is_streaming: method.client_streaming },
+                );
             }
         }
     }
@@ -165,6 +172,10 @@ pub(crate) fn method(path: &str) -> Option<Method> {
 }
 
 impl MessageType {
+    pub fn field_count(self) -> usize {
+        SCHEMAS.fields[self.0].len()
+    }
+
     /// The field with this number; `None` for one that decoding skips.
     pub fn field(self, number: u64) -> Option<&'static Field> {
         SCHEMAS.fields[self.0].iter().find(|field| u64::from(field.number) == number)

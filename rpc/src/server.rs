@@ -49,6 +49,7 @@ use crate::auth::Guard;
 use crate::tls::{Tls, TlsMode};
 use crate::transport::StreamHandler;
 
+pub use crate::admission::decoded::DecodeQuota;
 pub use crate::admission::requests::RequestQuota;
 pub use crate::limits::{CONNECTION_WINDOW_BYTES, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 pub use admit::AdmissionService;
@@ -125,6 +126,8 @@ pub struct PortOptions {
     pub tls: Option<(Tls, TlsMode)>,
     /// Checks what the holders of certificates do.
     pub guard: Arc<Guard>,
+    /// For the decoded requests of all services but the store's, which has the one in its [`RequestQuota`].
+    pub decoded: DecodeQuota,
     /// Takes its methods before the routes do.
     pub inline: Option<Arc<dyn InlineService>>,
 }
@@ -154,13 +157,13 @@ pub async fn serve_port(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
     let opener = Arc::new(Opener::new(&options));
-    let PortOptions { names, limits, tls, guard, inline, .. } = options;
+    let PortOptions { names, limits, tls, guard, decoded, inline, .. } = options;
     let origin = OriginPolicy::new(&names);
     // Two routers that both have a fallback cannot be merged.
     let router = http.merge(services.into_axum_router().reset_fallback()).with_state(());
     // Without a relay, tasks are woken directly.
     let relay = WakeRelay::start().ok();
-    let calls = Arc::new(calls::Calls { origin, guard, inline, router, relay });
+    let calls = Arc::new(calls::Calls { origin, guard, decoded, inline, router, relay });
     let connections = CloseOnDrop(Connections::new(limits));
     let serving = async {
         let stop = watch::Sender::new(());

@@ -23,6 +23,7 @@ mod snapshot;
 pub(crate) mod stream;
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
@@ -102,6 +103,7 @@ struct Shared {
     runtime: Handle,
     snapshots: snapshot::Limits,
     streams: OnceLock<StreamOptions>,
+    max_queued_bytes: AtomicUsize,
 }
 
 impl RaftTransport {
@@ -115,8 +117,17 @@ impl RaftTransport {
     ) -> Self {
         let snapshots = snapshot::Limits::new(DEFAULT_SNAPSHOT_BYTES_PER_SECOND);
         let streams = OnceLock::new();
-        let shared =
-            Shared { streams, resolver, events, self_store, cluster_id, runtime, snapshots };
+        let max_queued_bytes = AtomicUsize::new(MAX_QUEUED_BYTES);
+        let shared = Shared {
+            max_queued_bytes,
+            streams,
+            resolver,
+            events,
+            self_store,
+            cluster_id,
+            runtime,
+            snapshots,
+        };
         RaftTransport { shared: Arc::new(shared), links: Arc::default() }
     }
 
@@ -132,6 +143,11 @@ impl RaftTransport {
     /// How fast all snapshots together may be sent, from the next block on.
     pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
         self.shared.snapshots.set_rate(bytes_per_second);
+    }
+
+    /// Lets no more than so many bytes wait for each store, and never more than [`MAX_QUEUED_BYTES`].
+    pub fn set_queue_limit(&self, bytes: usize) {
+        self.shared.max_queued_bytes.store(bytes.min(MAX_QUEUED_BYTES), Relaxed);
     }
 
     /// Sends messages to a store, in their order, or queues them. Never blocks. A full queue means

@@ -23,8 +23,9 @@ use std::time::Duration;
 
 use esker_engine::EngineOptions;
 use esker_placement::ScheduleConfig;
+use esker_raftstore::config::MAX_DEDUP_CACHE_BYTES;
 use esker_raftstore::{LoadLimits, RegionSizes, StoreConfig};
-use esker_rpc::server::RequestQuota;
+use esker_rpc::server::{DecodeQuota, RequestQuota};
 use esker_rpc::setting::{OutOfRange, Spec, Unit, canonical_name};
 use esker_storage::ReadLimits;
 use toml::Spanned;
@@ -32,7 +33,7 @@ use toml::de::{DeTable, DeValue};
 
 pub use error::{ConfigError, SettingError};
 pub(crate) use machine::Machine;
-use memory::{LOG_MEMTABLES_PER_QUOTA, MAX_KV_MEMTABLES, Memory};
+use memory::{LOG_MEMTABLES_PER_QUOTA, Memory};
 pub use settings::NodeSettings;
 use value::Value;
 
@@ -141,7 +142,7 @@ macro_rules! settings {
                 let (mut effective, memory) = (Effective::from(self), self.memory());
                 // These scale with `memory-mib` unless they are set.
                 effective.block_cache_mib = memory.block_cache as u64 >> 20;
-                effective.write_buffer_mib = memory.kv_memtable as u64 >> 20;
+                effective.write_buffer_mib = memory.kv_memtable() as u64 >> 20;
                 effective.unread_answers_mib = memory.responses as u64 >> 20;
                 SPECS.iter().map(|spec| spec.name).zip([$(effective.$field,)*]).collect()
             }
@@ -170,8 +171,8 @@ macro_rules! settings {
 }
 
 settings! {
-    memory_mib, "memory-mib": Mib = 2_048 in 512..=8_388_608,
-        "memory budget of the node. Caches, memtables and quotas scale with it unless they are set";
+    memory_mib, "memory-mib": Mib = 3_584 in 512..=8_388_608,
+        "memory budget of the whole node. Caches, memtables and quotas scale with it unless they are set";
     block_cache_mib, "block-cache-mib": Mib = 256 in 1..=1_048_576,
         "cache of blocks read from disk";
     write_buffer_mib, "write-buffer-mib": Mib = 64 in 1..=4_096,
@@ -182,7 +183,7 @@ settings! {
         "threads that apply committed entries";
     read_threads, "read-threads": Count = 2 in 1..=64,
         "threads for long scans and checksums. A second pool of this size runs their first 10 ms";
-    unread_answers_mib, "unread-answers-mib" renamed "response-quota-mib": Mib = 256 in 64..=1_048_576,
+    unread_answers_mib, "unread-answers-mib" renamed "response-quota-mib": Mib = 448 in 64..=1_048_576,
         "memory quota for responses that clients have not read yet";
     election_timeout_ms, "election-timeout-ms": Millis = 1_000 in 100..=60_000,
         "a follower without a leader campaigns after 1 to 1.5 times this";
@@ -340,7 +341,7 @@ impl NodeConfig {
         let (all, memory) = (Effective::from(self), self.memory());
         let defaults = StoreConfig::default();
         // A flush that the log forces is not paced, so a full memtable must come first.
-        let kv_memtables = MAX_KV_MEMTABLES * memory.kv_memtable as u64;
+        let kv_memtables = memory.kv_memtables as u64;
         StoreConfig {
             workers: to_usize(all.workers),
             apply_workers: to_usize(all.apply_workers),
@@ -363,7 +364,11 @@ impl NodeConfig {
             log_gc_interval: Duration::from_millis(all.log_gc_interval_ms),
             flush_after: Duration::from_millis(all.flush_after_ms),
             flush_log_bytes: defaults.flush_log_bytes.max(kv_memtables),
-            dedup_cache_bytes: memory::dedup_cache(all.memory_mib, all.apply_workers),
+            dedup_cache_bytes: (memory.write_tags / to_usize(all.apply_workers))
+                .min(MAX_DEDUP_CACHE_BYTES),
+            retry_quota: memory.retries,
+            send_queue: memory.transport,
+            tap_queue: memory.watches / 4,
             write_quota: memory.writes,
             message_quota: memory.messages,
             log_backlog: memory.log_backlog,
@@ -379,8 +384,8 @@ impl NodeConfig {
         let largest_log_memtable = to_usize((log_mib << 20) / LOG_MEMTABLES_PER_QUOTA);
         EngineOptions {
             block_cache_bytes: memory.block_cache,
-            write_buffer_bytes: memory.kv_memtable,
-            log_write_buffer_bytes: memory.log_memtable.min(largest_log_memtable),
+            write_buffer_bytes: memory.kv_memtable(),
+            log_write_buffer_bytes: memory.log_memtable().min(largest_log_memtable),
             ..EngineOptions::default()
         }
     }
@@ -391,12 +396,25 @@ impl NodeConfig {
     }
 
     pub(crate) fn reads(&self) -> ReadLimits {
-        let all = Effective::from(self);
-        ReadLimits { threads: to_usize(all.read_threads), response_bytes: self.memory().responses }
+        let (all, memory) = (Effective::from(self), self.memory());
+        ReadLimits {
+            threads: to_usize(all.read_threads),
+            response_bytes: memory.responses,
+            transaction_bytes: memory.transactions,
+            watch_bytes: memory.watches - self.store().tap_queue,
+        }
     }
 
     pub(crate) fn requests(&self) -> RequestQuota {
-        RequestQuota::new(self.memory().large_requests)
+        let memory = self.memory();
+        RequestQuota::new(memory.requests)
+            .with_decode_quota(DecodeQuota::new(memory.decoded_requests))
+    }
+
+    /// The memory of etcd's API.
+    #[cfg(feature = "etcd")]
+    pub(crate) fn etcd_bytes(&self) -> usize {
+        self.memory().etcd
     }
 
     pub(crate) fn schedule(&self) -> ScheduleConfig {

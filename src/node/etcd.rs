@@ -25,8 +25,7 @@ impl Etcd {
         dialer: Dialer,
         config: &NodeConfig,
     ) -> (Routes, Etcd) {
-        let memory = config.effective().into_iter().find(|(name, _)| *name == "memory-mib");
-        let bytes = usize::try_from(memory.map_or(0, |(_, mib)| mib << 20)).unwrap_or(usize::MAX);
+        let bytes = config.etcd_bytes();
         let server = esker_etcd::EtcdServer::new(placement.clone(), member, dialer, bytes);
         (routes.into_axum_router().merge(server.router()).into(), Etcd(server))
     }

@@ -45,6 +45,7 @@ use super::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption
 use crate::Error;
 use crate::cluster;
 use crate::console::{self, Console};
+use crate::error::{Cause, ErrorKind};
 use crate::monitoring::Monitor;
 use crate::node::health::{Health, Part};
 use crate::placement_member::bootstrap::{self as member_bootstrap, MemberIdentity, PendingMember};
@@ -442,7 +443,9 @@ fn serve(
     let config = &builder.config;
     let store = starting.store_service.clone();
     let admin = AdminService { store: store.clone(), directory: directory.to_owned() };
-    let service = TikvService::new(starting.requests.clone()).with_request_quota(config.requests());
+    let requests = config.requests();
+    let decoded = requests.decode_quota().clone();
+    let service = TikvService::new(starting.requests.clone()).with_request_quota(requests);
     let mut routes = Routes::new(service.into_server())
         .add_service(TransportService::new(starting.ingress.clone()).into_server())
         .add_service(server::FeedService::server(starting.requests.clone()))
@@ -516,6 +519,7 @@ fn serve(
         limits: server::ConnectionLimits { connections: share.connections, ..Default::default() },
         tls: builder.tls.clone().map(|tls| (tls, builder.tls_mode)),
         guard: starting.guard.clone(),
+        decoded,
         inline: starting.etcd.as_ref().and_then(Etcd::inline_service),
     };
     let mut stopped = starting.shutdown.subscribe();

@@ -66,6 +66,7 @@ impl OpenStore {
         let runtime = tokio::runtime::Handle::current();
         let transport = RaftTransport::new(addresses, store.0, cluster, runtime, events.clone());
         transport.set_snapshot_rate(snapshot_rate);
+        transport.set_queue_limit(config.send_queue);
         let workers = config.workers.max(1);
         transport.enable_streams(StreamOptions {
             gate: config.features.clone(),

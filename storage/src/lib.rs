@@ -95,7 +95,7 @@ impl Storage {
         limits: ReadLimits,
     ) -> Self {
         let reads = Reads::new(limits);
-        let (transactions, expiries) = Default::default();
+        let (transactions, expiries) = (Arc::new(Transactions::new(limits)), Arc::default());
         let shared = Shared {
             store,
             cluster_id,
@@ -231,7 +231,7 @@ impl Storage {
                 large_reply!(Get, txn::reads::get::get(&self, &request, caller))
             }
             Request::BatchGet(request) => {
-                large_reply!(BatchGet, txn::reads::get::batch_get(&self, &request, caller))
+                large_reply!(BatchGet, txn::reads::get::batch_get(&self, request, caller))
             }
             Request::Scan(request) => {
                 large_reply!(Scan, txn::reads::scan::scan(&self, request, caller))

@@ -75,11 +75,20 @@ pub struct ReadLimits {
     /// Bytes of responses that clients have not taken. One response may have about two thirds of
     /// them.
     pub response_bytes: usize,
+    /// Bytes of transactions' commands that are in flight, and of their locks that are kept in memory.
+    pub transaction_bytes: usize,
+    /// Bytes of watches, and of the changes that wait for their clients.
+    pub watch_bytes: usize,
 }
 
 impl Default for ReadLimits {
     fn default() -> Self {
-        ReadLimits { threads: 2, response_bytes: DEFAULT_RESPONSE_QUOTA_BYTES }
+        ReadLimits {
+            threads: 2,
+            response_bytes: DEFAULT_RESPONSE_QUOTA_BYTES,
+            transaction_bytes: 64 << 20,
+            watch_bytes: 96 << 20,
+        }
     }
 }
 

@@ -59,10 +59,9 @@ use esker_engine::{Cf, KvSnapshot};
 use esker_model::KeyRange;
 use esker_raftstore::state::bounds;
 
-use crate::Storage;
+use crate::{ReadLimits, Storage};
 
 /// What the transactions of a store share. None of it is durable.
-#[derive(Default)]
 pub(crate) struct Transactions {
     scheduler: scheduler::Scheduler,
     lock_table: Arc<lock_table::LockTable>,
@@ -79,6 +78,23 @@ pub(crate) struct Transactions {
 }
 
 impl Transactions {
+    pub fn new(limits: ReadLimits) -> Self {
+        let lock_bytes = limits.transaction_bytes / 4;
+        Transactions {
+            scheduler: scheduler::Scheduler::new(limits.transaction_bytes - lock_bytes),
+            volatile_locks: volatile_locks::VolatileLocks::new(lock_bytes),
+            feeds: Arc::new(feed::Feeds::new(limits.watch_bytes)),
+            lock_table: Default::default(),
+            clock: Default::default(),
+            oracle: Default::default(),
+            recent_writes: Default::default(),
+            raw_writes: Default::default(),
+            waits: Default::default(),
+            closed: Default::default(),
+            is_used: Default::default(),
+        }
+    }
+
     fn is_used(&self) -> bool {
         self.is_used.load(SeqCst)
     }

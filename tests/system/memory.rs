@@ -16,8 +16,10 @@ use crate::common::{alone, eventually, undisturbed};
 use bytes::Bytes;
 use esker_client::RegionInfo;
 use esker_model::limits::MAX_COMMAND_BYTES;
+use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::{
-    Context, KvPair, RawBatchPutRequest, RawPutRequest, RawScanRequest, RawScanResponse,
+    BatchGetRequest, Context, KvPair, Mutation, PrewriteRequest, RawBatchGetRequest,
+    RawBatchPutRequest, RawPutRequest, RawScanRequest, RawScanResponse,
 };
 use esker_rpc::proto::tikvpb::batch_commands_request::Request;
 use esker_rpc::proto::tikvpb::batch_commands_request::request::Cmd;
@@ -278,6 +280,73 @@ async fn unread_responses_stay_within_their_memory_quota() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_stream_responses_stay_within_their_memory_quota() {
     unread_responses(true).await;
+}
+
+/// Sends a request from several clients at once. Returns the region errors of those that were not refused as busy.
+async fn from_several_clients(
+    node: &SingleNode,
+    call: impl AsyncFn(TikvClient<Channel>) -> Option<Box<errorpb::Error>>,
+) -> Vec<Option<Box<errorpb::Error>>> {
+    let calls = (0..4).map(async |_| call(TikvClient::new(node.connect().await)).await);
+    let mut errors = join_all(calls).await;
+    errors.retain(|error| error.as_ref().is_none_or(|error| error.server_is_busy.is_none()));
+    assert!(!errors.is_empty(), "all were refused as busy");
+    errors
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn requests_with_very_many_small_elements_stay_within_the_least_budget() {
+    const KEYS: u32 = 2_000_000;
+    let _alone = alone().await;
+    let node = SingleNode::start("memory-mib = 512\n").await;
+    let context = Some(node.context().await);
+    let key = |number: u32| Bytes::from((0x6100_0000 + number).to_be_bytes().to_vec());
+    let keys: Vec<Bytes> = (0..KEYS).map(key).collect();
+    node.operator.kv().put(key(KEYS - 1), "found").await.expect("a write");
+    let version = esker_client::TxnClient::new(node.operator.kv().clone())
+        .timestamp()
+        .await
+        .expect("a timestamp")
+        .0;
+
+    let get =
+        RawBatchGetRequest { context: context.clone(), keys: keys.clone(), ..Default::default() };
+    let errors = from_several_clients(&node, async |mut client| {
+        let response = client.raw_batch_get(get.clone()).await.expect("a response").into_inner();
+        assert_eq!(response.pairs.len(), usize::from(response.region_error.is_none()));
+        response.region_error
+    });
+    assert!(errors.await.iter().all(Option::is_none));
+    let get = BatchGetRequest { context: context.clone(), keys, version, ..Default::default() };
+    let errors = from_several_clients(&node, async |mut client| {
+        client.kv_batch_get(get.clone()).await.expect("a response").into_inner().region_error
+    });
+    assert!(errors.await.iter().all(Option::is_none));
+
+    let pairs = get.keys.iter().map(|key| KvPair { key: key.clone(), ..Default::default() });
+    let put = RawBatchPutRequest {
+        context: context.clone(),
+        pairs: pairs.collect(),
+        ..Default::default()
+    };
+    let mut errors = from_several_clients(&node, async |mut client| {
+        client.raw_batch_put(put.clone()).await.expect("a response").into_inner().region_error
+    })
+    .await;
+    let mutations =
+        get.keys.into_iter().map(|key| Mutation { key, ..Default::default() }).collect();
+    let prewrite =
+        PrewriteRequest { context, mutations, start_version: version, ..Default::default() };
+    let prewrites = from_several_clients(&node, async |mut client| {
+        client.kv_prewrite(prewrite.clone()).await.expect("a response").into_inner().region_error
+    });
+    errors.extend(prewrites.await);
+    for error in errors {
+        assert!(error.expect("it is refused").raft_entry_too_large.is_some());
+    }
+    let (_, peak) = node.process.memory();
+    assert!(peak <= 512 * MIB, "{} MiB", peak / MIB);
 }
 
 /// What became of the writes of one client.

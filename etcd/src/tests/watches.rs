@@ -121,7 +121,8 @@ async fn a_consumer_that_does_not_read_takes_no_memory_and_misses_nothing() {
 async fn a_hundred_thousand_watches_share_a_stream_and_further_ones_are_refused_in_the_end() {
     const WATCHES: usize = 100_000;
     let quotas = Quotas { watches: esker_rpc::quota::Quota::new(WATCHES * 800), ..Quotas::new(0) };
-    assert!(quotas.watches.limit() < Quotas::new(0).watches.limit());
+    // As much as a node with the standard budget has for etcd.
+    assert!(quotas.watches.limit() < Quotas::new(768 << 20).watches.limit());
     let leader = Leader::start_with(&Memory::new(), TestTerm::default(), quotas).await;
     let (mut stream, mut created) = (leader.stream(), 0);
     while !stream.create(&format!("{}", created % 1_000), "", 0).await.canceled {

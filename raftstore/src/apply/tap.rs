@@ -20,9 +20,6 @@ use esker_model::KeyRange;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The bytes that wait for the consumer.
-const MAX_QUEUED_BYTES: usize = 32 << 20;
-
 /// What a queued change takes beside its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
 
@@ -135,12 +132,18 @@ struct Queue {
 pub struct Tap {
     watched: ArcSwapOption<Watched>,
     queue: Mutex<Queue>,
+    /// The bytes that may wait for the consumer.
+    max_bytes: usize,
     queued: Notify,
     /// A counter for each apply worker, which is odd from before a write until its changes are queued.
     writers: Mutex<Vec<Arc<AtomicU64>>>,
 }
 
 impl Tap {
+    pub(crate) fn new(max_bytes: usize) -> Tap {
+        Tap { max_bytes, ..Tap::default() }
+    }
+
     /// Taps these ranges of stored keys from now on, and no others.
     pub fn watch(&self, raw: Vec<KeyRange>, versions: Vec<KeyRange>) {
         let is_any = !raw.is_empty() || !versions.is_empty();
@@ -185,7 +188,7 @@ impl Tap {
         let bytes: usize = changes.iter().map(Tapped::bytes).sum();
         let mut queue = self.queue.lock();
         let was_empty = queue.changes.is_empty();
-        if queue.bytes + bytes > MAX_QUEUED_BYTES {
+        if queue.bytes + bytes > self.max_bytes {
             let lost = Tapped::Lost(KeyRange::all());
             let emptied = Queue { bytes: lost.bytes(), changes: [lost].into() };
             let dropped = std::mem::replace(&mut *queue, emptied);
@@ -257,6 +260,8 @@ impl TapWriter {
 mod tests {
     use super::*;
 
+    const MAX_QUEUED_BYTES: usize = 32 << 20;
+
     fn range(start: &'static str, end: &'static str) -> KeyRange {
         KeyRange::new(start.into(), Some(end.into())).unwrap()
     }
@@ -269,7 +274,7 @@ mod tests {
 
     #[test]
     fn only_written_changes_of_watched_keys_are_queued() {
-        let tap = Arc::new(Tap::default());
+        let tap = Arc::new(Tap::new(MAX_QUEUED_BYTES));
         let mut writer = TapWriter::new(tap.clone());
         write(&mut writer, |batch| batch.put(Cf::Default, b"b", b"unwatched"));
         tap.watch(vec![range("m", "p"), range("b", "d"), range("a", "c")], Vec::new());
@@ -295,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_reports_the_loss_and_holds_up_no_write() {
-        let tap = Arc::new(Tap::default());
+        let tap = Arc::new(Tap::new(MAX_QUEUED_BYTES));
         let mut writer = TapWriter::new(tap.clone());
         tap.watch(vec![KeyRange::all()], Vec::new());
         let value = vec![0; MAX_QUEUED_BYTES / 4];

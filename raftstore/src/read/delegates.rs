@@ -53,8 +53,9 @@ impl Default for ReadDelegates {
 
 impl ReadDelegates {
     /// For a store whose data lacks versions up to the safe point `collected`.
-    pub(crate) fn new(collected: Timestamp) -> Self {
-        ReadDelegates { collected: AtomicU64::new(collected.0), ..Self::default() }
+    pub(crate) fn new(collected: Timestamp, tap_bytes: usize) -> Self {
+        let tap = Arc::new(Tap::new(tap_bytes));
+        ReadDelegates { collected: AtomicU64::new(collected.0), tap, ..Self::default() }
     }
 
     fn shard(&self, region: RegionId) -> &RwLock<HashMap<RegionId, Arc<ReadDelegate>>> {

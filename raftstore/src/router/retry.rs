@@ -17,8 +17,7 @@ use tokio::time::Instant;
 
 use crate::command::Mutation;
 use crate::config::{
-    MAX_BUSY_RETRIES, MAX_BUSY_RETRY_BYTES, MAX_LEADERLESS_RETRIES, MAX_LEADERLESS_RETRY_BYTES,
-    REQUEST_RETRY_BACKOFF, RETRY_TIMEOUT,
+    MAX_BUSY_RETRIES, MAX_LEADERLESS_RETRIES, REQUEST_RETRY_BACKOFF, RETRY_TIMEOUT,
 };
 use crate::error::{RequestError, Transient};
 use crate::message::WriteRequest;
@@ -38,20 +37,16 @@ struct RetryPool {
     bytes: Arc<Quota>,
 }
 
-impl Default for RetryPools {
-    fn default() -> Self {
-        let pools = |requests, bytes| RetryPool {
-            slots: Arc::new(Semaphore::new(requests)),
-            bytes: Quota::new(bytes),
-        };
-        RetryPools {
-            busy: pools(MAX_BUSY_RETRIES, MAX_BUSY_RETRY_BYTES),
-            leaderless: pools(MAX_LEADERLESS_RETRIES, MAX_LEADERLESS_RETRY_BYTES),
-        }
-    }
-}
-
 impl RetryPools {
+    /// Pools that hold so many bytes of writes together.
+    pub fn new(bytes: usize) -> Self {
+        let pool = |requests| RetryPool {
+            slots: Arc::new(Semaphore::new(requests)),
+            bytes: Quota::new(bytes / 2),
+        };
+        RetryPools { busy: pool(MAX_BUSY_RETRIES), leaderless: pool(MAX_LEADERLESS_RETRIES) }
+    }
+
     fn of(&self, transient: Transient) -> &RetryPool {
         match transient {
             Transient::Busy => &self.busy,
@@ -148,6 +143,7 @@ mod tests {
     use super::*;
 
     const VALUE: usize = 8 << 20;
+    const POOL_BYTES: usize = 64 << 20;
 
     /// The writes that are kept of so many that are refused at the same time.
     fn refuse(pools: &RetryPools, writes: usize, error: &RequestError) -> Vec<UnsentWrite> {
@@ -158,17 +154,13 @@ mod tests {
 
     #[test]
     fn the_writes_that_are_held_are_bounded_in_bytes() {
-        let pools = RetryPools::default();
+        let pools = RetryPools::new(2 * POOL_BYTES);
         let busy = RequestError::ServerIsBusy { reason: "a test".into() };
         let leaderless = RequestError::NotLeader { region: RegionId(7), leader: None };
         let mut held = refuse(&pools, 100, &busy);
-        assert_eq!(held.len(), MAX_BUSY_RETRY_BYTES / VALUE);
+        assert_eq!(held.len(), POOL_BYTES / VALUE);
         let others = refuse(&pools, 100, &leaderless);
-        assert_eq!(
-            others.len(),
-            MAX_LEADERLESS_RETRY_BYTES / VALUE,
-            "they have a pool of their own"
-        );
+        assert_eq!(others.len(), POOL_BYTES / VALUE, "they have a pool of their own");
         // One is tried again, and refused again, before it was sent.
         let again = pools.retain(held.remove(0), &busy).expect("it keeps its place");
         assert_eq!(refuse(&pools, 100, &busy).len(), 0);
@@ -177,12 +169,12 @@ mod tests {
         assert_eq!(refuse(&pools, 100, &busy).len(), 1);
         assert!(pools.retain(held.remove(0), &leaderless).is_none(), "the other pool is full");
         drop(held);
-        assert_eq!(refuse(&pools, 100, &busy).len(), MAX_BUSY_RETRY_BYTES / VALUE);
+        assert_eq!(refuse(&pools, 100, &busy).len(), POOL_BYTES / VALUE);
     }
 
     #[test]
     fn a_write_is_not_kept_when_its_outcome_is_decided() {
         let decided = RequestError::StaleCommand(RegionId(7));
-        assert_eq!(refuse(&RetryPools::default(), 1, &decided).len(), 0);
+        assert_eq!(refuse(&RetryPools::new(2 * POOL_BYTES), 1, &decided).len(), 0);
     }
 }

@@ -56,13 +56,9 @@ pub const REQUEST_RETRY_BACKOFF: Backoff =
 /// Requests that are held so at the same time because the store is busy; past it callers are told
 /// at once.
 pub const MAX_BUSY_RETRIES: usize = 4 << 10;
-/// Bytes of the writes among them. While they are held they are in no other quota.
-pub const MAX_BUSY_RETRY_BYTES: usize = 64 << 20;
 /// The same for regions without a leader. Of their own, and fewer than one stream may have: a store
 /// that is cut off, or a region that has lost its majority, must not use up what the others need.
 pub const MAX_LEADERLESS_RETRIES: usize = 1 << 10;
-/// See [`MAX_BUSY_RETRY_BYTES`].
-pub const MAX_LEADERLESS_RETRY_BYTES: usize = 64 << 20;
 /// A deposed leader waits for the outcome of its proposals for so many times
 /// [`StoreConfig::election_timeout`]. Then it responds that the outcome is unknown.
 pub const PROPOSAL_ELECTION_TIMEOUTS: u32 = 5;
@@ -308,6 +304,13 @@ pub struct StoreConfig {
     /// Bytes of writes that are not completed yet. Past it clients are told that the store is busy. Those of a
     /// deposed leader leave memory and the quota after an election timeout.
     pub write_quota: usize,
+    /// Bytes of refused writes that are held for another attempt. They are in no other quota meanwhile. Half is
+    /// for a busy store, and half for regions without a leader.
+    pub retry_quota: usize,
+    /// Bytes of messages that may wait for one other store.
+    pub send_queue: usize,
+    /// Bytes of changes to watched keys that may wait for the change feed. Past it they are reported as lost.
+    pub tap_queue: usize,
     /// Bytes of other stores' messages that no worker has taken yet. Past it those that are not
     /// small are dropped: see [`SMALL_MESSAGE_BYTES`].
     pub message_quota: usize,
@@ -433,6 +436,9 @@ impl Default for StoreConfig {
             log_kept_for_snapshot: Duration::from_secs(3600),
             inbox: MAX_INBOX_MESSAGES,
             write_quota: 256 << 20,
+            retry_quota: 32 << 20,
+            send_queue: 64 << 20,
+            tap_queue: 32 << 20,
             message_quota: 64 << 20,
             log_backlog: 64 << 20,
             region_log_backlog: 16 << 20,

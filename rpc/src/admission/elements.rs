@@ -3,19 +3,25 @@
 //! Two bytes on the wire can be an element of a repeated field, which takes dozens or hundreds when it is
 //! decoded. So a message within the limit on its size could still take gigabytes. A counter follows
 //! the message's schema, counts those elements at every depth, and refuses the message at the first one
-//! too many. It allocates nothing for them, skips keys and values unread, and skips small messages whole.
+//! too many. It allocates nothing for them, skips keys and values unread, and skips small messages whole. It also
+//! estimates the memory of the elements, for the quota of [decoded](super::decoded) requests.
 
 mod gzip;
 
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use axum::http::Request;
 use bytes::Bytes;
-use http_body::{Body as HttpBody, Frame, SizeHint};
+use futures_util::future::BoxFuture;
+use http_body::{Body as HttpBody, Frame};
 use tonic::Status;
 
+use super::decoded::{DecodeQuota, SMALL_DECODED_BYTES};
+use super::quota::AsyncPermit;
+use super::requests::{REQUEST_QUOTA_EXHAUSTED, SMALL_REQUEST_BYTES, UNARY_ADMISSION_TIMEOUT};
 use crate::limits::MAX_MESSAGE_BYTES;
 use crate::schema::{self, Kind, MessageType};
 
@@ -30,8 +36,11 @@ const MAX_TINY_ELEMENTS: u64 = 64 << 10;
 /// As much as a key of two bytes takes.
 const MIN_AVERAGE_ELEMENT_BYTES: u64 = 4;
 
-/// A message up to this size cannot have too many elements.
-const MAX_UNCOUNTED_BYTES: u64 = 2 * MAX_TINY_ELEMENTS;
+/// A compressed message with no more content than this cannot have too many elements.
+const MAX_UNCOUNTED_CONTENT_BYTES: u64 = 2 * MAX_TINY_ELEMENTS;
+
+/// What a decoded key or value takes besides its bytes. An inner message counts for as much for each of its fields.
+const FIELD_BYTES: usize = size_of::<Bytes>();
 
 /// Messages inside each other. Decoding allows no more.
 const MAX_DEPTH: usize = 100;
@@ -64,6 +73,8 @@ pub(crate) struct Counter {
     /// The messages that have begun, outermost first, each with the position of its end.
     open: Vec<(MessageType, u64)>,
     elements: u64,
+    /// About what the elements of all messages so far take when they are decoded.
+    decoded_bytes: usize,
     /// Whether compressed messages are counted, as gzip. Otherwise they are skipped.
     counts_gzip: bool,
     /// Takes the bytes to skip, if they are such a message.
@@ -75,9 +86,15 @@ fn malformed() -> Status {
 }
 
 impl Counter {
-    /// A counter for the method with this path; `None` if the schemas have no such method.
-    pub fn of_path(path: &str) -> Option<Counter> {
-        schema::method(path).map(|method| Counter::new(method.request))
+    /// Counts a whole message with its head. Returns about what its elements take when they are decoded.
+    pub fn decoded_bytes(request: MessageType, message: &[u8]) -> Result<usize, Status> {
+        let mut counter = Counter::new(request);
+        counter.feed(message).map(|()| counter.decoded_bytes)
+    }
+
+    /// Whether the bytes so far end with a whole message.
+    fn is_between_messages(&self) -> bool {
+        self.skip == 0 && self.open.first().is_none_or(|(_, end)| *end == self.position)
     }
 
     pub fn new(request: MessageType) -> Counter {
@@ -90,6 +107,7 @@ impl Counter {
             position: 0,
             open: Vec::new(),
             elements: 0,
+            decoded_bytes: 0,
             counts_gzip: false,
             gzip: None,
         }
@@ -104,6 +122,7 @@ impl Counter {
             if let Some(gzip) = &mut self.gzip {
                 gzip.feed(&bytes[..skipped as usize])?;
                 if self.skip == 0 {
+                    self.decoded_bytes += gzip.decoded_bytes();
                     self.gzip = None;
                 }
             }
@@ -144,7 +163,10 @@ impl Counter {
         let (is_compressed, length) = (head >> 32 != 0, head & u64::from(u32::MAX));
         (self.position, self.elements) = (0, 0);
         // The reader refuses a message that is too long, with its size.
-        if is_compressed || length <= MAX_UNCOUNTED_BYTES || length > MAX_MESSAGE_BYTES as u64 {
+        if is_compressed
+            || length <= SMALL_REQUEST_BYTES as u64
+            || length > MAX_MESSAGE_BYTES as u64
+        {
             (self.next, self.skip) = (Next::Head(0), length);
             if is_compressed && self.counts_gzip {
                 self.gzip = GzipCounter::new(self.request, length);
@@ -172,7 +194,9 @@ impl Counter {
                     // No schema has groups.
                     _ => return Err(malformed()),
                 }
-                self.count(message.field(varint >> 3).is_some_and(|it| it.is_repeated).into())?;
+                if message.field(varint >> 3).is_some_and(|it| it.is_repeated) {
+                    self.count(1, size_of::<u64>())?;
+                }
             }
             Next::Length(number) => {
                 let field = message.field(number);
@@ -182,8 +206,14 @@ impl Counter {
                     _ => self.skip = varint,
                 }
                 match field.filter(|field| field.is_repeated).map(|field| field.kind) {
-                    Some(Kind::Bool | Kind::Number) => self.count(varint.div_ceil(8))?,
-                    Some(_) => self.count(1)?,
+                    // Each byte may be a number.
+                    Some(Kind::Bool | Kind::Number) => {
+                        self.count(varint.div_ceil(8), 8 * size_of::<u64>())?;
+                    }
+                    Some(Kind::Message(inner)) => {
+                        self.count(1, inner.field_count() * FIELD_BYTES)?
+                    }
+                    Some(Kind::Bytes | Kind::String) => self.count(1, FIELD_BYTES)?,
                     None => {}
                 }
             }
@@ -192,8 +222,9 @@ impl Counter {
         if self.skip > left { Err(malformed()) } else { Ok(()) }
     }
 
-    fn count(&mut self, elements: u64) -> Result<(), Status> {
+    fn count(&mut self, elements: u64, bytes_each: usize) -> Result<(), Status> {
         self.elements += elements;
+        self.decoded_bytes = self.decoded_bytes.saturating_add(elements as usize * bytes_each);
         let by_size = MAX_TINY_ELEMENTS + (self.position + self.skip) / MIN_AVERAGE_ELEMENT_BYTES;
         if self.elements <= by_size.min(MAX_ELEMENTS) {
             return Ok(());
@@ -206,19 +237,41 @@ impl Counter {
     }
 }
 
-/// Puts the body of a gRPC call under the bound. Any other request stays as it is.
-pub(crate) fn bounded(request: Request<Body>) -> Request<Body> {
-    let path = request.uri().path();
-    let Some(mut counter) = Counter::of_path(path) else { return request };
-    // Request admission decompresses the messages to a store within its quota, and counts them then.
-    counter.counts_gzip = !path.starts_with("/tikvpb.Tikv/")
-        && request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip");
-    request.map(|body| Body::new(Bounded { body, counter }))
+/// Where a call keeps the permit of its decoded request.
+pub(crate) type PermitSlot = Arc<OnceLock<AsyncPermit>>;
+
+/// Puts the body of a gRPC call under the bound, and that of a unary call under the quota too. The caller keeps the
+/// slot until the call has its response. Any other request stays as it is.
+pub(crate) fn bounded(
+    request: Request<Body>,
+    quota: &DecodeQuota,
+) -> (Request<Body>, Option<PermitSlot>) {
+    // Request admission counts the messages to a store, when they have their permits.
+    let path = Some(request.uri().path()).filter(|path| !path.starts_with("/tikvpb.Tikv/"));
+    let Some(method) = path.and_then(schema::method) else { return (request, None) };
+    let mut counter = Counter::new(method.request);
+    counter.counts_gzip = request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip");
+    // A stream decodes one message at a time, and nothing tells when that is served.
+    let slot = (!method.is_streaming).then(PermitSlot::default);
+    let charge = slot.clone().map(|slot| (quota.clone(), slot));
+    (request.map(|body| Body::new(Bounded { body, counter, charge, held: None })), slot)
 }
 
 struct Bounded {
     body: Body,
     counter: Counter,
+    /// Taken when a message needs a permit.
+    charge: Option<(DecodeQuota, PermitSlot)>,
+    /// Yields the end of that message when it has the permit.
+    held: Option<BoxFuture<'static, Result<Frame<Bytes>, Status>>>,
+}
+
+impl Bounded {
+    /// Later bytes are not passed on: they would complete the message.
+    fn refuse(&mut self, status: Status) -> axum::Error {
+        self.body = Body::empty();
+        axum::Error::new(status)
+    }
 }
 
 impl HttpBody for Bounded {
@@ -229,24 +282,33 @@ impl HttpBody for Bounded {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if let Some(Ok(frame)) = &frame
-            && let Some(data) = frame.data_ref()
-            && let Err(status) = self.counter.feed(data)
-        {
-            // Later bytes are not passed on: they would complete the message.
-            self.body = Body::empty();
-            return Poll::Ready(Some(Err(axum::Error::new(status))));
+        if let Some(held) = &mut self.held {
+            let frame = ready!(held.as_mut().poll(context));
+            self.held = None;
+            return Poll::Ready(Some(frame.map_err(|status| self.refuse(status))));
         }
-        Poll::Ready(frame)
+        let frame = match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+            Some(Ok(frame)) => frame,
+            other => return Poll::Ready(other),
+        };
+        if let Some(data) = frame.data_ref() {
+            self.counter.feed(data).map_err(|status| self.refuse(status))?;
+        }
+        let bytes = self.counter.decoded_bytes;
+        let needs_permit = bytes > SMALL_DECODED_BYTES && self.counter.is_between_messages();
+        let Some((quota, slot)) = self.charge.take_if(|_| needs_permit) else {
+            return Poll::Ready(Some(Ok(frame)));
+        };
+        self.held = Some(Box::pin(async move {
+            let permit = quota.acquire(bytes, UNARY_ADMISSION_TIMEOUT).await;
+            let _ = slot.set(permit.ok_or_else(|| Status::unavailable(REQUEST_QUOTA_EXHAUSTED))?);
+            Ok(frame)
+        }));
+        self.poll_frame(context)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.held.is_none() && self.body.is_end_stream()
     }
 }
 
@@ -274,8 +336,29 @@ mod tests {
         encoded
     }
 
+    fn counter_of(path: &str) -> Counter {
+        Counter::new(schema::method(path).expect("a method").request)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_with_many_elements_is_decoded_only_after_an_earlier_one_has_its_response() {
+        let quota = DecodeQuota::new(4 << 20);
+        let call = |regions| {
+            let body = Body::from(framed(&field(2, Vec::new()).repeat(regions)));
+            let request = Request::post("/pdpb.PD/ReportBatchSplit").body(body).unwrap();
+            let (request, slot) = bounded(request, &quota);
+            async { (axum::body::to_bytes(request.into_body(), usize::MAX).await.is_ok(), slot) }
+        };
+        let (is_read, first) = call(60_000).await;
+        assert!(is_read);
+        assert!(!call(60_000).await.0, "the first has the quota to itself");
+        assert!(call(5_000).await.0, "an ordinary batch does not wait for it");
+        drop(first);
+        assert!(call(60_000).await.0);
+    }
+
     fn feed(method: &str, body: &[u8], chunk: usize) -> Result<Counter, Status> {
-        let mut counter = Counter::of_path(method).expect("a method");
+        let mut counter = counter_of(method);
         body.chunks(chunk).try_for_each(|chunk| counter.feed(chunk)).map(|()| counter)
     }
 
@@ -313,7 +396,7 @@ mod tests {
         ];
         for (body, refusal) in bodies {
             for chunk in [1, 100, usize::MAX] {
-                let mut counter = Counter::of_path("/pdpb.PD/ReportBatchSplit").unwrap();
+                let mut counter = counter_of("/pdpb.PD/ReportBatchSplit");
                 counter.counts_gzip = true;
                 let fed = body.chunks(chunk).try_for_each(|chunk| counter.feed(chunk));
                 assert_eq!(fed.err().map(|status| status.code()), refusal, "chunks of {chunk}");

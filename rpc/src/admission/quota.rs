@@ -103,7 +103,10 @@ impl Drop for Permit {
 
 /// A byte quota whose callers wait in a fair queue. It is never exceeded. Clones share the quota.
 #[derive(Clone, Debug)]
-pub struct AsyncQuota(Arc<Semaphore>);
+pub struct AsyncQuota {
+    bytes: Arc<Semaphore>,
+    limit: usize,
+}
 
 impl AsyncQuota {
     /// The largest limit.
@@ -114,24 +117,29 @@ impl AsyncQuota {
     /// # Panics
     /// If `limit` exceeds [`AsyncQuota::MAX_BYTES`].
     pub fn new(limit: usize) -> AsyncQuota {
-        AsyncQuota(Arc::new(Semaphore::new(limit)))
+        AsyncQuota { bytes: Arc::new(Semaphore::new(limit)), limit }
+    }
+
+    /// The limit in bytes.
+    pub fn limit(&self) -> usize {
+        self.limit
     }
 
     /// The bytes that are neither held nor promised to a waiter.
     pub fn available(&self) -> usize {
-        self.0.available_permits()
+        self.bytes.available_permits()
     }
 
     /// Acquires `bytes` if they are available now. Never overtakes a waiter.
     pub fn try_acquire(&self, bytes: usize) -> Option<AsyncPermit> {
         let bytes = u32::try_from(bytes).ok()?;
-        Arc::clone(&self.0).try_acquire_many_owned(bytes).ok().map(AsyncPermit)
+        Arc::clone(&self.bytes).try_acquire_many_owned(bytes).ok().map(AsyncPermit)
     }
 
     /// Waits for `bytes`, without a timeout. `None` for 4 GiB or more, which no permit can hold.
     pub async fn acquire(&self, bytes: usize) -> Option<AsyncPermit> {
         let bytes = u32::try_from(bytes).ok()?;
-        Arc::clone(&self.0).acquire_many_owned(bytes).await.ok().map(AsyncPermit)
+        Arc::clone(&self.bytes).acquire_many_owned(bytes).await.ok().map(AsyncPermit)
     }
 
     /// Waits for `bytes`, for `timeout` at most. Sets no timer if they are available now.

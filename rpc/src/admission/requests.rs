@@ -25,6 +25,8 @@
 //!
 //! A message that is compressed with gzip is decompressed here, because gRPC would do so outside the
 //! quota. It first gets a permit for its own length, and when it has arrived, for that of its content.
+//!
+//! A large message is passed on only when it is whole and has a permit for its [decoded](super::decoded) form too.
 
 mod gzip;
 mod permits;
@@ -47,6 +49,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
+use super::decoded::SMALL_DECODED_BYTES;
 use super::elements::Counter;
 use crate::limits::{MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 use crate::schema::{self, MessageType};
@@ -121,20 +124,40 @@ struct Call {
     gzip: bool,
     /// How long a message may wait.
     max_wait: Duration,
-    /// The type of the messages, if they are gzip. Their elements are counted after decompression.
-    compressed: Option<MessageType>,
+    /// The type of the messages, by which their elements are counted. `None` for an unknown method.
+    request: Option<MessageType>,
 }
 
-/// A large batch or a compressed message that comes in.
+/// A large or compressed message that comes in.
 struct Collected {
     /// `None` for a small one.
     permit: Option<RequestPermit>,
+    /// With its head, unless it is compressed.
     bytes: BytesMut,
     is_compressed: bool,
 }
 
-/// A decompressed message with its head, and its permit if it is large.
-type Decompressed = Result<(Bytes, Option<RequestPermit>), Status>;
+/// A message that has arrived, and is not compressed.
+struct Arrived {
+    /// With its head.
+    message: Bytes,
+    /// `None` for a small one.
+    permit: Option<RequestPermit>,
+    /// What it still needs of the quota for decoded requests.
+    decoded_bytes: usize,
+}
+
+impl Arrived {
+    /// Counts the message's elements, and refuses it if they are too many.
+    fn counted(
+        request: Option<MessageType>,
+        message: Bytes,
+        permit: Option<RequestPermit>,
+    ) -> Result<Arrived, Status> {
+        let decoded_bytes = request.map_or(Ok(0), |it| Counter::decoded_bytes(it, &message))?;
+        Ok(Arrived { message, permit, decoded_bytes })
+    }
+}
 
 /// The body of a call, of which no large message is read without a permit.
 pub struct AdmissionBody<B> {
@@ -153,7 +176,8 @@ pub struct AdmissionBody<B> {
     /// meanwhile. Those that still matter, which are few: only large messages wait.
     waited: VecDeque<(u64, Range<Instant>)>,
     collected: Option<Collected>,
-    decompressing: Option<JoinHandle<Decompressed>>,
+    /// Decompresses the last message, or waits for its second permit. Yields `None` if that does not come.
+    preparing: Option<JoinHandle<Result<Option<Arrived>, Status>>>,
     /// Runs out when nothing has come for too long, while a message holds a permit.
     silence: Option<Pin<Box<Sleep>>>,
     last_received: Instant,
@@ -174,7 +198,7 @@ impl<B> AdmissionBody<B> {
             waiting: None,
             waited: VecDeque::new(),
             collected: None,
-            decompressing: None,
+            preparing: None,
             silence: None,
             last_received: Instant::now(),
             has_message: false,
@@ -264,17 +288,16 @@ impl<B> AdmissionBody<B> {
         }
         debug_assert!(self.missing == 0 && self.collected.is_none(), "one message at a time");
         self.missing = length;
-        if !self.call.batched && !is_compressed {
-            self.call.slot.0.lock().0 = Admitted::of(permit);
-            return Ok(head);
-        }
         // The reader never sees this head, so it cannot refuse the flag.
         if head[0] != 0 && !is_compressed {
             return Err(Status::internal(
                 "a request is compressed, but its call names no encoding",
             ));
         }
-        let bytes = BytesMut::with_capacity(length);
+        let mut bytes = BytesMut::with_capacity(HEAD_BYTES + length);
+        if !is_compressed {
+            bytes.extend_from_slice(&head);
+        }
         self.collected = Some(Collected { permit, bytes, is_compressed });
         Ok(Bytes::new())
     }
@@ -290,7 +313,7 @@ impl<B> AdmissionBody<B> {
     }
 
     /// Takes in what came of the message that is collected. When all of it is here, returns what is passed
-    /// on in its place, which is nothing while it is being decompressed.
+    /// on in its place, which is nothing while it is being prepared.
     fn collect(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let Some(collected) = &mut self.collected else { return Poll::Ready(Ok(None)) };
         let count = self.missing.min(self.buffered.len());
@@ -308,14 +331,14 @@ impl<B> AdmissionBody<B> {
         } else {
             arrived
         };
-        let grows = needs_permit(length) && length > held;
+        let grows = collected.is_compressed && needs_permit(length) && length > held;
         let growth =
             if grows { ready!(self.poll_permit(context, length - held, arrived)) } else { None };
         let Collected { permit, bytes, is_compressed } =
             self.collected.take().expect("a message is collected");
         if !is_compressed {
-            *self.call.slot.0.lock() = (Admitted::of(permit), bytes.freeze());
-            return Poll::Ready(Ok(Some(EMPTY_MESSAGE.into())));
+            let arrived = Arrived::counted(self.call.request, bytes.freeze(), permit)?;
+            return Poll::Ready(self.pass_on(arrived).map(Some));
         }
         if grows && growth.is_none() {
             return Poll::Ready(self.refuse().map(Some));
@@ -325,22 +348,32 @@ impl<B> AdmissionBody<B> {
             None => growth,
         };
         // The permit goes with the work, which goes on if the call is cancelled.
-        let message_type = self.call.compressed;
-        let decompress = move || -> Decompressed {
-            let message = gzip::decompress(&bytes)?;
-            message_type.map_or(Ok(()), |it| Counter::new(it).feed(&message))?;
-            Ok((message, permit))
-        };
+        let request = self.call.request;
+        let decompress = move || Arrived::counted(request, gzip::decompress(&bytes)?, permit);
         if length.max(arrived) <= MAX_INLINE_GZIP_BYTES {
-            return Poll::Ready(self.pass_on(decompress()).map(Some));
+            return Poll::Ready(self.pass_on(decompress()?).map(Some));
         }
-        self.decompressing = Some(spawn_blocking(decompress));
+        self.preparing = Some(spawn_blocking(|| decompress().map(Some)));
         Poll::Ready(Ok(Some(Bytes::new())))
     }
 
-    /// Returns what is passed on for a decompressed message: the same as if it had come uncompressed.
-    fn pass_on(&mut self, decompressed: Decompressed) -> Result<Bytes, Status> {
-        let (message, permit) = decompressed?;
+    /// Returns what is passed on for a whole message, which is nothing while it waits to be decoded.
+    fn pass_on(&mut self, arrived: Arrived) -> Result<Bytes, Status> {
+        let Arrived { message, mut permit, decoded_bytes } = arrived;
+        if let Some(held) = permit.take_if(|_| decoded_bytes > SMALL_DECODED_BYTES) {
+            let quota = self.call.quota.decode_quota();
+            let Some(decoded) = quota.try_acquire(decoded_bytes) else {
+                // A task of its own, so that the wait ends even where nobody polls the call.
+                let acquire = quota.clone().acquire(decoded_bytes, self.call.max_wait);
+                self.preparing = Some(tokio::spawn(async move {
+                    let Some(decoded) = acquire.await else { return Ok(None) };
+                    let permit = Some(held.with_decoded(decoded));
+                    Ok(Some(Arrived { message, permit, decoded_bytes: 0 }))
+                }));
+                return Ok(Bytes::new());
+            };
+            permit = Some(held.with_decoded(decoded));
+        }
         if self.call.batched && permit.is_some() {
             *self.call.slot.0.lock() = (Admitted::of(permit), message.slice(HEAD_BYTES..));
             return Ok(EMPTY_MESSAGE.into());
@@ -400,11 +433,17 @@ where
         let this = &mut *self;
         let data = |bytes| Poll::Ready(Some(Ok(Frame::data(bytes))));
         loop {
-            if let Some(decompressing) = &mut this.decompressing {
-                let done = ready!(Pin::new(decompressing).poll(context));
-                this.decompressing = None;
-                let done = done.unwrap_or_else(|error| Err(Status::internal(error.to_string())));
-                return data(this.pass_on(done)?);
+            if let Some(preparing) = &mut this.preparing {
+                let done = ready!(Pin::new(preparing).poll(context));
+                this.preparing = None;
+                let instead = match done.map_err(|error| Status::internal(error.to_string()))?? {
+                    Some(arrived) => this.pass_on(arrived)?,
+                    None => this.refuse()?,
+                };
+                if instead.is_empty() {
+                    continue;
+                }
+                return data(instead);
             }
             if this.collected.is_some() {
                 match ready!(this.collect(context))? {
@@ -457,7 +496,7 @@ where
     }
 
     fn is_end_stream(&self) -> bool {
-        let is_held_back = self.collected.is_some() || self.decompressing.is_some();
+        let is_held_back = self.collected.is_some() || self.preparing.is_some();
         !is_held_back && self.buffered.is_empty() && self.body.is_end_stream()
     }
 }
@@ -471,14 +510,13 @@ pub(crate) fn admit_call<B>(
     batched: bool,
 ) -> Request<AdmissionBody<B>> {
     let gzip = request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip");
-    let method = if gzip { schema::method(request.uri().path()) } else { None };
     let call = Call {
         quota,
         connection,
         slot: AdmissionSlot::default(),
         batched,
         gzip,
-        compressed: method.map(|method| method.request),
+        request: schema::method(request.uri().path()).map(|method| method.request),
         max_wait: if batched { BATCH_ADMISSION_TIMEOUT } else { unary_max_wait(request.headers()) },
     };
     request.extensions_mut().insert(call.slot.clone());

@@ -36,6 +36,7 @@ use super::in_flight::InFlight;
 use super::repoll::wake_after_others;
 use super::tikv::undetermined;
 use super::unserved::{Batch, Command, RefusedBatch, Unserved};
+use crate::admission::decoded::too_many_keys;
 use crate::admission::requests::{AdmissionSlot, Admitted, RESPONSE_TIMEOUT, RequestPermit};
 use crate::admission::responses::{ConnectionQuota, ResponsePermit};
 use crate::auth::{self, Access};
@@ -385,6 +386,9 @@ where
             return Work::Other(ready(Done::small(id, None)).boxed());
         };
         let (is_long, region_error) = (may_take_long(&request), request.region_error());
+        if let Some(error) = too_many_keys(&request) {
+            return Work::Other(ready(Done::small(id, region_error(error).into_batched())).boxed());
+        }
         self.awaits_tasks = self.awaits_tasks && !self.in_flight.is_empty()
             || is_long
             || command_keys(&request) > MAX_INLINE_KEYS;

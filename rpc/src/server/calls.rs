@@ -24,6 +24,7 @@ use super::inline::InlineService;
 use super::origin::OriginPolicy;
 use super::unread::SharedBody;
 use super::wake_relay::{RelayedWaker, WakeRelay};
+use crate::admission::decoded::DecodeQuota;
 use crate::admission::elements::bounded;
 use crate::admission::requests::timeout_of;
 use crate::auth::Guard;
@@ -32,6 +33,7 @@ use crate::auth::Guard;
 pub(super) struct Calls {
     pub origin: OriginPolicy,
     pub guard: Arc<Guard>,
+    pub decoded: DecodeQuota,
     pub inline: Option<Arc<dyn InlineService>>,
     pub router: Router,
     pub relay: Option<Arc<WakeRelay>>,
@@ -69,7 +71,8 @@ impl Calls {
                 _ => self.router.clone().call(request).map(|Ok(response)| response).boxed(),
             };
             let max_time = timeout_of(request.headers());
-            let guarded = self.guard.serve(identity, address, bounded(request), next);
+            let (request, _decode_permit) = bounded(request, &self.decoded);
+            let guarded = self.guard.serve(identity, address, request, next);
             let served = pin!(scope.wrap(guarded));
             let expired = |_| Status::cancelled(TimeoutExpired(()).to_string()).into_http();
             match max_time {

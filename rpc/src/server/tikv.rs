@@ -11,6 +11,7 @@ use tonic::{Code, Extensions, Request, Response, Status};
 use super::chunked::{Message, respond};
 use super::connections::Connection;
 use super::java::JavaCall;
+use crate::admission::decoded::too_many_keys;
 use crate::admission::requests::{
     AdmissionSlot, Admitted, REQUEST_QUOTA_EXHAUSTED, RESPONSE_TIMEOUT, RequestQuota,
 };
@@ -68,6 +69,9 @@ impl<S: StoreService> TikvService<S> {
             Admitted::Refused if takes_errors => Ok(region_error(busy()).into()),
             Admitted::Refused => Err(Status::unavailable(REQUEST_QUOTA_EXHAUSTED)),
             Admitted::Small => auth::handle(&*self.service, request, caller, &access).await,
+            Admitted::Large(_) if let Some(error) = too_many_keys(&request) => {
+                Ok(region_error(error).into())
+            }
             Admitted::Large(_) => {
                 let served = auth::handle(&*self.service, request, caller, &access);
                 match timeout(RESPONSE_TIMEOUT, served).await {

@@ -66,9 +66,10 @@ impl Link {
     pub(super) fn push(&self, messages: impl Iterator<Item: Outgoing>) -> Result<(), Full> {
         let State { store, shared, queue, lanes } = &*self.0;
         let lanes = lanes.read();
+        let limit = shared.max_queued_bytes.load(std::sync::atomic::Ordering::Relaxed);
         let pushed = match lanes.as_ref().zip(shared.streams.get()) {
-            Some((lanes, options)) => lanes.send(messages, &*options.lane_key),
-            None => queue.push(messages.map(Outgoing::into_message).collect()),
+            Some((lanes, options)) => lanes.send(messages, &*options.lane_key, limit),
+            None => queue.push(messages.map(Outgoing::into_message).collect(), limit),
         };
         pushed.inspect_err(count_overflow).map_err(|Overflow { messages, bytes, .. }| Full {
             store: *store,
@@ -216,7 +217,9 @@ impl State {
         let lanes = Arc::new(lanes);
         {
             let mut current = self.lanes.write();
-            let _ = lanes.send(self.queue.drain(), &*options.lane_key).inspect_err(count_overflow);
+            let _ = lanes
+                .send(self.queue.drain(), &*options.lane_key, usize::MAX)
+                .inspect_err(count_overflow);
             *current = Some(Arc::clone(&lanes));
         }
         metrics::gauge!("esker_transport_peer_streams").increment(options.lanes as f64);

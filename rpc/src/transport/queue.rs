@@ -39,9 +39,10 @@ impl Overflow {
     }
 }
 
-/// Whether a message of this size may join so many messages and bytes that wait for a store.
-pub(crate) fn has_capacity(messages: usize, bytes: usize, size: usize) -> bool {
-    messages == 0 || (messages < MAX_QUEUED_MESSAGES && bytes + size <= MAX_QUEUED_BYTES)
+/// Whether a message of this size may join so many messages and bytes that wait for a store. It counts for
+/// half of the `limit` at most, so that a few heartbeats do not keep the largest entry out of a small queue.
+pub(crate) fn has_capacity(messages: usize, bytes: usize, size: usize, limit: usize) -> bool {
+    messages == 0 || (messages < MAX_QUEUED_MESSAGES && bytes + size.min(limit / 2) <= limit)
 }
 
 /// Filled from any thread, drained by one task.
@@ -64,14 +65,14 @@ struct Waiting {
 
 impl Queue {
     /// Takes the messages that fit, in their order.
-    pub(super) fn push(&self, messages: Vec<RaftMessage>) -> Result<(), Overflow> {
+    pub(super) fn push(&self, messages: Vec<RaftMessage>, limit: usize) -> Result<(), Overflow> {
         // Not under the lock: it visits every field.
         let sizes: Vec<usize> = messages.iter().map(Message::encoded_len).collect();
         let mut outcome = Ok(());
         {
             let mut waiting = self.waiting.lock();
             for (size, message) in sizes.into_iter().zip(messages) {
-                if has_capacity(waiting.messages.len(), waiting.bytes, size) {
+                if has_capacity(waiting.messages.len(), waiting.bytes, size, limit) {
                     waiting.bytes += size;
                     waiting.messages.push_back((size, message));
                 } else {
@@ -180,7 +181,8 @@ mod tests {
     fn a_queue_takes_messages_up_to_its_count_and_says_that_it_is_full() {
         let queue = Queue::default();
         let regions = 1..=MAX_QUEUED_MESSAGES as u64 + 2;
-        let pushed = queue.push(regions.map(|region| message(region, 0)).collect());
+        let pushed =
+            queue.push(regions.map(|region| message(region, 0)).collect(), MAX_QUEUED_BYTES);
         let full = pushed.expect_err("two are beyond the bound");
         assert_eq!((full.dropped, full.messages), (2, MAX_QUEUED_MESSAGES));
     }
@@ -188,16 +190,20 @@ mod tests {
     #[test]
     fn a_queue_takes_messages_up_to_its_bytes_but_always_one() {
         let queue = Queue::default();
-        queue.push(vec![message(1, MAX_QUEUED_BYTES * 2)]).expect("an empty queue takes anything");
-        assert!(queue.push(vec![message(2, 1)]).is_err());
+        queue
+            .push(vec![message(1, MAX_QUEUED_BYTES * 2)], MAX_QUEUED_BYTES)
+            .expect("an empty queue takes anything");
+        assert!(queue.push(vec![message(2, 1)], MAX_QUEUED_BYTES).is_err());
         assert_eq!(queue.drain().len(), 1);
-        queue.push(vec![message(2, 1)]).expect("it is empty again");
+        queue.push(vec![message(2, 1)], MAX_QUEUED_BYTES).expect("it is empty again");
     }
 
     #[tokio::test]
     async fn a_batch_keeps_the_order_and_stops_at_its_bounds() {
         let queue = Queue::default();
-        queue.push((1..=5).map(|region| message(region, 100)).collect()).expect("they fit");
+        queue
+            .push((1..=5).map(|region| message(region, 100)).collect(), MAX_QUEUED_BYTES)
+            .expect("they fit");
         let regions = |batch: Option<Vec<RaftMessage>>| -> Vec<u64> {
             batch.expect("open").iter().map(|message| message.region_id).collect()
         };

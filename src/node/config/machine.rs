@@ -4,7 +4,7 @@
 //! on the machine, and a value that is set stays as it is.
 
 use std::num::NonZero;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::memory::{self, MIN_TOTAL_MIB};
 use super::{Effective, NodeConfig};
@@ -14,8 +14,8 @@ const MAX_THREADS: u64 = 16;
 
 /// Memtables and queues grow with the rate of writes, and so with the cores. They are those of a budget of
 /// so much for each core, and any further memory is block cache.
-const WORKING_MIB_PER_CORE: u64 = 256;
-const MAX_WORKING_MIB: u64 = 8_192;
+const WORKING_MIB_PER_CORE: u64 = 448;
+const MAX_WORKING_MIB: u64 = 14_336;
 
 /// What a process may use, and how many nodes share it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +82,12 @@ fn physical_mib(read: Reader<'_>) -> Option<u64> {
     Some(total.split_whitespace().next()?.parse::<u64>().ok()? >> 10)
 }
 
+/// A path of `mountinfo`, in which the kernel writes these four characters as octal escapes.
+fn unescape(path: &str) -> PathBuf {
+    let escapes = [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", "\\")];
+    escapes.iter().fold(path.to_owned(), |path, (from, to)| path.replace(from, to)).into()
+}
+
 /// The lowest memory limit of this process's cgroup and its ancestors, in either version.
 fn cgroup_limit_mib(read: Reader<'_>) -> Option<u64> {
     let groups = read(Path::new("/proc/self/cgroup"))?;
@@ -96,7 +102,7 @@ fn cgroup_limit_mib(read: Reader<'_>) -> Option<u64> {
         // `36 27 0:32 ROOT POINT OPTIONS… - TYPE SOURCE OPTIONS`
         let (before, after) = mount.split_once(" - ")?;
         let (mut before, mut after) = (before.split(' '), after.split(' '));
-        let (root, point) = (before.nth(3)?, Path::new(before.next()?));
+        let (root, point) = (unescape(before.nth(3)?), unescape(before.next()?));
         let (group, files): (_, &[&str]) = match (after.next()?, after.nth(1)?) {
             ("cgroup2", _) => (group_of("")?, &["memory.max", "memory.high"]),
             ("cgroup", options) if options.split(',').any(|it| it == "memory") => {
@@ -154,28 +160,28 @@ mod tests {
         let limited = |mib| Machine { cgroup_limit_mib: Some(mib), ..machine(2, 64, 1) };
         assert_eq!(budget(machine(2, 64, 1)), Some(16_384));
         assert_eq!(budget(machine(2, 64, 4)), Some(4_096));
-        assert_eq!(budget(machine(2, 4, 1)), Some(2_048));
+        assert_eq!(budget(machine(2, 4, 1)), Some(3_072));
         assert_eq!(budget(machine(2, 4, 3)), Some(1_024));
         assert_eq!(budget(machine(2, 4, 32)), Some(512));
         assert_eq!(budget(limited(1_024)), Some(768));
         assert_eq!(budget(limited(16_384)), Some(8_192));
         assert_eq!(budget(limited(u64::MAX >> 21)), Some(16_384), "version 1 without a limit");
-        assert_eq!(budget(Machine { physical_mib: None, ..machine(2, 0, 1) }), Some(2_048));
+        assert_eq!(budget(Machine { physical_mib: None, ..machine(2, 0, 1) }), Some(3_584));
     }
 
     #[test]
     fn spare_memory_is_block_cache_and_further_cores_bring_larger_memtables() {
         let standard = NodeConfig::default().memory();
         let sized = |cores| NodeConfig::default().sized_for(machine(cores, 64, 1)).memory();
-        let block_cache = standard.block_cache + ((16_384 - 2_048) << 20);
+        let block_cache = standard.block_cache + ((16_384 - 3_584) << 20);
         assert_eq!(sized(2), memory::Memory { block_cache, ..standard });
-        assert_eq!(sized(16).kv_memtable, 2 * standard.kv_memtable);
+        assert_eq!(sized(16).kv_memtable(), 2 * standard.kv_memtable());
     }
 
     #[test]
     fn a_derived_memtable_of_the_kv_engine_grows_no_further_than_those_of_the_log() {
         for (cores, log_mib, kv_mib, block_cache_mib) in
-            [(16, 2_048, 128, 61_952), (64, 2_048, 128, 58_880), (64, 8_192, 256, 58_368)]
+            [(16, 2_048, 128, 58_880), (64, 2_048, 128, 52_736), (64, 8_192, 256, 52_224)]
         {
             let config = NodeConfig { log_mib: Some(log_mib), ..NodeConfig::default() };
             let sized = config.sized_for(machine(cores, 256, 1));
@@ -186,7 +192,17 @@ mod tests {
             assert_eq!(sized.memory_mib, Some(65_536));
         }
         let short_log = NodeConfig { log_mib: Some(64), ..NodeConfig::default() };
-        assert_eq!(short_log.sized_for(machine(64, 256, 1)).memory().kv_memtable, 64 << 20);
+        assert_eq!(short_log.sized_for(machine(64, 256, 1)).memory().kv_memtable(), 64 << 20);
+    }
+
+    #[test]
+    fn the_parts_of_a_node_fit_into_any_container() {
+        for (cores, limit_mib) in [(1, 683), (2, 1_024), (64, 1_025), (2, 3_072), (16, 9_000)] {
+            let container = Machine { cgroup_limit_mib: Some(limit_mib), ..machine(cores, 64, 1) };
+            let sized = NodeConfig::default().sized_for(container);
+            assert_eq!(sized.check(), Ok(()));
+            assert!(sized.memory().total() <= (limit_mib * 3 / 4) << 20, "{limit_mib} MiB");
+        }
     }
 
     #[test]
@@ -232,6 +248,15 @@ mod tests {
         let of_parent =
             ("/sys/fs/cgroup/memory/memory.stat", "rss 7\nhierarchical_memory_limit 1073741824");
         assert_eq!(limit(groups, mounts, &[file, of_parent]), Some(1_024));
+    }
+
+    #[test]
+    fn a_container_with_escapes_in_its_paths_finds_its_limit() {
+        let groups = r"4:memory:/machine.slice/my\x2dpod.scope";
+        let mounts =
+            r"40 36 0:36 /machine.slice/my\134x2dpod.scope /my\040cgroup ro - cgroup cgroup memory";
+        let file = ("/my cgroup/memory.limit_in_bytes", "1073741824");
+        assert_eq!(limit(groups, mounts, &[file]), Some(1_024));
     }
 
     #[test]

@@ -155,7 +155,7 @@ fn the_defaults_are_those_of_the_parts_that_are_set() {
 fn the_growth_of_the_log_that_forces_a_flush_follows_large_memtables() {
     let forced_at_mib = |text| parse(text).expect("valid").store().flush_log_bytes >> 20;
     assert_eq!(["", "write-buffer-mib = 4"].map(forced_at_mib), [256, 256]);
-    assert_eq!(["memory-mib = 8192", "write-buffer-mib = 256"].map(forced_at_mib), [1_024, 1_024]);
+    assert_eq!(["memory-mib = 14336", "write-buffer-mib = 256"].map(forced_at_mib), [1_024, 1_024]);
 }
 
 #[test]
@@ -164,16 +164,16 @@ fn the_apply_workers_share_the_memory_for_deduplication_tables() {
         let config = parse(&format!("memory-mib = {memory}\napply-workers = {workers}"));
         config.expect("valid").store().dedup_cache_bytes >> 20
     };
-    let nodes = [(2_048, 1), (2_048, 4), (512, 16), (65_536, 16)];
-    assert_eq!(nodes.map(each_mib), [128, 32, 16, 128]);
+    let nodes = [(3_584, 1), (3_584, 4), (1_792, 16), (65_536, 16)];
+    assert_eq!(nodes.map(each_mib), [128, 32, 4, 128]);
 }
 
 #[test]
 fn the_parts_of_memory_follow_the_whole_or_are_refused() {
-    let quarter = parse("memory-mib = 512\nwrite-buffer-mib = 8").expect("enough");
-    assert_eq!(quarter.engine().block_cache_bytes, 64 << 20);
-    assert_eq!(quarter.engine().write_buffer_bytes, 8 << 20);
-    assert_eq!(quarter.store().write_quota, 64 << 20);
+    let half = parse("memory-mib = 1792\nwrite-buffer-mib = 8").expect("enough");
+    assert_eq!(half.engine().block_cache_bytes, 128 << 20);
+    assert_eq!(half.engine().write_buffer_bytes, 8 << 20);
+    assert_eq!(half.store().write_quota, 128 << 20);
     let huge = parse("memory-mib = 262144").expect("enough");
     let largest = parse("write-buffer-mib = 4096").expect("in its range");
     assert_eq!(huge.engine().write_buffer_bytes, largest.engine().write_buffer_bytes);
@@ -191,7 +191,21 @@ fn the_parts_of_memory_follow_the_whole_or_are_refused() {
     // A large part takes from the others, and all together are no more than the whole.
     let large = with(4_096).expect("there is enough");
     assert_eq!(large.engine().block_cache_bytes, 2_048 << 20);
-    assert_eq!(large.store().write_quota, (2_048 << 20) / 56 * 8);
+    assert_eq!(large.store().write_quota, (2_048 << 20) / 104 * 8);
+}
+
+#[test]
+fn all_parts_together_take_the_whole_budget_and_no_more() {
+    let parts = ["", "block-cache-mib = 64\nwrite-buffer-mib = 16\nresponse-quota-mib = 64"];
+    for whole in [512, 513, 768, 1_024, 2_048, 3_584, 65_536] {
+        let config = |parts| parse(&format!("memory-mib = {whole}\n{parts}")).expect("enough");
+        let [shared, set] = parts.map(|parts| config(parts).memory());
+        assert_eq!(shared.total().div_ceil(1 << 20), whole);
+        assert!(set.total() <= whole << 20 && set.writes >= 8 << 20, "{set:?}");
+        // The quotas would raise these to their least sizes.
+        assert!(shared.requests >= esker_rpc::admission::requests::MIN_REQUEST_QUOTA_BYTES);
+        assert!(shared.responses >= esker_rpc::admission::responses::MIN_RESPONSE_QUOTA_BYTES);
+    }
 }
 
 #[test]

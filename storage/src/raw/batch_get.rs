@@ -5,28 +5,28 @@ use std::sync::Arc;
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_mutants::bug;
+use esker_raftstore::RegionSnapshot;
 use esker_raftstore::raw_value::StoredValue;
-use esker_raftstore::{RegionSnapshot, RequestError};
 use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::page::page_limit;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
 
 use super::{family, malformed};
+use crate::keys::KeyLayout;
 use crate::pairs::Pairs;
 use crate::reads::{Read, TimeSlice};
 use crate::target::check_key;
 use crate::{Storage, StorageError};
-
-/// A key as it is stored, and as its client knows it.
-type KeyPair = (Bytes, Bytes);
 
 /// Gets that are in flight.
 struct Gets {
     view: RegionSnapshot,
     now_s: u64,
     cf: Cf,
-    keys: Arc<[KeyPair]>,
+    layout: KeyLayout,
+    /// As their client knows them. A request may have millions, so each is encoded only when it is read.
+    keys: Arc<Vec<Bytes>>,
     /// The key that is next.
     next: usize,
     found: Pairs,
@@ -38,13 +38,14 @@ impl Read for Gets {
     type Output = Vec<KvPair>;
 
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Vec<KvPair>>, StorageError> {
-        let Gets { view, now_s, cf, keys, next, found, max_bytes } = self;
+        let Gets { view, now_s, cf, layout, keys, next, found, max_bytes } = self;
         let mut bytes = 0;
-        while let Some((stored, key)) = keys.get(*next).filter(|_| found.bytes() < *max_bytes) {
+        while let Some(key) = keys.get(*next).filter(|_| found.bytes() < *max_bytes) {
             if slice.charge(bytes) {
                 return Ok(None);
             }
             *next += 1;
+            let stored = &layout.stored(key)?;
             check_key(view.descriptor(), stored)?;
             let added = view.get_with(*cf, stored, |value| {
                 bytes = value.len();
@@ -72,15 +73,12 @@ pub(crate) async fn batch_get(
     let target = storage.target(request.context.as_ref())?;
     let cf = family(&request.cf)?;
     let max_bytes = page_limit(request.max_bytes);
-    let keys = request
-        .keys
-        .into_iter()
-        .map(|key| Ok((target.layout.stored(&key)?, key)))
-        .collect::<Result<Arc<[KeyPair]>, RequestError>>()?;
+    let keys = Arc::new(request.keys);
     let begin = |view, now_s| Gets {
         view,
         now_s,
         cf,
+        layout: target.layout,
         keys: Arc::clone(&keys),
         next: 0,
         found: Pairs::default(),

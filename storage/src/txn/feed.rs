@@ -71,10 +71,11 @@ pub(super) struct Feeds {
     added: Notify,
 }
 
-impl Default for Feeds {
-    fn default() -> Self {
+impl Feeds {
+    /// Feeds whose spans and queues take so many bytes together.
+    pub fn new(bytes: usize) -> Self {
         let scans = Arc::new(Semaphore::new(MAX_CONCURRENT_SCANS));
-        Feeds { sessions: Mutex::default(), scans, added: Notify::new() }
+        Feeds { sessions: Mutex::new(Sessions::new(bytes)), scans, added: Notify::new() }
     }
 }
 
@@ -83,7 +84,7 @@ struct EndOnDrop<'a>(&'a Feeds);
 
 impl Drop for EndOnDrop<'_> {
     fn drop(&mut self) {
-        *self.0.sessions.lock() = Sessions::default();
+        self.0.sessions.lock().clear();
     }
 }
 

@@ -31,13 +31,8 @@ use super::straddling::fence_rollbacks;
 use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 
-/// Bytes of the commands that are in flight, and what each counts for at least.
-const MAX_IN_FLIGHT_BYTES: usize = 128 << 20;
+/// What each command in flight counts for at least.
 const COMMAND_OVERHEAD_BYTES: usize = 4 << 10;
-
-/// Bytes of those that wait for a latch. Otherwise the retries on one key whose write hangs would take the whole
-/// quota from all other regions.
-const MAX_WAITING_BYTES: usize = MAX_IN_FLIGHT_BYTES / 2;
 
 /// What each key of a command counts for at least. So a command has at most 32,768 keys.
 const MIN_KEY_BYTES: usize = 256;
@@ -52,29 +47,31 @@ pub(super) struct Scheduler {
     pub latches: Latches,
     inline: InlineCommands,
     in_flight: AsyncQuota,
+    /// For the commands that wait for a latch. Otherwise the retries on one key whose write hangs would take the
+    /// whole quota from all other regions.
     waiting: AsyncQuota,
 }
 
-impl Default for Scheduler {
-    fn default() -> Self {
+impl Scheduler {
+    /// A scheduler for so many bytes of commands in flight.
+    pub fn new(bytes: usize) -> Self {
         Scheduler {
             latches: Latches::default(),
             inline: InlineCommands::default(),
-            in_flight: AsyncQuota::new(MAX_IN_FLIGHT_BYTES),
-            waiting: AsyncQuota::new(MAX_WAITING_BYTES),
+            in_flight: AsyncQuota::new(bytes),
+            waiting: AsyncQuota::new(bytes / 2),
         }
     }
-}
 
-impl Scheduler {
     /// Acquires the latches of a command of so many bytes, unless too many wait already. Must be run to its end.
     pub async fn latch(&self, hashes: Vec<u64>, bytes: usize) -> Result<Held<'_>, RequestError> {
         let busy = || RequestError::ServerIsBusy {
             reason: "too many commands of transactions wait for their keys".into(),
         };
         let must_wait = hashes.iter().any(|hash| self.latches.is_held(*hash));
-        let _waiting =
-            must_wait.then(|| self.waiting.try_acquire(bytes).ok_or_else(busy)).transpose()?;
+        let _waiting = must_wait
+            .then(|| self.waiting.try_acquire(bytes.min(self.waiting.limit())).ok_or_else(busy))
+            .transpose()?;
         Ok(self.latches.acquire(hashes).await)
     }
 }
@@ -168,7 +165,9 @@ impl Storage {
             return Err(RequestError::EntryTooLarge { region: target.region, size, limit });
         }
         let bytes = COMMAND_OVERHEAD_BYTES + size + size_of_val(keys);
-        let permit = self.txn().scheduler.in_flight.acquire_timeout(bytes, RETRY_TIMEOUT).await;
+        // On a small node the largest command has the quota to itself.
+        let quota = &self.txn().scheduler.in_flight;
+        let permit = quota.acquire_timeout(bytes.min(quota.limit()), RETRY_TIMEOUT).await;
         permit.ok_or_else(|| RequestError::ServerIsBusy {
             reason: "too many commands of transactions are in flight".into(),
         })

@@ -26,8 +26,7 @@ use super::scheduler::CommandContext;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// The quota of a store's locks, and what each counts for besides its key and its record.
-const MAX_VOLATILE_LOCK_BYTES: usize = 16 << 20;
+/// What a lock counts for besides its key and its record.
 const LOCK_OVERHEAD_BYTES: usize = 192;
 
 /// The tables of a store.
@@ -45,17 +44,16 @@ pub(super) struct RegionLocks {
     quota: Arc<Quota>,
 }
 
-impl Default for VolatileLocks {
-    fn default() -> Self {
+impl VolatileLocks {
+    /// Tables for so many bytes of locks.
+    pub fn new(bytes: usize) -> Self {
         VolatileLocks {
             is_enabled: AtomicBool::new(false),
             regions: RwLock::default(),
-            quota: Quota::new(MAX_VOLATILE_LOCK_BYTES),
+            quota: Quota::new(bytes),
         }
     }
-}
 
-impl VolatileLocks {
     /// The table for a view of this region in this term. `creates` says whether one is begun.
     pub fn of(&self, region: &Region, term: Term, creates: bool) -> Option<Arc<RegionLocks>> {
         if !self.is_enabled.load(Relaxed) {

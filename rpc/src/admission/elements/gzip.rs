@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use flate2::write::GzDecoder;
 use tonic::Status;
 
-use super::{Counter, MAX_UNCOUNTED_BYTES};
+use super::{Counter, MAX_UNCOUNTED_CONTENT_BYTES};
 use crate::schema::MessageType;
 
 /// The content of such a message. It is gRPC's default limit, which placement's services have.
@@ -24,12 +24,16 @@ struct Content(Counter);
 impl GzipCounter {
     /// `None` if a message of this compressed length cannot have too many elements.
     pub fn new(request: MessageType, length: u64) -> Option<Box<Self>> {
-        (length * MAX_COMPRESSION_RATIO > MAX_UNCOUNTED_BYTES).then(|| {
+        (length * MAX_COMPRESSION_RATIO > MAX_UNCOUNTED_CONTENT_BYTES).then(|| {
             let mut counter = Counter::new(request);
             // The length is not known before the end.
             counter.begin_message(u64::from(u32::MAX));
             Box::new(GzipCounter(GzDecoder::new(Content(counter))))
         })
+    }
+
+    pub fn decoded_bytes(&self) -> usize {
+        self.0.get_ref().0.decoded_bytes
     }
 
     pub fn feed(&mut self, compressed: &[u8]) -> Result<(), Status> {

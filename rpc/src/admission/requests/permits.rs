@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::admission::decoded::DecodeQuota;
 use crate::admission::quota::{AsyncPermit, AsyncQuota};
 use crate::limits::{CONNECTION_WINDOW_BYTES, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 
@@ -53,6 +54,7 @@ pub struct RequestQuota {
     /// message takes all of it.
     compressed_share: usize,
     compressed: AsyncQuota,
+    decoded: DecodeQuota,
 }
 
 /// One connection's share of the [`RequestQuota`].
@@ -103,6 +105,8 @@ pub(crate) struct RequestPermit {
     _compressed: Option<AsyncPermit>,
     /// The additional permit that it has acquired to be decompressed.
     _growth: Option<Box<RequestPermit>>,
+    /// Its part of the quota for decoded requests.
+    _decoded: Option<AsyncPermit>,
 }
 
 impl RequestPermit {
@@ -121,7 +125,14 @@ impl RequestPermit {
             _permits: permits,
             _compressed: compressed,
             _growth: None,
+            _decoded: None,
         }
+    }
+
+    /// The permit of a message that may be decoded now.
+    pub(super) fn with_decoded(mut self, decoded: AsyncPermit) -> RequestPermit {
+        self._decoded = Some(decoded);
+        self
     }
 
     /// The permit of a compressed message that needs no more than this and `growth`.
@@ -149,7 +160,18 @@ impl RequestQuota {
             waiting: Arc::new(Semaphore::new(bytes / QUOTA_BYTES_PER_WAITER)),
             compressed_share: bytes / COMPRESSED_DIVISOR,
             compressed: AsyncQuota::new(bytes / COMPRESSED_DIVISOR),
+            decoded: DecodeQuota::default(),
         }
+    }
+
+    /// Sets another quota for what the requests become when they are decoded.
+    pub fn with_decode_quota(self, decoded: DecodeQuota) -> Self {
+        RequestQuota { decoded, ..self }
+    }
+
+    /// The quota for what the requests become when they are decoded.
+    pub fn decode_quota(&self) -> &DecodeQuota {
+        &self.decoded
     }
 
     /// Acquires so many bytes, or begins to wait for them; `None` when too many messages wait already.

@@ -15,13 +15,13 @@ use tokio::task::{unconstrained, yield_now};
 
 use super::*;
 use crate::procedures::{Batched, BatchedReply};
-use crate::proto::kvrpcpb::{RawPutRequest, RawScanRequest};
+use crate::proto::kvrpcpb::{RawBatchGetRequest, RawPutRequest, RawScanRequest};
 use crate::proto::tikvpb::batch_commands_request::Request as Command;
 use crate::proto::tikvpb::tikv_server::Tikv as _;
 use crate::proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
-use crate::server::TikvService;
 use crate::server::batch::Responses;
 use crate::server::unserved::Batch;
+use crate::server::{DecodeQuota, TikvService};
 use crate::service::{self, Caller, ResponseFuture, StoreService};
 
 const LARGE: usize = MIN_REQUEST_QUOTA_BYTES / 2;
@@ -59,7 +59,7 @@ impl Client {
             slot: slot.clone(),
             batched,
             gzip: true,
-            compressed: None,
+            request: None,
             max_wait: UNARY_ADMISSION_TIMEOUT,
         };
         let body = AdmissionBody::new(Sent(sent), call);
@@ -178,6 +178,31 @@ async fn one_connection_leaves_quota_to_others_and_few_of_its_messages_wait() {
     drop(held);
     let Some(Some(Acquisition::Waiting(mut first))) = waiting.drain(..1).next() else { return };
     assert!((&mut first.0).await.expect("no panic").is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_with_many_elements_waits_until_there_is_memory_to_decode_it() {
+    let quota = RequestQuota::default().with_decode_quota(DecodeQuota::new(4 << 20));
+    let keys = RawBatchGetRequest { keys: vec!["key".into(); 100_000], ..Default::default() };
+    let content = keys.encode_to_vec();
+    let plain = [head(content.len()), content.clone()].concat();
+    let call = |message: &[u8]| {
+        let mut client = Client::call(&quota, false);
+        client.body.call.request = schema::method("/tikvpb.Tikv/RawBatchGet").map(|it| it.request);
+        client.send(message.to_vec());
+        client
+    };
+    let mut first = call(&plain);
+    assert_eq!(first.passed(), plain);
+    for sent in [plain.clone(), gzipped(&content)] {
+        let mut refused = call(&sent);
+        assert_eq!(refused.next().await.unwrap().unwrap(), message(0));
+        assert!(matches!(refused.slot.take().0, Admitted::Refused));
+    }
+    let mut waiting = call(&plain);
+    assert!(waiting.passed().is_empty());
+    drop(first);
+    assert_eq!(waiting.next().await.unwrap().unwrap(), plain);
 }
 
 /// A message with this content, compressed.

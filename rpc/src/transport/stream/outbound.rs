@@ -162,6 +162,7 @@ impl Lanes {
         &self,
         messages: impl Iterator<Item = M>,
         lane_key: &dyn Fn(u64) -> usize,
+        limit: usize,
     ) -> Result<(), Overflow> {
         let with_lane = |message: M| (lane_key(message.region()) % self.lanes.len(), message);
         let mut messages = messages.map(with_lane).peekable();
@@ -173,7 +174,7 @@ impl Lanes {
             let (mut count, mut bytes) = before;
             while let Some((_, message)) = messages.next_if(|(next, _)| *next == lane) {
                 let payload_bytes = message.payload_bytes();
-                if has_capacity(count, bytes, payload_bytes) {
+                if has_capacity(count, bytes, payload_bytes, limit) {
                     bytes += pending.frame_for(payload_bytes).push(message);
                     count += 1;
                 } else {

@@ -29,17 +29,11 @@ const MAX_SESSIONS: usize = 4096;
 /// Each poll takes one of the connection's concurrent calls, and must leave most for other requests.
 const MAX_SESSIONS_PER_CONNECTION: usize = 1024;
 
-/// The memory of all spans, which admits about 100,000 with short keys.
-const MAX_SPAN_BYTES: usize = 32 << 20;
-
 /// What a span takes beside its keys.
 const SPAN_OVERHEAD_BYTES: usize = 256;
 
 /// The queue of one session. It holds the largest entry of a log.
 const MAX_SESSION_QUEUE_BYTES: usize = 16 << 20;
-
-/// All queues. A change that several hold counts once.
-const MAX_QUEUED_BYTES: usize = 64 << 20;
 
 /// The capacity that an empty queue keeps.
 const IDLE_QUEUE_ITEMS: usize = 64;
@@ -212,6 +206,10 @@ pub(super) struct Sessions {
     /// Whether the trees and the tap have ranges of sessions that are gone.
     has_stale_ranges: bool,
     shared_bytes: Arc<AtomicUsize>,
+    /// The memory of all spans. A MiB admits about 3,000 with short keys.
+    max_span_bytes: usize,
+    /// The memory of all queues. A change that several hold counts once.
+    max_queued_bytes: usize,
 }
 
 pub(super) fn no_session() -> Status {
@@ -219,6 +217,16 @@ pub(super) fn no_session() -> Status {
 }
 
 impl Sessions {
+    /// Sessions whose spans and queues take so many bytes together.
+    pub fn new(bytes: usize) -> Self {
+        Sessions { max_span_bytes: bytes / 3, max_queued_bytes: bytes / 3 * 2, ..Self::default() }
+    }
+
+    /// Ends all sessions.
+    pub fn clear(&mut self) {
+        *self = Sessions::new(self.max_span_bytes + self.max_queued_bytes);
+    }
+
     /// Adds a session. The caller updates the tap.
     pub fn open(
         &mut self,
@@ -280,7 +288,7 @@ impl Sessions {
 
     pub fn subscribe(&mut self, name: &Name, id: u64, span: Span) -> Result<(), Status> {
         let used: usize = self.all.values().map(|session| session.span_bytes).sum();
-        if used + span.bytes() > MAX_SPAN_BYTES {
+        if used + span.bytes() > self.max_span_bytes {
             return Err(Status::resource_exhausted(
                 "the store's watches cover too many regions: close some, or watch narrower ranges",
             ));
@@ -379,7 +387,7 @@ impl Sessions {
     fn enforce_bounds(&mut self) {
         while let Some((bytes, id)) = self.all.iter().map(|(id, it)| (it.queued_bytes, *id)).max()
             && (bytes > MAX_SESSION_QUEUE_BYTES
-                || bytes > 0 && self.queued_bytes() > MAX_QUEUED_BYTES)
+                || bytes > 0 && self.queued_bytes() > self.max_queued_bytes)
         {
             metrics::counter!("esker_feed_overflows_total").increment(1);
             self.remove(id);
@@ -412,7 +420,7 @@ mod tests {
 
     #[test]
     fn a_session_beyond_the_limit_is_refused_until_another_ends() {
-        let mut sessions = Sessions::default();
+        let mut sessions = Sessions::new(96 * MIB);
         let refusal = (0..).find_map(|id| open(&mut sessions, id).err()).unwrap();
         assert_eq!((refusal.code(), sessions.all.len()), (Code::ResourceExhausted, 4096));
         sessions.remove(7);
@@ -421,7 +429,7 @@ mod tests {
 
     #[test]
     fn a_span_beyond_the_limit_is_refused_until_another_ends() {
-        let mut sessions = Sessions::default();
+        let mut sessions = Sessions::new(96 * MIB);
         let name = open(&mut sessions, 1).unwrap();
         let refusal = (0..).find_map(|id| sessions.subscribe(&name, id, span(id)).err()).unwrap();
         let spans = sessions.all[&1].spans.len();
@@ -434,7 +442,7 @@ mod tests {
     /// tikv#9996.
     #[test]
     fn the_longest_queue_is_dropped_when_all_together_are_too_long() {
-        let mut sessions = Sessions::default();
+        let mut sessions = Sessions::new(96 * MIB);
         for id in 0..6 {
             let name = open(&mut sessions, id).unwrap();
             sessions.subscribe(&name, 1, span(id)).unwrap();

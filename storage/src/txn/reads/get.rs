@@ -3,6 +3,7 @@
 //! A key without a value is left out of a batch. A key that is locked is a pair with an error, and the others are
 //! returned. A memory lock that does not go fails the whole request, so that no key goes missing (tikv#9069).
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use super::{LockCheck, ReadContext};
 use crate::pairs::Pairs;
 use crate::reads::{Read, TimeSlice};
 use crate::target::Target;
-use crate::txn::key::Key;
+use crate::txn::key::{self, Key};
 use crate::txn::key_mode;
 use crate::txn::lock_table::Span;
 use crate::txn::reader::Reader;
@@ -103,7 +104,7 @@ pub(crate) async fn get(
                 target,
                 caller,
                 reading.clone(),
-                keys.into(),
+                Arc::new(Keys::Encoded(keys.into())),
                 usize::MAX,
             ))
             .await?;
@@ -119,11 +120,32 @@ pub(crate) async fn get(
     Ok((GetResponse { value, not_found, commit_ts, ..Default::default() }, permit))
 }
 
+/// Up to so many keys of a batch are encoded ahead. An encoded key takes four times the memory.
+const MAX_ENCODED_KEYS: usize = 1_024;
+
+/// The keys of a batch.
+enum Keys {
+    Encoded(Vec<Key>),
+    /// As their client knows them. Each is encoded when it is read.
+    Plain(Target, Vec<Bytes>),
+}
+
+impl Keys {
+    fn get(&self, at: usize) -> Result<Option<Cow<'_, Key>>, StorageError> {
+        Ok(match self {
+            Keys::Encoded(keys) => keys.get(at).map(Cow::Borrowed),
+            Keys::Plain(target, keys) => {
+                keys.get(at).map(|key| Key::new(target, key)).transpose()?.map(Cow::Owned)
+            }
+        })
+    }
+}
+
 /// Gets that are in flight.
 struct Gets {
     view: RegionSnapshot,
     reading: Arc<ReadContext>,
-    keys: Arc<[Key]>,
+    keys: Arc<Keys>,
     /// The key that is next.
     next: usize,
     found: Pairs,
@@ -137,12 +159,12 @@ impl Read for Gets {
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Vec<KvPair>>, StorageError> {
         let Gets { view, reading, keys, next, found, max_bytes } = self;
         let mut bytes = 0;
-        while let Some(key) = keys.get(*next).filter(|_| found.bytes() < *max_bytes) {
+        while let Some(key) = keys.get(*next)?.filter(|_| found.bytes() < *max_bytes) {
             if slice.charge(bytes) {
                 return Ok(None);
             }
             *next += 1;
-            let added = find(view, reading, key, |value, commit_ts| {
+            let added = find(view, reading, &key, |value, commit_ts| {
                 bytes = value.len();
                 slice.add_pair(key.plain.len(), value.len())?;
                 found.push(&key.plain, value).commit_ts = reading.reported_commit_ts(commit_ts);
@@ -162,7 +184,7 @@ async fn read_all(
     target: Target,
     caller: Caller,
     reading: ReadContext,
-    keys: Arc<[Key]>,
+    keys: Arc<Keys>,
     max_bytes: usize,
 ) -> Result<(Vec<KvPair>, ResponsePermit), StorageError> {
     let reading = Arc::new(reading);
@@ -179,14 +201,26 @@ async fn read_all(
 
 pub(crate) async fn batch_get(
     storage: &Storage,
-    request: &BatchGetRequest,
+    request: BatchGetRequest,
     caller: Caller,
 ) -> Result<(BatchGetResponse, ResponsePermit), StorageError> {
     let mut target = storage.target(request.context.as_ref())?;
-    let keys =
-        request.keys.iter().map(|key| Key::new(&target, key)).collect::<Result<Arc<[Key]>, _>>()?;
     let asked = (request.context.as_ref(), request.version, request.need_commit_ts);
-    let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
+    let plain = request.keys;
+    let (reading, keys) = if plain.len() <= MAX_ENCODED_KEYS {
+        let keys = plain.iter().map(|key| Key::new(&target, key)).collect::<Result<Vec<_>, _>>()?;
+        let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
+        (reading, Keys::Encoded(keys))
+    } else {
+        // The read waits for the writers of all keys between its own, as a scan does.
+        let (first, last) = (plain.iter().min(), plain.iter().max());
+        let end = last.map(|last| Bytes::from([last, &[0][..]].concat()));
+        let range = first.zip(end).and_then(|(first, end)| key::range(first, &end));
+        let reading =
+            storage.begin_read(&mut target, asked, Span::Ranges(range.as_slice())).await?;
+        (reading, Keys::Plain(target, plain))
+    };
+    let keys = Arc::new(keys);
     let ts = reading.ts;
     let max_bytes = page_limit(request.max_bytes);
     let (pairs, permit) = read_all(storage, target, caller, reading, keys, max_bytes).await?;
