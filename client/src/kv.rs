@@ -27,6 +27,7 @@ mod local;
 mod lookup;
 mod ops;
 mod page;
+mod ranges;
 mod replica;
 mod request;
 mod send_error;
@@ -58,6 +59,7 @@ pub(crate) use fan_out::FanOut;
 pub(crate) use lookup::At;
 pub(crate) use ops::{MAX_SCAN_PAGE, after};
 pub(crate) use page::{MAX_PAGE_BYTES, is_last_page, unread_keys};
+pub(crate) use ranges::check_range;
 pub(crate) use request::{MAX_INGEST_BYTES, RegionRequest};
 
 pub use batch::{MAX_IN_FLIGHT, MAX_REQUESTS_PER_BATCH};

@@ -29,7 +29,7 @@ use tonic::{Code, Response, Status};
 
 use crate::error::{ClientError, waited_since};
 
-pub use calls::{ClusterVersionStatus, GcStatus, RegionInfo};
+pub use calls::{ClusterClock, ClusterVersionStatus, GcStatus, RegionInfo};
 pub use timestamps::{LocalOracle, MAX_TIMESTAMPS_PER_REQUEST};
 
 /// How long one call may take, retries included.

@@ -34,6 +34,7 @@ mod foreign;
 mod gc;
 mod inspect;
 mod pessimistic;
+mod regions;
 mod resolve;
 mod second_phase;
 mod snapshot;

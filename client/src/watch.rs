@@ -137,8 +137,8 @@ pub enum Event {
     Resolved(Timestamp),
     /// All keys of the range were deleted. A deletion over several regions comes in parts.
     ///
-    /// For transactional keys it is no commit: it destroys their history, so a watch has it only if it
-    /// is connected at that moment.
+    /// For transactional keys it is no commit: it destroys their history. After a reconnection it may
+    /// come again, followed by the commits that the range has had since the deletion.
     RangeDeleted(KeyRange),
     /// Of raw keys: changes in this range may have been missed. Forget its keys. Their present state
     /// follows, unless the watch has no [snapshot](WatchOptions::snapshot): then read them now.
@@ -230,8 +230,9 @@ impl Watch {
     /// Waits for the next event. No event is lost if the future is dropped, as in a `select!` or a timeout.
     ///
     /// # Errors
-    /// When the safe point was moved past the watch, a transaction exceeds its buffer, or a store refuses
-    /// it. The watch has ended then, and returns the same error again.
+    /// When the safe point was moved past the watch, keys may have been lost in an unsafe recovery, a
+    /// transaction exceeds its buffer, or a store refuses it.
+    /// The watch has ended then, and returns the same error again.
     pub async fn next(&mut self) -> Result<Event, ClientError> {
         poll_fn(|context| self.poll_event(context)).await
     }

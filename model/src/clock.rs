@@ -22,8 +22,8 @@ pub trait Clock: Send + Sync + 'static {
         self.now()
     }
 
-    /// Milliseconds since the Unix epoch. This time may step either way. Users read it, timestamps
-    /// are made of it, and values with a time to live expire by it.
+    /// Milliseconds since the Unix epoch. This time may step either way. Users read it, and placement
+    /// derives timestamps and the cluster's time from it.
     fn wall_ms(&self) -> u64;
 
     /// Seconds since the Unix epoch.

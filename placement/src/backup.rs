@@ -220,6 +220,7 @@ fn join_nearest(bypasses: &mut Vec<Bypass>) {
     });
     joined.ended_ts = joined.ended_ts.max(later.ended_ts);
     joined.newest_lost_ts = joined.newest_lost_ts.max(later.newest_lost_ts);
+    joined.has_failed &= later.has_failed;
     // So that the report of its end does not shorten it.
     joined.is_open = false;
 }
@@ -265,7 +266,14 @@ mod tests {
     fn deletion(start: &[u8], end: &[u8], began_ts: u64, is_open: bool) -> Bypass {
         let (start_key, end_key) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
         let range = Some(KeyBounds { start_key, end_key });
-        Bypass { range, began_ts, ended_ts: 0, newest_lost_ts: began_ts - 1, is_open }
+        Bypass {
+            range,
+            began_ts,
+            ended_ts: 0,
+            newest_lost_ts: began_ts - 1,
+            is_open,
+            ..Bypass::default()
+        }
     }
 
     fn covers(known: &Bypass, key: &[u8], at: u64) -> bool {

@@ -8,6 +8,7 @@
 //! [`ReplicatedState::lease`] still names this very term, then respond. If it does, no other member
 //! could have served anything newer at that moment.
 
+mod clocks;
 mod gauges;
 mod gc_state;
 mod region_cache;
@@ -133,6 +134,7 @@ pub struct LeaderState {
     /// When stores without a record last sent a heartbeat. At most [`MAX_MISSED_STORES`].
     missed_stores: Mutex<HashMap<StoreId, Time>>,
     pub(crate) counters: Mutex<Counters>,
+    timekeeper: Mutex<clocks::Timekeeper>,
     /// Counts the windows that became durable.
     pub(crate) windows: watch::Sender<u64>,
     pub(crate) window_wanted: Notify,
@@ -544,6 +546,7 @@ mod tests {
             missed_stores: Mutex::default(),
             clock,
             counters: Mutex::new(Counters { timestamps, clock_guard, ids }),
+            timekeeper: Mutex::default(),
             windows: watch::Sender::new(0),
             window_wanted: Notify::new(),
             cluster: RwLock::new(Cluster::new(StoreMap::default(), config, limits)),

@@ -28,6 +28,7 @@
 //! | [`map`], [`rules`], [`operator`], [`schedule`], [`cluster`] | the cluster as known, what it is to be like, and what to do about it | none, the time is an argument |
 //! | [`ids`], [`tso::oracle`] | sequences with a durable window | none |
 //! | [`tso::clock_guard`] | how time goes on in timestamps, whatever the clocks do | none |
+//! | [`time`] | the cluster's time, by which raw values expire | none |
 //! | [`keyspaces`], [`global_config`], [`etcd`] | the key spaces, and the settings and pairs that clients share | none |
 //! | [`gc`] | how far automatic garbage collection may go, and when | none |
 //! | [`backup`] | the last backup, unfinished restores, deleted ranges and holds on merges | none |
@@ -49,6 +50,7 @@ pub mod rules;
 pub mod schedule;
 pub mod server;
 pub mod state;
+pub mod time;
 pub mod tso;
 
 #[cfg(test)]

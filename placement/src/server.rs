@@ -207,6 +207,11 @@ impl Shared {
 
     /// What the clocks of the other members show, of those that respond within a second.
     pub async fn clocks(&self) -> Vec<Option<u64>> {
+        self.clock_readings().await.into_iter().map(|(_, reading)| Some(reading.wall_ms)).collect()
+    }
+
+    /// Those clocks by the members' addresses, each with the moment of its response.
+    pub async fn clock_readings(&self) -> Vec<(String, crate::tso::clock_guard::Reading)> {
         member_probe::clocks(self).await
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod deferral;
 mod inline;
 pub mod raw_value;
 pub(crate) mod tap;
+pub(crate) mod untagged;
 mod writes;
 
 pub use inline::SharedApplier;

@@ -44,7 +44,7 @@ pub enum RequestError {
     MaxTimestampNotSynced(RegionId),
     #[error("the replica of region {region} here can be read up to timestamp {}", safe_ts.0)]
     DataIsNotReady { region: RegionId, peer: PeerId, safe_ts: Timestamp },
-    #[error("region {0} stopped before the outcome of the command was known")]
+    #[error("region {0} lost its leader before the outcome of the command was known")]
     Undetermined(RegionId),
     #[error("region {region} has forgotten whether it applied an earlier attempt of this write")]
     Forgotten { region: RegionId, applied: LogIndex },

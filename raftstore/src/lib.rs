@@ -65,6 +65,7 @@ mod worker;
 pub use apply::dedup_records;
 pub use apply::raw_value;
 pub use apply::tap::{Tap, Tapped};
+pub use apply::untagged::UntaggedWrites;
 pub use command::{CompareAndSwap, Mutation, Swap};
 pub use consistency::{CheckedReplica, Checker, Finding, RegionCheck};
 pub use error::{RequestError, StoreError};

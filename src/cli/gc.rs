@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use esker_client::placement::GcStatus;
 use esker_client::txn::Collected;
 use esker_client::{ClientError, TxnClient};
@@ -24,21 +24,25 @@ use super::view::duration;
 /// It advances the safe point. Every key keeps its value at that point, and all newer ones. Reads
 /// at earlier timestamps fail, and uncommitted transactions that began before it are rolled back.
 /// The stores remove the versions in the background. The safe point never moves back, and stops at
-/// GC barriers.
+/// GC barriers. It keeps the history that `gc-life-time` promises, unless --force is given.
 ///
 /// Placement also advances the safe point automatically, unless `gc-life-time` is off: see
 /// `esker config`.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  esker gc\n  esker gc --keep 2h\n  \
-                        esker gc --safe-point 471398437355126785\n  esker gc --show")]
+#[command(after_help = "Examples:\n  esker gc\n  esker gc --keep 1m --force\n  \
+                        esker gc --safe-point 471398437355126785\n  esker gc --show",
+          group = ArgGroup::new("point").args(["keep", "safe_point"]))]
 pub struct GcArguments {
-    /// How much history to keep, such as 90s, 30m, 1h30m or 1d
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = keep)]
-    keep: Duration,
+    /// How much history to keep, such as 90s, 30m, 1h30m or 1d [default: gc-life-time]
+    #[arg(long, value_name = "DURATION", value_parser = keep)]
+    keep: Option<Duration>,
     /// An explicit safe point, such as a timestamp from `esker placement tso`
-    #[arg(long, value_name = "TIMESTAMP", conflicts_with = "keep", allow_negative_numbers = true,
+    #[arg(long, value_name = "TIMESTAMP", allow_negative_numbers = true,
           value_parser = timestamp)]
     safe_point: Option<Timestamp>,
+    /// Lets --keep or --safe-point remove history that `gc-life-time` keeps
+    #[arg(long, requires = "point")]
+    force: bool,
     /// Shows the life time, the safe point and what holds it back, and moves nothing
     #[arg(long, conflicts_with_all = ["keep", "safe_point"])]
     show: bool,
@@ -149,6 +153,29 @@ impl StateView {
 }
 
 impl GcArguments {
+    /// The safe point to ask for.
+    fn target(&self, status: &GcStatus, now: Timestamp) -> Result<Timestamp, CliError> {
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let before = |time| Timestamp::new(now.physical().saturating_sub(millis(time)), 0);
+        let Some(asked) = self.safe_point.or(self.keep.or(status.life_time).map(before)) else {
+            let why = "gc-life-time is off, so all history is kept: say with --keep or --safe-point \
+                       how much of it to keep";
+            return Err(CliError::Usage(why.to_owned()));
+        };
+        // A point that is passed already removes nothing, and one in the future has an error of its own.
+        let is_news = status.safe_point < asked && asked <= now;
+        match status.life_time {
+            Some(time) if is_news && asked > before(time) && !self.force => {
+                Err(CliError::Usage(format!(
+                    "this would remove history for good that gc-life-time keeps for {}: keep at \
+                     least that much, or add --force",
+                    life_time::text(millis(time))
+                )))
+            }
+            _ => Ok(asked),
+        }
+    }
+
     pub async fn execute(self) -> Result<(), CliError> {
         let client = TxnClient::new(self.cluster.kv().await?);
         let now = client.timestamp().await;
@@ -167,10 +194,8 @@ impl GcArguments {
             let state = StateView::new(placement.gc_state().await?, status);
             return if self.cluster.json { print_json(&state) } else { print(&state.text(now)) };
         }
-        let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
         let now = now?;
-        let kept = Timestamp::new(now.physical().saturating_sub(keep_ms), 0);
-        let asked = self.safe_point.unwrap_or(kept);
+        let asked = self.target(&client.kv().placement().gc_status().await?, now)?;
         let Collected { previous, safe_point, held_by, locks } = client.gc(asked).await?;
         let locks = ResolvedView::from(locks);
         if self.cluster.json {

@@ -116,9 +116,9 @@ enum KvCommand {
         #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
         key: Text,
     },
-    /// Removes all keys of a range
+    /// Removes all raw keys of a range
     ///
-    /// Regions are cleared one after another, so a command that fails may have removed a part.
+    /// A range that holds transactional keys is refused. Regions are cleared one after another, so a command that fails may have removed a part.
     #[command(
         after_help = "Examples:\n  esker kv delete-range --prefix session/\n  esker kv delete-range --from a --to m"
     )]
@@ -308,16 +308,14 @@ impl KvArguments {
                 print_done(json)
             }
             KvCommand::Scan { keys, limit, reverse } => {
+                let (from, to) = keys.bounds()?;
                 let kv = cluster.kv().await?;
                 // No memory holds more pairs than that.
                 let limit = limit.min(u64::from(u32::MAX - 1)) as u32;
-                let pairs = match keys.bounds() {
-                    Ok((from, to)) if reverse => kv.scan_reverse(to, from, limit + 1).await?,
-                    Ok((from, to)) => kv.scan(from, to, limit + 1).await?,
-                    Err(empty) => {
-                        note(&empty.to_string());
-                        Vec::new()
-                    }
+                let pairs = if reverse {
+                    kv.scan_reverse(to, from, limit + 1).await?
+                } else {
+                    kv.scan(from, to, limit + 1).await?
                 };
                 print_pairs(pairs, limit, reverse, json)
             }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use esker_client::admin::SplitAt;
-use esker_client::{AdminClient, RegionInfo};
+use esker_client::{AdminClient, ErrorKind, KvClient, RegionInfo};
 use esker_model::{Region, RegionId, StoreId, memcomparable};
 use tokio::time::{sleep, timeout};
 
@@ -36,6 +36,9 @@ const MERGE_DEADLINE: Duration = Duration::from_secs(11 * 60);
 /// How long a split waits until the new regions have leaders, and how often it looks.
 const SPLIT_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long `region key` asks the stores which kind of keys lie around its key.
+const KEY_CHECK_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Shows and changes regions, the ranges of keys that are replicated together
 #[derive(Debug, Args)]
@@ -168,6 +171,9 @@ impl RegionArguments {
                 Ok(())
             }
             RegionCommand::Key { key, txn } => {
+                if !txn {
+                    check_raw_key(&admin, &key).await?;
+                }
                 let key = stored(key, txn);
                 print_regions(&admin, [region_of(&admin, key).await?], json).await
             }
@@ -258,6 +264,18 @@ async fn with_leader(admin: &AdminClient, part: Region) -> RegionView {
     };
     let found = timeout(SPLIT_LEADER_TIMEOUT, found).await;
     found.unwrap_or_else(|_| RegionView::new(part, None))
+}
+
+/// Refuses a key that is named without `--txn` among transactional keys, which lie in another region.
+async fn check_raw_key(admin: &AdminClient, key: &Text) -> Result<(), CliError> {
+    let client = KvClient::new(admin.placement().clone(), []).with_deadline(KEY_CHECK_DEADLINE);
+    match client.region_by_key(key.0.clone()).await {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => {
+            Err(CliError::Usage(format!("{error}, with --txn")))
+        }
+        // The command also serves callers who may read no keys, and regions that have no leader.
+        _ => Ok(()),
+    }
 }
 
 /// The region that covers a key.

@@ -77,7 +77,7 @@ impl DiskSampler {
             let pause = began.elapsed() * LOCK_SEARCH_PAUSE_FACTOR;
             self.next_lock_search = began + pause.min(MAX_LOCK_SEARCH_PAUSE);
         }
-        let now_ms = storage.store().clock().wall_ms();
+        let now_ms = storage.time_ms().unwrap_or(0);
         let age_ms = self.oldest_lock.map_or(0, |start| now_ms.saturating_sub(start.physical()));
         samples.set("esker_txn_oldest_lock_age_seconds", age_ms as f64 / 1e3);
     }

@@ -12,7 +12,7 @@ use esker_rpc::proto::metapb::Store;
 use esker_rpc::proto::pdpb::SplitReason;
 use esker_rpc::proto::pdpb::{ErrorType, StoreStats, TimeInterval};
 use esker_rpc::repeat::Repeated;
-use esker_storage::StorageError;
+use esker_storage::{Storage, StorageError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
@@ -24,6 +24,9 @@ use super::stale_peers;
 
 /// How often a store reports that it is alive.
 const STORE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How soon it reports again while placement has not told it the time.
+const TIME_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Why a store reports nothing more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,9 +58,13 @@ pub async fn run(
     split_checker: SplitChecker,
 ) -> Ended {
     let (outgoing, stream) = mpsc::channel(MAX_WAITING_REPORTS);
-    let reporter = store.clone();
-    // A new leader of placement knows no regions.
-    let mut commands = placement.region_heartbeats(stream, move || reporter.report_all());
+    let (storage, due) = (split_checker.storage().clone(), Arc::new(Notify::new()));
+    let (reporter, reconnected) = (store.clone(), Arc::clone(&due));
+    // A new leader of placement knows no regions, and counts on no store before its heartbeat.
+    let mut commands = placement.region_heartbeats(stream, move || {
+        reporter.report_all();
+        reconnected.notify_one();
+    });
     let (started, durable_state) =
         (store.clock().wall_s(), descriptor.esker_memory.unwrap_or_default());
     let failures = Arc::new(Failures::default());
@@ -77,6 +84,7 @@ pub async fn run(
                 alive.reset_immediately();
             }
             () = store.disk_changed() => alive.reset_immediately(),
+            () = due.notified() => alive.reset_immediately(),
             () = left.notified() => return Ended::Left,
             report = reports.recv(), if reporting => match report {
                 Some(Report::Region(report)) => {
@@ -120,6 +128,8 @@ pub async fn run(
                 let stats = StoreStats {
                     esker_start: durable_state.start,
                     esker_generation: durable_state.generation,
+                    esker_clock_ms: Some(store.clock().wall_ms()),
+                    esker_time_ms: storage.time_ms(),
                     ..statistics(&store, space(), started)
                 };
                 // Followers have never called each other, and may have to elect a leader while placement is down.
@@ -129,24 +139,39 @@ pub async fn run(
                 while tasks.try_join_next().is_some() {}
                 let (failures, left) = (Arc::clone(&failures), Arc::clone(&left));
                 let descriptor = descriptor.clone();
-                tasks.spawn(send_store_heartbeat(store.clone(), placement.clone(), descriptor, stats, failures, left));
+                let (storage, due) = (storage.clone(), Arc::clone(&due));
+                tasks.spawn(send_store_heartbeat(storage, placement.clone(), descriptor, stats, failures, left, due));
             }
         }
     }
 }
 
 async fn send_store_heartbeat(
-    store: StoreHandle,
+    storage: Storage,
     placement: PlacementClient,
     descriptor: Store,
     stats: StoreStats,
     failures: Arc<Failures>,
     left: Arc<Notify>,
+    due: Arc<Notify>,
 ) {
     let is_empty = stats.region_count == 0;
-    let mut response = placement.store_heartbeat(stats).await.map(|response| {
-        store.set_lease_reads(response.esker_lease_reads);
-    });
+    let clock = storage.store().clock();
+    let asked = clock.now();
+    let response = placement.store_heartbeat(stats).await;
+    if let Ok(response) = &response {
+        storage.store().set_lease_reads(response.esker_lease_reads);
+        // Under a leader of release 0.2.0, all stores go by their own clocks.
+        match response.esker_time_ms.unwrap_or_else(|| clock.wall_ms()) {
+            0 => {}
+            time_ms => storage.observe_time(time_ms, asked),
+        }
+        if storage.time_ms().is_none() {
+            tokio::time::sleep(TIME_RETRY_DELAY).await;
+            due.notify_one();
+        }
+    }
+    let mut response = response.map(drop);
     // Placement has gone on from a member that was away when this store was added.
     if let Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) = response {
         tracing::warn!("placement does not know this store, which registers again");

@@ -93,6 +93,12 @@ impl Cluster for ClusterLink {
         request_future(self.0.placement().record_bypass(bypass))
     }
 
+    fn bypasses(&self, since: Timestamp) -> ClusterFuture<'_, Vec<Bypass>> {
+        request_future(
+            async move { self.0.placement().bypasses(since.0).await.map(|it| it.bypasses) },
+        )
+    }
+
     fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply> {
         request_future(self.0.send_to_store(store, request))
     }

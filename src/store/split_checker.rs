@@ -107,6 +107,11 @@ impl SplitChecker {
         }
     }
 
+    /// The store's request layer.
+    pub fn storage(&self) -> &Storage {
+        &self.storage
+    }
+
     /// Reads on the calling thread, for a simulator that has only one.
     #[cfg(feature = "simulation")]
     #[must_use]

@@ -54,6 +54,9 @@ pub trait Cluster: Send + Sync + 'static {
     /// Makes it durable that versions of a range are about to be deleted, or have been.
     fn record_bypass(&self, bypass: Bypass) -> ClusterFuture<'_, ()>;
 
+    /// The records of versions that may have been deleted after a timestamp.
+    fn bypasses(&self, since: Timestamp) -> ClusterFuture<'_, Vec<Bypass>>;
+
     /// Sends a request to another store, once.
     fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply>;
 }

@@ -47,6 +47,8 @@ pub enum StorageError {
     OtherCluster { asked: u64, here: u64 },
     /// The response quota is exhausted, because clients do not read their responses.
     QuotaExceeded,
+    /// The response depends on the cluster's time, which placement has not told this store yet.
+    TimeUnknown,
     /// The engine cannot read data that it should hold.
     Engine(EngineError),
     /// Stored data makes no sense.
@@ -137,6 +139,12 @@ impl Refusal {
                 let reason = QuotaExhausted.to_string();
                 Refusal::Region(Box::new(RequestError::ServerIsBusy { reason }.to_proto()))
             }
+            // All clients repeat a request after this kind, also those for which a busy store is final.
+            StorageError::TimeUnknown => Refusal::Region(Box::new(errorpb::Error {
+                message: "the store has not learnt the time from placement yet".to_owned(),
+                read_index_not_ready: Some(errorpb::ReadIndexNotReady::default()),
+                ..Default::default()
+            })),
             // The store has begun to shed its leaders, and another replica has the data. So the
             // client is sent there, as when a store stops.
             StorageError::Engine(error) if error.is_corruption() => {

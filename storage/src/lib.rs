@@ -9,6 +9,7 @@
 //! | [`raw`] | requests on raw keys: one function for each, with its meaning |
 //! | `txn` | requests of transactions: locks, versions, waits, closed timestamps, garbage collection |
 //! | `bulk` | the chunks of exports, pinned views, and the pause of raw writes |
+//! | `time` | the cluster's time, by which raw values expire |
 //! | `sweep` | background scans that remove what nobody can read |
 //! | [`cluster`] | what a store needs of placement and of other stores |
 //! | [`reads`] | time slices, threads and response quota for reads that take long or return much |
@@ -36,6 +37,7 @@ mod restricted;
 pub mod split;
 mod sweep;
 pub mod target;
+mod time;
 mod txn;
 mod view;
 
@@ -79,6 +81,7 @@ struct Shared {
     cluster: Arc<dyn Cluster>,
     reads: Arc<Reads>,
     transactions: Arc<Transactions>,
+    time: Arc<time::ClusterClock>,
     expiries: Arc<ExpiryTracker>,
     bulk: Arc<bulk::Bulk>,
     ownership: Arc<ownership::Tables>,
@@ -102,6 +105,7 @@ impl Storage {
             cluster,
             reads,
             transactions,
+            time: Arc::default(),
             expiries,
             bulk: Arc::default(),
             ownership: Arc::default(),
@@ -124,7 +128,8 @@ impl Storage {
             self.collect_garbage(),
             self.flush_after_gc(),
             self.remove_expired(),
-            self.relay_ownership()
+            self.relay_ownership(),
+            self.forget_untagged_writes()
         );
     }
 
@@ -155,10 +160,6 @@ impl Storage {
 
     pub fn cluster_id(&self) -> u64 {
         self.shared.cluster_id
-    }
-
-    fn now_s(&self) -> u64 {
-        self.shared.store.clock().wall_s()
     }
 
     /// Dispatches a request that is served here; `None` for any other.
@@ -208,7 +209,7 @@ impl Storage {
                 reply!(RawBatchDelete, raw::batch_delete(&self, request))
             }
             Request::RawDeleteRange(request) => {
-                reply!(RawDeleteRange, raw::delete_range(&self, request))
+                reply!(RawDeleteRange, raw::delete_range::delete_range(&self, request))
             }
             Request::RawGetKeyTtl(request) => reply!(RawGetKeyTtl, raw::key_ttl(&self, request)),
             Request::RawCompareAndSwap(request) => {

@@ -5,9 +5,11 @@
 pub mod batch_get;
 pub mod checksum;
 mod cursor;
+pub(crate) mod delete_range;
 pub(crate) mod export;
 pub(crate) mod ingest;
 pub(crate) mod put;
+mod repeat;
 pub mod scan;
 pub(crate) mod ttl;
 
@@ -16,22 +18,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_engine::Cf;
-use esker_model::{Feature, KeyRange};
+use esker_model::Feature;
 use esker_mutants::bug;
 use esker_raftstore::raw_value::{MalformedRawValue, RawValue};
 use esker_raftstore::{CompareAndSwap, Mutation, RequestError, Swap, WriteResult};
 use esker_rpc::admission::responses::{ResponsePermit, SMALL_VALUE_BYTES};
-use esker_rpc::convert::bound;
 use esker_rpc::display_key;
-use esker_rpc::feed::Keys;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
 use tokio::time::{Instant, sleep};
 
+use self::repeat::{is_repeat, without_repeats};
 use self::ttl::PendingExpiry;
 use crate::target::Target;
 use crate::txn::raw_writes::RawWrite;
-use crate::{Storage, StorageError};
+use crate::{Storage, StorageError, time};
 
 /// How long a write waits for the cluster version to advance, which it does shortly after the last node
 /// of an upgraded cluster has started.
@@ -76,26 +77,24 @@ fn malformed(error: MalformedRawValue, key: &[u8]) -> StorageError {
     StorageError::Corrupt(format!("value of key {}: {error}", display_key(key)))
 }
 
-/// A key's value, and the time at which it was found to be alive, in seconds: a second read of the
-/// clock might find it expired.
+/// A key's value, unless it has expired.
 async fn found(
     storage: &Storage,
     context: Option<&Context>,
     cf: &str,
     key: &Bytes,
-) -> Result<Option<(RawValue, u64)>, StorageError> {
+) -> Result<Option<RawValue>, StorageError> {
     let target = storage.target(context)?;
     let cf = family(cf)?;
     let stored = target.layout.stored(key)?;
     let Some(found) = storage.value(target, cf, &stored).await? else {
         return storage.check_raw_keys(cf, target.layout, [key].into_iter()).map(|()| None);
     };
-    // After the read: what was dead before a write that was seen is not alive beside it.
-    let now_s = storage.now_s();
     let value = RawValue::decode(found.into()).map_err(|error| malformed(error, &stored))?;
-    let is_live = value.is_live(now_s);
+    // After the read: what was dead before a write that was seen is not alive beside it.
+    let is_live = time::is_live(value.expires_at, value.expires_at.and_then(|_| storage.time_s()))?;
     bug!(ReadExpiredValue, is_live = true);
-    Ok(is_live.then_some((value, now_s)))
+    Ok(is_live.then_some(value))
 }
 
 async fn write(
@@ -126,10 +125,11 @@ async fn write_tagged(
     Ok(target.context.tag.map_or(0, |_| result.index.0))
 }
 
-/// When a value that is written now expires. A time to live of zero seconds means never.
-fn expires_at(now_s: u64, ttl: u64) -> Option<u64> {
+/// When a value that is written now expires: at the first whole second after its time to live. A time to live of zero
+/// seconds means never.
+fn expires_at(storage: &Storage, ttl: u64) -> Result<Option<u64>, StorageError> {
     bug!(DropTtl, ttl = 0);
-    (ttl != 0).then(|| now_s.saturating_add(ttl))
+    (ttl != 0).then(|| Ok(storage.next_second()?.saturating_add(ttl))).transpose()
 }
 
 /// The bytes of response quota that a response with this value alone takes.
@@ -145,7 +145,7 @@ pub(crate) async fn get(
     let RawGetRequest { context, key, cf } = request;
     let mut reservation = None;
     loop {
-        let Some((found, _)) = found(storage, context.as_ref(), &cf, &key).await? else {
+        let Some(found) = found(storage, context.as_ref(), &cf, &key).await? else {
             let not_found = RawGetResponse { not_found: true, ..Default::default() };
             return Ok((not_found, ResponsePermit::default()));
         };
@@ -173,8 +173,11 @@ pub(crate) async fn key_ttl(
 ) -> Result<RawGetKeyTtlResponse, StorageError> {
     let RawGetKeyTtlRequest { context, key, cf } = request;
     Ok(match found(storage, context.as_ref(), &cf, &key).await? {
-        Some((found, now_s)) => {
-            RawGetKeyTtlResponse { ttl: found.ttl(now_s), ..Default::default() }
+        Some(found) if found.expires_at.is_none() => RawGetKeyTtlResponse::default(),
+        Some(found) => {
+            // Never more than the time to live that was given, and never 0, which means no expiry.
+            let ttl = found.ttl(storage.next_second()?).max(1);
+            RawGetKeyTtlResponse { ttl, ..Default::default() }
         }
         None => RawGetKeyTtlResponse { not_found: true, ..Default::default() },
     })
@@ -193,6 +196,7 @@ async fn delete_keys(
         .map(|key| Ok(Mutation::Delete { cf, key: target.layout.stored(key)? }))
         .collect::<Result<_, RequestError>>()?;
     storage.check_raw_deletes(cf, target.layout, keys)?;
+    let mutations = without_repeats(storage, &target, mutations, is_repeat(context)).await?;
     write_tagged(storage, &target, mutations, None, None).await
 }
 
@@ -214,32 +218,6 @@ pub(crate) async fn batch_delete(
     Ok(RawBatchDeleteResponse { applied_index, ..Default::default() })
 }
 
-pub(crate) async fn delete_range(
-    storage: &Storage,
-    request: RawDeleteRangeRequest,
-) -> Result<RawDeleteRangeResponse, StorageError> {
-    let RawDeleteRangeRequest { context, cf, start_key: start, end_key: end } = request;
-    let target = storage.target(context.as_ref())?;
-    let cf = writable_family(storage, &cf).await?;
-    if !end.is_empty() && start == end {
-        return Ok(RawDeleteRangeResponse::default());
-    }
-    let (start, end) = (target.layout.bound(&start), bound(target.layout.bound(&end)));
-    let range = KeyRange::new(start, end)
-        .map_err(|_| StorageError::Refused("the start of the range is after its end".into()))?;
-    let range = match storage.store().delegates().get(target.region) {
-        Some(replica) => target.layout.clip(range, &replica.descriptor()),
-        None => range,
-    };
-    let parts = storage.own_parts(Keys::Raw, &range).into_iter();
-    let mutations: Vec<_> = parts.map(|range| Mutation::DeleteRange { cf, range }).collect();
-    if mutations.is_empty() {
-        return Ok(RawDeleteRangeResponse::default());
-    }
-    let applied_index = write_tagged(storage, &target, mutations, None, None).await?;
-    Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
-}
-
 /// Writes the value, or removes the key, if the key's current value is the expected one, or if no
 /// value was expected and there is none.
 pub(crate) async fn compare_and_swap(
@@ -258,8 +236,8 @@ pub(crate) async fn compare_and_swap(
         reservation.wait_for(size, size).await?;
     }
     let registration = storage.begin_raw_write(cf, &target, slice::from_ref(&request.key)).await?;
-    let now_s = storage.now_s();
-    let expires_at = expires_at(now_s, request.ttl);
+    let now_s = storage.time_s().ok_or(StorageError::TimeUnknown)?;
+    let expires_at = expires_at(storage, request.ttl)?;
     let swap = CompareAndSwap {
         cf,
         key: target.layout.stored(&request.key)?,
@@ -271,7 +249,9 @@ pub(crate) async fn compare_and_swap(
         },
         now_s,
     };
-    let mutations = vec![Mutation::CompareAndSwap(swap)];
+    let (mutations, is_repeat) =
+        (vec![Mutation::CompareAndSwap(swap)], is_repeat(request.context.as_ref()));
+    let mutations = without_repeats(storage, &target, mutations, is_repeat).await?;
     let result = write(storage, &target, mutations, registration, expires_at).await?;
     let swap = result.swap.expect("a compare-and-swap returns its result");
     let previous = swap.previous.map(|previous| previous.value);

@@ -265,13 +265,13 @@ impl Storage {
     }
 
     /// Carries out a read of one view of a region, and returns its response with its memory permit.
-    /// `begin` gets the view, and the wall clock in seconds from after it was taken: what was dead
+    /// `begin` gets the view, and the cluster's time in seconds from after it was taken: what was dead
     /// before a write that the view shows is not alive beside it.
     pub(crate) async fn read<R: Read>(
         &self,
         target: Target,
         connection: Option<Arc<ConnectionQuota>>,
-        begin: impl Fn(RegionSnapshot, u64) -> R + Send,
+        begin: impl Fn(RegionSnapshot, Option<u64>) -> R + Send,
     ) -> Result<(R::Output, ResponsePermit), StorageError> {
         let mut slice = TimeSlice::new(self.reserve_response(connection));
         let mut permit = if R::MAY_BE_SHORT || !self.shared.has_other_threads {
@@ -283,7 +283,7 @@ impl Storage {
             slice.response_bytes = 0;
             let (view, holder) = self.unconfirmed_view(target).await?;
             let confirmation = self.begin_confirmation(&target, holder);
-            let read = begin(view, self.now_s());
+            let read = begin(view, self.time_s());
             let outcome;
             (slice, outcome) = self.attempt(target.region, read, slice, permit.take()).await?;
             // What was read is dropped, with its view. Whoever waits holds nothing that others wait

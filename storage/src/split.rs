@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_engine::{Cf, KvSnapshot};
-use esker_model::limits::{MAX_SPLIT_KEYS, MAX_SPLIT_REQUEST_KEYS};
-use esker_model::{Epoch, Feature, KeyRange, NewRegion, Region, RegionId, memcomparable};
+use esker_model::limits::{KEYS_TOP, MAX_SPLIT_KEYS, MAX_SPLIT_REQUEST_KEYS};
+use esker_model::{Epoch, Feature, KeyRange, NewRegion, Region, RegionId, StoreId, memcomparable};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{RequestError, StoreHandle};
 use esker_rpc::backoff::Backoff;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cluster::ClusterFuture;
 use crate::keys::KeyLayout;
@@ -32,6 +32,9 @@ use crate::{Storage, StorageError};
 const NEXT_SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 const NEXT_SPLIT_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(1), Duration::from_millis(200));
+
+/// The bytes of a key in one group of its encoded form.
+const GROUP_BYTES: usize = 8;
 
 /// The longest prefix of a raw key whose encoded form is a single group.
 const GUARDED_PREFIX_BYTES: usize = 7;
@@ -104,6 +107,19 @@ fn check_split_keys(store: &StoreHandle, keys: &[Bytes]) -> Result<(), String> {
     })
 }
 
+/// The first of these keys that is named as a raw key, although only transactional keys begin like it. A raw key of
+/// more than one group is stored apart from the transactional key with its name, so a split there would not divide
+/// those keys as its caller means.
+fn mistaken_key<'a>(view: &KvSnapshot, keys: &'a [Bytes]) -> Option<&'a Bytes> {
+    let mut raw =
+        keys.iter().filter(|key| key.len() > GROUP_BYTES && memcomparable::length(key).is_none());
+    raw.find(|key| {
+        let end = [&key[..GROUP_BYTES], &KEYS_TOP[..]].concat();
+        let near = KeyRange::new(key.slice(..GROUP_BYTES), Some(end.into()));
+        near.is_ok_and(|near| holds_records(view, &near) && !holds_raw_keys(view, &near))
+    })
+}
+
 /// Checks that an operator has not named raw keys to split a region that holds only those of
 /// transactions.
 ///
@@ -118,13 +134,17 @@ pub fn check_key_mode(
         return Ok(());
     };
     let view = store.engine().snapshot();
-    if holds_raw_keys(&view, &region.range) || !holds_records(&view, &region.range) {
+    let reason = if !holds_raw_keys(&view, &region.range) && holds_records(&view, &region.range) {
+        format!(
+            "it holds only keys of transactions, and {} is named as a raw key",
+            display_key(raw)
+        )
+    } else if let Some(key) = mistaken_key(&view, keys) {
+        format!("{} is named as a raw key, among keys of transactions", display_key(key))
+    } else {
         return Ok(());
-    }
-    let reason = format!(
-        "it holds only keys of transactions, and {} is named as a raw key: add --txn",
-        display_key(raw)
-    );
+    };
+    let reason = reason + ": add --txn";
     Err(RequestError::Split { region: region.id, reason })
 }
 
@@ -172,7 +192,7 @@ impl Storage {
         let later = keys.split_off(keys.len().min(MAX_SPLIT_KEYS));
         let mut regions = self.split_once(region, epoch, keys, &ids).await?;
         for keys in later.chunks(MAX_SPLIT_KEYS) {
-            // The last part keeps the region's id and its leader, and has the remaining keys.
+            // The last part keeps the region's id, and has the remaining keys.
             let last = regions.pop().expect("a split has parts");
             let parts = self.split_again(&last, keys, &ids).await;
             regions.extend(parts.ok_or(RequestError::Undetermined(region))?);
@@ -181,7 +201,7 @@ impl Storage {
     }
 
     /// Splits a region that has just been split. Its leader learns of that a moment after the
-    /// caller, and placement may be changing its members by then.
+    /// caller, and placement may be changing its members or its leader by then.
     async fn split_again<'a>(
         &self,
         region: &Region,
@@ -191,20 +211,52 @@ impl Storage {
         let deadline = Instant::now() + NEXT_SPLIT_TIMEOUT;
         let mut pauses = Backoff::new(NEXT_SPLIT_BACKOFF.0, NEXT_SPLIT_BACKOFF.1);
         while Instant::now() < deadline {
-            let epoch = self.store().status(region.id).await.ok()?.region.epoch;
-            if epoch.version > region.epoch.version {
+            let here = self.store().delegates().get(region.id).filter(|replica| replica.leads());
+            let (known, leader) = match here {
+                Some(replica) => (Region::clone(&replica.descriptor()), None),
+                None => {
+                    let located = self.shared.cluster.locate(keys[0].clone(), false);
+                    match timeout_at(deadline, located).await.ok()? {
+                        Ok((known, leader)) => (known, Some(leader)),
+                        Err(_) => (Region::uninitialized(region.id), None),
+                    }
+                }
+            };
+            if known.epoch.version > region.epoch.version {
                 return None;
             }
-            if epoch.is_same_range(region.epoch) {
-                match self.split_once(region.id, epoch, keys.to_vec(), ids).await {
-                    Ok(parts) => return Some(parts),
-                    Err(StorageError::Region(RequestError::NotLeader { .. })) => return None,
-                    Err(_) => {}
+            if known.id == region.id && known.epoch.is_same_range(region.epoch) {
+                let parts = match leader {
+                    None => self.split_once(region.id, known.epoch, keys.to_vec(), ids).await.ok(),
+                    Some(leader) => {
+                        timeout_at(deadline, self.forward_split(leader, &known, keys)).await.ok()?
+                    }
+                };
+                if parts.is_some() {
+                    return parts;
                 }
             }
             sleep(pauses.step()).await;
         }
         None
+    }
+
+    /// Has the store that leads a region split it at stored keys. Returns the parts, if it has.
+    async fn forward_split(
+        &self,
+        leader: StoreId,
+        region: &Region,
+        keys: &[Bytes],
+    ) -> Option<Vec<Region>> {
+        let request = SplitRegionRequest {
+            context: Some(context_of(region.id, region.epoch)),
+            split_keys: keys.to_vec(),
+            is_raw_kv: true,
+            ..Default::default()
+        };
+        let response = self.call_store(leader, request).await.ok()?;
+        let parts = response.regions.into_iter().map(|part| part.try_into().ok());
+        parts.collect::<Option<Vec<_>>>().filter(|parts| !parts.is_empty())
     }
 
     async fn split_once<'a>(
@@ -244,7 +296,14 @@ pub(crate) async fn split(
         keys.push(request.split_key);
     }
     let layout = if request.is_raw_kv { target.layout } else { KeyLayout::Memcomparable };
-    let keys = keys.iter().map(|key| layout.stored(key)).collect::<Result<_, _>>()?;
+    let keys = keys.iter().map(|key| layout.stored(key)).collect::<Result<Vec<_>, _>>()?;
+    if let Some(key) = mistaken_key(&storage.store().engine().snapshot(), &keys) {
+        return Err(StorageError::Refused(format!(
+            "{} is named as a raw key, and the keys around it belong to transactions: name it as a \
+             transactional key",
+            display_key(key)
+        )));
+    }
     let regions = storage.split_at(target.region, target.context.epoch, keys).await?;
     Ok(SplitRegionResponse {
         left: regions.first().map(|first| Box::new(first.into())),

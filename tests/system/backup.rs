@@ -69,12 +69,12 @@ impl Site {
 
     /// Deletes all raw and transactional keys, as clients do.
     async fn clear(&self) {
-        self.kv.delete_range("", "").await.expect("it is deleted");
         let mut transaction = self.txn.begin_optimistic().await.expect("it begins");
         for key in self.txn_pairs().await.into_keys() {
             transaction.delete(key).await.expect("it is buffered");
         }
         transaction.commit().await.expect("it commits");
+        self.kv.delete_range("", "").await.expect("it is deleted");
     }
 
     async fn destroy_range(&self, from: &str, to: &str) {

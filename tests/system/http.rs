@@ -317,7 +317,7 @@ async fn bodies_are_read_as_meant_or_refused_by_their_field(api: &Api) {
 
     let nested = json!({ "schedule": { "Max_Store_Down_Time": "1.5h" } });
     api.change("POST", "/pd/api/v1/config", nested).await;
-    assert_eq!(api.get("/pd/api/v1/config/schedule").await["store-down-after-ms"], 5_400_000);
+    assert_eq!(api.get("/pd/api/v1/config/schedule").await["max-store-down-time"], "1h30m0s");
 
     rule["label_constraint"] = json!([{ "key": "zone", "op": "in", "values": ["a"] }]);
     let split = json!({ "name": "split-region", "region_id": 1, "policy": "scan", "keys": ["61"] });

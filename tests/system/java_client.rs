@@ -3,7 +3,9 @@
 use esker::{Cluster, ClusterOptions};
 use esker_model::Region;
 use esker_rpc::proto::errorpb::{self, NotLeader};
-use esker_rpc::proto::kvrpcpb::{Context, ResolveLockRequest};
+use esker_rpc::proto::kvrpcpb::{
+    ApiVersion, Context, RawDeleteRangeRequest, ResolveLockRequest, ScanRequest,
+};
 use esker_rpc::proto::metapb::Peer;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use tonic::transport::Channel;
@@ -26,13 +28,17 @@ fn misdirected(region: &Region) -> Context {
     }
 }
 
+async fn connect(address: &str, agent: &str) -> TikvClient<Channel> {
+    let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
+    TikvClient::new(endpoint.user_agent(agent).unwrap().connect().await.unwrap())
+}
+
 /// The region error of a lock resolution by a client with this user agent.
 async fn resolve(address: &str, agent: &str, context: Context) -> Option<Box<errorpb::Error>> {
-    let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
-    let channel = endpoint.user_agent(agent).unwrap().connect().await.unwrap();
     let request =
         ResolveLockRequest { context: Some(context), start_version: 1, ..Default::default() };
-    let response = TikvClient::new(channel).kv_resolve_lock(request).await.unwrap().into_inner();
+    let response =
+        connect(address, agent).await.kv_resolve_lock(request).await.unwrap().into_inner();
     assert_eq!(response.error, None);
     response.region_error
 }
@@ -77,5 +83,35 @@ async fn a_store_that_knows_no_leader_redirects_a_misdirected_lock_resolution() 
         if found == Some(redirect) { Ok(()) } else { Err(format!("{error:?}")) }
     })
     .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_by_which_the_client_would_delete_or_hide_keys_get_a_final_error() {
+    let cluster = Cluster::start(ClusterOptions { stores: 1, ..Default::default() }).await.unwrap();
+    let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
+    let kv = operator.kv();
+    kv.batch_put(["b", "k", "n"].map(|key| (key.into(), "1".into())).into()).await.unwrap();
+    let region = kv.split_region(vec!["a".into(), "p".into()]).await.unwrap().remove(1);
+    let address = operator.address(region.peers[0].store.0).await.unwrap();
+    let context = Context { peer: None, ..misdirected(&region) };
+    let mut java = connect(&address, JAVA).await;
+    let mut delete = async |start: &'static str, end: &'static str| {
+        let (context, start_key, end_key) = (Some(context.clone()), start.into(), end.into());
+        let request = RawDeleteRangeRequest { context, start_key, end_key, ..Default::default() };
+        java.raw_delete_range(request).await.unwrap().into_inner().region_error
+    };
+    for (start, end) in [("a", "o"), ("k", "p")] {
+        let error = delete(start, end).await.expect("it is refused");
+        assert!(error.raft_entry_too_large.is_some(), "{error:?}");
+    }
+    assert_eq!(kv.scan("a", "p", 9).await.unwrap().len(), 3);
+    assert_eq!(delete("k", "o").await, None);
+    assert_eq!(kv.scan("a", "p", 9).await.unwrap(), [("b".into(), "1".into())]);
+
+    let context = Some(Context { api_version: ApiVersion::V2.into(), ..context });
+    let scan = ScanRequest { context, limit: 9, version: u64::MAX, ..Default::default() };
+    let error = java.kv_scan(scan).await.unwrap().into_inner().region_error.expect("it is refused");
+    assert!(error.raft_entry_too_large.is_some() && error.message.contains("API v2"), "{error:?}");
     cluster.stop().await;
 }

@@ -17,6 +17,7 @@ mod consistency_check;
 mod data_loss;
 mod embedding;
 mod etcd;
+mod expiry;
 mod fault_isolation;
 mod formats;
 mod full_disk;

@@ -8,6 +8,7 @@ mod faults;
 mod gc;
 mod locked_reads;
 mod methods;
+mod mistakes;
 mod pages;
 mod sizes;
 mod waits;

@@ -231,10 +231,6 @@ pub(super) fn format_expiry(seconds: u64) -> String {
     humantime::format_rfc3339_seconds(moment).to_string()
 }
 
-pub(super) fn now_s() -> u64 {
-    unix_seconds(SystemTime::now())
-}
-
 fn unix_seconds(moment: SystemTime) -> u64 {
     moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

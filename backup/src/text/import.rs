@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_client::KvClient;
+use esker_client::placement::ClusterClock;
 use esker_model::Timestamp;
 use esker_rpc::ownership::Ownership;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use super::field::now_s;
 use super::ingest::{BATCH_BYTES, Ingester, REGION_BYTES, ROW_OVERHEAD_BYTES};
 use super::read::{Input, ReadOptions, Rules};
 use super::scope::Scope;
@@ -71,9 +71,10 @@ pub async fn import(
     options: &ImportOptions,
 ) -> Result<Imported> {
     let (scope, ownership) = Scope::open(client, options.txn, options.keyspace.as_deref()).await?;
+    let clock = client.placement().clock().await?;
     let Staged { sorted, split_keys, rows, bytes, notes } =
-        stage(inputs, options, ownership).await?;
-    let mut ingester = Ingester::new(client, scope, &options.rate_limit, &options.progress);
+        stage(inputs, options, ownership, clock).await?;
+    let mut ingester = Ingester::new(client, scope, clock, &options.rate_limit, &options.progress);
     // Without it the new regions, which are empty, could be merged again.
     let mut hold = None;
     if let (Some(first), Some(last)) = (split_keys.first(), split_keys.last()) {
@@ -108,8 +109,10 @@ pub async fn import(
 /// # Errors
 /// The errors of [`import`] about its inputs.
 pub async fn check(inputs: Vec<Input>, options: &ImportOptions) -> Result<Imported> {
-    let Staged { sorted, rows, notes, .. } = stage(inputs, options, Ownership::default()).await?;
-    let (directory, now_s) = (temp_dir(options), now_s());
+    let clock = ClusterClock::local();
+    let Staged { sorted, rows, notes, .. } =
+        stage(inputs, options, Ownership::default(), clock).await?;
+    let (directory, now_s) = (temp_dir(options), clock.now_s());
     blocking(move || {
         let mut counts = Imported { notes, ..Imported::default() };
         let count = |batch: Vec<Row>| {
@@ -142,13 +145,14 @@ async fn stage(
     inputs: Vec<Input>,
     options: &ImportOptions,
     ownership: Ownership,
+    clock: ClusterClock,
 ) -> Result<Staged> {
     let options = options.clone();
     // The thread ends soon after this future is dropped.
     let caller = Arc::new(());
     let is_awaited = Arc::downgrade(&caller);
     let staged = blocking(move || {
-        read_and_sort(inputs, &options, &ownership, || is_awaited.strong_count() > 0)
+        read_and_sort(inputs, &options, &ownership, clock, || is_awaited.strong_count() > 0)
     });
     staged.await.map_err(|error| with_outcome(&error, "nothing was written"))
 }
@@ -157,13 +161,15 @@ fn read_and_sort(
     inputs: Vec<Input>,
     options: &ImportOptions,
     ownership: &Ownership,
+    clock: ClusterClock,
     is_awaited: impl Fn() -> bool,
 ) -> Result<Staged> {
     let (directory, progress) = (temp_dir(options), &options.progress);
     let sizes = inputs.iter().map(Input::size).collect::<Result<Vec<_>>>()?;
     progress.begin("reading", sizes.into_iter().sum());
     let has_keyspace = options.keyspace.is_some();
-    let rules = Rules { ownership, is_txn: options.txn, has_keyspace, now_s: now_s() };
+    // A time to live counts from the next whole second.
+    let rules = Rules { ownership, is_txn: options.txn, has_keyspace, now_s: clock.now_s() + 1 };
     let mut sorter = Sorter::new(directory.clone(), MAX_BUFFER_BYTES);
     let (mut sample, mut notes, mut rows, mut bytes) = (Sample::new(), Vec::new(), 0, 0);
     for input in inputs {

@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 use esker_client::bulk::{BulkClient, Entry, KeyModes};
+use esker_client::placement::ClusterClock;
 use esker_client::{KvClient, TxnClient};
 use esker_rpc::ownership::Ownership;
 use esker_rpc::text::Printable;
 use tokio::task::JoinHandle;
 
-use super::field::now_s;
 use super::import::Imported;
 use super::scope::Scope;
 use super::{Row, joined, with_outcome};
@@ -37,6 +37,7 @@ impl Drop for Batch {
 pub(super) struct Ingester {
     pub bulk: BulkClient,
     scope: Scope,
+    clock: ClusterClock,
     rate_limit: RateLimit,
     progress: Progress,
     /// Only one, so that the stores apply the rows in order.
@@ -48,11 +49,18 @@ pub(super) struct Ingester {
 }
 
 impl Ingester {
-    pub fn new(client: &KvClient, scope: Scope, rate: &RateLimit, progress: &Progress) -> Self {
+    pub fn new(
+        client: &KvClient,
+        scope: Scope,
+        clock: ClusterClock,
+        rate: &RateLimit,
+        progress: &Progress,
+    ) -> Self {
         let bulk = BulkClient::new(TxnClient::new(client.clone()));
         Ingester {
             bulk: scope.keyspace.into_iter().fold(bulk, BulkClient::in_keyspace),
             scope,
+            clock,
             rate_limit: rate.clone(),
             progress: progress.clone(),
             in_flight: None,
@@ -83,7 +91,7 @@ impl Ingester {
             self.counts.notes =
                 vec!["the keys that are reserved for etcd's API were left out".into()];
         }
-        let (now_s, given) = (now_s(), rows.len() as u64);
+        let (now_s, given) = (self.clock.now_s(), rows.len() as u64);
         rows.retain(|row| row.expires_at_s.is_none_or(|expiry| expiry > now_s));
         let (pairs, bytes) = (rows.len() as u64, rows.iter().map(Row::bytes).sum());
         self.counts.expired += given - pairs;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_client::kv::KeyTtl;
+use esker_client::placement::ClusterClock;
 use esker_client::proto::pdpb::pd_client::PdClient;
 use esker_client::proto::pdpb::{RequestHeader, UpdateServiceGcSafePointRequest};
 use esker_client::txn::ForeignReader;
@@ -15,7 +16,6 @@ use esker_rpc::proto::keyspacepb::Claim;
 use esker_rpc::text::Printable;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::field::now_s;
 use super::import::Imported;
 use super::ingest::{BATCH_BYTES, Ingester, REGION_BYTES};
 use super::milestones::Milestones;
@@ -78,7 +78,8 @@ pub async fn import_from_tikv(
     let target = Scope::open(client, options.txn, options.keyspace.as_deref()).await;
     let (target, _) = target.map_err(untouched)?;
     let source = Source::open(source, client, target, options).await.map_err(untouched)?;
-    let mut ingester = Ingester::new(client, target, &options.rate_limit, &options.progress);
+    let mut ingester =
+        Ingester::new(client, target, source.clock, &options.rate_limit, &options.progress);
     let mut left_out = BTreeMap::new();
     let (copied, held) = tokio::select! {
         // TiKV serves reads below its safe point, and leaves out what it has collected.
@@ -128,6 +129,8 @@ struct Source {
     /// `None` for raw keys.
     at: Option<Timestamp>,
     has_ttl: bool,
+    /// The target's time.
+    clock: ClusterClock,
     /// The names of the keyspaces whose pairs are left out. Their ids would be those of other
     /// keyspaces in the target.
     other_keyspaces: HashMap<u32, String>,
@@ -160,6 +163,7 @@ impl Source {
             bounds: scope.prefixed_bounds(&options.from, &options.to)?,
             at: None,
             has_ttl: false,
+            clock: client.placement().clock().await?,
             other_keyspaces: HashMap::new(),
             hides_keyspaces: false,
             service: format!("esker-import-{:016x}", rand::random::<u64>()),
@@ -279,13 +283,13 @@ impl Source {
         if !self.has_ttl {
             return Ok(pairs.into_iter().map(|(key, value)| row(key, value, None)).collect());
         }
-        let reader = self.reader.clone();
+        let (reader, clock) = (self.reader.clone(), self.clock);
         let with_ttl = move |(key, value): (Bytes, Bytes)| {
             let reader = reader.clone();
             async move {
                 let expires_at_s = match reader.ttl(key.clone()).await? {
                     KeyTtl::Never => None,
-                    KeyTtl::Left(left) => Some(now_s().saturating_add(left.as_secs())),
+                    KeyTtl::Left(left) => Some((clock.now_s() + 1).saturating_add(left.as_secs())),
                     // It has expired since the scan, or was deleted.
                     KeyTtl::NotFound => Some(0),
                 };

@@ -14,7 +14,7 @@ use super::dedup::{WriteState, unknown};
 use super::lookup::At;
 use super::page::{MAX_PAGE_BYTES, is_last_page, unread_keys};
 use super::request::RegionRequest;
-use super::{Failure, FanOut, KvClient};
+use super::{Failure, FanOut, KvClient, check_range};
 use crate::error::ClientError;
 
 /// Pairs asked for in one request of a scan.
@@ -63,7 +63,7 @@ impl KvClient {
     }
 
     /// Writes a value that disappears after `ttl` seconds; 0 means never. The time begins when a
-    /// store takes the request, by that store's clock.
+    /// store takes the request, and is rounded up to a whole second.
     pub async fn put_with_ttl(
         &self,
         key: impl Into<Bytes>,
@@ -249,6 +249,7 @@ impl KvClient {
         end: Bytes,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
+        check_range(&cursor, &end)?;
         let mut pairs = Vec::new();
         while (pairs.len() as u32) < limit && (end.is_empty() || cursor < end) {
             let wanted = (limit - pairs.len() as u32).min(self.scan_page);
@@ -302,6 +303,7 @@ impl KvClient {
         end: Bytes,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
+        check_range(&end, &cursor)?;
         let mut pairs = Vec::new();
         while (pairs.len() as u32) < limit && (cursor.is_empty() || cursor > end) {
             let wanted = (limit - pairs.len() as u32).min(self.scan_page);
@@ -338,6 +340,8 @@ impl KvClient {
     /// Removes every key from `start` up to `end` (exclusive; empty means the last), one region
     /// after another. Each region's part is atomic. After [`ClientError::OutcomeUnknown`] a part
     /// may be gone. It is safe to repeat as long as no other client writes into the range.
+    ///
+    /// It fails, and removes nothing, if the range runs backwards or holds transactional keys.
     pub async fn delete_range(
         &self,
         start: impl Into<Bytes>,
@@ -347,6 +351,7 @@ impl KvClient {
     }
 
     async fn delete_by_region(&self, mut cursor: Bytes, end: Bytes) -> Result<(), ClientError> {
+        self.check_deletion(&cursor, &end).await?;
         let mut begun = false;
         while end.is_empty() || cursor < end {
             // A part must not grow with a merge: the region would take the retry for a duplicate of the
@@ -381,7 +386,8 @@ impl KvClient {
     /// some of the regions may have been split, and the call may be repeated.
     ///
     /// A program may do this before it writes much into a new part of the key space, so that
-    /// several stores take the load.
+    /// several stores take the load. The keys are raw ones, and are refused among transactional keys:
+    /// [`TxnClient::split_region`](crate::TxnClient::split_region) takes those.
     /// [`AdminClient::split_region`](crate::AdminClient::split_region) splits one region by its id.
     pub async fn split_region(&self, keys: Vec<Bytes>) -> Result<Vec<Region>, ClientError> {
         self.operation().run(self.split_by_region(keys)).await

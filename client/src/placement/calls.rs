@@ -115,9 +115,11 @@ mod backup;
 mod gc;
 mod ownership;
 mod stores;
+mod time;
 mod version;
 
 pub use gc::GcStatus;
+pub use time::ClusterClock;
 pub use version::ClusterVersionStatus;
 
 impl PlacementClient {
@@ -392,8 +394,10 @@ impl PlacementClient {
         call!(self, PdClient::store_heartbeat, StoreHeartbeatRequest { stats: stats }).await
     }
 
-    /// The region that holds a key. Waits for a moment if the region's leader has not reported it
-    /// to this leader of placement yet.
+    /// The region that holds a key as it is stored. Waits for a moment if the region's leader has not
+    /// reported it to this leader of placement yet. Programs name their keys to
+    /// [`KvClient::region_by_key`](crate::KvClient::region_by_key) or
+    /// [`TxnClient::region_by_key`](crate::TxnClient::region_by_key).
     ///
     /// # Errors
     /// [`ClientError::PlacementRefused`] with [`ErrorType::RegionNotFound`] if the wait was in vain

@@ -11,7 +11,7 @@ use esker_model::limits::KEYS_TOP;
 use esker_model::memcomparable::{encode, first_key_from};
 
 use crate::error::ClientError;
-use crate::kv::{At, KvClient, RegionRequest, Route, WriteState, after};
+use crate::kv::{At, KvClient, RegionRequest, Route, WriteState, after, check_range};
 
 pub(super) struct ScanCursor {
     /// Upwards the next key that may be returned. Downwards the key above it, or empty for none.
@@ -31,6 +31,13 @@ impl ScanCursor {
             encode(&cursor)
         };
         ScanCursor { cursor, end, reverse, routing_key: Some(routing_key) }
+    }
+
+    /// A cursor for a caller's bounds, which must not run against the direction of the scan.
+    pub(super) fn checked(from: Bytes, to: Bytes, reverse: bool) -> Result<Self, ClientError> {
+        let (lower, upper) = if reverse { (&to, &from) } else { (&from, &to) };
+        check_range(lower, upper)?;
+        Ok(ScanCursor::new(from, to, reverse))
     }
 
     /// Asks the region in which the walk goes on. Returns `None` at the end of the range.

@@ -128,7 +128,7 @@ impl TxnClient {
         from: impl Into<Bytes>,
         to: impl Into<Bytes>,
     ) -> Result<Resolved, ClientError> {
-        let scan = ScanCursor::new(from.into(), to.into(), false);
+        let scan = ScanCursor::checked(from.into(), to.into(), false)?;
         self.sweep(scan, self.timestamp().await?, Purpose::Write).await
     }
 

@@ -92,7 +92,7 @@ impl TxnClient {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Lock>, ClientError> {
-        let scan = ScanCursor::new(from.into(), to.into(), false);
+        let scan = ScanCursor::checked(from.into(), to.into(), false)?;
         self.kv.operation().run(self.list_locks(scan, limit)).await
     }
 

@@ -184,7 +184,7 @@ impl Snapshot {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.scan_with(&mut ScanCursor::new(from.into(), to.into(), false), limit).await
+        self.scan_with(&mut ScanCursor::checked(from.into(), to.into(), false)?, limit).await
     }
 
     /// Up to `limit` pairs in descending order, from below `from` (exclusive; empty means the last
@@ -195,7 +195,7 @@ impl Snapshot {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.scan_with(&mut ScanCursor::new(from.into(), to.into(), true), limit).await
+        self.scan_with(&mut ScanCursor::checked(from.into(), to.into(), true)?, limit).await
     }
 
     /// As [`scan`](Self::scan), but it also ends once the pairs have reached about 1 MiB. So a caller
@@ -206,7 +206,7 @@ impl Snapshot {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Page, ClientError> {
-        let mut scan = ScanCursor::new(from.into(), to.into(), false);
+        let mut scan = ScanCursor::checked(from.into(), to.into(), false)?;
         self.client
             .kv
             .operation()
@@ -222,7 +222,7 @@ impl Snapshot {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Page, ClientError> {
-        let mut scan = ScanCursor::new(from.into(), to.into(), true);
+        let mut scan = ScanCursor::checked(from.into(), to.into(), true)?;
         self.client
             .kv
             .operation()

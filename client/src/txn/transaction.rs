@@ -108,7 +108,7 @@ impl Transaction {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.scan_with(ScanCursor::new(from.into(), to.into(), false), limit).await
+        self.scan_with(ScanCursor::checked(from.into(), to.into(), false)?, limit).await
     }
 
     /// As [`Snapshot::scan_reverse`], with the transaction's own writes: from below `from` down to
@@ -119,7 +119,7 @@ impl Transaction {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.scan_with(ScanCursor::new(from.into(), to.into(), true), limit).await
+        self.scan_with(ScanCursor::checked(from.into(), to.into(), true)?, limit).await
     }
 
     /// Writes a value. A pessimistic transaction locks the key first, as [`lock`](Self::lock) does.

@@ -556,6 +556,8 @@ impl StoreService for FakeStore {
                     }
                 ))
             }
+            // A probe for transactional keys, of which this world has none.
+            Request::Scan(_) => Reply::Scan(ScanResponse::default()),
             other => return unimplemented(other.name()),
         };
         drop(guard);

@@ -16,7 +16,7 @@ use tracing::{debug, info, warn};
 use super::gauges::Publisher;
 use super::gc_state::GcState;
 use super::upgrade_state::UpgradeState;
-use super::{Counters, Facts, LeaderState, region_cache, tombstones};
+use super::{Counters, Facts, LeaderState, clocks, region_cache, tombstones};
 use crate::backup::BackupState;
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
@@ -216,6 +216,7 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
         lease_reads: false.into(),
         missed_stores: Mutex::default(),
         counters: Mutex::new(counters),
+        timekeeper: Mutex::default(),
         windows: watch::Sender::new(0),
         window_wanted: Notify::new(),
         cluster: RwLock::new(cluster),
@@ -298,6 +299,7 @@ async fn serve_term(
         () = keep_windows(leader_state) => {}
         () = schedule(shared, leader_state) => {}
         never = watch_clock(shared, leader_state) => match never {},
+        never = clocks::read_members(shared, leader_state) => match never {},
         never = watch_lease(shared, leader_state) => match never {},
         never = cluster_version::run(shared, leader_state) => match never {},
         never = ownership::run(leader_state) => match never {},

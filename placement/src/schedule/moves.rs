@@ -25,7 +25,7 @@ use thiserror::Error;
 
 use super::View;
 use super::fit::{Fit, Held};
-use crate::map::StoreHealth;
+use crate::map::{Liveness, StoreHealth, StoreMap};
 use crate::operator::{AdmissionError, Exchange, Step};
 
 /// Why a region's replicas are not changed. Each message goes on from "the replicas of region A were not
@@ -70,6 +70,8 @@ pub enum MoveError {
          that are down, or replace their replicas first"
     )]
     TooFewResponsive { responsive: usize, voters: usize },
+    #[error("placement's new leader has not heard from store {store} yet; try again")]
+    Unheard { store: StoreId },
     #[error(
         "only {left} of the {wanted} voters that the rules want would be left: if that is meant, add --force to \
          `esker region remove-replica`"
@@ -115,7 +117,11 @@ impl MoveError {
     pub fn is_passing(&self) -> bool {
         match self {
             Self::Unknown { is_passing } | Self::UnfitStore { is_passing, .. } => *is_passing,
-            Self::Busy { .. } | Self::Joint | Self::NoId | Self::NotAdmitted(_) => true,
+            Self::Busy { .. }
+            | Self::Unheard { .. }
+            | Self::Joint
+            | Self::NoId
+            | Self::NotAdmitted(_) => true,
             Self::Twice { .. }
             | Self::BothWays { .. }
             | Self::NoStore { .. }
@@ -182,7 +188,23 @@ pub fn plan(
     if is_new && !view.config.chosen.has_capacity() {
         return Err(MoveError::TooManyChosen);
     }
-    let outgoing = change.check()?;
+    let outgoing = change.check().map_err(|refused| {
+        // Until a new leader of placement has heard from a store, it takes the store for silent.
+        let mut stores = report.region.peers.iter().filter_map(|peer| view.stores.get(peer.store));
+        let unheard = stores.find(|store| {
+            let liveness = StoreMap::liveness(store, &view.config.stores, view.now);
+            !store.is_heard && liveness == Liveness::Alive
+        });
+        match (&refused, unheard) {
+            (
+                MoveError::TooFewResponsive { .. }
+                | MoveError::WitnessNeeded
+                | MoveError::CannotLead { .. },
+                Some(store),
+            ) => MoveError::Unheard { store: store.descriptor.id },
+            _ => refused,
+        }
+    })?;
     if begun.is_none() {
         if !changes.force {
             change.check_number()?;

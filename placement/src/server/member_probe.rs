@@ -33,6 +33,7 @@ use tracing::debug;
 
 use super::Shared;
 use crate::state::MemberInfo;
+use crate::tso::clock_guard::Reading;
 
 /// How long a probe waits for a member that leads: longer than an election takes, or two in a row.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -269,15 +270,16 @@ impl MemberProbe {
     }
 }
 
-/// What the clocks of the other members show, of those that respond. `None` for a member of an
-/// earlier release, which does not say. Hardly ever needed, so it has connections of its own.
-pub(super) async fn clocks(shared: &Shared) -> Vec<Option<u64>> {
+/// What the clocks of the other members show, of those that respond, by address. It is seldom needed, so it has
+/// connections of its own.
+pub(super) async fn clocks(shared: &Shared) -> Vec<(String, Reading)> {
     let (me, cluster) = (shared.state.me(), shared.cluster_id());
     let others = shared.state.members().into_iter().filter(|member| member.id != me);
     let asked = others.map(|member| async move {
         let client = MemberClient::new(&shared.config.dialer, &member.address).ok()?;
         let status = client.status(RESPONSE_TIMEOUT).await.ok()?;
-        is_from(&status, member.id, cluster).then_some(status.wall_ms)
+        let reading = Reading { now: shared.clock.now(), wall_ms: status.wall_ms? };
+        is_from(&status, member.id, cluster).then_some((member.address, reading))
     });
     join_all(asked).await.into_iter().flatten().collect()
 }

@@ -292,9 +292,9 @@ pub async fn store_heartbeat(
     if !leader_state.is_bootstrapped() {
         return Err(not_bootstrapped());
     }
-    let stats = request.stats.ok_or_else(|| Refusal::invalid("the heartbeat has no stats"))?;
-    let id = StoreId(stats.store_id);
-    let stats = convert::stats(&stats)?;
+    let reported = request.stats.ok_or_else(|| Refusal::invalid("the heartbeat has no stats"))?;
+    let id = StoreId(reported.store_id);
+    let stats = convert::stats(&reported)?;
     // Not the clock's time: were it wrong here, the next leader would take the others for long silent.
     let (now, time_ms) = (leader_state.clock.awake(), leader_state.time_ms());
     let (state, unsaved) = {
@@ -321,11 +321,18 @@ pub async fn store_heartbeat(
         }
         (convert::store_message(store).node_state, cluster.stores.take_unsaved(id, now))
     };
+    leader_state.record_clock(&reported);
     if unsaved {
         save_stamps(&leader_state, id).await?;
     }
     let esker_lease_reads = leader_state.cluster.read().config.lease_reads;
-    Ok(pdpb::StoreHeartbeatResponse { state, esker_lease_reads, ..Default::default() })
+    let esker_time_ms = Some(leader_state.cluster_time_ms().unwrap_or(0));
+    Ok(pdpb::StoreHeartbeatResponse {
+        state,
+        esker_lease_reads,
+        esker_time_ms,
+        ..Default::default()
+    })
 }
 
 /// Makes a store's stamp durable, and the fact that it was heard of. So a later leader, too, recognises an
@@ -357,6 +364,7 @@ pub async fn get_cluster_config(
             id: leader_state.cluster_id,
             max_peer_count: u32::try_from(max_replicas).unwrap_or(u32::MAX),
         }),
+        esker_time_ms: Some(leader_state.cluster_time_ms().unwrap_or(0)),
         ..Default::default()
     })
 }

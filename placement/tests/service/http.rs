@@ -302,11 +302,13 @@ async fn what_pd_ctl_and_tiup_set_reads_back_under_the_next_leader() {
     let raised = json!({ "set": { "leader-schedule-limit": 32.0 } });
     assert_eq!(post("config/replication-mode", raised).await, 200);
     schedule["leader-schedule-limit"] = json!(32);
-    // The whole configuration comes back, with one of the two names of a setting edited.
+    // The whole configuration comes back edited, twice.
     let mut edited = first.json("/pd/api/v1/config").await;
     edited["schedule"]["max-merge-region-size"] = json!(50);
-    assert_eq!(post("config", edited).await, 200);
-    schedule["merge-below-mib"] = json!(50);
+    assert_eq!(post("config", edited.clone()).await, 200);
+    assert_eq!(post("config", edited.clone()).await, 200);
+    assert_eq!(first.json("/pd/api/v1/config").await, edited);
+    schedule["max-merge-region-size"] = json!(50);
     let [leaders, hot] =
         ["leader", "hot-region"].map(|of| format!("scheduler-config/balance-{of}-scheduler"));
     let of_hot =
@@ -319,6 +321,8 @@ async fn what_pd_ctl_and_tiup_set_reads_back_under_the_next_leader() {
         ("config", json!({ "leader-schedule-limit": -1 })),
         ("config", json!({ "leader-schedule-limit": 1.5 })),
         ("config", json!({ "low-space-ratio": 0.5, "low-space-permille": 600 })),
+        ("config", json!({ "max-merge-region-size": 50, "merge-below-mib": 7 })),
+        ("config", json!({ "location-labels": "zone", "replication": { "location-labels": "" } })),
         ("config?ttlSecond=60", json!({ "max-snapshot-count": "many" })),
         (&format!("{leaders}/config"), json!({ "batch": 0 })),
         (&format!("{hot}/config"), json!({ "min-hot-key-rate": 7, "odd": 1 })),

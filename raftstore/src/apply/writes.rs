@@ -45,7 +45,7 @@ impl Applier {
         }
         let (id, index, mut tagged) = (progress.region.id, at.index, tagged.peekable());
         if tagged.peek().is_none() {
-            let swap = self.apply_mutations(progress, mutations, outcome)?;
+            let swap = self.apply_mutations(progress, mutations, false, outcome)?;
             self.respond_writes(waiters, &mut |_| Ok(WriteResult { swap: swap.clone(), index }));
             return Ok(());
         }
@@ -56,13 +56,14 @@ impl Applier {
         for (number, tagged) in tagged.enumerate() {
             let (first, count) = (tagged.first as usize, tagged.count as usize);
             if next < first {
-                self.apply_mutations(progress, mutations.by_ref().take(first - next), outcome)?;
+                let untagged = mutations.by_ref().take(first - next);
+                self.apply_mutations(progress, untagged, false, outcome)?;
             }
             next = first + count;
             let own = mutations.by_ref().take(count);
             match known.judge(index, &tagged) {
                 Verdict::New => {
-                    swap = self.apply_mutations(progress, own, outcome)?;
+                    swap = self.apply_mutations(progress, own, true, outcome)?;
                     known.add(&tagged, &mut self.dedup_added);
                 }
                 Verdict::Duplicate => {
@@ -78,7 +79,7 @@ impl Applier {
                 }
             }
         }
-        self.apply_mutations(progress, mutations, outcome)?;
+        self.apply_mutations(progress, mutations, false, outcome)?;
         let (added, limit) = (&mut self.dedup_added, self.dedup_capacity);
         known.finish(&mut self.batch, id, (index, now_s), added, limit);
         outcome.min_horizon = known.min_horizon();
@@ -110,6 +111,7 @@ impl Applier {
         &mut self,
         progress: &mut Progress,
         mutations: impl Iterator<Item = MutationRef<'a>>,
+        is_tagged: bool,
         outcome: &mut ApplyResult,
     ) -> Result<Option<SwapResult>, StoreError> {
         for mutation in mutations {
@@ -133,8 +135,15 @@ impl Applier {
                     continue;
                 }
                 MutationRef::CompareAndSwap(swap) => {
-                    return self.compare_and_swap(progress, swap, outcome).map(Some);
+                    let result = self.compare_and_swap(progress, swap, outcome)?;
+                    if result.swapped && !is_tagged {
+                        self.delegates.untagged_writes().record(mutation);
+                    }
+                    return Ok(Some(result));
                 }
+            }
+            if !is_tagged {
+                self.delegates.untagged_writes().record(mutation);
             }
             outcome.written_keys += 1;
         }

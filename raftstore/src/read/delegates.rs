@@ -13,6 +13,7 @@ use parking_lot::RwLock;
 use super::notifier::Watches;
 use super::{ReadDelegate, RegionSnapshot};
 use crate::apply::tap::Tap;
+use crate::apply::untagged::UntaggedWrites;
 use crate::message::RequestContext;
 
 const SHARDS: usize = 16;
@@ -34,6 +35,7 @@ pub struct ReadDelegates {
     collections: AtomicU64,
     snapshots: AtomicU64,
     tap: Arc<Tap>,
+    untagged_writes: UntaggedWrites,
     pub(super) watches: Arc<Watches>,
 }
 
@@ -46,6 +48,7 @@ impl Default for ReadDelegates {
             collections: AtomicU64::new(0),
             snapshots: AtomicU64::new(0),
             tap: Arc::default(),
+            untagged_writes: UntaggedWrites::default(),
             watches: Arc::default(),
         }
     }
@@ -105,6 +108,11 @@ impl ReadDelegates {
     /// The copy of what is applied to watched keys.
     pub fn tap(&self) -> &Arc<Tap> {
         &self.tap
+    }
+
+    /// The raw writes without a tag that the store has applied lately.
+    pub fn untagged_writes(&self) -> &UntaggedWrites {
+        &self.untagged_writes
     }
 
     /// Shows every region of the store. Regions cannot come or go meanwhile, so `check` must be short.

@@ -1,4 +1,5 @@
-//! Errors in the forms that the Java client recovers from, or shows. It sends only unary calls.
+//! The Java client's requests that would delete or hide data, and errors in the forms that it recovers from, or
+//! shows. It sends only unary calls.
 
 use esker_model::StoreId;
 use tonic::{Code, Status};
@@ -12,6 +13,8 @@ use crate::service::{Reply, Request, StoreResponse, is_refusal};
 /// What has to be kept of a request to rewrite its error.
 pub(super) struct JavaCall {
     is_raw: bool,
+    /// Whether it scans transactional keys.
+    is_scan: bool,
     has_keyspace: bool,
     /// The region and the peer that a misdirected request names.
     redirect: Option<NotLeader>,
@@ -33,13 +36,25 @@ impl JavaCall {
         {
             context.peer = None;
         }
+        // After a merge, the client may begin a part of a deletion before the range that its caller named.
+        if let Request::RawDeleteRange(deletion) = request {
+            deletion.esker_is_inner_only = true;
+        }
         let context = boundaries::context(request);
         Some(JavaCall {
+            is_scan: matches!(request, Request::Scan(_)),
             is_raw: request.name().starts_with("Raw"),
             has_keyspace: context.is_some_and(|context| context.api_version() == ApiVersion::V2),
             redirect,
             reply_with: request.region_error(),
         })
+    }
+
+    /// The reply to a request that must not be served.
+    pub fn refusal(&self) -> Option<Reply> {
+        // The client leaves the keyspace's prefix on the scanned keys, and then drops them as out of range.
+        let why = "this client loses the keys of a transactional scan with API v2: use API v1, or batchGet";
+        (self.is_scan && self.has_keyspace).then(|| (self.reply_with)(final_error(why)))
     }
 
     pub fn rewrite(self, served: Result<StoreResponse, Status>) -> Result<StoreResponse, Status> {

@@ -66,6 +66,9 @@ impl<S: StoreService> TikvService<S> {
         // Some clients take a region error for no data.
         let takes_errors = caller.scans != ScanQuirk::IgnoresRegionErrors;
         let served = match admitted {
+            _ if let Some(refusal) = java.as_ref().and_then(JavaCall::refusal) => {
+                Ok(refusal.into())
+            }
             Admitted::Refused if takes_errors => Ok(region_error(busy()).into()),
             Admitted::Refused => Err(Status::unavailable(REQUEST_QUOTA_EXHAUSTED)),
             Admitted::Small => auth::handle(&*self.service, request, caller, &access).await,

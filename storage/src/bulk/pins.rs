@@ -147,7 +147,7 @@ pub(crate) async fn raw_pin(
         Step::Pin => match paused_views(storage, id).await {
             Some(views) => {
                 response.ranges = ranges(&views);
-                bulk.pins.insert(id, views, storage.now_s())?;
+                bulk.pins.insert(id, views, storage.time_s().ok_or(StorageError::TimeUnknown)?)?;
             }
             None => response.is_lost = true,
         },

@@ -17,12 +17,12 @@ use crate::keys::KeyLayout;
 use crate::pairs::Pairs;
 use crate::reads::{Read, TimeSlice};
 use crate::target::check_key;
-use crate::{Storage, StorageError};
+use crate::{Storage, StorageError, time};
 
 /// Gets that are in flight.
 struct Gets {
     view: RegionSnapshot,
-    now_s: u64,
+    now_s: Option<u64>,
     cf: Cf,
     layout: KeyLayout,
     /// As their client knows them. A request may have millions, so each is encoded only when it is read.
@@ -50,7 +50,7 @@ impl Read for Gets {
             let added = view.get_with(*cf, stored, |value| {
                 bytes = value.len();
                 let value = StoredValue::read(value).map_err(|error| malformed(error, stored))?;
-                let is_live = value.is_live(*now_s);
+                let is_live = time::is_live(value.expires_at, *now_s)?;
                 bug!(ReadExpiredValue, is_live = true);
                 if is_live {
                     slice.add_pair(key.len(), value.value.len())?;

@@ -15,7 +15,7 @@ use crate::{Storage, StorageError};
 /// A checksum that is being computed.
 struct Sum {
     view: RegionSnapshot,
-    now_s: u64,
+    now_s: Option<u64>,
     layout: KeyLayout,
     ranges: Arc<[KeyRange]>,
     /// The range that is next.

@@ -19,6 +19,7 @@ use crate::StorageError;
 use crate::keys::KeyLayout;
 use crate::ownership::{Admission, ForeignRange};
 use crate::reads::TimeSlice;
+use crate::time::is_live;
 
 /// The range that was asked for, in the stored form of keys; `None` for a range without a key.
 pub(super) fn requested_range(layout: KeyLayout, lower: &Bytes, upper: &Bytes) -> Option<KeyRange> {
@@ -88,7 +89,7 @@ impl Cursor {
     pub fn run_slice(
         &mut self,
         slice: &mut TimeSlice,
-        now_s: u64,
+        now_s: Option<u64>,
         mut visit: impl FnMut(&mut TimeSlice, &[u8], &[u8]) -> Result<bool, StorageError>,
     ) -> Result<bool, StorageError> {
         let mut bytes = 0;
@@ -114,7 +115,7 @@ impl Cursor {
                 continue;
             }
             let found = StoredValue::read(stored).map_err(|error| malformed(error, key))?;
-            if !found.is_live(now_s) {
+            if !is_live(found.expires_at, now_s)? {
                 slice.pass_expired();
             } else if !visit(slice, key, found.value)? {
                 return Ok(true);

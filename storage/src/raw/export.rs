@@ -38,7 +38,7 @@ pub(crate) async fn export(
     let (view, now_s) = if is_first {
         let view = storage.view(storage.target(context.as_ref())?).await?;
         check_key(view.descriptor(), range.start())?;
-        (view, storage.now_s())
+        (view, storage.time_s().ok_or(StorageError::TimeUnknown)?)
     } else {
         storage.check_cluster(context.as_ref())?;
         let Some(pinned) = pins.view(pin, range.start()) else {

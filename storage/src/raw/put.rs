@@ -10,6 +10,7 @@ use esker_raftstore::raw_value::RawValue;
 use esker_raftstore::{Mutation, RequestError, WriteResult};
 use esker_rpc::proto::kvrpcpb::{Context, RawBatchPutRequest, RawPutRequest};
 
+use super::repeat::{is_repeat, without_repeats};
 use super::ttl::PendingExpiry;
 use super::{await_family, expires_at, family};
 use crate::target::Target;
@@ -24,6 +25,7 @@ pub(crate) struct Put {
     keys: Vec<Bytes>,
     mutations: Vec<Mutation>,
     first_expiry: Option<u64>,
+    is_repeat: bool,
 }
 
 impl Put {
@@ -60,11 +62,11 @@ impl Put {
         pairs: impl ExactSizeIterator<Item = (Bytes, Bytes, u64)>,
     ) -> Result<Box<Put>, StorageError> {
         let (target, cf) = (storage.target(context)?, family(cf)?);
-        let now_s = target.context.tag.map_or_else(|| storage.now_s(), |tag| tag.now_s);
+        let is_repeat = is_repeat(context);
         let (keys, mutations) = (Vec::with_capacity(pairs.len()), Vec::with_capacity(pairs.len()));
-        let mut put = Box::new(Put { target, cf, keys, mutations, first_expiry: None });
+        let mut put = Box::new(Put { target, cf, keys, mutations, first_expiry: None, is_repeat });
         for (key, value, ttl) in pairs {
-            let value = RawValue::new(value, expires_at(now_s, ttl));
+            let value = RawValue::new(value, expires_at(storage, ttl)?);
             put.first_expiry = put.first_expiry.into_iter().chain(value.expires_at).min();
             let stored = target.layout.stored(&key)?;
             put.mutations.push(Mutation::Put { cf, key: stored, value: value.encode() });
@@ -75,9 +77,14 @@ impl Put {
 
     /// Takes the steps of [`write_tagged`](super::write_tagged), and must change with it. A call would keep
     /// further copies of its arguments in the future.
-    pub async fn write(self: Box<Self>, storage: &Storage) -> Result<u64, StorageError> {
+    pub async fn write(mut self: Box<Self>, storage: &Storage) -> Result<u64, StorageError> {
         await_family(storage, self.cf).await?;
         let registration = storage.begin_raw_write(self.cf, &self.target, &self.keys).await?;
+        if self.is_repeat {
+            let mutations = std::mem::take(&mut self.mutations);
+            self.mutations =
+                Box::pin(without_repeats(storage, &self.target, mutations, true)).await?;
+        }
         storage.shared.bulk.pause.admit(self.target.region).await;
         let is_tagged = self.target.context.tag.is_some();
         let expiry = PendingExpiry::new(storage, self.target.region, self.first_expiry);

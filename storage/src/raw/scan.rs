@@ -68,7 +68,7 @@ impl ScanOptions {
 /// A scan that is in flight.
 struct Scan {
     view: RegionSnapshot,
-    now_s: u64,
+    now_s: Option<u64>,
     options: ScanOptions,
     ranges: Arc<[KeyRange]>,
     /// The range that is next.

@@ -1,7 +1,7 @@
 //! The removal of raw values whose time to live is over.
 //!
 //! The leader removes each by a compare-and-swap that expects no live value. So every replica decides alike, and a
-//! value that was written meanwhile stays.
+//! value that was written meanwhile stays. Nothing is removed until placement has told the store the time.
 //!
 //! A leader knows when the first of the values expires that it has written itself. For those of other leaders it
 //! reads the region once, slowly: at once on a store that has met such values, and otherwise when it has led for
@@ -120,7 +120,7 @@ impl Storage {
             (&self.shared.expiries, HashMap::<RegionId, RegionSweep>::new());
         for round in 1..=u64::MAX {
             sleep(ROUND_INTERVAL).await;
-            let now_s = self.now_s();
+            let Some(now_s) = self.time_s() else { continue };
             let is_due = expiries.first.lock().values().any(|first| *first <= now_s);
             if !is_due && round % ROUNDS_BETWEEN_CHECKS != 0 {
                 continue;

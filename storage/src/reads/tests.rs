@@ -106,6 +106,13 @@ impl Cluster for NoCluster {
         unavailable()
     }
 
+    fn bypasses(
+        &self,
+        _: esker_model::Timestamp,
+    ) -> ClusterFuture<'_, Vec<esker_rpc::proto::bulkpb::Bypass>> {
+        unavailable()
+    }
+
     fn call_store(
         &self,
         _: StoreId,
@@ -147,6 +154,7 @@ impl Fixture {
         let limits =
             ReadLimits { response_bytes: MIN_RESPONSE_QUOTA_BYTES, ..ReadLimits::default() };
         let storage = Storage::new(running.handle().clone(), 1, Arc::new(NoCluster), limits);
+        storage.observe_time(running.handle().clock().wall_ms(), running.handle().clock().now());
         let fixture = Fixture { running, storage };
         // The first request waits until the region has a leader.
         fixture.write(vec![Mutation::Delete { cf: Cf::Default, key: "a".into() }]).await;

@@ -11,12 +11,14 @@
 //! | `index` | which sessions watch a key |
 //! | `poll` | the response to a poll |
 //! | `catch_up` | the scan for what a span's keys held before it began |
+//! | `deletions` | the range deletions that a span has missed |
 //! | `resolver` | resolved timestamps, and the end of spans that are not led here |
 //!
 //! It holds no view between two requests, sends a message only to a leader that has no lease, and does
 //! nothing while there is no session.
 
 mod catch_up;
+mod deletions;
 mod index;
 mod poll;
 mod resolver;

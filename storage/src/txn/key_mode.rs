@@ -13,19 +13,22 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_engine::Cf;
-use esker_model::{Timestamp, memcomparable};
+use esker_engine::{Cf, KvSnapshot};
+use esker_model::limits::KEYS_TOP;
+use esker_model::{KeyRange, Timestamp, memcomparable};
 use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::raw_value::StoredValue;
+use esker_raftstore::state::bounds;
 use esker_raftstore::{RequestContext, RequestError};
 use esker_rpc::display_key;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::key::{Key, raw_key_error};
+use super::key::{self, Key, raw_key_error};
 use super::latches;
 use super::raw_writes::{MAX_KEYS_LOOKED_UP, RawWrite};
 use super::reader::{Outcome, Reader};
+use super::record::LockKind;
 use super::scheduler::Needs;
 use crate::keys::KeyLayout;
 use crate::target::Target;
@@ -51,6 +54,24 @@ fn has_raw_value(reader: Reader<'_>, key: &Key, now_s: u64) -> Result<bool, Stor
 
 fn has_transactional_value(reader: Reader<'_>, key: &Key) -> Result<bool, StorageError> {
     Ok(reader.versions(key, Timestamp::MAX).next_put()?.is_some())
+}
+
+/// The first key among these stored ones that has a committed value, unless a transaction is deleting it. The locks
+/// of a committed deletion may outlast its commit.
+fn first_txn_key(view: &KvSnapshot, range: &KeyRange) -> Result<Option<Bytes>, StorageError> {
+    let ((start, end), reader) = (bounds(range), Reader::new(view));
+    let mut records = view.iter_uncached(Cf::Write, start, end);
+    records.seek_to_first();
+    while records.valid()? {
+        let key = Key::of_stored(key::parts(records.key())?.0)?;
+        if has_transactional_value(reader, &key)?
+            && reader.lock(&key)?.is_none_or(|lock| lock.kind != LockKind::Delete)
+        {
+            return Ok(Some(key.plain));
+        }
+        records.seek(&key.at(Timestamp::ZERO));
+    }
+    Ok(None)
 }
 
 /// Checks that a key of a transaction has no raw value.
@@ -206,6 +227,43 @@ impl Storage {
     ) -> Result<(), StorageError> {
         let passes = |reader: Reader<'_>, key: &Key| has_raw_value(reader, key, self.now_s());
         self.check_raw_keys_except(cf, layout, keys.iter(), passes)
+    }
+
+    /// Checks that no transactional key with a value lies in a range of raw keys that is to be deleted.
+    pub(crate) async fn check_raw_range(
+        &self,
+        cf: Cf,
+        target: Target,
+        range: &KeyRange,
+    ) -> Result<(), StorageError> {
+        if cf != Cf::Default || target.layout == KeyLayout::Memcomparable {
+            return Ok(());
+        }
+        let end = range.end().filter(|end| end[..] < KEYS_TOP[..]).cloned().unwrap_or_default();
+        let Some(stored) = key::range(range.start(), &end) else { return Ok(()) };
+        match self.find_txn_key(target, stored).await? {
+            Some(key) => Err(txn_key_error(&key)),
+            None => Ok(()),
+        }
+    }
+
+    /// The first transactional key with a value among these stored keys, as far as the caller owns and this store
+    /// holds them. It is linearizable for the target's region. It starts none of the background work for transactions.
+    pub(super) async fn find_txn_key(
+        &self,
+        target: Target,
+        stored: KeyRange,
+    ) -> Result<Option<Bytes>, StorageError> {
+        let context = RequestContext { replica_read: false, tag: None, ..target.context };
+        let view = self.view(Target { context, ..target }).await?.uncounted().clone();
+        if !self.detect_transactions() {
+            return Ok(None);
+        }
+        let parts = self.own_txn_parts(Some(&stored));
+        let find = move || {
+            parts.iter().find_map(|part| first_txn_key(&view, part).transpose()).transpose()
+        };
+        self.read_long(target.region, find).await
     }
 
     fn check_raw_keys_except<'a>(

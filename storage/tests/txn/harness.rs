@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 pub use bytes::Bytes;
@@ -129,6 +130,10 @@ impl Stores {
         });
         let running = opened.unwrap().start().unwrap();
         let storage = Storage::new(running.handle().clone(), 1, link, ReadLimits::default());
+        if !self.env.placement_is_down.load(SeqCst) {
+            let clock = running.handle().clock();
+            storage.observe_time(clock.wall_ms(), clock.now());
+        }
         self.env.storages.write().insert(id, storage);
         self.machines.borrow_mut().insert(id, Machine { running, log, background_tasks: None });
     }

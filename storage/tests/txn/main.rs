@@ -19,6 +19,7 @@ mod ownership;
 mod pessimistic_lock;
 mod prewrites;
 mod ranges;
+mod raw;
 mod response_quota;
 mod rounded_boundaries;
 mod scans;

@@ -328,7 +328,7 @@ impl Client<'_> {
         let after = |key: &Bytes| Bytes::from([key, &b"\0"[..]].concat());
         match self.rng.random_range(0..5) {
             0 => (start, after(&end)),
-            1 => (after(&start), end),
+            1 if start < end => (after(&start), end),
             // From the first key on.
             2 => (Bytes::new(), end),
             _ => (start, end),

@@ -49,7 +49,8 @@ async fn an_increment_stores_only_the_raw_pairs_that_changed() {
     source.kv.put("k0100-raw", "changed").await.unwrap();
     source.kv.put("k0101-raw", before[&b"k0101-raw"[..]].clone()).await.unwrap();
     source.kv.put_with_ttl("k0102-raw", before[&b"k0102-raw"[..]].clone(), 3_600).await.unwrap();
-    source.kv.delete_range("k0198", "k0202").await.unwrap();
+    let deleted = (198..202).map(|number| format!("k{number:04}-raw").into());
+    source.kv.batch_delete(deleted.collect()).await.unwrap();
     source.kv.delete("k0499-raw").await.unwrap();
     source.kv.put("a", "new").await.unwrap();
 

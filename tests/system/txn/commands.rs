@@ -26,7 +26,7 @@ async fn json(world: &World, line: &str) -> Value {
 }
 
 /// The exit status and the message of a command that fails.
-async fn failure(world: &World, line: &str) -> (i32, String) {
+pub(super) async fn failure(world: &World, line: &str) -> (i32, String) {
     let finished = finished(world, line).await;
     println!("$ esker {line}\n{}", finished.errors);
     assert_eq!(finished.output, "", "{line}");
@@ -81,10 +81,20 @@ async fn keys_are_written_read_and_shown_and_their_old_versions_collected() {
     assert!(status == 1 && said.contains("with its unit"), "{said}");
     text(&world, "config set gc-life-time 1h30m").await;
     assert_eq!(json(&world, "gc --show").await["life_time_ms"], 5_400_000);
+    let now = json(&world, "placement tso").await["timestamp"].clone();
+    for line in ["gc --keep 1h".to_owned(), format!("gc --safe-point {now}")] {
+        let (status, said) = failure(&world, &line).await;
+        assert!(status == 2 && said.contains("keeps for 1h30m"), "{said}");
+    }
     text(&world, "config set gc-life-time off").await;
+    let (status, said) = failure(&world, "gc").await;
+    assert!(status == 2 && said.contains("gc-life-time is off"), "{said}");
     assert!(text(&world, "gc --show").await.contains("automatic collection is off"));
     assert_eq!(json(&world, "gc --show").await["safe_point"], 0);
-    assert!(text(&world, "gc").await.contains("(10 min ago)"));
+    text(&world, "config set gc-life-time 50m").await;
+    assert!(text(&world, "gc").await.contains("(50 min ago)"));
+    assert!(text(&world, "gc --keep 10m --force").await.contains("(10 min ago)"));
+    text(&world, "config set gc-life-time off").await;
     assert_eq!(text(&world, &then).await, "one\n");
     assert!(text(&world, "gc --keep 2h").await.contains("it does not go back"));
     let now = json(&world, "placement tso").await["timestamp"].clone();

@@ -210,6 +210,9 @@ async fn a_tenant_watches_its_own_keys_and_no_others() {
     owner.put("b/1", "secret").await.unwrap();
     owner.put("a/1", "own").await.unwrap();
     assert_eq!(next_change(&mut commits).await.key, "a/1");
+    for key in ["a/1", "b/1"] {
+        owner.delete(key).await.unwrap();
+    }
     owner.kv().delete_range("0", "z").await.unwrap();
     assert_eq!(next(&mut raw).await, Event::Synced);
     assert_eq!(next(&mut raw).await, Event::RangeDeleted(watch::prefix("a/")));

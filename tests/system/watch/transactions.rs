@@ -5,6 +5,7 @@ use std::time::Duration;
 use esker::model::{KeyRange, Timestamp, memcomparable};
 use esker::watch::{self, ChangeKind, Event, Watch, WatchOptions};
 use esker::{Bytes, ClusterOptions, ErrorKind, NodeSettings, TxnClient};
+use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::kvrpcpb::{Context, Mutation, PrewriteRequest};
 use esker_rpc::service::Reply;
 use futures_util::future::join_all;
@@ -170,6 +171,30 @@ async fn a_destroyed_range_is_reported_in_the_clients_keys() {
         }
     };
     assert_eq!(event, Event::RangeDeleted(range("b", "m")));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resumed_watch_reports_a_range_deletion_before_the_commits_that_followed_it() {
+    let cluster = start(1).await;
+    let client = cluster.txn_client().await.unwrap();
+    let since = write(&client, &["c", "x"], "1").await[0].0;
+    let other = tikv_client::TransactionClient::new(vec![cluster.placement_address()]).await;
+    other.unwrap().unsafe_destroy_range("a".to_owned().."m".to_owned()).await.unwrap();
+    let later = write(&client, &["d"], "2").await;
+    let options = WatchOptions::new().since(since);
+    let mut watch = client.watch_with(range("b", "y"), options).await.unwrap();
+    assert_eq!(next(&mut watch).await, Event::RangeDeleted(range("b", "m")));
+    assert_eq!(collect(&mut watch, later[0].0).await, later);
+
+    // A record that is wider than its deletion: some versions may be lost, and others are there.
+    let (began_ts, range_of_all) = (client.timestamp().await.unwrap().0, Some(Default::default()));
+    let unknown = Bypass { range: range_of_all, began_ts, ..Default::default() };
+    client.kv().placement().record_bypass(unknown).await.unwrap();
+    let options = WatchOptions::new().since(later[0].0);
+    let mut watch = client.watch_with(range("b", "y"), options).await.unwrap();
+    let error = timeout(MAX_WAIT, watch.next()).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("watch again with a snapshot"), "{error}");
     cluster.stop().await;
 }
 

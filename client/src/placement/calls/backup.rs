@@ -66,7 +66,9 @@ impl PlacementClient {
         marked.await
     }
 
-    pub(crate) async fn bypasses(&self, since: u64) -> Result<GetBypassesResponse, ClientError> {
+    /// For stores and backups. The records of versions that may have been deleted after a timestamp.
+    #[doc(hidden)]
+    pub async fn bypasses(&self, since: u64) -> Result<GetBypassesResponse, ClientError> {
         call!(self, BackupClient::get_bypasses, GetBypassesRequest { since_ts: since }).await
     }
 

@@ -469,3 +469,17 @@ fn what_another_leader_of_placement_has_begun_goes_on_from_where_it_is() {
         [Step::CatchUp(PeerLocation { peer: peer_id(1, 4), store: StoreId(4) })]
     );
 }
+
+#[test]
+fn a_new_leader_asks_to_try_again_until_it_has_heard_from_the_stores() {
+    let mut scene = Scene::new(three());
+    for store in [1, 2] {
+        let known = scene.stores.get(StoreId(store)).unwrap().descriptor.clone();
+        scene.stores.resume(known, 0, 0, NOW);
+    }
+    let add = changes(&[(4, Voter)], &[]);
+    let refused = scene.plan(&add, None).unwrap_err();
+    assert!(refused.is_passing() && refused.to_string().contains("not heard"), "{refused}");
+    scene.stores.heartbeat(StoreId(1), StoreStats::default(), NOW, 1).unwrap();
+    assert!(scene.plan(&add, None).is_ok());
+}

@@ -77,8 +77,8 @@ const OVERRIDDEN: [&str; 3] =
 
 /// A duration as tools of the placement driver write it.
 fn duration(millis: u64) -> String {
-    let seconds = millis / 1_000;
-    let (hours, minutes, seconds) = (seconds / 3_600, seconds / 60 % 60, seconds % 60);
+    let (hours, minutes) = (millis / 3_600_000, millis / 60_000 % 60);
+    let seconds = (millis % 60_000) as f64 / 1e3;
     match (hours, minutes) {
         (0, 0) => format!("{seconds}s"),
         (0, _) => format!("{minutes}m{seconds}s"),
@@ -103,19 +103,11 @@ struct Change {
     typed: String,
     /// `None` takes the setting back.
     value: Option<u64>,
-    /// Whether the value is the one that is shown now, in the form in which it was sent.
-    is_as_shown: bool,
 }
 
 impl Change {
     /// Reads what a tool has sent as `name`, for the setting `own`.
-    fn read(
-        leader_state: &LeaderState,
-        name: &str,
-        own: &str,
-        form: Form,
-        sent: &Value,
-    ) -> Result<Self, Refusal> {
+    fn read(name: &str, own: &str, form: Form, sent: &Value) -> Result<Self, Refusal> {
         let setting = Setting::named(own).map_err(|why| Refusal::invalid(why.to_string()))?;
         let typed = text(sent);
         let typed = match form {
@@ -130,15 +122,14 @@ impl Change {
             _ => typed,
         };
         let value = setting.parse(own, &typed).map_err(|why| Refusal::invalid(why.to_string()))?;
-        let is_as_shown = text(&form.show(value_of(leader_state, own))) == text(sent);
-        Ok(Self { setting, typed, value, is_as_shown })
+        Ok(Self { setting, typed, value })
     }
 
     /// The same for a setting of the cluster, by either of its names.
-    fn named(leader_state: &LeaderState, name: &str, sent: &Value) -> Result<Self, Refusal> {
+    fn named(name: &str, sent: &Value) -> Result<Self, Refusal> {
         match OTHER_NAMES.iter().find(|(other, ..)| *other == name) {
-            Some((_, own, form)) => Self::read(leader_state, name, own, *form, sent),
-            None => Self::read(leader_state, name, name, Form::Number, sent),
+            Some((_, own, form)) => Self::read(name, own, *form, sent),
+            None => Self::read(name, name, Form::Number, sent),
         }
     }
 }
@@ -148,15 +139,14 @@ fn value_of(leader_state: &LeaderState, name: &str) -> u64 {
     settings.iter().find(|known| known.setting.spec.is_named(name)).map_or(0, |known| known.value)
 }
 
-/// One decision for each setting. A configuration that was fetched and edited has some settings under two names, and
-/// the one that was edited counts.
-fn decisions(mut changes: Vec<Change>) -> Result<Vec<Decision>, Refusal> {
-    changes.sort_by_key(|change| change.is_as_shown);
+/// One decision for each setting, which may have been sent under several of its names.
+fn decisions(changes: Vec<Change>) -> Result<Vec<Decision>, Refusal> {
     let mut values = BTreeMap::new();
-    for Change { setting, typed, value, is_as_shown } in changes {
-        if values.entry(setting.spec.name).or_insert((value, typed)).0 != value && !is_as_shown {
-            let name = setting.spec.name;
-            return Err(Refusal::invalid(format!("`{name}` is given two values, under two names")));
+    for Change { setting, typed, value } in changes {
+        let name = setting.spec.name;
+        if values.entry(name).or_insert((value, typed)).0 != value {
+            let why = format!("`{name}` is given two values, under two names: keep one");
+            return Err(Refusal::invalid(why));
         }
     }
     let values = values.into_iter();
@@ -175,13 +165,10 @@ pub fn schedule_settings(leader_state: &LeaderState) -> Value {
     let mut all = Map::new();
     for known in leader_state.cluster.read().settings() {
         let (name, value) = (known.setting.spec.name, known.value);
+        // Each has one name here. Otherwise a fetched configuration would contradict itself after an edit.
         if let Some((other, _, form)) = OTHER_NAMES.iter().find(|(_, own, _)| *own == name) {
             all.insert((*other).to_owned(), form.show(value));
-        }
-        for alias in known.setting.spec.aliases {
-            all.insert((*alias).to_owned(), value.into());
-        }
-        if name == life_time::NAME {
+        } else if name == life_time::NAME {
             all.insert(name.to_owned(), life_time::text(value).into());
         } else if name != MAX_REPLICAS {
             all.insert(name.to_owned(), value.into());
@@ -217,7 +204,7 @@ pub async fn change_scheduler_settings(
             let why = format!("{scheduler} has no setting `{name}`; it has: {names}");
             return Err(Refusal::invalid(why));
         };
-        changes.push(Change::read(leader_state, name, own, *form, value)?);
+        changes.push(Change::read(name, own, *form, value)?);
     }
     decide_all(leader_state, decisions(changes)?).await
 }
@@ -249,7 +236,7 @@ fn text(value: &Value) -> String {
 }
 
 /// The settings that a body names. They may be nested in their groups, as the whole configuration is shown.
-fn flattened(sent: &Map<String, Value>) -> Vec<(String, &Value)> {
+fn flattened(sent: &Map<String, Value>) -> Result<BTreeMap<String, &Value>, Refusal> {
     let mut all = Vec::new();
     for (name, value) in sent {
         match value {
@@ -257,7 +244,13 @@ fn flattened(sent: &Map<String, Value>) -> Vec<(String, &Value)> {
             _ => all.push((short(name), value)),
         }
     }
-    all
+    let mut named = BTreeMap::new();
+    for (name, value) in all {
+        if named.insert(name.clone(), value).is_some_and(|other| text(other) != text(value)) {
+            return Err(Refusal::invalid(format!("`{name}` is given two values: keep one")));
+        }
+    }
+    Ok(named)
 }
 
 /// Changes settings permanently: all that are named, or none.
@@ -265,7 +258,7 @@ pub async fn change_settings(
     leader_state: &LeaderState,
     sent: &Map<String, Value>,
 ) -> Result<(), Refusal> {
-    let sent = flattened(sent);
+    let sent = flattened(sent)?;
     if sent.is_empty() {
         return Err(Refusal::invalid("no setting is named"));
     }
@@ -304,7 +297,7 @@ pub async fn change_settings(
                     (false, _) => Some(Decision::Pause { name, for_ms: None }),
                 };
             }
-            _ => changes.push(Change::named(leader_state, name, value)?),
+            _ => changes.push(Change::named(name, value)?),
         }
     }
     // Nothing is changed before all are known to make sense.
@@ -324,7 +317,7 @@ pub async fn change_settings_for(
     seconds: u64,
 ) -> Result<(), Refusal> {
     let (mut held_back, mut overrides) = (BTreeSet::new(), Vec::new());
-    for (name, value) in flattened(sent) {
+    for (name, value) in flattened(sent)? {
         let name = name.as_str();
         let scheduler = PAUSES.iter().find(|(known, _)| *known == name).map(|(_, of)| *of);
         if scheduler.is_none() && !OVERRIDDEN.contains(&name) {
@@ -339,8 +332,7 @@ pub async fn change_settings_for(
         }
         // A pause takes the place of an override, and leaves eviction running.
         let ends = seconds == 0 || is_off && scheduler.is_some();
-        let change =
-            Change::named(leader_state, name, &if ends { 0.into() } else { value.clone() })?;
+        let change = Change::named(name, &if ends { 0.into() } else { value.clone() })?;
         let for_ms = if ends || change.value.is_none() { 0 } else { seconds * 1_000 };
         let (name, value) = (change.setting.spec.name.to_owned(), change.value.unwrap_or(0));
         overrides.push(Decision::Override { name, value, for_ms });
@@ -357,9 +349,9 @@ mod tests {
 
     #[test]
     fn durations_are_written_and_read_as_tools_do() {
-        let all = [0, 45_000, 30 * 60_000, 3_600_000, 90_061_000];
+        let all = [0, 1_005, 45_000, 30 * 60_000, 3_600_000, 90_061_000];
         let written = all.map(duration);
-        assert_eq!(written, ["0s", "45s", "30m0s", "1h0m0s", "25h1m1s"]);
+        assert_eq!(written, ["0s", "1.005s", "45s", "30m0s", "1h0m0s", "25h1m1s"]);
         assert_eq!(written.each_ref().map(|text| Unit::Millis.parse(text)), all.map(Some));
         for wrong in ["", "h", "-1s", "99999999999999999999s"] {
             assert_eq!(Unit::Millis.parse(wrong), None, "{wrong}");

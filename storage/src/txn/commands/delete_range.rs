@@ -96,6 +96,7 @@ async fn delete_recorded(
         ended_ts: 0,
         newest_lost_ts: newest_lost.0,
         is_open: true,
+        has_failed: false,
     };
     let cluster = &storage.shared.cluster;
     if with_placement_timeout(cluster.record_bypass(bypass.clone())).await.is_none() {
@@ -106,7 +107,8 @@ async fn delete_recorded(
     let written = storage.store().write(region, context, mutations.into()).await;
     // A record that stays open only makes backups more cautious.
     if !matches!(written, Err(RequestError::Undetermined(_))) {
-        with_placement_timeout(cluster.record_bypass(Bypass { is_open: false, ..bypass })).await;
+        let ended = Bypass { is_open: false, has_failed: written.is_err(), ..bypass };
+        with_placement_timeout(cluster.record_bypass(ended)).await;
     }
     Ok(written.map(drop)?)
 }

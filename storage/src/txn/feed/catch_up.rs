@@ -11,9 +11,12 @@ use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::state::bounds;
 use esker_rpc::display_key;
 use esker_rpc::feed::Keys;
+use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::feedpb::{Change, ChangeKind};
 
+use super::deletions;
 use crate::StorageError;
+use crate::time::is_live;
 use crate::txn::key::{self, Key};
 use crate::txn::reader::Reader;
 use crate::txn::record::{Write, WriteKind};
@@ -44,6 +47,13 @@ pub(super) struct Scan {
     pub cursor: Cursor,
 }
 
+impl Scan {
+    /// Whether nothing of the span has been sent yet.
+    pub fn is_new(&self) -> bool {
+        self.cursor.key == self.range.start() && self.cursor.after == self.since
+    }
+}
+
 /// One step of a scan.
 pub(super) struct Scanned {
     pub span: u64,
@@ -58,8 +68,8 @@ pub(super) struct Decoder {
     pub wants_previous: bool,
     /// Later versions are left out.
     pub until: Timestamp,
-    /// The wall clock, in seconds.
-    pub now_s: u64,
+    /// The cluster's time in seconds, if it is known.
+    pub now_s: Option<u64>,
     pub bytes: usize,
     pub records: usize,
 }
@@ -138,18 +148,21 @@ impl Decoder {
         }))
     }
 
-    /// Goes on with these scans in turn, until the response is full.
+    /// Goes on with these scans in turn, until the response is full. A new one begins with the range deletions among
+    /// `recorded` that it has missed.
     pub fn scan(
         &mut self,
         view: &KvSnapshot,
         scans: Vec<Scan>,
+        recorded: &[Bypass],
     ) -> Result<Vec<Scanned>, StorageError> {
         let mut steps = Vec::new();
         for scan in scans {
             if self.is_full() {
                 break;
             }
-            let mut changes = Vec::new();
+            let recorded = if scan.is_new() { recorded } else { &[] };
+            let mut changes = deletions::missed(view, &scan, recorded)?;
             let cursor = match self.keys {
                 Keys::Raw => self.scan_values(view, &scan, &mut changes)?,
                 Keys::Transactional => self.scan_versions(view, &scan, &mut changes)?,
@@ -176,7 +189,7 @@ impl Decoder {
             self.records += 1;
             let stored = Bytes::copy_from_slice(pairs.value());
             let change = raw_change(ChangeKind::Existing, key, &stored)?;
-            if change.expires_at == 0 || self.now_s < change.expires_at {
+            if is_live(Some(change.expires_at).filter(|at_s| *at_s != 0), self.now_s)? {
                 self.count(&change);
                 changes.push(change);
             }
@@ -265,9 +278,9 @@ mod tests {
         let step = |cursor, records| {
             let (keys, until) = (Keys::Transactional, Timestamp::MAX);
             let mut decoder =
-                Decoder { keys, wants_previous: false, until, now_s: 0, bytes: 0, records };
+                Decoder { keys, wants_previous: false, until, now_s: None, bytes: 0, records };
             let scan = Scan { span: 1, range: KeyRange::all(), since: Timestamp::ZERO, cursor };
-            decoder.scan(&engine.snapshot(), vec![scan]).unwrap().remove(0)
+            decoder.scan(&engine.snapshot(), vec![scan], &[]).unwrap().remove(0)
         };
         let (locked, next) = (memcomparable::encode(b"k"), memcomparable::encode(b"l"));
         write(

@@ -26,6 +26,7 @@ use tonic::Status;
 use super::catch_up::{Decoder, MAX_RESPONSE_BYTES, Scan, Scanned, raw_change};
 use super::sessions::{Item, Name, Session, Span, no_session};
 use super::{Feeds, status};
+use crate::txn::clock::with_placement_timeout;
 use crate::txn::key;
 use crate::{Storage, StorageError};
 
@@ -96,7 +97,7 @@ pub(super) async fn poll(
         keys: polling.name.keys,
         wants_previous: options.wants_previous,
         until: if asked.until_ts == 0 { Timestamp::MAX } else { Timestamp(asked.until_ts) },
-        now_s: storage.now_s(),
+        now_s: storage.time_s(),
         bytes: 0,
         records: 0,
     };
@@ -169,6 +170,16 @@ async fn scan(
     if scans.is_empty() || builder.decoder.is_full() {
         return Ok((builder, Vec::new()));
     }
+    let mut recorded = Vec::new();
+    if builder.decoder.keys == Keys::Transactional
+        && let Some(since) = scans.iter().filter(|it| it.is_new()).map(|it| it.since).min()
+    {
+        let fetched = with_placement_timeout(storage.shared.cluster.bypasses(since)).await;
+        let Some(fetched) = fetched else {
+            return Err(Status::unavailable("placement does not respond"));
+        };
+        recorded = fetched;
+    }
     let Ok(permit) = timeout(POLL_WAIT, polling.feeds.scans.clone().acquire_owned()).await else {
         return Ok((builder, Vec::new()));
     };
@@ -180,7 +191,7 @@ async fn scan(
     let engine = storage.store().engine().clone();
     let read = move || {
         let _permit = permit;
-        let scanned = builder.decoder.scan(&engine.snapshot(), scans)?;
+        let scanned = builder.decoder.scan(&engine.snapshot(), scans, &recorded)?;
         Ok((builder, scanned))
     };
     let (builder, mut scanned) = storage.read_long(RegionId(0), read).await.map_err(status)?;

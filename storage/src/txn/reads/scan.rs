@@ -394,6 +394,15 @@ pub(crate) async fn scan(
         Some(known) => range.as_ref().and_then(|range| range.intersection(&known.range)),
         None => range.clone(),
     };
+    if request.esker_is_probe {
+        // Without a part, the region's view is still taken, because the client's route may be outdated.
+        let found = match part {
+            Some(part) => storage.find_txn_key(target, part).await?,
+            None => storage.view(target).await.map(|_| None)?,
+        };
+        let pairs = Vec::from_iter(found.map(|key| KvPair { key, ..Default::default() }));
+        return Ok((ScanResponse { pairs, ..Default::default() }, ResponsePermit::default()));
+    }
     let asked = (request.context.as_ref(), request.version, false);
     let parts = storage.own_txn_parts(part.as_ref());
     let reading = storage.begin_read(&mut target, asked, Span::Ranges(&parts)).await?;

@@ -77,6 +77,8 @@ pub struct Environment {
     pub placement_is_down: AtomicBool,
     /// What the response to the next store that asks for a timestamp waits for.
     pub delay: Mutex<Option<oneshot::Receiver<()>>>,
+    /// What the last round of a split at many keys waits for, before it gets its ids.
+    pub second_split: Mutex<Option<oneshot::Receiver<()>>>,
     /// The lock of an async commit that a store wants to have ended, and how it hears that it is.
     pub to_end: Mutex<Option<(LockInfo, oneshot::Sender<()>)>>,
     /// Requests that stores have sent each other, and snapshots that have arrived.
@@ -252,7 +254,15 @@ impl Cluster for Link {
             id: RegionId(self.env.id()),
             peers: region.peers.iter().map(|_| PeerId(self.env.id())).collect(),
         };
-        Box::pin(ready(Ok((0..count).map(new).collect())))
+        let ids = (0..count).map(new).collect();
+        let is_rest = (count as usize) < esker_model::limits::MAX_SPLIT_KEYS;
+        let delay = self.env.second_split.lock().take_if(|_| is_rest);
+        Box::pin(async move {
+            if let Some(delay) = delay {
+                let _ = delay.await;
+            }
+            Ok(ids)
+        })
     }
 
     fn locate(&self, key: bytes::Bytes, below: bool) -> ClusterFuture<'_, (Region, StoreId)> {
@@ -318,6 +328,15 @@ impl Cluster for Link {
 
     fn record_bypass(&self, bypass: Bypass) -> ClusterFuture<'_, ()> {
         Box::pin(ready(self.env.placement().map(|()| self.env.bypasses.lock().push(bypass))))
+    }
+
+    fn bypasses(&self, _: Timestamp) -> ClusterFuture<'_, Vec<Bypass>> {
+        let mut reports = self.env.bypasses.lock().clone();
+        // The report of a deletion's end replaces that of its beginning.
+        reports.reverse();
+        reports.dedup_by_key(|report| report.began_ts);
+        reports.iter_mut().for_each(|report| report.ended_ts = report.began_ts + 1);
+        Box::pin(ready(self.env.placement().map(|()| reports)))
     }
 
     fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply> {

@@ -75,8 +75,13 @@ final class RawWorkload extends Workload {
       case 6 -> {
         // The ten keys that differ from it in the last digit.
         String prefix = key.substring(0, key.length() - 1);
-        client.deletePrefix(bytes(prefix));
-        model.subMap(prefix, prefix + "~").clear();
+        try {
+          client.deletePrefix(bytes(prefix));
+          model.subMap(prefix, prefix + "~").clear();
+        } catch (RuntimeException refused) {
+          // The range reaches a boundary of a region, and all its keys stay.
+          expectCause(refused, "only inside one region");
+        }
       }
       case 7 -> expect("get " + key, stored(key), client.get(bytes(key)));
       case 8 -> {

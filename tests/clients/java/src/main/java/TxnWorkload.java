@@ -23,7 +23,7 @@ final class TxnWorkload extends Workload {
 
   private final KVClient client;
 
-  /** With API v2 the client leaves the keyspace's prefix on scanned keys, and so loses them. */
+  /** With API v2 the client would lose the scanned keys, so stores refuse its scans. */
   private final boolean canScan;
 
   /** A timestamp of the past, and the model as it was then. */
@@ -193,7 +193,15 @@ final class TxnWorkload extends Workload {
     expectUnordered("all keys", model, client.batchGet(backOffer(), bytes(allKeys()), now()));
     if (canScan) {
       expectPairs("scan of all keys", model, scan(first, end, now()));
+      return;
     }
+    try {
+      scan(first, end, now());
+    } catch (RuntimeException refused) {
+      expectCause(refused, "API v2");
+      return;
+    }
+    throw new AssertionError("a scan with API v2 was served");
   }
 
   @Override

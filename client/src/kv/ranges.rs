@@ -1,0 +1,115 @@
+//! Checks of the ranges and keys that callers name, so that a call fails where it would otherwise succeed without
+//! doing what was meant.
+
+use bytes::Bytes;
+use esker_model::limits::KEYS_TOP;
+use esker_model::memcomparable::{encode, first_key_from, is_encoded};
+use esker_rpc::convert::end_key;
+use esker_rpc::display_key;
+use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, ScanRequest};
+
+use super::{At, KvClient, Route};
+use crate::error::{Cause, ClientError, ErrorKind};
+use crate::placement::RegionInfo;
+
+/// A key and its encoded form begin with so many equal bytes.
+const UNENCODED_BYTES: usize = 8;
+
+/// Checks that a range does not run backwards. An empty `upper` is no bound, and equal bounds hold no key.
+pub(crate) fn check_range(lower: &Bytes, upper: &Bytes) -> Result<(), ClientError> {
+    if upper.is_empty() || lower <= upper {
+        return Ok(());
+    }
+    let why = format!(
+        "the range's lower bound {} is above its upper bound {}: exchange them",
+        display_key(lower),
+        display_key(upper)
+    );
+    Err(Cause::new(ErrorKind::InvalidInput, why).into())
+}
+
+impl KvClient {
+    /// The region that holds a raw key. [`TxnClient::region_by_key`](crate::TxnClient::region_by_key) finds that of
+    /// a transactional key.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`] if the keys around this one are transactional, and lie in another region. Also
+    /// those of [`PlacementClient::region_by_key`](crate::PlacementClient::region_by_key).
+    pub async fn region_by_key(
+        &self,
+        key: impl Into<Bytes>,
+    ) -> Result<Option<RegionInfo>, ClientError> {
+        let key = key.into();
+        let found = self.placement().region_by_key(key.clone()).await?;
+        let is_ambiguous = found.as_ref().is_some_and(|it| !it.region.contains(&encode(&key)));
+        if is_ambiguous && !is_encoded(&key) && key[..] < KEYS_TOP[..] {
+            let near = crate::watch::prefix(key.slice(..key.len().min(UNENCODED_BYTES)));
+            let (start, end) = (near.start().clone(), end_key(&near));
+            if let Some(other) = self.first_txn_key(start.clone(), &end).await?
+                && self.scan(start, end, 1).await?.is_empty()
+            {
+                let why = format!(
+                    "{} is named as a raw key, and the keys around it, such as {}, belong to \
+                     transactions: name it as a transactional key",
+                    display_key(&key),
+                    display_key(&other)
+                );
+                return Err(Cause::new(ErrorKind::InvalidInput, why).into());
+            }
+        }
+        Ok(found)
+    }
+
+    /// Checks a range whose raw keys are to be deleted. Each store refuses a part that holds transactional keys, but
+    /// earlier parts would be gone by then.
+    pub(super) async fn check_deletion(
+        &self,
+        start: &Bytes,
+        end: &Bytes,
+    ) -> Result<(), ClientError> {
+        check_range(start, end)?;
+        let route = self.locate::<RawDeleteRangeRequest>(start).await?;
+        let holds = |end: &[u8]| route.region.range.contains_below(Some(end));
+        if !end.is_empty() && holds(end) && route.contains(&encode(start)) && holds(&encode(end)) {
+            return Ok(());
+        }
+        let Some(key) = self.first_txn_key(start.clone(), end).await? else { return Ok(()) };
+        let why = format!(
+            "the range holds key {}, which belongs to transactions, so nothing was deleted: delete \
+             such keys in a transaction, or name a range without them",
+            display_key(&key)
+        );
+        Err(Cause::new(ErrorKind::Refused, why).into())
+    }
+
+    /// The first transactional key of a range that has a value. Unlike a scan, this takes no timestamp, and starts
+    /// none of the stores' background work for transactions.
+    async fn first_txn_key(
+        &self,
+        mut start: Bytes,
+        end: &Bytes,
+    ) -> Result<Option<Bytes>, ClientError> {
+        while end.is_empty() || start < *end {
+            // A store that does not know probes takes it for a scan of no pairs.
+            let probe = |_: &Route| ScanRequest {
+                start_key: start.clone(),
+                end_key: end.clone(),
+                version: u64::MAX,
+                esker_is_probe: true,
+                ..Default::default()
+            };
+            let (route, response) = self.call_region_at(At::Key, &start, probe).await?;
+            if let Some(error) = response.error {
+                return Err(Cause::new(ErrorKind::Refused, error.abort).into());
+            }
+            if let Some(pair) = response.pairs.into_iter().next() {
+                return Ok(Some(pair.key));
+            }
+            match route.region.range.end().filter(|end| end[..] < KEYS_TOP[..]) {
+                Some(boundary) => start = first_key_from(boundary),
+                None => break,
+            }
+        }
+        Ok(None)
+    }
+}

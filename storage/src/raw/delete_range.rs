@@ -1,0 +1,78 @@
+//! `RawDeleteRange`: the raw keys of a range within one region go, in one write.
+//!
+//! It is refused where success would mislead its caller: if keys of transactions lie in the range and would stay,
+//! or if the client may have sent another range than its caller named.
+
+use bytes::Bytes;
+use esker_model::memcomparable::ceiling;
+use esker_model::{KeyRange, Region};
+use esker_raftstore::{Mutation, RequestError};
+use esker_rpc::convert::bound;
+use esker_rpc::feed::Keys;
+use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, RawDeleteRangeResponse};
+
+use super::repeat::{is_repeat, without_repeats};
+use super::{writable_family, write_tagged};
+use crate::keys::KeyLayout;
+use crate::{Storage, StorageError};
+
+/// The length of the prefix of a keyspace's keys.
+const KEYSPACE_PREFIX_BYTES: usize = 4;
+
+pub(crate) async fn delete_range(
+    storage: &Storage,
+    request: RawDeleteRangeRequest,
+) -> Result<RawDeleteRangeResponse, StorageError> {
+    let RawDeleteRangeRequest { context, cf, start_key, end_key, esker_is_inner_only } = request;
+    let target = storage.target(context.as_ref())?;
+    let cf = writable_family(storage, &cf).await?;
+    if !end_key.is_empty() && start_key == end_key {
+        return Ok(RawDeleteRangeResponse::default());
+    }
+    let (start, end) = (target.layout.bound(&start_key), bound(target.layout.bound(&end_key)));
+    let range = KeyRange::new(start, end)
+        .map_err(|_| StorageError::Refused("the start of the range is after its end".into()))?;
+    let replica = storage.store().delegates().get(target.region);
+    let region = replica.ok_or(RequestError::RegionNotFound(target.region))?.descriptor();
+    if esker_is_inner_only {
+        if !region.epoch.is_same_range(target.context.epoch) {
+            let current = vec![Region::clone(&region)];
+            return Err(RequestError::EpochNotMatch { region: region.id, current }.into());
+        }
+        // The client takes the start of its keyspace for that of a region which begins earlier.
+        let begins_keyspace =
+            target.layout == KeyLayout::Memcomparable && start_key.len() <= KEYSPACE_PREFIX_BYTES;
+        if begins_keyspace || reaches_boundary(&range, &region.range) {
+            return Err(StorageError::Refused(
+                "this client's deleteRange can delete keys before the range, so it is served only \
+                 inside one region: use a scan and batchDelete, or `esker kv delete-range`"
+                    .into(),
+            ));
+        }
+    }
+    let range = target.layout.clip(range, &region);
+    storage.check_raw_range(cf, target, &range).await?;
+    let parts = storage.own_parts(Keys::Raw, &range).into_iter();
+    let mutations: Vec<_> = parts.map(|range| Mutation::DeleteRange { cf, range }).collect();
+    if mutations.is_empty() {
+        return Ok(RawDeleteRangeResponse::default());
+    }
+    let mutations =
+        without_repeats(storage, &target, mutations, is_repeat(context.as_ref())).await?;
+    let applied_index = write_tagged(storage, &target, mutations, None, None).await?;
+    Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
+}
+
+/// Whether a range begins or ends at a boundary of its region, stored or rounded.
+///
+/// client-java begins each part but the first at the start of its region, which after a merge lies before the range.
+/// Only such parts are dangerous. The first part, which ends with its region, is refused too, so that a deletion that
+/// fails has deleted nothing.
+fn reaches_boundary(range: &KeyRange, region: &KeyRange) -> bool {
+    let is_at = |key: &Bytes, boundary: &Bytes| key == boundary || *key == ceiling(boundary);
+    let reaches_end = match (range.end(), region.end()) {
+        (Some(end), Some(boundary)) => end >= boundary,
+        (end, _) => end.is_none(),
+    };
+    reaches_end || is_at(range.start(), region.start())
+}
