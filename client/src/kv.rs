@@ -223,6 +223,12 @@ impl KvClient {
         &self.shared.placement
     }
 
+    /// The same client, with a cache and connections that it shares with no other.
+    pub(crate) fn with_own_connections(&self) -> KvClient {
+        let own = KvClient::new(self.placement().clone(), self.shared.local.values().cloned());
+        KvClient { shared: own.shared, ..self.clone() }
+    }
+
     /// The attempts of a request that is a step of the running operation, or an operation by itself.
     fn attempts(&self, call: &'static str, key: Bytes) -> Attempts {
         let attempts = Attempts::new(call, key, self.deadline_start(), self.deadline);

@@ -159,6 +159,12 @@ impl TxnClient {
         self
     }
 
+    /// The same client on connections of its own, so that its large responses do not delay this one's requests.
+    #[must_use]
+    pub fn with_own_connections(&self) -> Self {
+        TxnClient { kv: self.kv.with_own_connections(), gathering: Arc::default(), ..self.clone() }
+    }
+
     /// The client that carries the requests.
     pub fn kv(&self) -> &KvClient {
         &self.kv

@@ -61,7 +61,7 @@ pub struct Head {
     /// The oldest revision that can be read.
     #[prost(sint64, tag = "3")]
     pub compacted: i64,
-    /// The size of the largest row that was ever written. It bounds the size of a scan's response.
+    /// The size of the largest row that was ever written. It bounds the size of a read of many rows.
     #[prost(uint64, tag = "4")]
     pub max_row_bytes: u64,
     /// The cluster whose sequencer wrote it. After a restore by release 0.2.0 it is another one.

@@ -110,6 +110,8 @@ enum Phase {
 
 pub struct Sequencer {
     storage: Arc<dyn Storage>,
+    /// For the scans of reads and watches, so that no batch waits behind their pages on a slow link.
+    list_storage: Arc<dyn Storage>,
     term: Arc<dyn Term>,
     pub quotas: Arc<Quotas>,
     pub state: Mutex<State>,
@@ -159,7 +161,7 @@ impl Sequencer {
     /// A view of the last commit, with the permit to scan it.
     pub async fn view(&self) -> (View, Option<SemaphorePermit<'_>>) {
         let permit = self.scans.acquire().await.ok();
-        (self.view_of(&self.state.lock()), permit)
+        (self.view_of(&self.state.lock()).through(&self.list_storage), permit)
     }
 
     fn view_of(&self, state: &State) -> View {
@@ -231,8 +233,13 @@ impl Sequencer {
         }
         let _scanning = self.scans.acquire().await;
         let mut budget = Budget::with_permit(&self.quotas, permit);
-        let completed =
-            Box::pin(deferred::complete(&mut response, ranges, &self.state, &mut budget));
+        let completed = Box::pin(deferred::complete(
+            &mut response,
+            ranges,
+            &self.list_storage,
+            &self.state,
+            &mut budget,
+        ));
         completed.await.map_err(|error| Error::RangeUnread(Box::new(error)))?;
         Ok((response, budget.into_permit()))
     }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_client::txn::Page;
 use esker_client::{Transaction, TxnClient, TxnOptions};
 use esker_model::Timestamp;
 use tonic::async_trait;
@@ -30,14 +32,12 @@ pub trait Storage: Send + Sync {
     /// Those of the rows that exist, in order.
     async fn get(&self, at: Timestamp, rows: Vec<Bytes>) -> Result<Vec<Row>>;
 
-    /// Up to `limit` rows of a range that is not empty.
-    async fn scan(
-        &self,
-        at: Timestamp,
-        rows: Range<Bytes>,
-        scan: Scan,
-        limit: u32,
-    ) -> Result<Vec<Row>>;
+    /// Up to `limit` rows of a range that is not empty, and about 1 MiB of them at most.
+    async fn scan(&self, at: Timestamp, rows: Range<Bytes>, scan: Scan, limit: u32)
+    -> Result<Page>;
+
+    /// The same rows, by a way on which large responses do not delay this one's commits.
+    fn for_lists(&self) -> Arc<dyn Storage>;
 
     async fn begin(&self) -> Result<Box<dyn Commit>>;
 
@@ -75,13 +75,17 @@ impl Storage for TxnClient {
         rows: Range<Bytes>,
         scan: Scan,
         limit: u32,
-    ) -> Result<Vec<Row>> {
+    ) -> Result<Page> {
         let snapshot = self.snapshot(at);
         Ok(match scan {
-            Scan::Ascending => snapshot.scan(rows.start, rows.end, limit).await?,
-            Scan::Descending => snapshot.scan_reverse(rows.end, rows.start, limit).await?,
-            Scan::Keys => snapshot.keys_only().scan(rows.start, rows.end, limit).await?,
+            Scan::Ascending => snapshot.scan_page(rows.start, rows.end, limit).await?,
+            Scan::Descending => snapshot.scan_page_reverse(rows.end, rows.start, limit).await?,
+            Scan::Keys => snapshot.keys_only().scan_page(rows.start, rows.end, limit).await?,
         })
+    }
+
+    fn for_lists(&self) -> Arc<dyn Storage> {
+        Arc::new(self.with_own_connections())
     }
 
     async fn begin(&self) -> Result<Box<dyn Commit>> {

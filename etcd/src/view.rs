@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use bytes::Bytes;
+use esker_client::txn::Page;
 use esker_model::Timestamp;
 
 use crate::error::{Error, Result};
@@ -21,12 +22,11 @@ use crate::state::State;
 use crate::state::cache::Cache;
 use crate::storage::{Scan, Storage, Writes};
 
-/// Rows of one read from the stores, and what they hold at worst.
+/// Rows of one read from the stores. A scan's page is also bounded in bytes by the stores.
 const MAX_READ_ROWS: u64 = 1024;
-const MAX_READ_BYTES: u64 = 32 << 20;
 
-/// What one read of a scan aims at, by the size of the rows before it.
-const USUAL_READ_BYTES: usize = 1 << 20;
+/// What the rows of one read by their keys hold at worst.
+const MAX_READ_BYTES: u64 = 32 << 20;
 
 /// Rows of a scan's first read, unless fewer are needed.
 const FIRST_READ_ROWS: usize = 128;
@@ -85,6 +85,11 @@ impl View {
         fork
     }
 
+    /// The same view, read through another client of the stores.
+    pub fn through(self, storage: &Arc<dyn Storage>) -> View {
+        View { storage: Arc::clone(storage), ..self }
+    }
+
     /// Lets scans begin no further read after so many bytes. Returns what was left of the previous limit.
     pub fn limit_reads(&mut self, bytes: usize) -> usize {
         std::mem::replace(self.read_limit.get_mut(), bytes)
@@ -95,7 +100,7 @@ impl View {
         View::new(storage, at, Arc::new(Journal::new(head)), head, Arc::default())
     }
 
-    /// How many rows one read may ask for.
+    /// How many rows one read by their keys may ask for.
     pub fn max_rows(&self) -> usize {
         (MAX_READ_BYTES / self.head.max_row_bytes.max(1)).clamp(2, MAX_READ_ROWS) as usize
     }
@@ -172,7 +177,7 @@ impl View {
     pub fn rows(&self, left: Range<Bytes>, scan: Scan, expected: usize) -> Rows<'_> {
         let limit = match scan {
             Scan::Keys => expected.min(MAX_READ_ROWS as usize),
-            _ => expected.min(FIRST_READ_ROWS).min(self.max_rows()),
+            _ => expected.min(FIRST_READ_ROWS),
         };
         Rows { view: self, left, scan, limit: limit.max(1), expected, read: VecDeque::new() }
     }
@@ -232,9 +237,10 @@ impl Rows<'_> {
         if allowed == 0 {
             return Err(View::READ_LIMIT);
         }
-        let stored = storage.scan(*at, self.left.clone(), self.scan, self.limit as u32).await?;
+        let Page { pairs: stored, has_more } =
+            storage.scan(*at, self.left.clone(), self.scan, self.limit as u32).await?;
         let mut covered = self.left.clone();
-        match stored.last().filter(|_| stored.len() == self.limit) {
+        match stored.last().filter(|_| has_more) {
             Some((last, _)) if self.scan == Scan::Descending => {
                 (covered.start, self.left.end) = (last.clone(), last.clone());
             }
@@ -247,12 +253,9 @@ impl Rows<'_> {
         let bytes: usize = stored.iter().map(|(row, content)| row.len() + content.len()).sum();
         let cost = bytes + stored.len() * ROW_COST_BYTES;
         read_limit.store(allowed.saturating_sub(cost), Relaxed);
-        let usual = USUAL_READ_BYTES.saturating_mul(stored.len()) / bytes.max(1);
-        let most =
-            if self.scan == Scan::Keys { MAX_READ_ROWS as usize } else { self.view.max_rows() };
         self.expected = self.expected.saturating_sub(stored.len());
         let wanted = if self.expected > 0 { self.expected } else { self.limit * 2 };
-        self.limit = wanted.min(usual).min(most).max(1);
+        self.limit = wanted.min(MAX_READ_ROWS as usize);
 
         let mut written =
             journal.rows.range(covered.clone()).chain(writes.range(covered)).peekable();

@@ -5,6 +5,7 @@
 //! caller's task reads it after the commit.
 
 use std::fmt;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
@@ -17,6 +18,7 @@ use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::quotas::Budget;
 use crate::span::Span;
 use crate::state::State;
+use crate::storage::Storage;
 use crate::view::View;
 
 /// The ranges of one command begin no further read within the batch when they have read so much.
@@ -82,6 +84,7 @@ impl Batch<'_> {
 pub async fn complete(
     response: &mut Response,
     deferred: Vec<DeferredRange>,
+    storage: &Arc<dyn Storage>,
     state: &Mutex<State>,
     budget: &mut Budget<'_>,
 ) -> Result<()> {
@@ -89,6 +92,7 @@ pub async fn complete(
     find_places(response, &mut places);
     assert_eq!(places.len(), deferred.len(), "each deferred range has its place");
     for (place, DeferredRange { request, view, is_countable }) in places.into_iter().zip(deferred) {
+        let view = view.through(storage);
         *place = range(&view, is_countable.then_some(state), &request, budget).await?;
     }
     Ok(())

@@ -108,6 +108,7 @@ pub async fn start(
     let (sender, queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
     let sequencer = Arc::new(Sequencer {
         state: Mutex::new(State::new(latest, at, journal, &quotas)),
+        list_storage: storage.for_lists(),
         storage,
         term,
         quotas,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_client::txn::Page;
 use esker_model::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -43,6 +44,8 @@ pub struct Inner {
     pub unreadable_table: Option<u8>,
     /// How long such a refusal takes.
     pub refusal_time: Duration,
+    /// A scan's page ends at this size.
+    pub page_bytes: usize,
     pub rows_scanned: usize,
     pub begins: usize,
     pub commits: usize,
@@ -97,6 +100,7 @@ impl Memory {
             full_table: None,
             unreadable_table: None,
             refusal_time: Duration::ZERO,
+            page_bytes: 1 << 20,
             rows_scanned,
             begins,
             commits,
@@ -142,18 +146,28 @@ impl Storage for Memory {
         rows: Range<Bytes>,
         scan: Scan,
         limit: u32,
-    ) -> Result<Vec<Row>> {
+    ) -> Result<Page> {
         tokio::task::yield_now().await;
         self.check_readable(std::slice::from_ref(&rows.start)).await?;
         let (mut inner, limit) = (self.lock(), limit as usize);
         let found = inner.rows.range(rows).filter_map(|(row, versions)| visible(row, versions, at));
-        let found: Vec<Row> = match scan {
+        let mut found: Vec<Row> = match scan {
             Scan::Ascending => found.take(limit).collect(),
             Scan::Descending => found.rev().take(limit).collect(),
             Scan::Keys => found.take(limit).map(|(row, _)| (row, Bytes::new())).collect(),
         };
+        let mut bytes = 0;
+        found.retain(|(row, content)| {
+            let fits = bytes < inner.page_bytes;
+            bytes += row.len() + content.len();
+            fits
+        });
         inner.rows_scanned += found.len();
-        Ok(found)
+        Ok(Page { has_more: found.len() == limit || bytes >= inner.page_bytes, pairs: found })
+    }
+
+    fn for_lists(&self) -> Arc<dyn Storage> {
+        Arc::new(self.clone())
     }
 
     async fn begin(&self) -> Result<Box<dyn Commit>> {

@@ -113,7 +113,8 @@ async fn ranges_and_watches_of_any_revision_agree_with_a_model() {
         };
         let mut leader = Leader::start_with(&memory, TestTerm::default(), quotas()).await;
         if seed % 2 == 0 {
-            // One large row makes every read from the stores short.
+            // One large row and small pages make every read from the stores short.
+            memory.lock().page_bytes = 60;
             let mut head = crate::layout::Head::EMPTY;
             head.max_row_bytes = 10 << 20;
             memory
