@@ -81,10 +81,10 @@ impl Chain {
         (MAX_CHAIN_LENGTH / 2 / self.layers.len().max(1)).clamp(1, WORKERS)
     }
 
-    /// The destroyed ranges within `range` whose keys at `at` the chain may not have.
-    pub fn gaps(&self, range: &KeyRange, at: Timestamp) -> Vec<&Destroyed> {
+    /// The destroyed ranges within `ranges` whose keys at `at` the chain may not have.
+    pub fn gaps(&self, ranges: &[KeyRange], at: Timestamp) -> Vec<&Destroyed> {
         let gaps = self.layers.iter().flat_map(|layer| layer.gaps(at));
-        gaps.filter(|gap| gap.range().overlaps(range)).collect()
+        gaps.filter(|gap| ranges.iter().any(|range| gap.range().overlaps(range))).collect()
     }
 
     /// The values in a range at a timestamp. Raw keys have no versions, and are those of the last

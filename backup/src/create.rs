@@ -28,9 +28,7 @@ use crate::chain::Chain;
 use crate::format::{Destroyed, Header, Manifest, MetadataFile, Span};
 use crate::scan::Session;
 use crate::verify::{Depth, check_files};
-use crate::{
-    Backup, Error, KeyKind, Location, Progress, RateLimit, Result, Scope, Selection, Totals,
-};
+use crate::{Backup, Error, Location, Progress, RateLimit, Result, Scope, Selection, Totals};
 
 /// The default rate limit of a backup. Store and command together take about an eighth of a core for it.
 pub const DEFAULT_BYTES_PER_SECOND: u64 = 10 << 20;
@@ -215,11 +213,14 @@ async fn destroyed_since(
     scope: &Scope,
     since: Timestamp,
 ) -> Result<Vec<Destroyed>> {
-    let Some(range) = scope.range(KeyKind::Txn) else { return Ok(Vec::new()) };
+    let ranges = scope.stored_txn_ranges();
+    if ranges.is_empty() {
+        return Ok(Vec::new());
+    }
     let bypasses = session.client.bypasses(since).await?;
-    let within = bypasses.into_iter().filter_map(|bypass| {
-        Some(Destroyed {
-            range: Span(bypass.range.intersection(range)?),
+    let within = bypasses.iter().flat_map(|bypass| {
+        ranges.iter().filter_map(|range| bypass.range.intersection(range)).map(|range| Destroyed {
+            range: Span(range),
             began: bypass.began,
             ended: bypass.ended,
             newest_lost: bypass.newest_lost,

@@ -6,6 +6,7 @@
 //! with the cluster, and writes those that lack something. It never overwrites a value that differs.
 
 mod choose;
+mod etcd;
 mod fence;
 mod piece;
 mod split;
@@ -17,6 +18,7 @@ use esker_client::bulk::{BulkClient, UnfinishedRestore};
 use esker_client::{ErrorKind, TxnClient};
 use esker_model::Timestamp;
 use esker_rpc::text::display_key;
+use etcd::EtcdPart;
 use piece::Piece;
 
 use crate::prune::InUse;
@@ -91,6 +93,8 @@ pub async fn restore(
     let session = session(client, options);
     session.progress.begin("checking", None);
     let (target, mut notes) = Box::pin(choose::choose(&session, location, options)).await?;
+    let target = Arc::new(target);
+    notes.extend(etcd::omission(&target));
     notes.extend(check_gaps(&target, options.allow_gaps)?);
     let pieces = split::pieces(&target).await?;
     let mut metadata = target.newest().read_metadata(location).await?;
@@ -105,10 +109,11 @@ pub async fn restore(
         check_empty(&session, &target.scope).await?;
         Box::pin(fence::check_owners(&session, &target, &metadata)).await?;
     }
+    let is_resumed = own_mark.is_some_and(|mark| mark.has_written);
+    let etcd = Box::pin(EtcdPart::check(&session, &target, is_resumed)).await?;
     client.restore_keyspaces(&metadata).await?;
     let cluster_id = client.placement().cluster_id();
     let in_use = InUse::begin(location, &target.newest().header.id, cluster_id).await?;
-    let is_resumed = own_mark.is_some_and(|mark| mark.has_written);
     if is_resumed {
         client.begin_restore(&mark, &source, &fence::fenced_ranges(&target)).await?;
     } else {
@@ -119,8 +124,11 @@ pub async fn restore(
     if target.scope.is_everything() && !options.skip_settings {
         notes.extend(client.restore_settings(&metadata).await?);
     }
-    let target = Arc::new(target);
-    let written = Box::pin(write_and_verify(&session, &target, &pieces, is_resumed)).await;
+    let others = Box::pin(write_and_verify(&session, &target, &pieces, is_resumed));
+    let written = match &etcd {
+        Some(etcd) => Box::pin(etcd.restore_with(others)).await,
+        None => others.await,
+    };
     let totals = written.map_err(|error| {
         let outcome = "the keys are partly restored, and fenced until the restore is run again \
                        or given up with --abort";
@@ -200,6 +208,8 @@ pub async fn abort_restore(
     for (kind, range) in target.scope.ranges() {
         totals = totals + Box::pin(Piece { kind, range, bytes: 0 }.delete(&session)).await?;
     }
+    totals = totals + Box::pin(etcd::delete(&session, mark.began)).await?;
+    Box::pin(etcd::release(session.client.placement(), mark.began)).await?;
     session.client.end_restore(&target.mark()).await?;
     let cluster_id = session.client.placement().cluster_id();
     InUse::new(location, &target.newest().header.id, cluster_id).end().await;
@@ -210,12 +220,14 @@ pub async fn abort_restore(
 /// is gone. `mark` is its id in `esker status`.
 pub async fn unmark_restore(client: &TxnClient, mark: &str) -> Result<()> {
     let client = BulkClient::new(client.clone());
-    let marks: Vec<String> = client.status().await?.restores.into_iter().map(|it| it.id).collect();
-    if marks.iter().all(|other| other != mark) {
+    let restores = client.status().await?.restores;
+    let Some(restore) = restores.iter().find(|restore| restore.id == mark) else {
+        let marks: Vec<&str> = restores.iter().map(|restore| restore.id.as_str()).collect();
         let marks = if marks.is_empty() { "none".to_owned() } else { marks.join(", ") };
         let message = format!("no restore `{mark}` is unfinished; the cluster has: {marks}");
         return Err(Error::new(ErrorKind::NotFound, message));
-    }
+    };
+    Box::pin(etcd::release(client.placement(), restore.began)).await?;
     Ok(client.end_restore(mark).await?)
 }
 
@@ -226,8 +238,7 @@ async fn find_mark(session: &Session, target: &Target) -> Result<Option<Unfinish
 
 /// Refuses a timestamp whose data a backup may lack, or returns a note for each gap.
 fn check_gaps(target: &Target, are_allowed: bool) -> Result<Vec<String>> {
-    let Some(range) = target.scope.range(KeyKind::Txn) else { return Ok(Vec::new()) };
-    let gaps = target.chain.gaps(range, target.at);
+    let gaps = target.chain.gaps(&target.scope.stored_txn_ranges(), target.at);
     let lines = gaps.iter().map(|gap| {
         format!(
             "the keys {} were deleted with their history at about {}, and the backup may lack what \

@@ -5,12 +5,16 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use esker_client::Snapshot;
 use esker_client::bulk::{BulkClient, Entry, RawCut, RawView, Space, TxnExport, Versions};
+use esker_etcd::backup::RowSource;
 use esker_model::{KeyRange, Timestamp};
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
 
 use crate::chain::{Chain, Merged};
 use crate::format::data::size_of;
-use crate::{KeyKind, Progress, RateLimit, Result};
+use crate::{Error, KeyKind, Progress, RateLimit, Result};
 
 /// What a response counts for in the rate limit at least. The store may have read much, and found
 /// nothing new.
@@ -37,6 +41,10 @@ impl Session {
         Ok(self.client.txn().timestamp().await?)
     }
 
+    pub async fn live_rows(&self) -> Result<LiveRows<'_>> {
+        Ok(LiveRows { session: self, snapshot: self.client.txn().snapshot(self.now().await?) })
+    }
+
     pub fn scan_txn(&self, range: &KeyRange, versions: Versions) -> Scan {
         let export = self.client.export_txn(range.clone(), versions);
         Scan { session: self.clone(), cursor: Cursor::Txn(Box::new(export)) }
@@ -46,6 +54,24 @@ impl Session {
     pub fn scan_raw(&self, range: &KeyRange, cut: Option<Arc<RawCut>>) -> Scan {
         let cursor = Cursor::Raw { cut, view: None, remainder: Some(range.clone()) };
         Scan { session: self.clone(), cursor }
+    }
+}
+
+/// etcd's rows in the cluster. The snapshot keeps garbage collection behind their scans.
+pub(crate) struct LiveRows<'a> {
+    session: &'a Session,
+    snapshot: Snapshot,
+}
+
+impl RowSource for LiveRows<'_> {
+    type Error = Error;
+
+    fn read(&self, range: KeyRange) -> BoxStream<'static, Result<Vec<Entry>>> {
+        let next = |mut scan: Scan| async move {
+            Result::<_>::Ok(scan.next().await?.map(|(_, entries)| (entries, scan)))
+        };
+        let scan = self.session.scan_txn(&range, Versions::At(self.snapshot.timestamp()));
+        stream::try_unfold(scan, next).boxed()
     }
 }
 

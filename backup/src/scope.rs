@@ -4,7 +4,8 @@
 use std::fmt;
 
 use bytes::Bytes;
-use esker_client::bulk::{Family, Space, keyspace_range};
+use esker_client::bulk::{Entry, Family, Space, keyspace_range};
+use esker_etcd::backup as etcd;
 use esker_model::{KeyRange, memcomparable};
 use esker_rpc::text::display_key;
 use serde::{Deserialize, Serialize};
@@ -56,9 +57,10 @@ impl fmt::Display for KeyKind {
 pub struct Selection {
     /// Only the keyspace of this name.
     pub keyspace: Option<String>,
-    /// Only this range of keys, as clients write them: within the keyspace, if there is one.
+    /// Only this range of keys, as clients write them: within the keyspace, if there is one. Without a keyspace
+    /// it also names keys of etcd's API.
     pub range: KeyRange,
-    /// Only keys of this kind.
+    /// Only keys of this kind. etcd's keys count as transactional.
     pub kind: Option<KeyKind>,
 }
 
@@ -68,7 +70,7 @@ impl Selection {
         Selection { keyspace: Some(name.into()), ..Self::default() }
     }
 
-    /// The raw and transactional keys of a range.
+    /// The raw keys, the transactional keys and etcd's keys of a range.
     pub fn range(range: KeyRange) -> Self {
         Selection { range, ..Self::default() }
     }
@@ -93,8 +95,28 @@ impl Selection {
             Ok(Some(Span(range.map_err(|error| Error::invalid(error.to_string()))?)))
         };
         let (txn, raw) = (range(KeyKind::Txn)?, range(KeyKind::Raw)?);
-        Ok(Scope { keyspace: self.keyspace.clone(), txn, raw })
+        let etcd = match &txn {
+            Some(Span(range)) if keyspace_id.is_none() => Some(etcd_keys(range)?),
+            _ => None,
+        };
+        Ok(Scope::new(self.keyspace.clone(), txn, raw, etcd))
     }
+}
+
+/// The etcd keys that a range names. The prefix of etcd's rows names all of them.
+fn etcd_keys(range: &KeyRange) -> Result<KeyRange> {
+    let rows = etcd::keyspace();
+    if *range == rows {
+        return Ok(KeyRange::all());
+    }
+    if rows.contains_range(range) {
+        return Err(Error::invalid(format!(
+            "the keys {} are a part of etcd's rows, which cannot be restored alone: name etcd's keys \
+             as its clients write them",
+            describe(range)
+        )));
+    }
+    Ok(range.clone())
 }
 
 /// The keys that a backup or a restore covers.
@@ -103,9 +125,36 @@ pub struct Scope {
     keyspace: Option<String>,
     txn: Option<Span>,
     raw: Option<Span>,
+    /// Absent where `txn` implies it, as in every backup of release 0.2.0: a range around etcd's rows has all of
+    /// etcd's keys, and any other has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    etcd: Option<Span>,
 }
 
 impl Scope {
+    fn new(
+        keyspace: Option<String>,
+        txn: Option<Span>,
+        raw: Option<Span>,
+        etcd: Option<KeyRange>,
+    ) -> Scope {
+        let implied = Scope { keyspace, txn, raw, etcd: None };
+        if implied.etcd_range() == etcd {
+            implied
+        } else {
+            Scope { etcd: etcd.map(Span), ..implied }
+        }
+    }
+
+    /// The covered keys of etcd's API, as its clients write them.
+    pub fn etcd_range(&self) -> Option<KeyRange> {
+        let has_all_rows = |txn: &KeyRange| txn.contains_range(&etcd::keyspace());
+        match &self.etcd {
+            Some(Span(keys)) => Some(keys.clone()),
+            None => self.range(KeyKind::Txn).is_some_and(has_all_rows).then(KeyRange::all),
+        }
+    }
+
     /// The keyspace that the ranges lie in, if one was selected.
     pub fn keyspace(&self) -> Option<&str> {
         self.keyspace.as_deref()
@@ -125,15 +174,52 @@ impl Scope {
         KeyKind::ALL.iter().all(|kind| self.range(*kind) == Some(&KeyRange::all()))
     }
 
-    pub(crate) fn ranges(&self) -> Vec<(KeyKind, KeyRange)> {
+    /// The range of each kind, as it was selected.
+    fn selected(&self) -> Vec<(KeyKind, KeyRange)> {
         KeyKind::ALL.iter().filter_map(|&kind| Some((kind, self.range(kind)?.clone()))).collect()
+    }
+
+    /// The ranges that a restore writes itself, which leave out etcd's rows. Those of one kind ascend.
+    pub(crate) fn ranges(&self) -> Vec<(KeyKind, KeyRange)> {
+        self.with_raw_range(self.plain_txn_ranges())
+    }
+
+    /// The ranges that a backup copies. Those of one kind ascend.
+    pub(crate) fn stored_ranges(&self) -> Vec<(KeyKind, KeyRange)> {
+        self.with_raw_range(self.stored_txn_ranges())
+    }
+
+    /// The transactional ranges that a backup copies, with the rows of the covered etcd keys.
+    pub(crate) fn stored_txn_ranges(&self) -> Vec<KeyRange> {
+        let rows = self.etcd_range().map(|keys| etcd::rows_of(&keys)).unwrap_or_default();
+        coalesce([self.plain_txn_ranges(), rows].concat())
+    }
+
+    fn plain_txn_ranges(&self) -> Vec<KeyRange> {
+        subtract(self.range(KeyKind::Txn).cloned().as_slice(), &etcd::keyspace())
+    }
+
+    fn with_raw_range(&self, txn: Vec<KeyRange>) -> Vec<(KeyKind, KeyRange)> {
+        let raw = self.range(KeyKind::Raw).map(|range| (KeyKind::Raw, range.clone()));
+        txn.into_iter().map(|range| (KeyKind::Txn, range)).chain(raw).collect()
+    }
+
+    /// An entry of the stored transactional ranges, without what it holds of other etcd keys.
+    pub(crate) fn narrow(&self, entry: Entry) -> Result<Entry> {
+        match &self.etcd {
+            Some(Span(keys)) => Ok(etcd::narrow(keys, entry)?),
+            None => Ok(entry),
+        }
     }
 
     pub(crate) fn intersection(&self, other: &Scope) -> Option<Scope> {
         let common = |kind| self.range(kind)?.intersection(other.range(kind)?).map(Span);
         let (txn, raw) = (common(KeyKind::Txn), common(KeyKind::Raw));
         let keyspace = self.keyspace.clone().or_else(|| other.keyspace.clone());
-        (txn.is_some() || raw.is_some()).then_some(Scope { keyspace, txn, raw })
+        let etcd = self.etcd_range().zip(other.etcd_range());
+        let etcd = etcd.and_then(|(one, other)| one.intersection(&other));
+        (txn.is_some() || raw.is_some() || etcd.is_some())
+            .then(|| Scope::new(keyspace, txn, raw, etcd))
     }
 
     pub(crate) fn overlaps_keyspace(&self, id: u32) -> bool {
@@ -143,7 +229,9 @@ impl Scope {
     /// The range as the user wrote it, without the keyspace's prefix.
     fn client_range(&self) -> Option<KeyRange> {
         const PREFIX_BYTES: usize = 4;
-        let (kind, range) = self.ranges().into_iter().next()?;
+        let Some((kind, range)) = self.selected().into_iter().next() else {
+            return self.etcd_range();
+        };
         if self.keyspace.is_none() {
             return Some(range);
         }
@@ -163,7 +251,8 @@ impl fmt::Display for Scope {
         if range.is_none() {
             f.write_str("all ")?;
         }
-        match &self.ranges()[..] {
+        match &self.selected()[..] {
+            [] => f.write_str("etcd keys")?,
             [(kind, _)] => write!(f, "{kind} keys")?,
             _ => f.write_str("keys")?,
         }
@@ -246,6 +335,45 @@ mod tests {
                 prop_assert_eq!(has(&left), has(&ranges) && !hole.contains(&[key]));
             }
         }
+    }
+
+    #[test]
+    fn a_range_names_the_same_etcd_keys_unless_it_is_raw_or_in_a_keyspace() {
+        let keys = range((b'a', 2));
+        let of = |selection: &Selection, id| selection.resolve(id).expect("valid").etcd_range();
+        let mut selection = Selection::range(keys.clone());
+        assert_eq!(of(&selection, None), Some(keys));
+        assert_eq!(of(&selection, Some(7)), None);
+        selection.kind = Some(KeyKind::Raw);
+        assert_eq!(of(&selection, None), None);
+
+        let rows = etcd::keyspace();
+        assert_eq!(of(&Selection::range(rows.clone()), None), Some(KeyRange::all()));
+        let part = rows.intersection(&KeyRange::from(Bytes::from_static(b"x\xff\xff\xfdk")));
+        assert!(Selection::range(part.expect("not empty")).resolve(None).is_err());
+    }
+
+    #[test]
+    fn a_range_around_etcds_rows_copies_only_those_of_its_keys_and_restores_none_directly() {
+        let scope = Selection::range(range((b'm', 0))).resolve(None).expect("valid");
+        let has = |ranges: Vec<(KeyKind, KeyRange)>, key: &[u8]| {
+            ranges.iter().any(|(kind, range)| *kind == KeyKind::Txn && range.contains(key))
+        };
+        let (named, other) = (b"x\xff\xff\xfdkpod", b"x\xff\xff\xfdkapp");
+        assert!(has(scope.stored_ranges(), named) && !has(scope.stored_ranges(), other));
+        assert!(has(scope.ranges(), b"z") && !has(scope.ranges(), named));
+    }
+
+    #[test]
+    fn a_scope_of_an_earlier_backup_has_etcds_keys_if_it_has_their_rows() {
+        let read = |start: &str, end: &str| -> Scope {
+            let span = serde_json::json!({ "start": start, "end": end });
+            let scope = serde_json::json!({ "keyspace": null, "txn": span, "raw": span });
+            serde_json::from_value(scope).expect("valid")
+        };
+        assert_eq!(read("", ""), Selection::default().resolve(None).expect("valid"));
+        assert_eq!(read("61", "").etcd_range(), Some(KeyRange::all()));
+        assert_eq!(read("61", "62").etcd_range(), None);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use esker_client::{ClientError, ErrorKind};
 use esker_model::KeyRange;
 
 pub use self::client::RestoreClient;
-pub use self::pages::{Pages, RowSource};
+pub use self::pages::{Pages, RowSource, is_fenced};
 use crate::concurrency::client::failure;
 use crate::error::Error;
 use crate::layout::{self, KEYSPACE_ID};
@@ -54,8 +54,11 @@ pub fn narrow(keys: &KeyRange, mut entry: Entry) -> Result<Entry, ClientError> {
 
 /// The leases, the keys' current versions, and the head with the journal.
 fn needed_rows(keys: &KeyRange) -> [Range<Bytes>; 3] {
-    let span = Span { start: keys.start().clone(), end: keys.end().cloned() };
-    [layout::lease_rows(), layout::pair_rows(&span), layout::head_and_record_rows()]
+    [layout::lease_rows(), layout::pair_rows(&span_of(keys)), layout::head_and_record_rows()]
+}
+
+fn span_of(keys: &KeyRange) -> Span {
+    Span { start: keys.start().clone(), end: keys.end().cloned() }
 }
 
 fn key_range(rows: Range<Bytes>) -> Option<KeyRange> {

@@ -115,7 +115,7 @@ struct SelectionArguments {
     keyspace: Option<String>,
     #[command(flatten)]
     keys: KeyArguments,
-    /// Only transactional keys
+    /// Only transactional keys, and those of etcd's API
     #[arg(long, conflicts_with = "raw")]
     txn: bool,
     /// Only raw keys

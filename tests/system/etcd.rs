@@ -1,12 +1,12 @@
 //! etcd's API on whole clusters. `etcd/src/tests` has the meaning of requests, and `tests/etcd` has etcd's own
 //! clients.
 
+mod backup;
 mod concurrency;
 mod roles;
 
 use std::time::Duration;
 
-use esker::backup::{self, CreateOptions, Location, RestoreOptions, S3Options};
 use esker::model::memcomparable;
 use esker::{AdminClient, Bytes, ClusterOptions, Node, Roles};
 use esker_etcd::proto::etcdserverpb::kv_client::KvClient;
@@ -182,45 +182,18 @@ async fn revisions_are_unique_and_history_is_whole_when_the_keyspace_has_many_re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_keeps_its_regions_until_the_first_write_and_then_restores_a_backup() {
-    let (source, target) = tokio::join!(embedded(1), embedded(1));
-    let saved = Etcd::connect(source.placement_address()).await;
-    let first = saved.put("key", "1", 0).await.unwrap();
-    let second = saved.put("key", "2", saved.grant(600).await.unwrap()).await.unwrap();
-
-    let (restored, admin) = (
-        Etcd::connect(target.placement_address()).await,
-        AdminClient::new(target.placement().clone()),
-    );
-    restored.put(SAFE_POINT, "42", 0).await.unwrap();
-    assert_eq!(restored.values(range(SAFE_POINT, "")).await.unwrap(), ["42"]);
-    assert!(restored.values(range("key", "")).await.unwrap().is_empty());
-    let regions = admin.regions().await.unwrap();
+async fn a_cluster_keeps_its_regions_until_the_first_write() {
+    let cluster = embedded(1).await;
+    let etcd = Etcd::connect(cluster.placement_address()).await;
+    etcd.put(SAFE_POINT, "42", 0).await.unwrap();
+    assert_eq!(etcd.values(range(SAFE_POINT, "")).await.unwrap(), ["42"]);
+    assert!(etcd.values(range("key", "")).await.unwrap().is_empty());
+    let regions = AdminClient::new(cluster.placement().clone()).regions().await.unwrap();
     assert!(
         !regions.iter().any(|found| found.region.range.start().starts_with(b"x")),
         "{regions:?}"
     );
-
-    let folder = tempfile::tempdir().unwrap();
-    let location =
-        Location::create(folder.path().to_str().unwrap(), &S3Options::default()).unwrap();
-    backup::create(&source.txn_client().await.unwrap(), &location, &CreateOptions::default())
-        .await
-        .unwrap();
-    backup::restore(&target.txn_client().await.unwrap(), &location, &RestoreOptions::default())
-        .await
-        .unwrap();
-    assert_eq!(restored.values(range("key", "")).await.unwrap(), ["2"]);
-    assert_eq!(
-        revisions(&mut restored.watch(range("key", ""), 1).await.0, 2).await,
-        [first, second]
-    );
-    assert_eq!(
-        restored.leases().lease_leases(LeaseLeasesRequest {}).await.unwrap().get_ref().leases.len(),
-        1
-    );
-    assert_eq!(restored.put("key", "3", 0).await.unwrap(), second + 1);
-    tokio::join!(source.stop(), target.stop());
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

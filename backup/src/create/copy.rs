@@ -233,7 +233,8 @@ impl Copier {
         writer: &mut PartWriter<'_>,
     ) -> Result<()> {
         while let Some((_, entries)) = self.read(scan.next()).await? {
-            for mut entry in entries {
+            for entry in entries {
+                let mut entry = self.plan.header.scope.narrow(entry)?;
                 if section == Section::Base {
                     // Every timestamp that the chain restores to sees these values.
                     entry.commit_ts = Timestamp::ZERO;

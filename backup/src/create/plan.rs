@@ -19,7 +19,7 @@ use crate::scope::{coalesce, divide};
 use crate::tasks::Attempts;
 use crate::{Backup, Error, KeyKind, Location, Result, Scope, State};
 
-/// The most slices of one kind of keys. It bounds the plan and the manifest of any cluster.
+/// The most slices of one range. It bounds the plan and the manifest of any cluster.
 const MAX_SLICES: usize = 256;
 const REGIONS_PER_REQUEST: u32 = 1_024;
 
@@ -128,7 +128,13 @@ async fn check_no_restore(session: &Session, scope: &Scope) -> Result<()> {
     let overlaps = |restore: &&UnfinishedRestore| {
         ranges.iter().any(|(kind, range)| restore.overlaps(kind.space(), range))
     };
-    let Some(restore) = restores.iter().find(overlaps) else { return Ok(()) };
+    let mut found = restores.iter().find(overlaps);
+    // A mark does not name etcd's keys. The sequencer fences those.
+    if let (None, Some(first), Some(keys)) = (found, restores.first(), scope.etcd_range()) {
+        let rows = session.live_rows().await?;
+        found = Box::pin(esker_etcd::backup::is_fenced(&rows, &keys)).await?.then_some(first);
+    }
+    let Some(restore) = found else { return Ok(()) };
     let message = format!(
         "the restore {} is unfinished, so a backup would be partial: finish it, or give it up with --abort",
         restore.id
@@ -227,15 +233,16 @@ async fn rebased(session: &Session, header: &Header) -> Result<Vec<Span>> {
             let destroyed = destroyed_since(session, &header.scope, since).await?;
             coalesce(destroyed.into_iter().map(|destroyed| destroyed.range.0).collect())
         }
-        None => header.scope.range(KeyKind::Txn).cloned().into_iter().collect(),
+        None => header.scope.stored_txn_ranges(),
     };
     Ok(rebased.into_iter().map(Span).collect())
 }
 
 async fn slices(session: &Session, scope: &Scope) -> Result<Vec<Slice>> {
     let mut slices: Vec<(usize, Slice)> = Vec::new();
-    for (kind, range) in scope.ranges() {
-        let ranges = slice(session, kind, &range).await?.into_iter().enumerate();
+    for (kind, range) in scope.stored_ranges() {
+        let first = slices.iter().filter(|(_, slice)| slice.kind == kind).count();
+        let ranges = (first..).zip(slice(session, kind, &range).await?);
         slices.extend(ranges.map(|(number, range)| (number, Slice { kind, range: Span(range) })));
     }
     // The kinds alternate, so that progress is even if one of them is empty.

@@ -31,27 +31,36 @@ type Sample = (Bytes, u64);
 pub(super) async fn pieces(target: &Target) -> Result<Vec<Piece>> {
     let mut pieces = Vec::new();
     for (kind, range) in target.scope.ranges() {
-        let (mut parts, mut total) = (Vec::new(), 0_u64);
-        for layer in &target.chain.layers {
-            for (number, part) in layer.parts.iter().enumerate() {
-                if part.sections.iter().any(|section| section.kind() == kind)
-                    && part.range.0.overlaps(&range)
-                    && (kind == KeyKind::Txn || layer.header.timestamp <= target.at)
-                {
-                    parts.push((Arc::clone(layer), number));
-                    total = total.saturating_add(part.totals.bytes);
-                }
-            }
-        }
-        let size = (total / MIN_PIECES).clamp(MIN_PIECE_BYTES, PIECE_BYTES).max(total / MAX_PIECES);
-        let task = |at: usize| {
-            let (location, (layer, part)) = (target.chain.location.clone(), parts[at].clone());
-            sample(location, layer, part, range.clone(), size / SAMPLES_PER_PIECE)
-        };
-        let samples = run_all(WORKERS, parts.len(), task).await?.concat();
-        pieces.extend(group(kind, &range, samples, size));
+        pieces.extend(pieces_of(target, kind, range).await?);
     }
     Ok(pieces)
+}
+
+/// The pieces that cover one range.
+pub(super) async fn pieces_of(
+    target: &Target,
+    kind: KeyKind,
+    range: KeyRange,
+) -> Result<Vec<Piece>> {
+    let (mut parts, mut total) = (Vec::new(), 0_u64);
+    for layer in &target.chain.layers {
+        for (number, part) in layer.parts.iter().enumerate() {
+            if part.sections.iter().any(|section| section.kind() == kind)
+                && part.range.0.overlaps(&range)
+                && (kind == KeyKind::Txn || layer.header.timestamp <= target.at)
+            {
+                parts.push((Arc::clone(layer), number));
+                total = total.saturating_add(part.totals.bytes);
+            }
+        }
+    }
+    let size = (total / MIN_PIECES).clamp(MIN_PIECE_BYTES, PIECE_BYTES).max(total / MAX_PIECES);
+    let task = |at: usize| {
+        let (location, (layer, part)) = (target.chain.location.clone(), parts[at].clone());
+        sample(location, layer, part, range.clone(), size / SAMPLES_PER_PIECE)
+    };
+    let samples = run_all(WORKERS, parts.len(), task).await?.concat();
+    Ok(group(kind, &range, samples, size))
 }
 
 /// Checks the files of a part within a range, and notes their sizes in steps of about `step` bytes.

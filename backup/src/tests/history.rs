@@ -86,7 +86,7 @@ async fn every_timestamp_of_a_chain_is_exact_or_reported_as_a_gap() {
             let (_, id) = backups.iter().find(|(last, _)| *last >= at).expect("it is covered");
             let chain = Chain::load(&bucket.location, id).await.expect("it is whole");
             let (all, timestamp) = (KeyRange::all(), Timestamp(at));
-            let missing = chain.gaps(&all, timestamp);
+            let missing = chain.gaps(std::slice::from_ref(&all), timestamp);
             let is_sure = |it: &Entry| missing.iter().all(|gap| !gap.range().contains(&it.key));
             let mut found = bucket.read(id, Space::Txn, &all, at).await.expect("it is whole");
             let mut expected = truth[at as usize].clone();

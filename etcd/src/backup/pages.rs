@@ -11,11 +11,13 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 
-use super::{key_range, needed_rows, unreadable};
+use super::{key_range, needed_rows, span_of, unreadable};
 use crate::eval::restore::{MAX_PAGE_ITEMS, PAGE_BYTES};
 use crate::layout::{self, Head, LeaseRecord, Row};
 use crate::proto::etcdrestorepb::{Lease, Page};
 use crate::proto::mvccpb::KeyValue;
+use crate::restores::Restores;
+use crate::span::successor;
 use crate::storage::Writes;
 
 /// Transactional keys at one timestamp.
@@ -66,27 +68,44 @@ fn current<S: RowSource>(
     stored(source, rows).try_filter(is_visible).chain(stream::iter(written)).fuse().boxed()
 }
 
+/// The stored head, and the rows of the journal.
+async fn read_journal<S: RowSource>(source: &S) -> Result<(Option<Head>, Writes), S::Error> {
+    let (mut head, mut journal) = (None, Writes::new());
+    let mut rows = stored(source, layout::head_and_record_rows());
+    while let Some(row) = rows.try_next().await? {
+        match layout::record_commit(&row.0) {
+            None => head = Some(Head::read(&row).map_err(unreadable)?),
+            // The latest record comes first.
+            Some(commit) => {
+                for (row, content) in layout::decode_record(&row, commit).map_err(unreadable)?.1 {
+                    journal.entry(row).or_insert(content);
+                }
+            }
+        }
+    }
+    Ok((head, journal))
+}
+
+/// Whether an unfinished restore has fenced one of these etcd keys.
+///
+/// # Errors
+/// The source's, or if a row is corrupt or of a later format.
+pub async fn is_fenced<S: RowSource>(source: &S, keys: &KeyRange) -> Result<bool, S::Error> {
+    let ((_, journal), row) = (read_journal(source).await?, layout::restores_row());
+    let mut rows = current(source, &journal, row.clone()..successor(&row));
+    let Some(row) = rows.try_next().await? else { return Ok(false) };
+    let restores: Restores = layout::decode(&row).map_err(unreadable)?;
+    Ok(restores.fenced().any(|span| span.overlaps(&span_of(keys))))
+}
+
 impl<E: From<ClientError> + Send + 'static> Pages<E> {
     /// Reads the head, the journal and the leases.
     ///
     /// # Errors
     /// The source's, or if a row is corrupt or of a later format.
     pub async fn open(source: &impl RowSource<Error = E>, keys: &KeyRange) -> Result<Self, E> {
-        let [lease_rows, pair_rows, head_and_records] = needed_rows(keys);
-        let (mut head, mut journal) = (None, Writes::new());
-        let mut rows = stored(source, head_and_records);
-        while let Some(row) = rows.try_next().await? {
-            match layout::record_commit(&row.0) {
-                None => head = Some(Head::read(&row).map_err(unreadable)?),
-                // The latest record comes first.
-                Some(commit) => {
-                    for (row, content) in layout::decode_record(&row, commit).map_err(unreadable)?.1
-                    {
-                        journal.entry(row).or_insert(content);
-                    }
-                }
-            }
-        }
+        let [lease_rows, pair_rows, _] = needed_rows(keys);
+        let (head, journal) = read_journal(source).await?;
         let (mut rows, mut leases) = (current(source, &journal, lease_rows), BTreeMap::new());
         while let Some(row) = rows.try_next().await? {
             let id = layout::lease_id(&row.0).map_err(unreadable)?;

@@ -62,6 +62,7 @@ struct KeysView {
     keyspace: Option<String>,
     txn: Option<RangeView>,
     raw: Option<RangeView>,
+    etcd: Option<RangeView>,
 }
 
 impl From<&Scope> for KeysView {
@@ -71,6 +72,7 @@ impl From<&Scope> for KeysView {
             keyspace: scope.keyspace().map(str::to_owned),
             txn: scope.range(KeyKind::Txn).map(RangeView::from),
             raw: scope.range(KeyKind::Raw).map(RangeView::from),
+            etcd: scope.etcd_range().as_ref().map(RangeView::from),
         }
     }
 }
