@@ -346,7 +346,7 @@ fn gone(location: &PeerLocation) -> Progress {
 
 /// Peer locations in a list for users.
 fn list(locations: &[PeerLocation]) -> String {
-    let names: Vec<_> = locations.iter().map(PeerLocation::to_string).collect();
+    let names: Vec<_> = locations.iter().map(|location| format!("replica {location}")).collect();
     names.join(" and ")
 }
 
@@ -355,18 +355,18 @@ impl fmt::Display for Step {
         match self {
             Self::AddLearner(location) => write!(f, "add learner {location}"),
             Self::AddWitness(location) => write!(f, "add witness {location}"),
-            Self::CatchUp(location) => write!(f, "fill {location}"),
-            Self::Promote(location) => write!(f, "promote {location}"),
+            Self::CatchUp(location) => write!(f, "fill replica {location}"),
+            Self::Promote(location) => write!(f, "promote replica {location}"),
             Self::Exchange(Exchange { promote, demote, .. }) => match (&promote[..], &demote[..]) {
                 (_, []) => write!(f, "promote {}", list(promote)),
                 ([], _) => write!(f, "demote {}", list(demote)),
                 _ => write!(f, "promote {} and demote {}", list(promote), list(demote)),
             },
             Self::ExchangeWitness { add, remove } => {
-                write!(f, "add witness {add} and remove {remove}")
+                write!(f, "add witness {add} and remove replica {remove}")
             }
             Self::LeaveJoint => f.write_str("leave the joint configuration"),
-            Self::Remove(location) => write!(f, "remove {location}"),
+            Self::Remove(location) => write!(f, "remove replica {location}"),
             Self::TransferLeader { from, to } => {
                 write!(f, "move the leader from store {from} to store {}", to.store)
             }

@@ -227,7 +227,7 @@ mod tests {
             "store 1 has 133 % of its share of the data, and store 4 has 0 %: add learner 7777";
         assert_eq!(described.matches(why).count(), 1, "{described}");
         assert_eq!(described.matches("add learner").count(), 1, "{described}");
-        assert!(described.contains("promote 7777 on store 4 and demote"), "{described}");
+        assert!(described.contains("promote replica 7777 on store 4 and demote"), "{described}");
     }
 
     #[test]
@@ -250,7 +250,7 @@ mod tests {
         // What has no data is not moved for data.
         let with_witness = |id| region(id, 10).leader(2).witness(1);
         let described = balanced(|_, _| {}, [with_witness(1), with_witness(2)]);
-        let stays = |replica: &str| !described.contains(&format!("remove {replica}"));
+        let stays = |replica: &str| !described.contains(&format!("remove replica {replica}"));
         assert!(described.contains("add learner") && stays("101") && stays("201"), "{described}");
     }
 

@@ -197,8 +197,8 @@ mod tests {
         assert_eq!(scene.described(), [""; 0], "more labels may follow");
         scene.now = Time(scene.now.0 + 1);
         let moved = "region 1: store 2 is nearer to its other replicas than it could be: add learner 7777 on \
-                     store 4, promote 7777 on store 4 and demote 102 on store 2, leave the joint \
-                     configuration, remove 102 on store 2";
+                     store 4, promote replica 7777 on store 4 and demote replica 102 on store 2, leave the joint \
+                     configuration, remove replica 102 on store 2";
         let is_as_wanted = |scene: &Scene| {
             let region = scene.regions.get(RegionId(1)).unwrap();
             verdict(&scene.view(), region, &mut 0) == Verdict::AsWanted

@@ -326,12 +326,12 @@ fn several_votes_change_hands_in_one_joint_change() {
     let expected = [
         "add learner 1001 on store 4",
         "add learner 1002 on store 5",
-        "fill 1001 on store 4",
-        "fill 1002 on store 5",
-        "promote 1001 on store 4 and 1002 on store 5 and demote 101 on store 1 and 102 on store 2",
+        "fill replica 1001 on store 4",
+        "fill replica 1002 on store 5",
+        "promote replica 1001 on store 4 and replica 1002 on store 5 and demote replica 101 on store 1 and replica 102 on store 2",
         "leave the joint configuration",
-        "remove 101 on store 1",
-        "remove 102 on store 2",
+        "remove replica 101 on store 1",
+        "remove replica 102 on store 2",
     ];
     assert_eq!(described, expected);
 }
@@ -388,8 +388,8 @@ fn a_lost_replica_is_replaced_as_often_as_a_user_wants_it() {
     let mut scene = Scene::new(three());
     scene.change(&changes(&[(4, Voter), (5, Learner)], &[]), |_, _| {});
     let scene = scene.with(2, StoreState::Tombstone);
-    let promoted = "region 1: store 2 is gone: promote 1002 on store 5 and demote 102 on store 2, \
-                    leave the joint configuration, remove 102 on store 2";
+    let promoted = "region 1: store 2 is gone: promote replica 1002 on store 5 and demote replica 102 on store 2, \
+                    leave the joint configuration, remove replica 102 on store 2";
     assert_eq!(scene.checked().as_deref(), Some(promoted));
     let mut scene = Scene::new(report(1, "", "").voters(&[1, 3, 4, 5]));
     scene
@@ -454,11 +454,11 @@ fn what_another_leader_of_placement_has_begun_goes_on_from_where_it_is() {
         assert_eq!(plan.wanted, wanted);
         plan.steps.iter().map(Step::to_string).collect::<Vec<_>>().join(", ")
     };
-    let exchange = "fill 104 on store 4, promote 104 on store 4 and demote 101 on store 1, leave the \
-                    joint configuration, remove 101 on store 1";
+    let exchange = "fill replica 104 on store 4, promote replica 104 on store 4 and demote replica 101 on store 1, leave the \
+                    joint configuration, remove replica 101 on store 1";
     assert_eq!(left(three().with(4, Role::Learner)), exchange);
     let demoted = report(1, "", "").voters(&[2, 3, 4]).with(1, Role::Learner);
-    assert_eq!(left(demoted), "remove 101 on store 1");
+    assert_eq!(left(demoted), "remove replica 101 on store 1");
     assert_eq!(left(report(1, "", "").voters(&[2, 3, 4])), "");
 
     // It is not done before the data is there.

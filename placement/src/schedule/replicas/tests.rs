@@ -46,9 +46,10 @@ fn a_learner_whose_store_went_away_before_it_was_filled_is_not_waited_for() {
     }
     let region = || report(1, "", "").voters(&[1, 2]).with(3, Role::Learner);
     let unfilled = || region().pending(3).down(3, 30);
-    let removed = "region 1: a learner is on a store that does not respond: remove 103 on store 3";
+    let removed =
+        "region 1: a learner is on a store that does not respond: remove replica 103 on store 3";
     assert_eq!(checked(&stores, unfilled()), removed);
-    let promoted = "region 1: 2 voters where 3 are wanted: promote 103 on store 3";
+    let promoted = "region 1: 2 voters where 3 are wanted: promote replica 103 on store 3";
     assert_eq!(checked(&stores, region()), promoted, "it has all");
     let filled = region().pending(3);
     assert_eq!(checked(&stores, filled), promoted, "its leader hears of it");
@@ -62,9 +63,10 @@ fn a_learner_that_is_behind_on_a_full_disk_is_not_waited_for() {
     let full = || StoreStats { capacity: 1 << 30, available: 0, ..StoreStats::default() };
     stores.heartbeat(StoreId(3), full(), NOW, 1);
     let region = || report(1, "", "").voters(&[1, 2]).with(3, Role::Learner);
-    let removed = "region 1: a learner is on a store whose disk is full: remove 103 on store 3";
+    let removed =
+        "region 1: a learner is on a store whose disk is full: remove replica 103 on store 3";
     assert_eq!(checked(&stores, region().pending(3)), removed);
-    let promoted = "region 1: 2 voters where 3 are wanted: promote 103 on store 3";
+    let promoted = "region 1: 2 voters where 3 are wanted: promote replica 103 on store 3";
     assert_eq!(checked(&stores, region()), promoted, "it has all");
     for id in [4, 5] {
         stores.heartbeat(StoreId(id), full(), NOW, 1);
@@ -84,43 +86,43 @@ fn every_defect_of_a_region_has_its_remedy() {
             &[],
             region(),
             "region 1: 1 voter where 3 are wanted: \
-             add learner 7777 on store 2, promote 7777 on store 2",
+             add learner 7777 on store 2, promote replica 7777 on store 2",
         ),
         (
             &[],
             region().with(2, Role::Learner),
-            "region 1: 1 voter where 3 are wanted: promote 102 on store 2",
+            "region 1: 1 voter where 3 are wanted: promote replica 102 on store 2",
         ),
         (
             &[],
             region().voters(&[1, 2, 3]).with(4, Role::Learner),
-            "region 1: a learner that nobody needs: remove 104 on store 4",
+            "region 1: a learner that nobody needs: remove replica 104 on store 4",
         ),
         (
             &[(4, Tombstone)],
             region().voters(&[1, 2]).with(4, Role::Learner),
-            "region 1: a learner is on a store that is down or gone: remove 104 on store 4",
+            "region 1: a learner is on a store that is down or gone: remove replica 104 on store 4",
         ),
         (
             &[(2, Tombstone)],
             region().voters(&[1, 2, 3]),
             "region 1: store 2 is gone: add learner 7777 on store 4, \
-             promote 7777 on store 4 and demote 102 on store 2, \
-             leave the joint configuration, remove 102 on store 2",
+             promote replica 7777 on store 4 and demote replica 102 on store 2, \
+             leave the joint configuration, remove replica 102 on store 2",
         ),
         (
             &[(2, Tombstone)],
             region().voters(&[1, 2, 3]).with(4, Role::Learner),
-            "region 1: store 2 is gone: promote 104 on store 4 and demote 102 on store 2, \
-             leave the joint configuration, remove 102 on store 2",
+            "region 1: store 2 is gone: promote replica 104 on store 4 and demote replica 102 on store 2, \
+             leave the joint configuration, remove replica 102 on store 2",
         ),
         (
             &[(1, Offline)],
             region().voters(&[1, 2, 3]),
             "region 1: store 1 is being emptied: add learner 7777 on store 4, \
              move the leader from store 1 to store 2, \
-             promote 7777 on store 4 and demote 101 on store 1, \
-             leave the joint configuration, remove 101 on store 1",
+             promote replica 7777 on store 4 and demote replica 101 on store 1, \
+             leave the joint configuration, remove replica 101 on store 1",
         ),
         // There is no other store, and a draining replica is better than none.
         (&[(2, Offline), (4, Offline), (5, Offline)], region().voters(&[1, 2, 3]), "nothing"),
@@ -128,20 +130,20 @@ fn every_defect_of_a_region_has_its_remedy() {
             &[],
             region().voters(&[1, 2, 3]).down(3, 3_600),
             "region 1: replica 103 on store 3 is down: add learner 7777 on store 4, \
-             promote 7777 on store 4 and demote 103 on store 3, \
-             leave the joint configuration, remove 103 on store 3",
+             promote replica 7777 on store 4 and demote replica 103 on store 3, \
+             leave the joint configuration, remove replica 103 on store 3",
         ),
         // A replica that is silent for a minute is not down yet.
         (&[], region().voters(&[1, 2, 3]).down(3, 60), "nothing"),
         (
             &[],
             region().voters(&[1, 2, 3, 4]),
-            "region 1: 4 voters where 3 are wanted: remove 104 on store 4",
+            "region 1: 4 voters where 3 are wanted: remove replica 104 on store 4",
         ),
         (
             &[(2, Tombstone)],
             region().voters(&[1, 2, 3, 4]),
-            "region 1: 4 voters where 3 are wanted: remove 102 on store 2",
+            "region 1: 4 voters where 3 are wanted: remove replica 102 on store 2",
         ),
         // One of four is silent. No other may be removed before it is back or down.
         (&[], region().voters(&[1, 2, 3, 4]).down(2, 60), "nothing"),
@@ -157,15 +159,15 @@ fn every_defect_of_a_region_has_its_remedy() {
         (
             &[(3, Tombstone)],
             region().voters(&[1, 2, 3]).witness(3),
-            "region 1: store 3 is gone: add witness 7777 on store 4 and remove 103 on store 3, \
+            "region 1: store 3 is gone: add witness 7777 on store 4 and remove replica 103 on store 3, \
              leave the joint configuration",
         ),
         (
             &[(2, Tombstone)],
             region().voters(&[1, 2, 3]).witness(3),
             "region 1: store 2 is gone: add learner 7777 on store 4, \
-             promote 7777 on store 4 and demote 102 on store 2, \
-             leave the joint configuration, remove 102 on store 2",
+             promote replica 7777 on store 4 and demote replica 102 on store 2, \
+             leave the joint configuration, remove replica 102 on store 2",
         ),
         // It does not lead, and a learner is no successor of it.
         (
@@ -173,13 +175,13 @@ fn every_defect_of_a_region_has_its_remedy() {
             region().voters(&[1, 3, 2]).witness(2),
             "region 1: store 1 is being emptied: add learner 7777 on store 4, \
              move the leader from store 1 to store 3, \
-             promote 7777 on store 4 and demote 101 on store 1, \
-             leave the joint configuration, remove 101 on store 1",
+             promote replica 7777 on store 4 and demote replica 101 on store 1, \
+             leave the joint configuration, remove replica 101 on store 1",
         ),
         (
             &[(3, Tombstone)],
             region().voters(&[1, 2, 3]).witness(3).with(4, Role::Learner),
-            "region 1: a learner that nobody needs: remove 104 on store 4",
+            "region 1: a learner that nobody needs: remove replica 104 on store 4",
         ),
         // The region could not decide before the new witness responds.
         (&[(3, Offline)], region().voters(&[1, 2, 3]).witness(3).down(2, 60), "nothing"),
@@ -187,20 +189,20 @@ fn every_defect_of_a_region_has_its_remedy() {
         (
             &[],
             region().voters(&[1, 3, 4]).witness(2),
-            "region 1: 4 voters where 3 are wanted: remove 102 on store 2",
+            "region 1: 4 voters where 3 are wanted: remove replica 102 on store 2",
         ),
         // Of three voters two must have data.
         (
             &[],
             region().voters(&[1, 2, 3, 4]).witness(1).witness(2).leader(3),
-            "region 1: 4 voters where 3 are wanted: remove 102 on store 2",
+            "region 1: 4 voters where 3 are wanted: remove replica 102 on store 2",
         ),
         (
             &[(4, Tombstone)],
             region().voters(&[1, 2, 3, 4]).witness(1).witness(2).leader(3),
             "region 1: store 4 is gone: add learner 7777 on store 5, \
-             promote 7777 on store 5 and demote 104 on store 4, \
-             leave the joint configuration, remove 104 on store 4",
+             promote replica 7777 on store 5 and demote replica 104 on store 4, \
+             leave the joint configuration, remove replica 104 on store 4",
         ),
     ];
     for (marks, report, expected) in cases {
@@ -299,7 +301,7 @@ fn a_new_replica_comes_as_far_from_the_others_as_it_can() {
     }
     // Of four, the one that is nearest to another goes, though its store has no more than others.
     let described = checked(&stores, report(1, "", "").voters(&[1, 2, 3, 4]));
-    assert!(described.ends_with("remove 102 on store 2"), "{described}");
+    assert!(described.ends_with("remove replica 102 on store 2"), "{described}");
 }
 
 #[test]
@@ -311,15 +313,23 @@ fn a_rule_says_where_which_replicas_are() {
     let with_witness = [(Voter, 2, vec![]), (Witness, 1, constraints("zone=c"))];
     type Case<'a> = (&'a [(ReplicaKind, usize, Vec<Constraint>)], ReportBuilder, &'static str);
     let cases: Vec<Case<'_>> = vec![
-        (&apart, region().voters(&[1, 3]), "add learner 7777 on store 2, promote 7777 on store 2"),
-        (&apart, region().voters(&[1, 2]), "add learner 7777 on store 3, promote 7777 on store 3"),
+        (
+            &apart,
+            region().voters(&[1, 3]),
+            "add learner 7777 on store 2, promote replica 7777 on store 2",
+        ),
+        (
+            &apart,
+            region().voters(&[1, 2]),
+            "add learner 7777 on store 3, promote replica 7777 on store 3",
+        ),
         // Too many in the one zone, and too few in the other: the first is done without.
-        (&apart, region().voters(&[1, 2, 3, 4]), "remove 104 on store 4"),
+        (&apart, region().voters(&[1, 2, 3, 4]), "remove replica 104 on store 4"),
         // The learner has no place as a voter.
         (
             &apart,
             region().voters(&[1, 2]).with(5, Role::Learner),
-            "add learner 7777 on store 3, promote 7777 on store 3",
+            "add learner 7777 on store 3, promote replica 7777 on store 3",
         ),
         (
             &with_learner,
@@ -333,7 +343,7 @@ fn a_rule_says_where_which_replicas_are() {
             region().voters(&[1, 2, 3]),
             "0 witnesses where 1 is wanted: add witness 7777 on store 5",
         ),
-        (&with_witness, region().voters(&[1, 2, 3]).witness(5), "remove 102 on store 2"),
+        (&with_witness, region().voters(&[1, 2, 3]).witness(5), "remove replica 102 on store 2"),
     ];
     for (parts, region, expected) in cases {
         let described = checked_by(&ruled(rule("here", "", "", parts)), &stores, region);
@@ -351,7 +361,7 @@ fn a_region_loses_no_replica_to_a_rule_that_is_for_a_part_of_its_keys() {
     let few = rule_for("", "m", 1, 0);
     let region = |end: &str| report(1, "", end).voters(&[1, 2, 3]);
     assert_eq!(checked_by(&few, &stores, region("")), "nothing", "it is to be split");
-    let removed = "region 1: 3 voters where 1 is wanted: remove 103 on store 3";
+    let removed = "region 1: 3 voters where 1 is wanted: remove replica 103 on store 3";
     assert_eq!(checked_by(&few, &stores, region("m")), removed);
     let many = rule_for("m", "", 4, 1);
     let region = || report(1, "", "").voters(&[1, 2, 3, 4]).with(5, Role::Learner);
@@ -525,7 +535,10 @@ fn a_second_witness_makes_place_for_a_voter_with_data_also_where_there_is_no_rul
     config.choose(&esker_model::KeyRange::all(), chosen);
     let region = || report(1, "", "").voters(&[1, 2, 3]).witness(4).witness(5);
     let first = checked_by(&config, &stores(6, NOW), region());
-    assert!(first.ends_with("add learner 7777 on store 6, promote 7777 on store 6"), "{first}");
+    assert!(
+        first.ends_with("add learner 7777 on store 6, promote replica 7777 on store 6"),
+        "{first}"
+    );
     let then = checked_by(&config, &stores(6, NOW), region().with(6, Role::Voter));
-    assert!(then.ends_with("remove 105 on store 5"), "{then}");
+    assert!(then.ends_with("remove replica 105 on store 5"), "{then}");
 }
