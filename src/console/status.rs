@@ -73,6 +73,9 @@ pub struct UnfinishedRestore {
     pub id: String,
     pub source: String,
     pub age_ms: u64,
+    /// Whether stores refuse its keys to other clients. A restore begun by release 0.2.0 has no fence.
+    #[serde(default)]
+    pub is_fenced: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -252,6 +255,7 @@ async fn backups(leader: &Leader) -> (Option<LastBackup>, Vec<UnfinishedRestore>
         id: printable(&restore.id),
         source: printable(&restore.source),
         age_ms: age_ms(restore.began_ts),
+        is_fenced: !restore.ranges.is_empty(),
     });
     (last, restores.collect())
 }

@@ -460,9 +460,16 @@ fn notices(found: &mut Findings, stores: &[Store], context: &Context) {
 fn backups(found: &mut Findings, status: &Status) {
     for restore in &status.unfinished_restores {
         let what = format!("the restore {} from {} is unfinished", restore.id, restore.source);
-        let todo = "Its keys are incomplete. Unless it is running, run its command again to resume \
-                    it, or with --abort to give it up.";
-        found.add((Severity::Warning, "restore_unfinished"), what, todo, "");
+        let keys = if restore.is_fenced {
+            "Stores refuse its keys to all other clients until it ends."
+        } else {
+            "Its keys are incomplete."
+        };
+        let todo = format!(
+            "{keys} Unless it is running, run its command again to resume it, or with --abort to \
+             give it up."
+        );
+        found.add((Severity::Warning, "restore_unfinished"), what, &todo, "");
     }
     if let Some(last) = status.last_backup.as_ref().filter(|it| it.age_ms > MAX_BACKUP_AGE_MS) {
         let what = format!("the last backup is {} old", duration(last.age_ms));

@@ -1,6 +1,7 @@
 //! Tests of the verdict: which problems and remedies come of which facts.
 
 use super::*;
+use crate::console::status::UnfinishedRestore;
 
 fn cluster(stores: u64) -> (Status, Context) {
     let member = |id: u64| Member {
@@ -219,4 +220,15 @@ fn the_clock_that_is_furthest_off_is_named_first() {
         judge(status, &context).problems[0].message,
         "the clock of s2:2379 is 2 hours ahead, and the time is also wrong at s1:2379"
     );
+}
+
+#[test]
+fn an_unfinished_restore_says_whether_its_keys_are_refused() {
+    let (mut status, context) = cluster(3);
+    for is_fenced in [false, true] {
+        status.unfinished_restores = vec![UnfinishedRestore { is_fenced, ..Default::default() }];
+        let status = judge(status.clone(), &context);
+        assert_eq!(status.verdict, Verdict::Degraded);
+        assert_eq!(status.problems[0].remedy.contains("Stores refuse its keys"), is_fenced);
+    }
 }
