@@ -211,6 +211,7 @@ pub(super) async fn of_cluster(console: &Console, leader: &Leader) -> Status {
         gc_delay: transactions::gc_delay(leader).await,
         reported_down: census.reported_down.iter().map(|store| store.0).collect(),
         misplaced: census.misplaced.clone(),
+        clock_skews: leader.state.clock_skews(),
         ..Context::default()
     };
     {
