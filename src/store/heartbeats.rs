@@ -203,7 +203,10 @@ async fn send_store_heartbeat(
                 kind: ErrorType::DuplicatedEntry | ErrorType::StoreTombstone,
                 ..
             },
-        ) => store.failure().set(format!("store {}", store.store_id()), error),
+        ) => {
+            let store = storage.store();
+            store.failure().set(format!("store {}", store.store_id()), error);
+        }
         Err(error) => {
             if let Some(times) = heartbeats.failed(now) {
                 tracing::warn!(times, %error, "placement did not take the store's heartbeat");

@@ -147,7 +147,7 @@ pub(super) async fn get_ownership(
 /// Delivers every new table to all stores, for as long as the term lasts.
 pub(crate) async fn run(leader_state: &LeaderState) -> Infallible {
     let state = &leader_state.ownership;
-    let Some(link) = &state.link else { return std::future::pending().await };
+    let Some(link) = &state.link else { std::future::pending().await };
     let (mut tables, mut delivery) = (state.table.subscribe(), Delivery::default());
     loop {
         let is_due =
