@@ -530,8 +530,12 @@ async fn a_read_of_several_keys_that_is_refused_returns_no_data() {
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
         assert!(refused.message().contains(fault), "{refused}");
     }
-    let get =
-        RawBatchGetRequest { context: context.clone(), keys: vec!["a".into()], cf: unknown.into() };
+    let get = RawBatchGetRequest {
+        context: context.clone(),
+        keys: vec!["a".into()],
+        cf: unknown.into(),
+        max_bytes: 0,
+    };
     let refused = raw.client.raw_batch_get(get.clone()).await.expect_err("it is refused");
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
     let ranges = RawBatchScanRequest {

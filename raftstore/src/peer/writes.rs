@@ -286,7 +286,7 @@ mod tests {
             responses.push(response);
         }
         let stale = RequestError::StaleCommand(REGION);
-        writes.refuse(&RetryPools::default(), |request| {
+        writes.refuse(&RetryPools::new(1 << 20), |request| {
             (request.context.term != Some(Term(4))).then(|| stale.clone())
         });
         assert_eq!(responses[0].try_recv().unwrap(), Err(stale.clone()));

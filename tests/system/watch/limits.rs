@@ -137,6 +137,7 @@ async fn a_poll_is_repeated_until_it_has_sent_a_mebibyte_or_sixteen_responses() 
     let store = cluster.placement().get_stores(true).await.unwrap().remove(0);
     let mut feed = FeedClient::connect(format!("http://{}", store.address)).await.unwrap();
     let step = |step: Step| FeedRequest {
+        keyspace_id: None,
         cluster_id: cluster.placement().cluster_id(),
         store_id: store.id,
         session: 7,
