@@ -251,6 +251,13 @@ impl Storage {
         range.map(|range| self.own_parts(Keys::Transactional, range)).unwrap_or_default()
     }
 
+    /// Whether the request may be one for plain keys: it is neither a keyspace's nor the etcd sequencer's.
+    pub(crate) fn uses_plain_keys(&self) -> bool {
+        self.admission
+            .as_ref()
+            .is_none_or(|it| !matches!(it.reach, Reach::Keyspace(_) | Reach::Etcd))
+    }
+
     /// Whether the request may use a transactional key.
     pub(crate) fn owns_txn_key(&self, key: &[u8]) -> bool {
         self.admission.as_ref().is_none_or(|admission| admission.owns(Keys::Transactional, key))

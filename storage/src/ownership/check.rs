@@ -151,6 +151,14 @@ impl Check<'_> {
                 _ => {}
             }
         }
+        // Such a raw key sorts among the versions of a transactional key, and a split at it would block that key.
+        if (self.form, self.effect, self.reach) == (Form::StoredRaw, Effect::Write, Reach::Plain)
+            && let Some(id) = id_of_stored(Keys::Transactional, key)
+            && let Some(owner) = self.table.owner_of_id(Keys::Transactional, id)
+            && memcomparable::length(key).is_some_and(|length| length < key.len())
+        {
+            return Err(foreign(&format!("the key {}", display_key(key)), owner));
+        }
         // Otherwise a transaction could leave a lock whose primary its readers cannot ask.
         if let Reach::Keyspace(own) = self.reach
             && id != Some(own)

@@ -7,6 +7,9 @@
 //! and a store checks what it holds itself. The two forms of a key lie in the same region as a
 //! rule. There, writes of the two kinds that arrive together exclude each other: see `raw_writes`.
 //!
+//! The keys of keyspaces and of etcd's API are exempt. A plain raw key that is spelled like one must neither
+//! block it nor show that it exists.
+//!
 //! Elsewhere a key may come to have a value of each kind. A delete is refused only if it would remove nothing, or such
 //! a key could never be removed.
 
@@ -285,7 +288,7 @@ impl Storage {
             return Ok(());
         }
         let view = self.store().engine().snapshot();
-        for plain in keys.take(MAX_KEYS_LOOKED_UP) {
+        for plain in keys.take(MAX_KEYS_LOOKED_UP).filter(|key| self.owns_txn_key(key)) {
             let (reader, key) = (
                 Reader::new(&view),
                 Key { plain: plain.clone(), stored: memcomparable::encode(plain) },

@@ -104,6 +104,8 @@ pub(super) struct CommandContext<'a> {
     pub safe_point: Timestamp,
     /// The store's clock, in seconds since 1970.
     pub now_s: u64,
+    /// Whether its keys are plain ones, which the key-mode check is for.
+    pub may_have_raw_values: bool,
 }
 
 /// The decision of a command. After an error nothing is written.
@@ -219,6 +221,7 @@ impl Storage {
         let (shared, now_s) = (self.shared.transactions.clone(), self.now_s());
         let memory = shared.volatile_locks.of(view.descriptor(), term, needs.volatile_locks);
         let in_memory = memory.clone();
+        let may_have_raw_values = self.uses_plain_keys();
         let run = move || {
             let inherited = inherited.unwrap_or(Timestamp::MAX);
             let mut changes = Changes::default();
@@ -230,6 +233,7 @@ impl Storage {
                 shared: &shared,
                 safe_point,
                 now_s,
+                may_have_raw_values,
             })?;
             if let Some(key) = straddling {
                 fence_rollbacks(Reader::new(view.uncounted()), &key, &mut changes.mutations)?;

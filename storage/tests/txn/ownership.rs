@@ -199,6 +199,19 @@ fn a_keyspace_reaches_no_other_and_is_served_only_while_it_is_enabled() {
 }
 
 #[test]
+fn a_plain_raw_key_neither_blocks_nor_reveals_a_transactional_key_of_another_owner() {
+    let (c, s) = shared_store();
+    s.ok(raw_put(SHOP, 0));
+    s.ok(RawPutRequest { key: ETCD_ROW, ..raw_put("", 0) });
+    v2(&s).ok(c.begin(SHOP).one_phase(&[put(SHOP, "2")]));
+    let txn = Txn { primary: ETCD_ROW, ..c.begin("") };
+    let row = Mutation { key: ETCD_ROW, ..put("", "2") };
+    acting_as(&s, Requester::Etcd).ok(txn.one_phase(&[row]));
+    let among_versions = [&memcomparable::encode(BANK.as_bytes())[..], b"1"].concat().into();
+    assert_refused(&c, &s, RawPutRequest { key: among_versions, ..raw_put("", 0) }, "`bank`");
+}
+
+#[test]
 fn plain_raw_keys_from_before_the_upgrade_stay_in_the_range_of_a_keyspace() {
     let (c, s) = Stores::one();
     s.ok(raw_put("r\0\0\x01plain", 0));
@@ -265,8 +278,7 @@ fn a_store_that_placement_cannot_reach_gets_the_table_from_another() {
     c.start_background_tasks();
     let (storage, now) = (c.storage(3), c.ts());
     c.until("the third store has the fence", || {
-        let served = storage.handle(get("o", now).into(), Caller::default());
-        matches!(futures_util::FutureExt::now_or_never(served), Some(Err(_)))
+        c.run(async { storage.handle(get("o", now).into(), Caller::default()).await }).is_err()
     });
 }
 

@@ -90,7 +90,7 @@ impl Ingest {
                 continue;
             }
             match &value {
-                _ if self.ignores_key_modes => {}
+                _ if self.ignores_key_modes || !cx.may_have_raw_values => {}
                 Some(_) => key_mode::check_not_raw(cx.reader, key, cx.now_s)?,
                 None => key_mode::check_delete(cx.reader, key, start_ts, cx.now_s)?,
             }

@@ -293,7 +293,9 @@ impl Locking {
         if self.read_ts > for_update_ts && cx.reader.outcome(key, start_ts)? != Outcome::Open {
             return Err(aborted(start_ts, key, "has ended").into());
         }
-        key_mode::check_not_raw(cx.reader, key, cx.now_s)?;
+        if cx.may_have_raw_values {
+            key_mode::check_not_raw(cx.reader, key, cx.now_s)?;
+        }
         let mut versions = cx.reader.versions(key, Timestamp::MAX);
         // Also under its own lock: the statement would go on with a stale value (tikv#10570).
         let newer = versions.next_commit()?.filter(|commit| commit.ts > self.read_ts);

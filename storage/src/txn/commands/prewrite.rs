@@ -359,6 +359,7 @@ impl Prewrite {
             return Err(too_old(start_ts, cx.safe_point).into());
         }
         match change.kind {
+            _ if !cx.may_have_raw_values => {}
             Some(LockKind::Put) => key_mode::check_not_raw(cx.reader, key, cx.now_s)?,
             Some(LockKind::Delete) => key_mode::check_delete(cx.reader, key, start_ts, cx.now_s)?,
             _ => {}

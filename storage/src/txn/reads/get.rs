@@ -81,7 +81,7 @@ pub(crate) async fn get(
         (Bytes::copy_from_slice(value), reading.reported_commit_ts(ts))
     });
     let found = found.and_then(|found| {
-        if found.is_none() {
+        if found.is_none() && storage.uses_plain_keys() {
             key_mode::check_not_raw(Reader::new(view.uncounted()), &keys[0], storage.now_s())?;
         }
         Ok(found)
