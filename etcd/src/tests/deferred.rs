@@ -1,6 +1,7 @@
-//! Large ranges in transactions that write.
+//! Large ranges hold up no write, also when they are in a transaction that writes.
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
+use tokio::time::{Instant, sleep};
 
 use super::*;
 
@@ -58,4 +59,24 @@ async fn a_deferred_range_sees_the_writes_before_it_and_none_after_it() {
     let response = leader.kv(steps).await.unwrap();
     assert_eq!(ranges(response), expected.map(|(key, count)| (Bytes::from(key), count)));
     assert_eq!(ranges(leader.kv(first()).await.unwrap()), [("k/ ".into(), KEYS - 98)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_put_waits_for_no_page_of_the_lists_on_a_slow_link() {
+    let (memory, page_time) = (Memory::new(), Duration::from_secs(1));
+    let leader = Leader::start(&memory).await;
+    for key in 0..40 {
+        leader.write(put(&format!("k/{key}"), &"x".repeat(200_000), 0)).await;
+    }
+    memory.lock().page_time = Some(page_time);
+    let lists = join_all([0; 4].map(|_| leader.range(span("k/", "k0"))));
+    let timed_put = async {
+        sleep(page_time / 2).await;
+        let began = Instant::now();
+        leader.write(put("other", "", 0)).await;
+        began.elapsed()
+    };
+    let (lists, took) = join(lists, timed_put).await;
+    assert!(lists.into_iter().all(|list| list.unwrap().kvs.len() == 40));
+    assert!(took < page_time / 10, "the put took {took:?}");
 }

@@ -46,13 +46,16 @@ pub struct Inner {
     pub refusal_time: Duration,
     /// A scan's page ends at this size.
     pub page_bytes: usize,
+    /// How long each page takes up its connection.
+    pub page_time: Option<Duration>,
     pub rows_scanned: usize,
     pub begins: usize,
     pub commits: usize,
 }
 
+/// The rows, and a client's connection to them, on which a read waits behind the pages in flight.
 #[derive(Clone)]
-pub struct Memory(Arc<Mutex<Inner>>);
+pub struct Memory(Arc<Mutex<Inner>>, Arc<tokio::sync::Mutex<()>>);
 
 fn visible(row: &Bytes, versions: &Versions, at: Timestamp) -> Option<Row> {
     let (_, content) = versions.iter().rfind(|(committed, _)| *committed <= at)?;
@@ -89,7 +92,7 @@ impl Inner {
 impl Memory {
     pub fn new() -> Memory {
         let (rows, last, fault, stall, rows_scanned, begins, commits) = Default::default();
-        Memory(Arc::new(Mutex::new(Inner {
+        let inner = Inner {
             rows,
             began: Instant::now(),
             last,
@@ -101,10 +104,12 @@ impl Memory {
             unreadable_table: None,
             refusal_time: Duration::ZERO,
             page_bytes: 1 << 20,
+            page_time: None,
             rows_scanned,
             begins,
             commits,
-        })))
+        };
+        Memory(Arc::new(Mutex::new(inner)), Arc::default())
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -135,6 +140,7 @@ impl Storage for Memory {
             Some(stall) => tokio::time::sleep(stall).await,
             None => tokio::task::yield_now().await,
         }
+        drop(self.1.lock().await);
         self.check_readable(&rows).await?;
         let inner = self.lock();
         Ok(rows.iter().filter_map(|row| visible(row, inner.rows.get(row)?, at)).collect())
@@ -148,6 +154,11 @@ impl Storage for Memory {
         limit: u32,
     ) -> Result<Page> {
         tokio::task::yield_now().await;
+        let page_time = self.lock().page_time;
+        if let Some(time) = page_time {
+            let _connection = self.1.lock().await;
+            tokio::time::sleep(time).await;
+        }
         self.check_readable(std::slice::from_ref(&rows.start)).await?;
         let (mut inner, limit) = (self.lock(), limit as usize);
         let found = inner.rows.range(rows).filter_map(|(row, versions)| visible(row, versions, at));
@@ -167,7 +178,7 @@ impl Storage for Memory {
     }
 
     fn for_lists(&self) -> Arc<dyn Storage> {
-        Arc::new(self.clone())
+        Arc::new(Memory(Arc::clone(&self.0), Arc::default()))
     }
 
     async fn begin(&self) -> Result<Box<dyn Commit>> {
