@@ -9,6 +9,8 @@ use esker::model::KeyRange;
 use esker::{ClusterOptions, KvClient, TxnClient};
 use esker_rpc::proto::etcdserverpb::PutRequest;
 use esker_rpc::proto::etcdserverpb::kv_client::KvClient as EtcdClient;
+use esker_rpc::proto::kvrpcpb::{ApiVersion, Context, RawGetRequest};
+use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use tikv_client::{Config, RawClient, TransactionClient};
 
 use crate::common::cluster::{Cluster, Nodes};
@@ -118,7 +120,11 @@ async fn a_keyspace_is_refused_from_the_moment_that_it_is_disabled_and_while_pla
     operator.kv().put("plain", "1").await.expect("a put");
     nodes[0].kill().await;
     operator.kv().put("plain", "2").await.expect("plain keys need no placement");
-    assert_refused(shop.get("order".to_owned()).await, "`shop` is not enabled");
+    // The published client asks placement for the route after a refusal, so ask the store itself.
+    let mut store = TikvClient::connect(format!("http://{}", nodes[1].address)).await.unwrap();
+    let context = Some(Context { api_version: ApiVersion::V2.into(), ..Context::default() });
+    let get = RawGetRequest { context, key: "r\0\0\x01order".into(), ..Default::default() };
+    assert_refused(store.raw_get(get).await, "`shop` is not enabled");
 }
 
 #[tokio::test(flavor = "multi_thread")]
