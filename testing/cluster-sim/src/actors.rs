@@ -86,6 +86,8 @@ pub struct Work {
     pub seed: u64,
     /// How far two wall clocks may be apart.
     pub skew: Duration,
+    /// See [`Plan::expiry_delay`](crate::plan::Plan::expiry_delay).
+    pub expiry_delay: Duration,
 }
 
 /// What one probe of a key that expires found.
@@ -491,6 +493,7 @@ impl Client<'_> {
         if response.is_err() {
             return;
         }
+        let last_moment = ended + lives + skew + self.work.expiry_delay;
         let journal = self.work.env.journal.clone();
         let violated = |what: &str| {
             journal.violated("a value lives as long as it was told to", what.to_owned());
@@ -506,16 +509,16 @@ impl Client<'_> {
                     violated(&format!("{} is gone too early", text(&key)));
                 }
                 TtlState::ForEver => violated(&format!("{} lives for ever", text(&key))),
-                TtlState::Here | TtlState::Left(_) if asked > ended + lives + skew => {
+                TtlState::Here | TtlState::Left(_) if asked > last_moment => {
                     violated(&format!("{} is still there", text(&key)));
                 }
                 TtlState::Gone => {
-                    tokio::time::sleep_until(ended + lives + skew).await;
+                    tokio::time::sleep_until(last_moment).await;
                     return self.swap_expired(&key).await;
                 }
                 TtlState::Here => {}
                 TtlState::Left(left) => {
-                    let latest = (ended + lives + skew).saturating_duration_since(asked);
+                    let latest = (last_moment).saturating_duration_since(asked);
                     if left > latest {
                         violated(&format!("{} has {left:?} left", text(&key)));
                     }

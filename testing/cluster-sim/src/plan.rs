@@ -179,6 +179,16 @@ impl Plan {
         Duration::from_millis(2 * step + DRIFT_MS)
     }
 
+    /// How much longer than its time to live a value may last, besides the skew. Its expiry is rounded up to a
+    /// whole second, and a store's time lacks its pauses until placement next tells it the time.
+    pub fn expiry_delay(&self) -> Duration {
+        let frozen_ms = |(_, fault): &(u64, Fault)| match fault {
+            Fault::Freeze { ms, .. } => *ms,
+            _ => 0,
+        };
+        Duration::from_millis(1_000 + self.faults.iter().map(frozen_ms).sum::<u64>())
+    }
+
     /// Whether a disk may be lost, so that no region may do with two voters.
     pub fn loses_disks(&self) -> bool {
         self.faults.iter().any(|(_, fault)| matches!(fault, Fault::LoseDisk { .. }))

@@ -119,6 +119,7 @@ async fn execute(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usi
             host: Host::client(program),
             client: programs[program as usize].clone(),
             skew: plan.skew(),
+            expiry_delay: plan.expiry_delay(),
             env: world.env.clone(),
             issued: issued.clone(),
             stopped: stopped.clone(),
