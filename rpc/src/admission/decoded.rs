@@ -64,17 +64,13 @@ impl Default for DecodeQuota {
 }
 
 /// The refusal of a write that has too many keys for one log entry. The store would refuse it as well, but only
-/// after it has copied every key.
+/// after it has copied every key. Commits and rollbacks have no such limit, because they are written in parts.
 pub(crate) fn too_many_keys(request: &Request) -> Option<errorpb::Error> {
     let (context, keys) = match request {
         Request::RawBatchPut(it) => (&it.context, it.pairs.len()),
         Request::RawBatchDelete(it) => (&it.context, it.keys.len()),
         Request::Prewrite(it) => (&it.context, it.mutations.len().max(it.secondaries.len())),
         Request::PessimisticLock(it) => (&it.context, it.mutations.len()),
-        Request::Commit(it) => (&it.context, it.keys.len()),
-        Request::BatchRollback(it) => (&it.context, it.keys.len()),
-        Request::PessimisticRollback(it) => (&it.context, it.keys.len()),
-        Request::ResolveLock(it) => (&it.context, it.keys.len()),
         Request::CheckSecondaryLocks(it) => (&it.context, it.keys.len()),
         _ => return None,
     };

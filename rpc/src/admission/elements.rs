@@ -42,6 +42,9 @@ const MAX_UNCOUNTED_CONTENT_BYTES: u64 = 2 * MAX_TINY_ELEMENTS;
 /// What a decoded key or value takes besides its bytes. An inner message counts for as much for each of its fields.
 const FIELD_BYTES: usize = size_of::<Bytes>();
 
+/// What a store may add to an element while it serves the request: a copy of its key, and the encoded form.
+const WORKING_BYTES: usize = 3 * FIELD_BYTES;
+
 /// Messages inside each other. Decoding allows no more.
 const MAX_DEPTH: usize = 100;
 
@@ -211,9 +214,11 @@ impl Counter {
                         self.count(varint.div_ceil(8), 8 * size_of::<u64>())?;
                     }
                     Some(Kind::Message(inner)) => {
-                        self.count(1, inner.field_count() * FIELD_BYTES)?
+                        self.count(1, inner.field_count() * FIELD_BYTES + WORKING_BYTES)?
                     }
-                    Some(Kind::Bytes | Kind::String) => self.count(1, FIELD_BYTES)?,
+                    Some(Kind::Bytes | Kind::String) => {
+                        self.count(1, FIELD_BYTES + WORKING_BYTES)?
+                    }
                     None => {}
                 }
             }
@@ -344,7 +349,7 @@ mod tests {
     async fn a_call_with_many_elements_is_decoded_only_after_an_earlier_one_has_its_response() {
         let quota = DecodeQuota::new(4 << 20);
         let call = |regions| {
-            let body = Body::from(framed(&field(2, Vec::new()).repeat(regions)));
+            let body = Body::from(framed(&field(2, vec![8, 1]).repeat(regions)));
             let request = Request::post("/pdpb.PD/ReportBatchSplit").body(body).unwrap();
             let (request, slot) = bounded(request, &quota);
             async { (axum::body::to_bytes(request.into_body(), usize::MAX).await.is_ok(), slot) }
@@ -352,7 +357,7 @@ mod tests {
         let (is_read, first) = call(60_000).await;
         assert!(is_read);
         assert!(!call(60_000).await.0, "the first has the quota to itself");
-        assert!(call(5_000).await.0, "an ordinary batch does not wait for it");
+        assert!(call(3_000).await.0, "an ordinary batch does not wait for it");
         drop(first);
         assert!(call(60_000).await.0);
     }

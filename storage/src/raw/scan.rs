@@ -70,7 +70,7 @@ struct Scan {
     view: RegionSnapshot,
     now_s: Option<u64>,
     options: ScanOptions,
-    ranges: Arc<[KeyRange]>,
+    ranges: Arc<Vec<KeyRange>>,
     /// The range that is next.
     next: usize,
     /// In the range before, with the number of pairs that the scan had found when it came there.
@@ -141,7 +141,7 @@ async fn run(
     options: ScanOptions,
     ranges: Vec<KeyRange>,
 ) -> Result<(Found, ResponsePermit), StorageError> {
-    let ranges: Arc<[KeyRange]> = ranges.into();
+    let ranges = Arc::new(ranges);
     let begin = |view, now_s| Scan {
         view,
         now_s,

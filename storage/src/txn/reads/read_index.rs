@@ -23,7 +23,7 @@ pub(crate) async fn read_index(
     let ts = storage.checked_bound(target.region, request.start_ts).await?;
     let ranges: Vec<_> = request
         .ranges
-        .iter()
+        .into_iter()
         .filter_map(|range| key::range(&range.start_key, &range.end_key))
         .collect();
     let locked = storage.txn().lock_table.before_read(ts, Span::Ranges(&ranges)).await.err();
