@@ -70,9 +70,10 @@ async fn scans_of_a_fresh_cluster_find_what_is_in_their_range_and_come_to_an_end
         let ranges = ["a".to_owned().."b".to_owned(), "y".to_owned().."z".to_owned()];
         assert_eq!(keys(client.batch_scan(ranges, 10)).await, [&b"apple"[..], b"y1"]);
     }
-    // The plain client now meets the keys of others. Esker's own tools are right.
+    // A plain scan skips the keys of the keyspace, although they lie between its own.
     let found = operator.kv().scan("", "", 100).await.expect("a scan");
-    assert_eq!(found.len(), 8, "{found:?}");
+    let found: Vec<_> = found.into_iter().map(|(key, _)| key).collect();
+    assert_eq!(found, ["apple", "user1", "y1", "zebra"]);
     cluster.stop().await;
 }
 
@@ -120,7 +121,7 @@ async fn the_bounds_of_key_spaces_are_split_for_those_who_use_one_and_only_then(
     // halfway.
     let everything = "a".to_owned()..=format!("{}", char::MAX);
     let found = keys(plain.scan(everything, 100)).await;
-    assert_eq!(found.len(), 7, "{found:?}");
+    assert_eq!(found, [&b"apple"[..], b"user1", b"zebra"]);
     let said = refusal(plain.scan("a".to_owned().., 100)).await;
     assert!(said.contains("upper bound"), "{said}");
     assert_eq!(keys(plain.scan("a".to_owned().., 1)).await, [b"apple"]);
