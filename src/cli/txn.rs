@@ -53,7 +53,7 @@ enum TxnCommand {
     },
     /// Stores a value under a key, and prints the timestamp of the commit
     ///
-    /// It waits for other writers of the key. After 10 s the command fails and writes nothing.
+    /// Writers of one key take turns. If one keeps it for 10 s, the command fails and writes nothing.
     #[command(after_help = "Example:\n  esker txn put balance/alice 100")]
     Put {
         /// The key

@@ -8,15 +8,15 @@
 use bytes::Bytes;
 use esker_model::Timestamp;
 
-use super::{TxnClient, TxnOptions};
+use super::{Transaction, TxnClient, TxnOptions};
 use crate::error::ClientError;
 
 impl TxnClient {
     /// Writes one key in a transaction of its own. Returns and fails as
-    /// [`Transaction::commit`](super::Transaction::commit) does, and needs one timestamp less.
+    /// [`Transaction::commit`] does, and needs one timestamp less.
     ///
     /// Writers of one key take turns, oldest first. The call fails with [`ClientError::Conflict`] only
-    /// if its turn does not come within the default [`lock_wait`](TxnOptions::lock_wait).
+    /// if one transaction keeps the key for the default [`lock_wait`](TxnOptions::lock_wait).
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -31,29 +31,41 @@ impl TxnClient {
     }
 
     async fn autocommit(&self, key: Bytes, value: Option<Bytes>) -> Result<Timestamp, ClientError> {
-        match self.write_once(&key, &value, false).await {
-            Err(ClientError::Conflict { .. }) => {
-                match Box::pin(self.write_once(&key, &value, true)).await {
-                    Err(ClientError::LockWaitTimeout { key, other, .. }) => {
-                        Err(ClientError::Conflict { key, other })
-                    }
-                    ended => ended,
-                }
+        let mut txn = self.begin_autocommit(false).await?;
+        txn.write(key.clone(), value.clone()).await?;
+        match txn.commit().await {
+            Err(ClientError::Conflict { other, .. }) => {
+                Box::pin(self.write_in_turn(key, value, other)).await
             }
             ended => ended,
         }
     }
 
-    async fn write_once(
+    /// Waits in the key's queue for as long as the lock changes hands. Only older transactions are ahead.
+    async fn write_in_turn(
         &self,
-        key: &Bytes,
-        value: &Option<Bytes>,
-        pessimistic: bool,
+        key: Bytes,
+        value: Option<Bytes>,
+        mut holder: Timestamp,
     ) -> Result<Timestamp, ClientError> {
-        // The transaction begins within this call, so its start is the fresh timestamp that a commit needs.
-        let options = TxnOptions { pessimistic, causal: true, ..TxnOptions::default() };
-        let mut txn = self.begin(options).await?;
-        txn.write(key.clone(), value.clone()).await?;
-        txn.commit().await
+        let mut txn = self.begin_autocommit(true).await?;
+        loop {
+            match txn.write(key.clone(), value.clone()).await {
+                Ok(()) => return txn.commit().await,
+                Err(ClientError::LockWaitTimeout { other, .. }) if other != holder => {
+                    holder = other
+                }
+                Err(ClientError::LockWaitTimeout { key, other, .. }) => {
+                    return Err(ClientError::Conflict { key, other });
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// The transaction begins and commits within one call, so its start is the fresh timestamp that a
+    /// commit needs.
+    async fn begin_autocommit(&self, pessimistic: bool) -> Result<Transaction, ClientError> {
+        self.begin(TxnOptions { pessimistic, causal: true, ..TxnOptions::default() }).await
     }
 }

@@ -177,7 +177,15 @@ impl Locks {
     ) -> Result<Option<Bytes>, ClientError> {
         let primary = self.primary.clone().unwrap_or_else(|| keys[0].clone());
         self.ambiguous.clone_from(&keys);
-        let mut call = Call { primary, left: keys, since, read, value: None, is_lost: false };
+        let mut call = Call {
+            primary,
+            left: keys,
+            since,
+            read,
+            value: None,
+            is_lost: false,
+            holders: Vec::new(),
+        };
         let mut ended = Ok(());
         while ended.is_ok() && !call.left.is_empty() {
             ended = self.request_locks(&mut call, waiter).await;
@@ -282,6 +290,15 @@ impl Locks {
             }
             self.for_update = self.for_update.max(self.client.timestamp().await?);
         }
+        // Locks that change hands are not abandoned. If each waiter of a hot key asked about every holder
+        // that it meets, those questions would slow down the queue.
+        let holders = locks.iter().map(|lock| lock.lock_version).collect();
+        let previous = std::mem::replace(&mut call.holders, holders);
+        let is_moving =
+            !previous.is_empty() && !call.holders.iter().any(|it| previous.contains(it));
+        if let Some(lock) = locks.first().filter(|_| has_queued && is_moving) {
+            return waiter.check(lock);
+        }
         let resolution = self.client.resolve(locks, Purpose::Write).await?;
         match resolution.iter().find(|resolution| resolution.txn_status == TxnStatus::Alive) {
             Some(alive) if has_queued => waiter.check(&alive.lock),
@@ -380,6 +397,8 @@ struct Call {
     value: Option<Bytes>,
     /// Whether a request may have locked keys that are not known to be held.
     is_lost: bool,
+    /// The transactions whose locks were in the way of the last request.
+    holders: Vec<u64>,
 }
 
 impl TxnClient {

@@ -108,7 +108,7 @@ async fn a_snapshot_is_followed_by_commits_with_their_previous_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_goes_on_where_its_pages_outgrow_the_largest_response() {
+async fn a_scan_and_a_snapshot_may_be_larger_than_the_largest_response() {
     const SMALL: usize = 8;
     const LARGE: usize = 48;
     let mut settings = NodeSettings::default();
@@ -124,8 +124,7 @@ async fn a_snapshot_goes_on_where_its_pages_outgrow_the_largest_response() {
         written.push((Bytes::from(key), bytes));
     }
     let whole = client.snapshot(client.timestamp().await.unwrap()).scan("k", "l", 64).await;
-    let error = whole.map(|pairs| pairs.len()).unwrap_err();
-    assert!(error.to_string().contains("the response is larger than"), "{error}");
+    assert_eq!(whole.unwrap().len(), written.len());
 
     let options = WatchOptions::new().snapshot(true);
     let mut watch = client.watch_with(watch::prefix("k"), options).await.unwrap();
