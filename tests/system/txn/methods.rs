@@ -53,6 +53,10 @@ async fn reads_see_the_snapshot_and_own_writes_in_any_regions() -> Outcome {
     assert_eq!(txn.batch_get(asked).await?, found.collect::<Vec<_>>());
     let ends = ["", "a", "c", "k/1", "k/1\0", "l", "t", "zz"];
     for (low, high) in ends.iter().flat_map(|low| ends.map(|high| (*low, high))) {
+        if !high.is_empty() && low > high {
+            assert!(txn.scan(low, high, 1).await.is_err(), "{low:?} {high:?}");
+            continue;
+        }
         let inside = |(key, _): &(Bytes, Bytes)| *key >= low && (high.is_empty() || *key < high);
         for limit in [0, 1, 3, 100] {
             let all: Vec<_> = model.clone().into_iter().filter(inside).collect();
