@@ -224,6 +224,7 @@ def hot_ranges(browser: Any, esker: str, screenshots: pathlib.Path | None) -> No
         eventually("a region is known", lambda: get(address, "/console/api/regions")["regions"])
         keys = ["a", "txn/" + "k" * 120 + "1", "txn/" + "k" * 120 + "2", "z"]
         nodes.run("region", "split", str(region_of("a")), "--txn", *(f"--key={k}" for k in keys))
+        eventually("the parts are known", lambda: region_of("txn/user") != region_of("z"))
         hot = region_of("txn/user")
         load = ["--mode", "txn", "--workload", "c", "--records", "1", "--threads", "1"]
         ycsb = nodes.spawn("ycsb", "all", *load, "--seconds", "600", "--placement", address)

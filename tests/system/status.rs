@@ -127,13 +127,22 @@ async fn rates_follow_the_load_and_the_heat_map_leads_to_its_region() {
     operator.whole(1, MAX_WAIT).await;
     // The boundaries are longer than what the console shows of a key.
     let key = |last: &str| format!("{}{last}", "k".repeat(120));
-    let region_id = async || {
-        let found = view(address, &format!("regions?key={}", key("b1"))).await;
-        found["matches"][0]["id"].clone()
+    let id_of_region_ending_in = async |kind: &str| {
+        eventually("placement knows the region", MAX_WAIT, async || {
+            let found = view(address, &format!("regions?key={}", key("b1"))).await;
+            let region = &found["matches"][0];
+            if region["end"]["kind"] == kind {
+                Ok(region["id"].clone())
+            } else {
+                Err(found.to_string())
+            }
+        })
+        .await
     };
     let keys = ["a", "b", "c"].map(|last| format!("--key {}", key(last))).join(" ");
-    nodes.json(&words(format!("region split {} {keys}", region_id().await))).await;
-    let id = region_id().await;
+    let whole = id_of_region_ending_in("top").await;
+    nodes.json(&words(format!("region split {whole} {keys}"))).await;
+    let id = id_of_region_ending_in("raw").await;
     let has_rate = async |expected: u64| {
         let region = view(address, &format!("region?id={id}")).await["region"].take();
         let rate = region["requests"].as_u64().expect("a region has a rate");
