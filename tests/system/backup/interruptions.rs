@@ -111,8 +111,18 @@ async fn a_restore_that_is_stopped_at_any_step_is_marked_and_resumes() {
         }
         match restore(&target.txn, &location, &options).await {
             Ok(restored) => resumed += usize::from(restored.is_resumed),
-            // The first run had removed its mark.
-            Err(error) => assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}"),
+            // The first run had removed its mark, and was stopped before the store had heard of that.
+            Err(error) => {
+                assert_eq!(
+                    (error.kind(), marks(&target).await),
+                    (ErrorKind::AlreadyExists, 0),
+                    "{error}"
+                );
+                eventually("the fence ends", MAX_WAIT, async || {
+                    target.kv.scan("", "", u32::MAX).await.map_err(|error| error.to_string())
+                })
+                .await;
+            }
         }
         let counts = (target.txn_pairs().await.len(), target.raw_pairs().await.len());
         assert_eq!(counts, (2 * steps + 2, 2 * steps + 2), "stopped after {steps} steps");
