@@ -264,7 +264,7 @@ impl Peer {
         if !is_settled {
             return None;
         }
-        // The slowest live follower counts, because a majority of fast stores would bury a slow one. Its
+        // The slowest live follower counts, because a majority of fast stores would overload a slow one. Its
         // last reply is mostly that to the request to quiesce, which waits for no disk.
         let is_live =
             |peer| self.meta_of(peer).is_some_and(|peer| !liveness.has_fallen_silent(peer.store));

@@ -171,7 +171,7 @@ fn after_a_restart_of_all_stores_thirty_thousand_regions_elect_once() {
 }
 
 #[test]
-fn two_fast_stores_do_not_bury_a_slow_one_in_elections() {
+fn two_fast_stores_do_not_overload_a_slow_one_with_elections() {
     elects_once_after_a_restart(2_000, [SLOW / 20, SLOW / 20, SLOW]);
 }
 
