@@ -205,7 +205,7 @@ fn entry_of(holder: &Holder) -> BigUint {
 
 /// The first generation of a name that no CA of the folder has revoked.
 pub(super) fn unrevoked_holder(authority: &Authority, name: &str) -> Result<Holder, CliError> {
-    let lists = read_verified(authority)?;
+    let lists = read_all(&authority.folder)?;
     let is_revoked = |holder: &Holder| {
         let mut cas = authority.signers.iter().map(|signer| signer.certificate.certificate());
         cas.any(|ca| has(&lists, ca.subject().as_raw(), &entry_of(holder)))
@@ -291,8 +291,8 @@ fn has(lists: &[Block], issuer: &[u8], serial: &BigUint) -> bool {
     })
 }
 
-/// Whether a list in the folder, in PEM or DER, has the certificate.
-pub(super) fn is_revoked(folder: &Folder, certificate: &Block) -> Result<bool, CliError> {
+/// The lists of every `*.crl` in the folder, in PEM or DER.
+fn read_all(folder: &Folder) -> Result<Vec<Block>, CliError> {
     let mut lists = Vec::new();
     for stem in folder.stems(".crl")? {
         let path = folder.file(&format!("{stem}.crl"));
@@ -303,6 +303,12 @@ pub(super) fn is_revoked(folder: &Folder, certificate: &Block) -> Result<bool, C
             lists.extend(read(&path)?);
         }
     }
+    Ok(lists)
+}
+
+/// Whether a list in the folder has the certificate, or its holder's name.
+pub(super) fn is_revoked(folder: &Folder, certificate: &Block) -> Result<bool, CliError> {
+    let lists = read_all(folder)?;
     let (of_name, certificate) =
         (entry_of(&record::holder(certificate)), certificate.certificate());
     let issuer = certificate.issuer().as_raw();
