@@ -27,7 +27,7 @@ use crate::schema::{self, Kind, MessageType};
 
 use gzip::GzipCounter;
 
-/// Elements of one message. Eight bytes of packed numbers count as one.
+/// Elements of one message, where eight bytes of packed numbers count as one. It is also the bound on those numbers.
 pub const MAX_ELEMENTS: u64 = 2 << 20;
 
 /// Elements that may be of any size. Further ones must have [`MIN_AVERAGE_ELEMENT_BYTES`].
@@ -76,6 +76,9 @@ pub(crate) struct Counter {
     /// The messages that have begun, outermost first, each with the position of its end.
     open: Vec<(MessageType, u64)>,
     elements: u64,
+    /// Whether the bytes to skip are packed numbers, and how many of those the present message has had.
+    skips_numbers: bool,
+    numbers: u64,
     /// About what the elements of all messages so far take when they are decoded.
     decoded_bytes: usize,
     /// Whether compressed messages are counted, as gzip. Otherwise they are skipped.
@@ -110,6 +113,8 @@ impl Counter {
             position: 0,
             open: Vec::new(),
             elements: 0,
+            skips_numbers: false,
+            numbers: 0,
             decoded_bytes: 0,
             counts_gzip: false,
             gzip: None,
@@ -122,6 +127,10 @@ impl Counter {
             let skipped = self.skip.min(bytes.len() as u64);
             self.skip -= skipped;
             self.position += skipped;
+            if self.skips_numbers {
+                self.skips_numbers = self.skip > 0;
+                self.count_numbers(&bytes[..skipped as usize])?;
+            }
             if let Some(gzip) = &mut self.gzip {
                 gzip.feed(&bytes[..skipped as usize])?;
                 if self.skip == 0 {
@@ -164,7 +173,7 @@ impl Counter {
         }
         let head = std::mem::take(&mut self.partial);
         let (is_compressed, length) = (head >> 32 != 0, head & u64::from(u32::MAX));
-        (self.position, self.elements) = (0, 0);
+        (self.position, self.elements, self.numbers) = (0, 0, 0);
         // The reader refuses a message that is too long, with its size.
         if is_compressed
             || length <= SMALL_REQUEST_BYTES as u64
@@ -211,6 +220,7 @@ impl Counter {
                 match field.filter(|field| field.is_repeated).map(|field| field.kind) {
                     // Each byte may be a number.
                     Some(Kind::Bool | Kind::Number) => {
+                        self.skips_numbers = true;
                         self.count(varint.div_ceil(8), 8 * size_of::<u64>())?;
                     }
                     Some(Kind::Message(inner)) => {
@@ -225,6 +235,17 @@ impl Counter {
             Next::Value | Next::Head(_) => {}
         }
         if self.skip > left { Err(malformed()) } else { Ok(()) }
+    }
+
+    fn count_numbers(&mut self, packed: &[u8]) -> Result<(), Status> {
+        // Each number ends with a byte below 128.
+        self.numbers += packed.iter().filter(|byte| **byte < 0x80).count() as u64;
+        if self.numbers <= MAX_ELEMENTS {
+            return Ok(());
+        }
+        Err(Status::invalid_argument(format!(
+            "a request has more than {MAX_ELEMENTS} numbers; send fewer in one request"
+        )))
     }
 
     fn count(&mut self, elements: u64, bytes_each: usize) -> Result<(), Status> {
@@ -413,6 +434,14 @@ mod tests {
     fn too_many_packed_numbers_are_refused_by_their_length() {
         let message = framed(&field(2, vec![0; 20_000_000]));
         assert!(feed("/tikvpb.Tikv/BatchCommands", &message[..16], 16).is_err());
+    }
+
+    #[test]
+    fn packed_numbers_of_one_byte_are_bounded_like_other_elements() {
+        let resolved_locks = |count| framed(&field(1, field(13, vec![1; count])));
+        let limit = MAX_ELEMENTS as usize;
+        assert!(feed("/tikvpb.Tikv/KvGet", &resolved_locks(limit).repeat(2), 4096).is_ok());
+        assert!(feed("/tikvpb.Tikv/KvGet", &resolved_locks(limit + 1), 4096).is_err());
     }
 
     #[test]
