@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use esker_client::admin::SplitAt;
-use esker_client::{AdminClient, ErrorKind, KvClient, RegionInfo};
+use esker_client::{AdminClient, ClientError, ErrorKind, KvClient, RegionInfo};
 use esker_model::{Region, RegionId, StoreId, memcomparable};
 use tokio::time::{sleep, timeout};
 
@@ -37,7 +37,7 @@ const MERGE_DEADLINE: Duration = Duration::from_secs(11 * 60);
 const SPLIT_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long `region key` asks the stores which kind of keys lie around its key.
+/// How long the stores are asked which kind of keys lie around a named key.
 const KEY_CHECK_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Shows and changes regions, the ranges of keys that are replicated together
@@ -172,7 +172,9 @@ impl RegionArguments {
             }
             RegionCommand::Key { key, txn } => {
                 if !txn {
-                    check_raw_key(&admin, &key).await?;
+                    let named = key.0.clone();
+                    check_key_kind(&admin, |kv| async move { kv.region_by_key(named).await })
+                        .await?;
                 }
                 let key = stored(key, txn);
                 print_regions(&admin, [region_of(&admin, key).await?], json).await
@@ -266,14 +268,17 @@ async fn with_leader(admin: &AdminClient, part: Region) -> RegionView {
     found.unwrap_or_else(|_| RegionView::new(part, None))
 }
 
-/// Refuses a key that is named without `--txn` among transactional keys, which lie in another region.
-async fn check_raw_key(admin: &AdminClient, key: &Text) -> Result<(), CliError> {
+/// Runs a check that a key named without `--txn` does not lie among transactional keys.
+pub(super) async fn check_key_kind<T, F: Future<Output = Result<T, ClientError>>>(
+    admin: &AdminClient,
+    check: impl FnOnce(KvClient) -> F,
+) -> Result<(), CliError> {
     let client = KvClient::new(admin.placement().clone(), []).with_deadline(KEY_CHECK_DEADLINE);
-    match client.region_by_key(key.0.clone()).await {
+    match check(client).await {
         Err(error) if error.kind() == ErrorKind::InvalidInput => {
             Err(CliError::Usage(format!("{error}, with --txn")))
         }
-        // The command also serves callers who may read no keys, and regions that have no leader.
+        // The commands also serve callers who may read no keys, and regions that have no leader.
         _ => Ok(()),
     }
 }

@@ -15,6 +15,7 @@ use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::key::Text;
 use super::output::{note, print, print_json};
+use super::region::check_key_kind;
 use super::store::disconnected::disconnected;
 
 /// A key and its memcomparable form begin with the same eight bytes.
@@ -189,6 +190,11 @@ impl SetArguments {
         let is_long =
             |key: &Text| key.0.len() > MAX_SHARED_BOUND_BYTES && !memcomparable::is_encoded(&key.0);
         let is_raw_only = !self.txn && (is_long(&from) || is_long(&to));
+        for bound in [from.clone(), to.clone()] {
+            if is_raw_only && is_long(&bound) {
+                check_key_kind(admin, |kv| async move { kv.check_raw_key(&bound.0).await }).await?;
+            }
+        }
         let stored = |key: Text| {
             if self.txn && !key.0.is_empty() { memcomparable::encode(&key.0) } else { key.0 }
         };

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn time_stands_still_for_a_small_correction_and_follows_a_large_one() {
+    fn time_is_held_for_a_small_correction_and_follows_a_large_one() {
         let clock = ClusterClock::default();
         let earliest = |ms| clock.bounds(at(ms)).expect("it is known").0;
         clock.observe(NOON + 1, at(0), at(0));

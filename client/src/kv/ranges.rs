@@ -41,23 +41,33 @@ impl KvClient {
     ) -> Result<Option<RegionInfo>, ClientError> {
         let key = key.into();
         let found = self.placement().region_by_key(key.clone()).await?;
-        let is_ambiguous = found.as_ref().is_some_and(|it| !it.region.contains(&encode(&key)));
-        if is_ambiguous && !is_encoded(&key) && key[..] < KEYS_TOP[..] {
-            let near = crate::watch::prefix(key.slice(..key.len().min(UNENCODED_BYTES)));
-            let (start, end) = (near.start().clone(), end_key(&near));
-            if let Some(other) = self.first_txn_key(start.clone(), &end).await?
-                && self.scan(start, end, 1).await?.is_empty()
-            {
-                let why = format!(
-                    "{} is named as a raw key, and the keys around it, such as {}, belong to \
-                     transactions: name it as a transactional key",
-                    display_key(&key),
-                    display_key(&other)
-                );
-                return Err(Cause::new(ErrorKind::InvalidInput, why).into());
-            }
+        if found.as_ref().is_some_and(|it| !it.region.contains(&encode(&key))) {
+            self.check_raw_key(&key).await?;
         }
         Ok(found)
+    }
+
+    /// Checks a raw key that is to name a place among the regions.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`] if only transactional keys begin like it. Those are stored at another place.
+    pub async fn check_raw_key(&self, key: &Bytes) -> Result<(), ClientError> {
+        if is_encoded(key) || key[..] >= KEYS_TOP[..] {
+            return Ok(());
+        }
+        let near = crate::watch::prefix(key.slice(..key.len().min(UNENCODED_BYTES)));
+        let (start, end) = (near.start().clone(), end_key(&near));
+        let Some(other) = self.first_txn_key(start.clone(), &end).await? else { return Ok(()) };
+        if !self.scan(start, end, 1).await?.is_empty() {
+            return Ok(());
+        }
+        let why = format!(
+            "{} is named as a raw key, and the keys around it, such as {}, belong to transactions: \
+             name it as a transactional key",
+            display_key(key),
+            display_key(&other)
+        );
+        Err(Cause::new(ErrorKind::InvalidInput, why).into())
     }
 
     /// Checks a range whose raw keys are to be deleted. Each store refuses a part that holds transactional keys, but

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_remembered_without_its_expiry_until_two_generations_have_passed() {
+    fn a_write_is_known_without_its_expiry_until_two_generations_have_passed() {
         let writes = UntaggedWrites::default();
         writes.record((&put(0, Some(7))).into());
         writes.age();

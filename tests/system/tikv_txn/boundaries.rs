@@ -140,11 +140,12 @@ async fn transactions_work_whichever_boundaries_came_before_or_after_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rule_holds_for_the_transactional_keys_between_its_bounds() {
     let small = Small::start().await;
+    // Before there are keys, the cluster cannot tell which kind is meant.
+    let long = "rule set long --from customers/eu/ --to customers/eu0 --voters 1";
+    assert!(small.esker(long).await.contains("add --txn"));
     let keys = ["asia/1", "customers/eu/1", "customers/us/1", "eu/", "eu/2", "eu0", "us/1"];
     write_and_read(&Layout::Plain.client(small.address()).await, &keys, "1").await;
     assert_eq!(small.esker("rule set eu --from eu/ --to eu0 --voters 1").await, "");
-    let long = "rule set long --from customers/eu/ --to customers/eu0 --voters 1";
-    assert!(small.esker(long).await.contains("add --txn"));
     assert_eq!(small.esker(&format!("{long} --txn")).await, "");
     for end in [&b"eu0"[..], &encode(b"customers/eu0")] {
         small.until_boundary(end).await;

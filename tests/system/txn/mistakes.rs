@@ -57,8 +57,11 @@ async fn raw_calls_on_transactional_keys_fail_and_change_nothing() -> Result<(),
     assert!(ids[0] != ids[1] && ids[1] != ids[2], "{ids:?}");
     let refused = kv.region_by_key("acme/orders/7").await.expect_err("it is no raw key");
     assert_eq!(refused.kind(), ErrorKind::InvalidInput);
-    let (status, said) = failure(&world, "region key acme/orders/7").await;
-    assert!(status == 2 && said.contains("--txn"), "{said}");
+    let rule = "rule set eu --from acme/orders/ --to acme/orders0 --voters 1";
+    for line in ["region key acme/orders/7", rule] {
+        let (status, said) = failure(&world, line).await;
+        assert!(status == 2 && said.contains("--txn"), "{said}");
+    }
 
     // The raw key lies in a region before the first transactional key.
     kv.split_region(vec!["ab".into()]).await?;
