@@ -152,7 +152,9 @@ pub async fn sample(state: &LeaderState, at_ms: u64) -> Column {
                 let (id, range) = (report.region.id, &report.region.range);
                 // With many regions, a dead leader's last rates take minutes to expire.
                 if !view.is_silent(report.leader.store) && range.start()[..] != KEYS_TOP[..] {
-                    folder.push(range, rates(measured.of(id)));
+                    let thousandths =
+                        measured.last(id).map(|it| it.thousandths).unwrap_or_default();
+                    folder.push(range, rates(thousandths).map(|rate| rate / 1_000.0));
                 }
             }
         })

@@ -102,7 +102,7 @@ impl Row {
         let region = &self.report.region;
         let mut peers: Vec<_> = region.peers.iter().collect();
         peers.sort_unstable_by_key(|peer| peer.store);
-        let flow = self.measurement.map(|it| it.flow).unwrap_or_default();
+        let flow = self.measurement.map(Measurement::flow).unwrap_or_default();
         let measured = self.measurement.map(
             |it| json!({ "interval_ms": it.interval_ms, "age_ms": self.now.millis_since(it.at) }),
         );
@@ -143,6 +143,7 @@ fn busiest(cluster: &Cluster) -> Vec<RegionId> {
     let stores = cluster.stores.iter().map(|store| store.descriptor.id);
     let measured = cluster.flows.measured();
     let mut regions: Vec<_> = stores.flat_map(|store| measured.busiest_led(store)).collect();
+    regions.retain(|region| measured.of(*region).requests > 0);
     regions.sort_by_cached_key(|region| Reverse(measured.of(*region).requests));
     regions.truncate(MAX_BUSIEST);
     regions

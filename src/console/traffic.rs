@@ -120,6 +120,8 @@ pub struct ClusterTraffic {
     history: History,
     /// The last slot that was added of each store.
     added: HashMap<u64, u64>,
+    /// The requests of each store in that slot.
+    last_requests: HashMap<u64, u64>,
 }
 
 impl ClusterTraffic {
@@ -131,9 +133,18 @@ impl ClusterTraffic {
             if *number > *added {
                 self.history.slots.entry(*number).or_default().add(slot);
                 *added = *number;
+                let requests = slot.distribution(0).count() + slot.distribution(1).count();
+                self.last_requests.insert(store, requests);
             }
         }
         self.history.keep_hour_before(now);
+    }
+
+    /// The requests a second of the stores that had any in the slot `last`, or since.
+    fn store_rates(&self, last: u64) -> BTreeMap<u64, u64> {
+        let is_recent = |store: &u64| self.added.get(store).is_some_and(|slot| *slot >= last);
+        let recent = self.last_requests.iter().filter(|(store, _)| is_recent(store));
+        recent.map(|(store, requests)| (*store, requests.div_ceil(SLOT_MS / 1_000))).collect()
     }
 }
 
@@ -146,6 +157,7 @@ pub(super) async fn collect(leader: &Leader) {
     let stores = status::reported_stores(leader);
     let mut traffic = leader.term.traffic.lock().await;
     traffic.added.retain(|id, _| stores.iter().any(|store| store.id == *id));
+    traffic.last_requests.retain(|id, _| stores.iter().any(|store| store.id == *id));
     let requests = stores.iter().filter(|store| store.state.is_live()).map(|store| {
         let after = traffic.added.get(&store.id).copied().unwrap_or(0);
         (store.id, store.address.clone(), format!("node-traffic?after={after}"))
@@ -160,7 +172,10 @@ pub(super) async fn collect(leader: &Leader) {
 pub(super) async fn of_cluster(leader: &Leader) -> Value {
     let last = last_complete_slot();
     collect(leader).await;
-    leader.term.traffic.lock().await.history.series(last, "cluster")
+    let traffic = leader.term.traffic.lock().await;
+    let mut view = traffic.history.series(last, "cluster");
+    view["stores"] = json!(traffic.store_rates(last));
+    view
 }
 
 /// The same of this node alone, while there is no leader.
@@ -187,6 +202,8 @@ mod tests {
         for (store, node) in [(1, &fast), (2, &slow), (1, &fast)] {
             cluster.add(store, &node.report(0), 10);
         }
+        assert_eq!(cluster.store_rates(9), BTreeMap::from([(1, 90), (2, 10)]));
+        assert!(cluster.store_rates(10).is_empty());
         let series = cluster.history.series(10, "cluster");
         assert_eq!(
             (&series["reads"], &series["errors"]),

@@ -155,7 +155,7 @@ pub struct Flows {
     /// whenever it grows.
     regions: BTreeMap<RegionId, Known>,
     stores: AtStores,
-    /// The sums of the measurements.
+    /// The sums of the measurements, in thousandths.
     measured_stores: AtStores,
 }
 

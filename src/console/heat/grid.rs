@@ -29,7 +29,7 @@ impl<'a> Span<'a> {
 }
 
 /// The first row, the row after the last, and the rate.
-type Cell = (usize, usize, u64);
+type Cell = (usize, usize, f64);
 
 pub struct Grid {
     /// The first key of each row. The first row begins at the empty key.
@@ -74,13 +74,15 @@ fn cells(spans: &[Span<'_>], rows: &[Bytes]) -> Vec<Cell> {
     let row_of = |key: &Bytes| rows.partition_point(|start| start <= key) - 1;
     let mut cells: Vec<Cell> = Vec::new();
     for span in spans {
-        let (first, rate) = (row_of(span.start), span.rate.round() as u64);
+        let (first, rate) = (row_of(span.start), f64::from(span.rate));
         let end = span.end.map_or(rows.len(), row_of).max(first + 1);
         match cells.last_mut() {
-            Some(last) if last.0 == first => *last = (first, end, last.2.saturating_add(rate)),
+            Some(last) if last.0 == first => *last = (first, end, last.2 + rate),
             _ => cells.push((first, end, rate)),
         }
     }
+    // Further digits would only make the response longer.
+    cells.iter_mut().for_each(|cell| cell.2 = (cell.2 * 100.0).round() / 100.0);
     cells
 }
 
@@ -103,8 +105,8 @@ mod tests {
         let parts = vec![range("c", "m", 30.0), range("p", "t", 70.0)];
         let Grid { rows, cells } = grid(&[whole.clone(), parts, Vec::new(), whole]);
         assert_eq!(rows, ["", "c", "m", "p", "t"]);
-        let whole = vec![(1, 4, 100)];
-        assert_eq!(cells, [whole.clone(), vec![(1, 2, 30), (3, 4, 70)], Vec::new(), whole]);
+        let whole = vec![(1, 4, 100.0)];
+        assert_eq!(cells, [whole.clone(), vec![(1, 2, 30.0), (3, 4, 70.0)], Vec::new(), whole]);
     }
 
     #[test]
@@ -118,13 +120,14 @@ mod tests {
         let columns: Vec<Vec<_>> = (0..100).map(|time| column(time).collect()).collect();
         let Grid { rows, cells } = grid(&columns);
         assert_eq!(rows.len(), MAX_ROWS);
-        for (time, cells) in (0..).zip(&cells) {
-            assert_eq!(cells.iter().map(|cell| cell.2).sum::<u64>(), 9_199 - time);
+        for (time, cells) in (0_u32..).zip(&cells) {
+            assert_eq!(cells.iter().map(|cell| cell.2).sum::<f64>(), f64::from(9_199 - time));
             assert!(cells.is_sorted_by(|one, next| one.1 <= next.0));
         }
-        for time in [0, 99] {
-            let hot = cells[time as usize].iter().max_by_key(|cell| cell.2).expect("it has cells");
-            let expected = (&key(7_700 + time), &key(7_800 + time), 9_000 - u64::from(time));
+        for time in [0_u32, 99] {
+            let hot =
+                cells[time as usize].iter().max_by_key(|cell| cell.2 as u64).expect("it has cells");
+            let expected = (&key(7_700 + time), &key(7_800 + time), f64::from(9_000 - time));
             assert_eq!((&rows[hot.0], &rows[hot.1], hot.2), expected);
         }
     }

@@ -14,38 +14,49 @@ const MAX_AGE_MS: u64 = 25_000;
 /// The traffic of a region in one interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Measurement {
-    pub flow: Flow,
+    /// The rates in thousandths, so that many regions with little traffic add up to what they have.
+    pub thousandths: Flow,
     pub interval_ms: u64,
     /// When the interval ended.
     pub at: Time,
     epoch: Epoch,
 }
 
+/// Rates in thousandths, rounded to whole ones.
+fn rounded(thousandths: Flow) -> Flow {
+    thousandths.with(thousandths, |rate, _| rate.saturating_add(500) / 1_000)
+}
+
 impl Measurement {
+    /// The rates, in whole numbers.
+    pub fn flow(self) -> Flow {
+        rounded(self.thousandths)
+    }
+
     /// `before` is when the same leader last reported the region.
     fn of(report: &RegionReport, before: Option<Time>, now: Time) -> Option<Measurement> {
         let traffic = report.traffic;
         let interval_ms = traffic.interval_ms.or(before.map(|before| now.millis_since(before)));
         let interval_ms = interval_ms.filter(|interval_ms| *interval_ms >= MIN_INTERVAL_MS)?;
-        let rate =
-            |count: u64| count.saturating_mul(1_000).saturating_add(interval_ms / 2) / interval_ms;
-        let flow = Flow {
+        let rate = |count: u64| count.saturating_mul(1_000_000) / interval_ms;
+        let thousandths = Flow {
             requests: match traffic.interval_ms {
                 Some(_) => rate(traffic.requests),
-                None => traffic.requests_per_second.unwrap_or(0),
+                None => traffic.requests_per_second.unwrap_or(0).saturating_mul(1_000),
             },
             bytes_read: rate(traffic.bytes_read),
             keys_read: rate(traffic.keys_read),
             bytes_written: rate(traffic.bytes_written),
             keys_written: rate(traffic.keys_written),
         };
-        Some(Measurement { flow, interval_ms, at: now, epoch: report.region.epoch })
+        Some(Measurement { thousandths, interval_ms, at: now, epoch: report.region.epoch })
     }
 }
 
 impl Known {
+    /// The measured rates, in thousandths.
     pub(super) fn measured(&self) -> Flow {
-        self.measurement.map(|measurement| measurement.flow).unwrap_or_default()
+        self.measurement.map(|measurement| measurement.thousandths).unwrap_or_default()
     }
 }
 
@@ -95,7 +106,7 @@ impl MeasuredFlows<'_> {
 
     /// The rates of a region.
     pub fn of(self, region: RegionId) -> Flow {
-        self.0.regions.get(&region).map(Known::measured).unwrap_or_default()
+        self.last(region).map(Measurement::flow).unwrap_or_default()
     }
 
     /// An upper bound on the number of regions that have traffic.
@@ -105,12 +116,12 @@ impl MeasuredFlows<'_> {
 
     /// The sum over the regions that a store leads.
     pub fn led_by(self, store: StoreId) -> Flow {
-        self.0.measured_stores.get(store).map(|at| at.led).unwrap_or_default()
+        self.0.measured_stores.get(store).map(|at| rounded(at.led)).unwrap_or_default()
     }
 
     /// The sum over the regions of which a store has the data. Only its writes are that store's work.
     pub fn held_by(self, store: StoreId) -> Flow {
-        self.0.measured_stores.get(store).map(|at| at.held).unwrap_or_default()
+        self.0.measured_stores.get(store).map(|at| rounded(at.held)).unwrap_or_default()
     }
 
     /// The busiest regions that a store leads, the busiest first.
@@ -160,6 +171,15 @@ mod tests {
         assert_eq!(requests(&flows), [0; 3]);
         assert!(flows.measured().busiest_led(StoreId(1)).is_empty());
         assert!(flows.of(REGION).requests > 0, "the schedulers' average fades slowly");
+    }
+
+    #[test]
+    fn rates_below_one_add_up_at_their_store() {
+        let mut flows = Flows::default();
+        for id in 1..=100 {
+            hear(&mut flows, report(id, "", "").voters(&[1, 2, 3]), 10, 2, 10_000);
+        }
+        assert_eq!(requests(&flows), [0, 20, 0]);
     }
 
     #[test]
