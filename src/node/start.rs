@@ -458,7 +458,8 @@ fn serve(
     if let Some(state) = member.clone() {
         let mut placement = PlacementConfig::new(state.name());
         placement.dialer = starting.dialer.clone();
-        let link = ClientLink::new(starting.dialer.clone());
+        let link = ClientLink::new(starting.dialer.clone())
+            .with_local_store(starting.address.clone(), starting.requests.clone());
         placement.store_link = Some(Arc::new(link.clone()));
         placement.schedule = config.schedule();
         placement.schedule_interval = config.schedule_interval();

@@ -13,7 +13,7 @@ use esker_rpc::channel::Dialer;
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::kvrpcpb::Requester;
 use esker_rpc::proto::ownershippb::{SetOwnershipRequest, SetOwnershipResponse};
-use esker_rpc::service::Procedure;
+use esker_rpc::service::{Caller, Procedure, StoreService};
 use futures_util::future::BoxFuture;
 use tokio::sync::OnceCell;
 
@@ -22,6 +22,8 @@ use tokio::sync::OnceCell;
 pub struct ClientLink {
     dialer: Dialer,
     client: Arc<OnceCell<TxnClient>>,
+    /// The store of this node, with its address.
+    local: Option<(String, Arc<dyn StoreService>)>,
 }
 
 impl fmt::Debug for ClientLink {
@@ -32,7 +34,20 @@ impl fmt::Debug for ClientLink {
 
 impl ClientLink {
     pub fn new(dialer: Dialer) -> Self {
-        ClientLink { dialer, client: Arc::default() }
+        ClientLink { dialer, client: Arc::default(), local: None }
+    }
+
+    /// The same link, which hands the ownership table to this node's store by a function call.
+    #[must_use]
+    pub fn with_local_store(self, address: String, store: Arc<dyn StoreService>) -> Self {
+        ClientLink { local: Some((address, store)), ..self }
+    }
+
+    /// This node's store, if it has that id. The address tells, because a store registers before it opens.
+    async fn local_store(&self, client: &TxnClient, id: StoreId) -> Option<&Arc<dyn StoreService>> {
+        let (address, store) = self.local.as_ref()?;
+        let (registered, _) = client.kv().placement().get_store(id).await.ok()?;
+        (registered.address == *address).then_some(store)
     }
 
     async fn client(&self, address: String) -> Result<&TxnClient, ClientError> {
@@ -69,7 +84,13 @@ impl StoreLink for ClientLink {
     ) -> BoxFuture<'_, Result<SetOwnershipResponse, String>> {
         Box::pin(async move {
             let client = self.client(placement).await.map_err(|error| error.to_string())?;
-            let reply = client.kv().send_to_store(store, request.into()).await?;
+            let reply = match self.local_store(client, store).await {
+                Some(local) => {
+                    let response = local.handle(request.into(), Caller::default()).await;
+                    response.map_err(|status| status.message().to_owned())?.reply
+                }
+                None => client.kv().send_to_store(store, request.into()).await?,
+            };
             let response = SetOwnershipRequest::response(reply);
             response.ok_or_else(|| format!("store {store} responded to another request"))
         })
