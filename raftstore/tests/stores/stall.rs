@@ -139,6 +139,8 @@ fn a_store_with_new_leaders_also_sheds_them_after_a_stall() {
 
     freeze(&mut cluster, 1);
     await_that_the_first_leads_none(&mut cluster, &[region]);
+    // An early election timeout may end that wait before the pause counts as a stall.
+    cluster.run(cluster.config.heartbeat_interval);
     // The region's worker learns that it was deposed before the one that looks for stalls has a turn.
     cluster.machines.get_mut(&StoreId(1)).unwrap().hung_worker = Some(0);
     thaw(&mut cluster, 1);
