@@ -65,9 +65,12 @@ impl Storage {
         })
     }
 
-    /// This replica's own data, if it has applied the entry `index`.
+    /// This replica's own data, if it has applied the entry `index` and its store has not failed.
     fn stale_view(&self, target: &Target, index: LogIndex) -> Result<RegionSnapshot, RequestError> {
         let (store, region) = (self.store(), target.region);
+        if store.failure().is_set() {
+            return Err(RequestError::Stopped { store: store.store_id(), region });
+        }
         let replica = store.delegates().get(region).ok_or(RequestError::RegionNotFound(region))?;
         match replica.view_here(store.engine()) {
             Some((view, applied))

@@ -34,6 +34,19 @@ fn a_follower_serves_what_is_closed_without_its_leader_and_nothing_later() {
 }
 
 #[test]
+fn a_store_that_has_failed_does_not_serve_what_is_closed() {
+    let (c, s) = Stores::three();
+    let ts = c.put("k", "v");
+    c.await_followers(&s);
+    c.close(&[1, 2]);
+    let follower = s.stale(2);
+    assert_eq!(follower.value("k", ts), "v");
+    c.storage(2).store().failure().set("store 2", "its disk has failed");
+    let error = follower.refuses(get("k", ts));
+    assert!(error.not_leader.is_some(), "{error:?}");
+}
+
+#[test]
 fn nothing_commits_at_a_timestamp_that_is_closed() {
     let (c, s) = Stores::three();
     let t = c.begin("k");
