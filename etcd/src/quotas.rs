@@ -20,8 +20,6 @@ pub struct Quotas {
     pub requests: AsyncQuota,
     /// Large responses, from their first pair until the socket has their last byte.
     pub responses: Arc<Quota>,
-    /// The largest response. On a small node it exceeds the quota, and must have that to itself.
-    pub max_response_bytes: usize,
     /// Notified when a response finds no memory. Calls whose clients do not read then end.
     pub responses_wanted: Arc<Notify>,
     /// The same for the events of watches.
@@ -44,7 +42,6 @@ impl Quotas {
         Quotas {
             requests: AsyncQuota::new(shares(1)),
             responses: Quota::new(shares(14)),
-            max_response_bytes: shares(14).max(128 * MIB),
             responses_wanted: Arc::default(),
             events: Quota::new(shares(2)),
             events_wanted: Arc::default(),
@@ -80,7 +77,7 @@ impl<'a> Budget<'a> {
     pub fn charge(&mut self, bytes: usize) -> Result<()> {
         self.bytes += bytes;
         let quota = &self.quotas.responses;
-        let (held, limit) = (self.permit.bytes(), self.quotas.max_response_bytes);
+        let (held, limit) = (self.permit.bytes(), quota.limit());
         if self.bytes <= held.max(SMALL_MESSAGE_BYTES) {
             return Ok(());
         }
@@ -90,8 +87,7 @@ impl<'a> Budget<'a> {
                 limit / MIB
             )));
         }
-        let of_others = quota.used().saturating_sub(held);
-        if of_others > 0 && of_others + self.bytes > quota.limit() {
+        if quota.used() + self.bytes - held > limit {
             self.quotas.responses_wanted.notify_waiters();
             return Err(Error::TooManyRequests);
         }
@@ -124,14 +120,5 @@ mod tests {
             let others = [quotas.requests.limit(), quotas.cache_bytes, quotas.recent_bytes];
             assert!(shared.into_iter().chain(others).sum::<usize>() <= bytes);
         }
-    }
-
-    #[test]
-    fn a_response_beyond_a_small_quota_is_served_only_alone() {
-        let quotas = Quotas::new(MIN_TOTAL_BYTES);
-        let (mut large, mut other) = (Budget::new(&quotas), Budget::new(&quotas));
-        large.charge(128 * MIB).unwrap();
-        assert!(matches!(other.charge(MIB), Err(Error::TooManyRequests)));
-        assert!(matches!(large.charge(1), Err(Error::Limit(_))));
     }
 }

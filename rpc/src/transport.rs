@@ -30,6 +30,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::runtime::Handle;
 
+use crate::admission::quota::Quota;
 use crate::channel::Dialer;
 use crate::proto::esker::RaftMessage;
 
@@ -103,7 +104,18 @@ struct Shared {
     runtime: Handle,
     snapshots: snapshot::Limits,
     streams: OnceLock<StreamOptions>,
+    /// Counts the bytes that wait for all stores together, against `max_queued_bytes`.
+    queued: Arc<Quota>,
     max_queued_bytes: AtomicUsize,
+}
+
+impl Shared {
+    /// How long the queue to one store may be now: as long as what is free. So one slow store takes half of the
+    /// quota, and any number of them leave some of it to the others.
+    fn queue_limit(&self) -> usize {
+        let free = self.max_queued_bytes.load(Relaxed).saturating_sub(self.queued.used());
+        free.min(MAX_QUEUED_BYTES)
+    }
 }
 
 impl RaftTransport {
@@ -117,8 +129,9 @@ impl RaftTransport {
     ) -> Self {
         let snapshots = snapshot::Limits::new(DEFAULT_SNAPSHOT_BYTES_PER_SECOND);
         let streams = OnceLock::new();
-        let max_queued_bytes = AtomicUsize::new(MAX_QUEUED_BYTES);
+        let max_queued_bytes = AtomicUsize::new(usize::MAX);
         let shared = Shared {
+            queued: Quota::new(usize::MAX),
             max_queued_bytes,
             streams,
             resolver,
@@ -145,9 +158,10 @@ impl RaftTransport {
         self.shared.snapshots.set_rate(bytes_per_second);
     }
 
-    /// Lets no more than so many bytes wait for each store, and never more than [`MAX_QUEUED_BYTES`].
+    /// Lets no more than so many bytes wait for all stores together. One store never has more than
+    /// [`MAX_QUEUED_BYTES`].
     pub fn set_queue_limit(&self, bytes: usize) {
-        self.shared.max_queued_bytes.store(bytes.min(MAX_QUEUED_BYTES), Relaxed);
+        self.shared.max_queued_bytes.store(bytes, Relaxed);
     }
 
     /// Sends messages to a store, in their order, or queues them. Never blocks. A full queue means

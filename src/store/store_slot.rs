@@ -35,8 +35,13 @@ impl StoreSlot {
     }
 
     pub fn get(&self) -> Option<Arc<Storage>> {
-        self.service.load_full()
+        self.service.load_full().filter(is_serving)
     }
+}
+
+/// A store that has failed counts as closed at once, before its node has stopped.
+fn is_serving(service: &Arc<Storage>) -> bool {
+    !service.store().failure().is_set()
 }
 
 /// The status of a node whose store is not open.
@@ -58,14 +63,14 @@ impl StoreService for StoreSlot {
     }
 
     fn feed(&self, request: FeedRequest, caller: Caller) -> FeedFuture {
-        match &*self.service.load() {
+        match self.service.load().as_ref().filter(|service| is_serving(service)) {
             Some(service) => service.feed(request, caller),
             None => Box::pin(std::future::ready(Err(not_open()))),
         }
     }
 
     fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
-        match &*self.service.load() {
+        match self.service.load().as_ref().filter(|service| is_serving(service)) {
             Some(service) => service.handle(request, caller),
             None => closed(request, &caller),
         }
@@ -77,7 +82,7 @@ impl StoreService for StoreSlot {
         caller: Caller,
         access: &Access,
     ) -> ResponseFuture {
-        match &*self.service.load() {
+        match self.service.load().as_ref().filter(|service| is_serving(service)) {
             Some(service) => service.handle_restricted(request, caller, access),
             // Nothing is served, so nothing needs to be confined.
             None => closed(request, &caller),

@@ -307,7 +307,7 @@ pub struct StoreConfig {
     /// Bytes of refused writes that are held for another attempt. They are in no other quota meanwhile. Half is
     /// for a busy store, and half for regions without a leader.
     pub retry_quota: usize,
-    /// Bytes of messages that may wait for one other store.
+    /// Bytes of messages that may wait for other stores.
     pub send_queue: usize,
     /// Bytes of changes to watched keys that may wait for the change feed. Past it they are reported as lost.
     pub tap_queue: usize,
@@ -437,7 +437,7 @@ impl Default for StoreConfig {
             inbox: MAX_INBOX_MESSAGES,
             write_quota: 256 << 20,
             retry_quota: 32 << 20,
-            send_queue: 64 << 20,
+            send_queue: 128 << 20,
             tap_queue: 32 << 20,
             message_quota: 64 << 20,
             log_backlog: 64 << 20,

@@ -53,7 +53,8 @@ struct State {
 
 impl Link {
     pub(super) fn start(store: u64, shared: Arc<Shared>) -> Self {
-        let state = State { store, shared, queue: Queue::default(), lanes: RwLock::default() };
+        let queue = Queue::counted_in(&shared.queued);
+        let state = State { store, shared, queue, lanes: RwLock::default() };
         let state = Arc::new(state);
         state.shared.runtime.spawn(metrics::scoped(Arc::clone(&state).run()));
         Link(state)
@@ -66,7 +67,7 @@ impl Link {
     pub(super) fn push(&self, messages: impl Iterator<Item: Outgoing>) -> Result<(), Full> {
         let State { store, shared, queue, lanes } = &*self.0;
         let lanes = lanes.read();
-        let limit = shared.max_queued_bytes.load(std::sync::atomic::Ordering::Relaxed);
+        let limit = shared.queue_limit();
         let pushed = match lanes.as_ref().zip(shared.streams.get()) {
             Some((lanes, options)) => lanes.send(messages, &*options.lane_key, limit),
             None => queue.push(messages.map(Outgoing::into_message).collect(), limit),
@@ -162,7 +163,9 @@ impl State {
         let mut streams_from = Instant::now();
         while !self.queue.is_closed() {
             if let Some(options) = self.streams_due(streams_from) {
-                match Lanes::connect(&dialer, &address, self.hello(options)).await {
+                match Lanes::connect(&dialer, &address, self.hello(options), &self.shared.queued)
+                    .await
+                {
                     Ok(lanes) => {
                         self.count_connections(&address, options.lanes);
                         let sending = self.send_on_lanes(lanes, options, &address);

@@ -1,11 +1,13 @@
 //! The bounded queue of messages that wait for one store.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Notify;
 
+use crate::admission::quota::{Permit, Quota};
 use crate::proto::esker::RaftMessage;
 
 /// Messages that may wait for one store.
@@ -58,12 +60,19 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct Waiting {
     messages: VecDeque<(usize, RaftMessage)>,
-    bytes: usize,
+    /// Holds the bytes of the messages.
+    permit: Permit,
     /// No more messages will come, because the transport is gone.
     closed: bool,
 }
 
 impl Queue {
+    /// A queue whose bytes count in `total`.
+    pub(super) fn counted_in(total: &Arc<Quota>) -> Queue {
+        let waiting = Waiting { permit: total.force_acquire(0), ..Waiting::default() };
+        Queue { waiting: Mutex::new(waiting), ..Queue::default() }
+    }
+
     /// Takes the messages that fit, in their order.
     pub(super) fn push(&self, messages: Vec<RaftMessage>, limit: usize) -> Result<(), Overflow> {
         // Not under the lock: it visits every field.
@@ -71,14 +80,16 @@ impl Queue {
         let mut outcome = Ok(());
         {
             let mut waiting = self.waiting.lock();
+            let mut bytes = waiting.permit.bytes();
             for (size, message) in sizes.into_iter().zip(messages) {
-                if has_capacity(waiting.messages.len(), waiting.bytes, size, limit) {
-                    waiting.bytes += size;
+                if has_capacity(waiting.messages.len(), bytes, size, limit) {
+                    bytes += size;
                     waiting.messages.push_back((size, message));
                 } else {
-                    outcome = Err(Overflow::after(outcome, waiting.messages.len(), waiting.bytes));
+                    outcome = Err(Overflow::after(outcome, waiting.messages.len(), bytes));
                 }
             }
+            waiting.permit.resize(bytes);
         }
         self.pushed.notify_one();
         outcome
@@ -124,7 +135,7 @@ impl Queue {
     /// Takes out all messages that wait.
     pub(super) fn drain(&self) -> impl ExactSizeIterator<Item = RaftMessage> + use<> {
         let mut waiting = self.waiting.lock();
-        waiting.bytes = 0;
+        waiting.permit.resize(0);
         std::mem::take(&mut waiting.messages).into_iter().map(|(_, message)| message)
     }
 
@@ -160,8 +171,9 @@ impl Waiting {
             bytes += size;
             batch.push(message);
         }
-        self.bytes -= bytes;
-        debug_assert!(!self.messages.is_empty() || self.bytes == 0, "an empty queue has no bytes");
+        let left = self.permit.bytes() - bytes;
+        self.permit.resize(left);
+        debug_assert!(!self.messages.is_empty() || left == 0, "an empty queue has no bytes");
         batch
     }
 }
@@ -196,6 +208,21 @@ mod tests {
         assert!(queue.push(vec![message(2, 1)], MAX_QUEUED_BYTES).is_err());
         assert_eq!(queue.drain().len(), 1);
         queue.push(vec![message(2, 1)], MAX_QUEUED_BYTES).expect("it is empty again");
+    }
+
+    #[test]
+    fn slow_stores_share_one_quota_and_leave_some_of_it_to_others() {
+        const LIMIT: usize = 1 << 20;
+        let total = Quota::new(usize::MAX);
+        let push =
+            |queue: &Queue| queue.push(vec![message(1, 1_000)], LIMIT - total.used()).is_ok();
+        let queues: Vec<Queue> = (0..5).map(|_| Queue::counted_in(&total)).collect();
+        for queue in &queues {
+            assert!(std::iter::repeat_with(|| push(queue)).take_while(|fits| *fits).count() > 10);
+        }
+        assert!(total.used() < LIMIT);
+        drop(queues);
+        assert_eq!(total.used(), 0);
     }
 
     #[tokio::test]

@@ -66,7 +66,7 @@ parts! {
     transactions: 2, 0;
     /// Messages of other stores that no worker has taken.
     messages: 2, 0;
-    /// Messages that wait for a slow store.
+    /// Messages that wait for other stores.
     transport: 4, 0;
     /// Entries that wait for the log's disk.
     log_backlog: 2, 0;

@@ -23,6 +23,7 @@ use tokio::time::{MissedTickBehavior, timeout};
 use super::frame::{FrameBuilder, Outgoing};
 use super::hello::{Hello, Refusal};
 use super::{ByteStream, KEEPALIVE_INTERVAL};
+use crate::admission::quota::Quota;
 use crate::channel::{self, Dialer};
 use crate::tls::Protocol;
 use crate::transport::queue::{Overflow, has_capacity};
@@ -46,6 +47,14 @@ pub(crate) struct Lanes {
     /// The messages in frames that are not written completely, and their bytes.
     messages: AtomicUsize,
     bytes: AtomicUsize,
+    /// Counts these bytes together with those for other stores.
+    total: Arc<Quota>,
+}
+
+impl Drop for Lanes {
+    fn drop(&mut self) {
+        self.total.release(*self.bytes.get_mut());
+    }
 }
 
 struct Lane {
@@ -142,6 +151,7 @@ impl Lanes {
         dialer: &Dialer,
         address: &str,
         first: Hello,
+        total: &Arc<Quota>,
     ) -> Result<Lanes, Refusal> {
         dialer.endpoint(address).map_err(|it| Refusal::Failed(it.to_string()))?;
         let (lane, reached) = Lane::open(dialer, address, channel::bare(address), first).await?;
@@ -149,7 +159,7 @@ impl Lanes {
         let open = |lane| Lane::open(dialer, address, reached, Hello { lane, ..first });
         let others = try_join_all((1..first.lanes).map(open)).await?;
         let lanes = [lane].into_iter().chain(others.into_iter().map(|(lane, _)| lane)).collect();
-        Ok(Lanes { lanes, messages: 0.into(), bytes: 0.into() })
+        Ok(Lanes { lanes, messages: 0.into(), bytes: 0.into(), total: Arc::clone(total) })
     }
 
     /// The messages that no socket has taken.
@@ -184,6 +194,7 @@ impl Lanes {
             // Under the lock, so that they are added before a writer subtracts them.
             self.messages.fetch_add(count - before.0, Relaxed);
             self.bytes.fetch_add(bytes - before.1, Relaxed);
+            self.total.charge(bytes - before.1);
         }
         for (number, lane) in self.lanes.iter().enumerate() {
             if used & (1 << number) != 0 {
@@ -243,6 +254,7 @@ impl Lanes {
         if messages > 0 {
             self.messages.fetch_sub(messages, Relaxed);
             self.bytes.fetch_sub(bytes, Relaxed);
+            self.total.release(bytes);
             metrics::histogram!("esker_transport_batch_messages").record(messages as f64);
         }
         frame.clear();
