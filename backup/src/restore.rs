@@ -179,7 +179,8 @@ async fn write_and_verify(
 /// removes its mark and its fence. Keyspaces and settings stay. Returns what was deleted.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`] unless a restore with these options is unfinished. Nothing is deleted then.
+/// [`ErrorKind::NotFound`] unless a restore with these options is unfinished, and [`ErrorKind::Refused`] if
+/// etcd's restored keys are served already. Nothing is deleted then.
 pub async fn abort_restore(
     client: &TxnClient,
     location: &Location,
@@ -205,10 +206,11 @@ pub async fn abort_restore(
     // A mark of release 0.2.0 has no fence yet, and a restore writes only behind one.
     session.client.begin_restore(&mark.id, &mark.source, &fence::fenced_ranges(&target)).await?;
     session.progress.begin("deleting", None);
+    // First, because it is refused if the restore has got so far that etcd's keys are served.
+    totals = totals + Box::pin(etcd::delete(&session, mark.began)).await?;
     for (kind, range) in target.scope.ranges() {
         totals = totals + Box::pin(Piece { kind, range, bytes: 0 }.delete(&session)).await?;
     }
-    totals = totals + Box::pin(etcd::delete(&session, mark.began)).await?;
     Box::pin(etcd::release(session.client.placement(), mark.began)).await?;
     session.client.end_restore(&target.mark()).await?;
     let cluster_id = session.client.placement().cluster_id();

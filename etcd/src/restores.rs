@@ -25,6 +25,9 @@ pub struct Restore {
     /// used again only where the history has no rows.
     #[prost(bool, tag = "5")]
     pub keeps_mod_revisions: bool,
+    /// Whether the fence was lifted without all keys being restored.
+    #[prost(bool, tag = "6")]
+    pub is_given_up: bool,
 }
 
 impl Restore {

@@ -152,7 +152,7 @@ pub(super) async fn delete(session: &Session, id: Timestamp) -> Result<Totals> {
 
 /// Lifts the fence of a restore that is given up, if it has one.
 pub(super) async fn release(placement: &PlacementClient, id: Timestamp) -> Result<()> {
-    match RestoreClient::new(placement.clone()).finish(id).await {
+    match RestoreClient::new(placement.clone()).give_up(id).await {
         Err(error) if error.kind() != ErrorKind::IncompatibleVersion => Err(error.into()),
         _ => Ok(()),
     }

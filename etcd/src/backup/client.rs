@@ -45,14 +45,19 @@ impl RestoreClient {
         self.send(id, Step::Load(page)).await.map(drop)
     }
 
-    /// Deletes some of the restore's keys, and none if it has not begun.
+    /// Deletes some of the restore's keys, and none unless it fences them. Fails after [`finish`](Self::finish).
     pub async fn clear(&self, id: Timestamp) -> Result<StepResponse, ClientError> {
         self.send(id, Step::Clear(Clear {})).await
     }
 
-    /// Lifts the restore's fence, if it has one.
+    /// Lifts the fence of a restore that has written all its keys.
     pub async fn finish(&self, id: Timestamp) -> Result<(), ClientError> {
-        self.send(id, Step::Finish(Finish {})).await.map(drop)
+        self.send(id, Step::Finish(Finish { is_given_up: false })).await.map(drop)
+    }
+
+    /// Lifts the fence of a restore that will not be completed, if it has one.
+    pub async fn give_up(&self, id: Timestamp) -> Result<(), ClientError> {
+        self.send(id, Step::Finish(Finish { is_given_up: true })).await.map(drop)
     }
 
     async fn send(&self, id: Timestamp, step: Step) -> Result<StepResponse, ClientError> {

@@ -52,6 +52,10 @@ impl Batch<'_> {
         let known = self.view.restores.get(request.restore).cloned();
         match (&request.step, known) {
             (Some(Step::Begin(keys)), None) => return self.begin(request.restore, keys).await,
+            // The command that gave it up was interrupted before it removed the cluster's mark.
+            (Some(Step::Begin(keys)), Some(restore)) if restore.is_given_up => {
+                return self.begin(request.restore, keys).await;
+            }
             (Some(Step::Begin(_)), Some(restore)) => {
                 let is_finished = restore.finished.is_some();
                 return Ok(StepResponse { is_finished, ..StepResponse::default() });
@@ -63,11 +67,22 @@ impl Batch<'_> {
                 let why = "the restore of etcd's keys has been ended by another command";
                 return Err(Error::Precondition(format!("{why}: see `esker status`")));
             }
-            (Some(Step::Clear(_)), Some(restore)) => return self.clear(restore).await,
-            (Some(Step::Finish(_)), Some(restore)) if restore.finished.is_none() => {
+            (Some(Step::Clear(_)), Some(restore)) if restore.finished.is_none() => {
+                return self.clear(restore).await;
+            }
+            // Once the fence is lifted, clients may have written these keys, so none is deleted.
+            (Some(Step::Clear(_)), Some(restore)) if !restore.is_given_up => {
+                let why =
+                    "the restore has written all its keys, and etcd's clients may be using them";
+                return Err(Error::Precondition(format!(
+                    "{why}: run it again without --abort to end it"
+                )));
+            }
+            (Some(Step::Finish(finish)), Some(restore)) if restore.finished.is_none() => {
                 // A watch that has seen the present revision goes on from the next, which must be compacted too.
                 self.view.head.revision += 2;
-                self.replace_restore(Restore { finished: Some(self.revision()), ..restore });
+                let (finished, is_given_up) = (Some(self.revision()), finish.is_given_up);
+                self.replace_restore(Restore { finished, is_given_up, ..restore });
             }
             _ => {}
         }
@@ -95,7 +110,14 @@ impl Batch<'_> {
         }
         head.revision = (head.revision + 1).max((self.now.1 * REVISIONS_PER_MS) as i64);
         let Span { start, end } = span;
-        all.push(Restore { id, start, end, finished: None, keeps_mod_revisions });
+        all.push(Restore {
+            id,
+            start,
+            end,
+            finished: None,
+            keeps_mod_revisions,
+            is_given_up: false,
+        });
         self.set_restores(Restores { all });
         Ok(StepResponse::default())
     }
@@ -188,7 +210,7 @@ impl Batch<'_> {
         };
         found.into_iter().try_for_each(|pair| self.delete(pair))?;
         // The keys have a history now. An abort that is interrupted leaves them fenced, for a resumed restore.
-        let cleared = Restore { finished: None, keeps_mod_revisions: false, ..restore.clone() };
+        let cleared = Restore { keeps_mod_revisions: false, ..restore.clone() };
         if cleared != restore {
             self.replace_restore(cleared);
         }

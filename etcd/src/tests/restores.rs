@@ -65,7 +65,7 @@ impl Leader {
 
     /// Returns the revision after it.
     async fn finish(&self, id: u64) -> i64 {
-        self.step(id, Step::Finish(Finish {})).await.unwrap();
+        self.step(id, Step::Finish(Finish::default())).await.unwrap();
         self.sequencer.revision().await.unwrap()
     }
 
@@ -234,9 +234,30 @@ async fn an_abort_deletes_only_the_restored_keys_and_counts_stay_exact() {
     assert_eq!(count().await, 1_400);
     target.restore(1, &backup).await;
     assert_eq!(count().await, 4_400);
-    while target.step(1, Step::Clear(Clear {})).await.unwrap().deleted_keys > 0 {}
-    target.finish(1).await;
+    target.write(delete("m/", "m0")).await;
+    target.load(2, &backup).await;
+    while target.step(2, Step::Clear(Clear {})).await.unwrap().deleted_keys > 0 {}
+    target.step(2, Step::Finish(Finish { is_given_up: true })).await.unwrap();
     assert_eq!(count().await, 1_400);
+    // The abort was interrupted before it removed the mark, and the restore is run again.
+    target.restore(2, &backup).await;
+    assert_eq!(count().await, 4_400);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_abort_deletes_nothing_once_the_fence_is_lifted() {
+    let (rows, source) = cluster().await;
+    source.write(put("app/key", "saved", 0)).await;
+    let backup = Backup::of(&rows, "app/", "app0");
+    for is_given_up in [false, true] {
+        let (_rows, target) = cluster().await;
+        target.load(1, &backup).await;
+        target.step(1, Step::Finish(Finish { is_given_up })).await.unwrap();
+        target.write(put("app/key", "a client's", 0)).await;
+        let cleared = target.step(1, Step::Clear(Clear {})).await;
+        assert_eq!(cleared.is_ok(), is_given_up, "{cleared:?}");
+        assert_eq!(target.get("app/key").await.unwrap().value, "a client's");
+    }
 }
 
 #[tokio::test(start_paused = true)]
