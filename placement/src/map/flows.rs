@@ -140,7 +140,8 @@ impl AtStores {
 #[derive(Clone, Debug)]
 struct Known {
     flow: Flow,
-    measurement: Option<Measurement>,
+    /// Boxed, because the nodes of the tree are often half empty.
+    measurement: Option<Box<Measurement>>,
     leader: StoreId,
     /// The stores that have its data.
     holders: Box<[StoreId]>,
@@ -211,8 +212,8 @@ impl Flows {
             self.stores.count(region, known, before, known.flow);
             return;
         }
-        let known = self.remove(region);
-        let measurement = known.as_ref().and_then(|known| known.measurement);
+        let mut known = self.remove(region);
+        let measurement = known.as_mut().and_then(|known| known.measurement.take());
         let flow = match known {
             Some(known) if known.leader == leader => {
                 averaged(known.flow, report, now.millis_since(known.heard))

@@ -56,7 +56,7 @@ impl Measurement {
 impl Known {
     /// The measured rates, in thousandths.
     pub(super) fn measured(&self) -> Flow {
-        self.measurement.map(|measurement| measurement.thousandths).unwrap_or_default()
+        self.measurement.as_ref().map(|measurement| measurement.thousandths).unwrap_or_default()
     }
 }
 
@@ -87,7 +87,11 @@ impl Flows {
     ) {
         let Some(known) = self.regions.get_mut(&region) else { return };
         let before = known.measured();
-        known.measurement = change(known.measurement);
+        let changed = change(known.measurement.as_deref().copied());
+        match (&mut known.measurement, changed) {
+            (Some(last), Some(changed)) => **last = changed,
+            (last, changed) => *last = changed.map(Box::new),
+        }
         if known.measured() != before {
             self.measured_stores.count(region, known, before, known.measured());
         }
@@ -101,7 +105,7 @@ pub struct MeasuredFlows<'a>(&'a Flows);
 impl MeasuredFlows<'_> {
     /// The last measurement of a region. A region that has long been idle has none.
     pub fn last(self, region: RegionId) -> Option<Measurement> {
-        self.0.regions.get(&region)?.measurement
+        self.0.regions.get(&region)?.measurement.as_deref().copied()
     }
 
     /// The rates of a region.
