@@ -112,7 +112,8 @@ fn delete(key: &str, range_end: &str) -> Request {
 
 impl Leader {
     async fn start(memory: &Memory) -> Leader {
-        Leader::start_with(memory, TestTerm::default(), Quotas::new(0)).await
+        // As much memory as a node with the standard budget has for etcd.
+        Leader::start_with(memory, TestTerm::default(), Quotas::new(768 << 20)).await
     }
 
     async fn start_with(memory: &Memory, term: TestTerm, quotas: Quotas) -> Leader {

@@ -183,6 +183,10 @@ async fn a_load_in_key_order_ends_with_regions_of_the_right_size_led_by_all_stor
         let range = region.region.range;
         let end = range.end().map_or("l".into(), |end| end.clone());
         let start = range.start().clone().max("k".into());
+        // The top region lies above all keys, and a scan refuses a backward range.
+        if start > end {
+            continue;
+        }
         let here = client.scan(start, end, VALUES as u32).await.expect("a scan").len();
         assert!(here * VALUE <= 3 << 20, "a region of {here} values");
         found += here;
