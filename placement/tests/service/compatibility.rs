@@ -14,11 +14,11 @@ use crate::{bootstrapped, pair, report, split_at_keys};
 #[tokio::test]
 async fn clients_are_told_the_protocol_level_of_a_store_and_operators_its_release() {
     let (_, _, mut pd) = bootstrapped().await;
-    let release = metapb::Store { version: "0.2.1".to_owned(), ..store_message(1) };
+    let release = metapb::Store { version: "0.3.1".to_owned(), ..store_message(1) };
     assert_eq!(pd.put_store(release).await, None);
     let one = pdpb::GetStoreRequest { header: pd.header(), store_id: 1 };
     let store = pd.client.get_store(one).await.unwrap().into_inner().store.unwrap();
-    assert_eq!(store.version, "7.5.0-esker-0.2.1");
+    assert_eq!(store.version, "7.5.0-esker-0.3.1");
     // A store that is read and put back keeps its release.
     assert_eq!(pd.put_store(store.clone()).await, None);
     let all = pdpb::GetAllStoresRequest { header: pd.header(), ..Default::default() };
@@ -26,8 +26,8 @@ async fn clients_are_told_the_protocol_level_of_a_store_and_operators_its_releas
 
     let states = wire::StoreStatesRequest { header: pd.header() };
     let states = pd.admin.store_states(states).await.unwrap().into_inner().stores;
-    assert_eq!(states[0].store.as_ref().unwrap().version, "0.2.1");
-    assert_eq!(pd.json("/pd/api/v1/store/1").await["store"]["version"], "0.2.1");
+    assert_eq!(states[0].store.as_ref().unwrap().version, "0.3.1");
+    assert_eq!(pd.json("/pd/api/v1/store/1").await["store"]["version"], "0.3.1");
 }
 
 #[tokio::test]

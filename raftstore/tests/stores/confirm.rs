@@ -118,7 +118,7 @@ fn a_round_asks_the_other_follower_when_one_is_silent() {
 }
 
 #[test]
-fn a_leader_whose_clock_stood_still_during_a_pause_serves_no_read_and_closes_nothing() {
+fn a_leader_whose_clock_stopped_during_a_pause_serves_no_read_and_closes_nothing() {
     let (mut cluster, regions) = quiescent();
     let (store, mut watch) = (cluster.store(1).handle.clone(), LeaderWatch::default());
     let mut led = |cluster: &mut Cluster| {
