@@ -780,7 +780,7 @@ async fn a_write_that_may_have_happened_ends_as_unknown_when_its_region_is_not_f
     // One part of a batch is written, and the region of the other is not found again.
     let cluster = Cluster::start().await;
     let client = &cluster.client.clone().with_deadline(Duration::from_millis(300));
-    client.batch_put(six()).await.expect("written");
+    cluster.client.batch_put(six()).await.expect("written");
     cluster.placement.freeze(0);
     lose_region(&cluster.world);
     let batch = client.batch_put(vec![pair("a", "2"), pair("e", "2")]);

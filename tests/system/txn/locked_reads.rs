@@ -19,28 +19,28 @@ async fn guard(txn: &mut Transaction, key: &Bytes, way: usize) -> Outcome {
 async fn after_a_lock_a_transaction_sees_all_that_the_previous_holder_committed() -> Outcome {
     let world = World::start().await;
     for way in 0..3 {
-        let [room, booking, _] = spread(&format!("{way}/k"));
+        let [guard_key, booking, _] = spread(&format!("{way}/k"));
         let mut first = world.client.begin_pessimistic().await?;
         let mut second = world.client.begin_pessimistic().await?;
         let mut early_reader = world.client.begin_pessimistic().await?;
         assert_eq!(early_reader.get(booking.clone()).await?, None);
-        guard(&mut first, &room, way).await?;
+        guard(&mut first, &guard_key, way).await?;
         first.put(booking.clone(), "booked").await?;
         first.commit().await?;
 
-        guard(&mut second, &room, way).await?;
+        guard(&mut second, &guard_key, way).await?;
         let booked = [(booking.clone(), Bytes::from("booked"))];
         let (from, to) = (format!("m/{way}/"), format!("m/{way}0"));
         assert_eq!(second.scan(from.clone(), to.clone(), 10).await?, booked);
         assert_eq!(second.scan_reverse(to, from, 10).await?, booked);
-        assert_eq!(second.batch_get([room.clone(), booking.clone()]).await?, booked);
+        assert_eq!(second.batch_get([guard_key.clone(), booking.clone()]).await?, booked);
         // What it has seen is no conflict.
         second.put(booking, "changed").await?;
         second.commit().await?;
 
-        let refused = guard(&mut early_reader, &room, way).await;
+        let refused = guard(&mut early_reader, &guard_key, way).await;
         assert!(
-            matches!(&refused, Err(ClientError::Conflict { key, .. }) if *key == room),
+            matches!(&refused, Err(ClientError::Conflict { key, .. }) if *key == guard_key),
             "{refused:?}"
         );
     }
