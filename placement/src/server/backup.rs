@@ -100,7 +100,12 @@ async fn mark_restore(
     if !is_finished && let Err(unavailable) = leader_state.features.require(Feature::KeyOwnership) {
         return Err(Refusal::invalid(unavailable.to_string()));
     }
-    let read = ranges.iter().filter_map(|range| range.read());
+    let ending = {
+        let facts = leader_state.facts.lock().await;
+        let restore = facts.backup.restores().iter().find(|it| is_finished && it.id == id);
+        restore.map(|restore| restore.ranges.clone()).unwrap_or_default()
+    };
+    let read = ranges.iter().chain(&ending).filter_map(|range| range.read());
     let fenced: Vec<_> = read.map(|(keys, range)| keys.stored_range(&range)).collect();
     let changed = change(&leader_state, |state, now, _| {
         if !is_finished {
@@ -116,8 +121,8 @@ async fn mark_restore(
         Ok(())
     });
     changed.await?;
-    // A store that misses the end of a fence only refuses too much, so that waits for no election.
-    let what = "the fence of the restore is stored, but not yet enforced";
+    // The end waits too, because a store that misses it would refuse the restored keys.
+    let what = "the change to the restore's fence is stored, but not yet enforced";
     await_enforcement(&leader_state, what, &fenced, REQUEST_TIMEOUT).await?;
     Ok(Done::default())
 }
