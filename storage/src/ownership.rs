@@ -246,6 +246,16 @@ impl Storage {
         parts_outside(range, &foreign.unwrap_or_default())
     }
 
+    /// The parts of a range of raw keys in which a keyspace's keys and plain ones may alternate, if the request may
+    /// use only one of the two kinds.
+    pub(crate) fn shared_parts(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let is_client = |it: &&Admission| matches!(it.reach, Reach::Plain | Reach::Keyspace(_));
+        let Some(admission) = self.admission.as_ref().filter(is_client) else { return Vec::new() };
+        let owners = admission.table.owners_in(Keys::Raw, range);
+        let shared = owners.filter(|owner| owner.shares_range(Keys::Raw));
+        shared.filter_map(|it| keyspace_range(Keys::Raw, it.id()).intersection(range)).collect()
+    }
+
     /// As [`own_parts`](Self::own_parts), for transactional keys. `None` is a range without keys.
     pub(crate) fn own_txn_parts(&self, range: Option<&KeyRange>) -> Vec<KeyRange> {
         range.map(|range| self.own_parts(Keys::Transactional, range)).unwrap_or_default()

@@ -1,19 +1,25 @@
 //! `RawDeleteRange`: the raw keys of a range within one region go, in one write.
 //!
 //! It is refused where success would mislead its caller: if keys of transactions lie in the range and would stay,
-//! or if the client may have sent another range than its caller named.
+//! if plain keys lie among those of a keyspace, or if the client may have sent another range than its caller named.
 
 use bytes::Bytes;
-use esker_model::memcomparable::ceiling;
+use esker_engine::Cf;
+use esker_model::memcomparable::{ceiling, is_encoded};
 use esker_model::{KeyRange, Region};
-use esker_raftstore::{Mutation, RequestError};
+use esker_raftstore::raw_value::StoredValue;
+use esker_raftstore::state::bounds;
+use esker_raftstore::{Mutation, RequestContext, RequestError};
 use esker_rpc::convert::bound;
+use esker_rpc::display_key;
 use esker_rpc::feed::Keys;
 use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, RawDeleteRangeResponse};
 
 use super::repeat::{is_repeat, without_repeats};
-use super::{writable_family, write_tagged};
+use super::{malformed, writable_family, write_tagged};
 use crate::keys::KeyLayout;
+use crate::target::Target;
+use crate::time::is_live;
 use crate::{Storage, StorageError};
 
 /// The length of the prefix of a keyspace's keys.
@@ -52,6 +58,10 @@ pub(crate) async fn delete_range(
     }
     let range = target.layout.clip(range, &region);
     storage.check_raw_range(cf, target, &range).await?;
+    let shared = range.intersection(&region.range).map(|part| storage.shared_parts(&part));
+    if let Some(shared) = shared.filter(|parts| !parts.is_empty()) {
+        check_no_plain_key(storage, target, cf, shared).await?;
+    }
     let parts = storage.own_parts(Keys::Raw, &range).into_iter();
     let mutations: Vec<_> = parts.map(|range| Mutation::DeleteRange { cf, range }).collect();
     if mutations.is_empty() {
@@ -61,6 +71,47 @@ pub(crate) async fn delete_range(
         without_repeats(storage, &target, mutations, is_repeat(context.as_ref())).await?;
     let applied_index = write_tagged(storage, &target, mutations, None, None).await?;
     Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
+}
+
+/// Checks that no plain key lies in these parts of keyspaces from release 0.2.0. One range cannot separate the two
+/// kinds of keys: a plain client's deletion would leave such a key, and the keyspace's would remove it.
+async fn check_no_plain_key(
+    storage: &Storage,
+    target: Target,
+    cf: Cf,
+    parts: Vec<KeyRange>,
+) -> Result<(), StorageError> {
+    let context = RequestContext { replica_read: false, tag: None, ..target.context };
+    let view = storage.view(Target { context, ..target }).await?.uncounted().clone();
+    let (now_s, names_key) = (storage.now_s(), storage.uses_plain_keys());
+    let check = move || -> Result<(), StorageError> {
+        for part in &parts {
+            let (start, end) = bounds(part);
+            let mut pairs = view.iter_uncached(cf, start, end);
+            pairs.seek_to_first();
+            while pairs.valid()? {
+                let key = pairs.key();
+                if !is_encoded(key) {
+                    let value =
+                        StoredValue::read(pairs.value()).map_err(|it| malformed(it, key))?;
+                    if is_live(value.expires_at, Some(now_s))? {
+                        let which = if names_key {
+                            format!("the plain key {}", display_key(key))
+                        } else {
+                            "a plain key".to_owned()
+                        };
+                        return Err(StorageError::Refused(format!(
+                            "{which} lies among the keys of a keyspace, where a range deletion \
+                             cannot tell them apart: delete the keys one by one"
+                        )));
+                    }
+                }
+                pairs.next();
+            }
+        }
+        Ok(())
+    };
+    storage.read_long(target.region, check).await
 }
 
 /// Whether a range begins or ends at a boundary of its region, stored or rounded.

@@ -224,6 +224,29 @@ fn plain_raw_keys_from_before_the_upgrade_stay_in_the_range_of_a_keyspace() {
     assert_eq!(raw_keys(&s, true), ["r\0\0\x01plain", "r\0\0\x01a"]);
     let key = memcomparable::encode(RAW_SHOP.as_bytes());
     assert_refused(&c, &s, RawGetRequest { key, ..Default::default() }, "`shop`");
+
+    // A range deletion would leave the plain keys, or take them from their owner.
+    let (start_key, end_key) = (bytes("r\0\0\x01"), bytes("r\0\0\x02"));
+    let deletion = RawDeleteRangeRequest { start_key, end_key, ..Default::default() };
+    let refusal = |endpoint: &Endpoint, mut request: RawDeleteRangeRequest| {
+        request.set_context(endpoint.context.clone());
+        let (storage, request) = (c.storage(s.store), request.into());
+        format!("{:?}", c.run(async { storage.handle(request, Caller::default()).await }))
+    };
+    for said in [refusal(&s, RawDeleteRangeRequest::default()), refusal(&v2(&s), deletion.clone())]
+    {
+        assert!(said.contains("lies among the keys of a keyspace"), "{said}");
+    }
+    let plain = raw_keys(&s, false);
+    assert_eq!(plain, ["r\0\0\x01a", "r\0\0\x01plain"]);
+    for key in plain {
+        s.ok(RawDeleteRequest { key: bytes(&key), ..Default::default() });
+    }
+    let get = RawGetRequest { key: bytes(RAW_SHOP), ..Default::default() };
+    s.ok(RawDeleteRangeRequest::default());
+    assert_eq!(v2(&s).ok(get.clone()).value, "raw");
+    v2(&s).ok(deletion);
+    assert!(v2(&s).ok(get).not_found);
 }
 
 #[test]
