@@ -210,3 +210,23 @@ async fn an_interrupted_restore_serves_no_part_of_its_keys_and_is_aborted_or_res
     assert_eq!(count().await.unwrap(), 8);
     site.cluster.stop().await;
 }
+
+/// Release 0.2.0 wrote this full backup and its increment, whose changes are in the journal. Never change them.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_an_earlier_release_is_restored_in_part_and_whole() {
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/backup/samples/format-1-etcd");
+    let (site, location) =
+        (Site::start().await, Location::open(folder, &S3Options::default()).unwrap());
+    site.restore(&location, only(prefix("app"))).await.unwrap();
+    let pairs = site.etcd.kv().range(range("\0", "\0")).await.unwrap().into_inner().kvs;
+    let found: Vec<_> = pairs
+        .iter()
+        .map(|it| (&it.value[..], it.create_revision, it.mod_revision, it.lease != 0))
+        .collect();
+    assert_eq!(found, [(&b"one"[..], 2, 5, false), (b"two", 5, 5, true)]);
+
+    site.delete("app/", "app0").await;
+    site.restore(&location, RestoreOptions::default()).await.unwrap();
+    assert_eq!(site.values().await, ["one", "two", "theirs"]);
+    site.cluster.stop().await;
+}
