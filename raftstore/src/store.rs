@@ -147,7 +147,7 @@ impl Store {
         let liveness = Arc::new(liveness);
         let confirmer = Arc::new(Confirmer::new(
             (store, start),
-            timeout / 2,
+            timeout.min(config.max_lease) / 2,
             clock.clone(),
             &outbox,
             delegates.clone(),

@@ -180,7 +180,14 @@ impl Stores {
     pub fn close(&self, stores: &[u64]) {
         let _inside = self.runtime.enter();
         for store in stores {
-            assert_eq!(self.storage(*store).run_background_tasks().now_or_never(), None);
+            let storage = self.storage(*store);
+            let mut tasks = Box::pin(storage.clone().run_background_tasks());
+            assert_eq!(tasks.as_mut().now_or_never(), None);
+            // They wait for a round that confirms the store's leaders. It has ended when a later one has.
+            let mut replicas = Vec::new();
+            storage.store().delegates().for_each(|replica| replicas.push(replica.clone()));
+            self.runtime.block_on(storage.store().confirm_leaders(replicas));
+            assert_eq!(tasks.now_or_never(), None);
         }
     }
 

@@ -14,6 +14,7 @@ where
 {
     let state = || keys.iter().map(|key| c.at(key).show(key)).collect::<Vec<_>>();
     let before = state();
+    c.env.spares_confirmations.store(true, std::sync::atomic::Ordering::SeqCst);
     for survives in [false, true] {
         let s = c.at(keys[0]);
         c.await_followers(&s);

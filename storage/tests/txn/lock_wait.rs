@@ -129,6 +129,7 @@ fn a_deadlock_that_nobody_can_see_ends_with_its_waits() {
     let (one, other) = (c.pessimistic("a"), c.pessimistic("z"));
     a.ok(one.lock(&["a"]));
     z.ok(other.lock(&["z"]));
+    c.env.spares_confirmations.store(true, std::sync::atomic::Ordering::SeqCst);
     c.env.partition(2);
     c.start_background_tasks();
     for waiting in [z.queue(one.wait_for("z")), a.queue(other.wait_for("a"))] {

@@ -11,6 +11,7 @@ use esker_model::{
     Clock, NewRegion, Peer, PeerId, Region, RegionId, RegionReport, StoreId, SystemClock, Term,
     Time, Timestamp, memcomparable,
 };
+use esker_raftstore::envelope::Content;
 use esker_raftstore::{Envelope, Outbox, RegionSnapshotSource, SnapshotReceiver};
 use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, Context, LockInfo};
@@ -53,7 +54,7 @@ impl Clock for SkippingClock {
 /// What becomes of the messages of Raft from one store to another.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum LinkFault {
-    /// They arrive when the network heals. Requests between stores pass.
+    /// They arrive when the network heals. Requests between stores pass, and so do confirmations of reads.
     Held,
     /// Requests are lost, too.
     Lost,
@@ -75,6 +76,8 @@ pub struct Environment {
     safe_point: AtomicU64,
     ids: AtomicU64,
     pub placement_is_down: AtomicBool,
+    /// Whether confirmations of reads pass where all else is lost, as if the fault began just after them.
+    pub spares_confirmations: AtomicBool,
     /// What the response to the next store that asks for a timestamp waits for.
     pub delay: Mutex<Option<oneshot::Receiver<()>>>,
     /// What the last round of a split at many keys waits for, before it gets its ids.
@@ -212,7 +215,12 @@ pub(super) struct Link {
 impl Outbox for Link {
     fn send(&self, message: Envelope) {
         let mut network = self.env.network.lock();
-        match network.faults.get(&(self.store, message.address.to.store.0)) {
+        let is_spared = |fault: &LinkFault| {
+            matches!(message.content, Content::Confirm(_))
+                && (*fault == LinkFault::Held || self.env.spares_confirmations.load(SeqCst))
+        };
+        let fault = network.faults.get(&(self.store, message.address.to.store.0));
+        match fault.filter(|fault| !is_spared(fault)) {
             None => {
                 // The receiver may respond on this thread.
                 drop(network);
