@@ -116,8 +116,10 @@ pub async fn restore(
     let in_use = InUse::begin(location, &target.newest().header.id, cluster_id).await?;
     if is_resumed {
         client.begin_restore(&mark, &source, &fence::fenced_ranges(&target)).await?;
-    } else {
-        Box::pin(fence::raise(&session, &target, &source)).await?;
+    } else if let Err(error) = Box::pin(fence::raise(&session, &target, &source)).await {
+        // Nothing was written, so nothing needs this backup to resume.
+        in_use.end().await;
+        return Err(error);
     }
     // Applications may have stored timestamps in their values.
     client.advance_clock(target.newest().header.timestamp).await?;
@@ -197,10 +199,13 @@ pub async fn abort_restore(
             ),
         ));
     };
+    let cluster_id = session.client.placement().cluster_id();
+    let in_use = InUse::new(location, &target.newest().header.id, cluster_id);
     let mut totals = Totals::default();
     if !mark.has_written {
         // Any keys in its ranges are those of clients, from before the fence.
         session.client.withdraw_restore(&mark.id).await?;
+        in_use.end().await;
         return Ok(totals);
     }
     // A mark of release 0.2.0 has no fence yet, and a restore writes only behind one.
@@ -213,8 +218,7 @@ pub async fn abort_restore(
     }
     Box::pin(etcd::release(session.client.placement(), mark.began)).await?;
     session.client.end_restore(&target.mark()).await?;
-    let cluster_id = session.client.placement().cluster_id();
-    InUse::new(location, &target.newest().header.id, cluster_id).end().await;
+    in_use.end().await;
     Ok(totals)
 }
 

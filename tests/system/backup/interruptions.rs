@@ -181,7 +181,8 @@ async fn a_restore_turns_no_plain_key_into_that_of_a_keyspace() {
 async fn a_restore_yields_to_another_that_is_marked_first_at_any_step() {
     let ((source, target), location) = (tokio::join!(Site::start(1), Site::start(1)), in_memory());
     source.fill(numbered("k", 2, 1)).await;
-    source.back_up(&location, false).await;
+    let mut pruning = PruneOptions::default();
+    (pruning.ids, pruning.dry_run) = (vec![source.back_up(&location, false).await.id], true);
     let (other, options) = (BulkClient::new(target.txn.clone()), RestoreOptions::default());
     for steps in 0.. {
         let mut work = pin!(restore(&target.txn, &location, &options));
@@ -193,6 +194,7 @@ async fn a_restore_yields_to_another_that_is_marked_first_at_any_step() {
         }
         assert_eq!(work.await.unwrap_err().kind(), ErrorKind::InUse, "after {steps} steps");
         assert_eq!(marks(&target).await, 1, "after {steps} steps");
+        prune(&location, &pruning).await.expect("a refused restore leaves no marker");
         other.end_restore("other").await.unwrap();
     }
 }
