@@ -186,9 +186,9 @@ async fn a_response_that_is_too_large_is_an_error_and_not_a_pair() {
     assert!(few.iter().all(|pair| pair.value().len() == VALUE) && few.len() == 3);
     assert_eq!(soon(client.scan_keys(range(), 100)).await.expect("keys").len(), names.len());
 
-    let error = operator.kv().scan("large/", "large0", 100).await.expect_err("it is refused");
-    let line = error.to_string();
-    assert!(line.contains("48 MiB") && line.contains("scan") && !line.contains('\n'), "{line}");
+    // Esker's own client asks for pages that are bounded in bytes.
+    let pairs = operator.kv().scan("large/", "large0", 100).await.expect("a scan in pages");
+    assert_eq!(pairs.len(), names.len());
     cluster.stop().await;
 }
 
