@@ -402,6 +402,7 @@ impl KvClient {
         let Some(first) = left.first().cloned() else {
             return Ok(regions);
         };
+        self.check_split(&left).await?;
         let call = SplitRegionRequest::CALL;
         let mut attempts = self.attempts(call, first);
         let mut write_state = WriteState::default();

@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 use esker_model::limits::KEYS_TOP;
-use esker_model::memcomparable::{encode, first_key_from, is_encoded};
+use esker_model::memcomparable::{self, encode, first_key_from, is_encoded};
 use esker_rpc::convert::end_key;
 use esker_rpc::display_key;
-use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, ScanRequest};
+use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, ScanRequest, SplitRegionRequest};
 
 use super::{At, KvClient, Route};
 use crate::error::{Cause, ClientError, ErrorKind};
@@ -68,6 +68,29 @@ impl KvClient {
             display_key(&other)
         );
         Err(Cause::new(ErrorKind::InvalidInput, why).into())
+    }
+
+    /// Checks the sorted keys of a split. Each store refuses raw keys among transactional ones, but earlier regions
+    /// would be split by then.
+    pub(super) async fn check_split(&self, keys: &[Bytes]) -> Result<(), ClientError> {
+        let mut long = keys.to_vec();
+        long.retain(|key| key.len() > UNENCODED_BYTES && memcomparable::length(key).is_none());
+        if long.is_empty() {
+            return Ok(());
+        }
+        // The first region refuses its keys before anything is split.
+        let first = self.locate::<SplitRegionRequest>(&keys[0]).await?;
+        long.retain(|key| !first.contains(key));
+        long.dedup_by(|later, kept| later[..UNENCODED_BYTES] == kept[..UNENCODED_BYTES]);
+        for key in long {
+            match self.check_raw_key(&key).await {
+                Err(error) if error.kind() == ErrorKind::InvalidInput => return Err(error),
+                // A tenant may not read the keys around its own. The stores check in any case.
+                Err(_) => break,
+                Ok(()) => {}
+            }
+        }
+        Ok(())
     }
 
     /// Checks a range whose raw keys are to be deleted. Each store refuses a part that holds transactional keys, but

@@ -125,7 +125,24 @@ async fn transactions_work_whichever_boundaries_came_before_or_after_them() {
         small.split(raw(["\0", "m", "projects/chunks/2"])).await;
         let client = layout.client(small.address()).await;
         write_and_read(&client, &keys, "1").await;
-        small.split(raw(["b", "projects/chunks/4", "projects/chunks/6"])).await;
+        // A client's split refuses raw keys among transactional ones. Placement takes any stored key.
+        let split_keys = raw(["b", "projects/chunks/4", "projects/chunks/6"]).map(Bytes::from);
+        let (header, mut pd) = (small.header(), PdClient::new(small.connect().await));
+        let request = pdpb::SplitRegionsRequest {
+            header,
+            split_keys: split_keys.to_vec(),
+            ..Default::default()
+        };
+        eventually("placement has split at every key", MAX_WAIT, async || {
+            let response = pd.split_regions(request.clone()).await.unwrap().into_inner();
+            (response.finished_percentage == 100)
+                .then_some(())
+                .ok_or_else(|| format!("{response:?}"))
+        })
+        .await;
+        for key in &split_keys {
+            small.until_boundary(key).await;
+        }
         write_and_read(&client, &keys, "2").await;
 
         let (left, right) = (layout.bound(b"m"), [prefix, b"projects/chunks/3"].concat());

@@ -65,6 +65,11 @@ async fn raw_calls_on_transactional_keys_fail_and_change_nothing() -> Result<(),
 
     // The raw key lies in a region before the first transactional key.
     kv.split_region(vec!["ab".into()]).await?;
+    let keys = vec!["aaa".into(), "acme/orders/4".into()];
+    let refused = kv.split_region(keys).await.expect_err("the second is no raw key");
+    assert_eq!(refused.kind(), ErrorKind::InvalidInput, "{refused}");
+    let first = kv.region_by_key("aaa").await?.expect("a region");
+    assert_ne!(first.region.range.start(), "aaa");
     kv.put("aa", "raw").await?;
     for (from, to) in [("a", "b"), ("acme/orders/6", "acme/orders/8"), ("", "")] {
         let refused = kv.delete_range(from, to).await.expect_err("transactional keys would stay");
