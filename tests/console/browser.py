@@ -265,7 +265,8 @@ def refresh_with_other_views(console: Console, address: str) -> None:
     console.show("regions", "Busiest")
     busiest = console.main.locator("[data-key=Busiest] a.id")
     busiest.last.focus()
-    for order, faulty in [([2, 0, 1], regions), ([1, 0, 2], []), ([0, 1], [])]:
+    steps: list[tuple[list[int], list[Any]]] = [([2, 0, 1], regions), ([1, 0, 2], []), ([0, 1], [])]
+    for order, faulty in steps:
         listing.update(busiest=[regions[at] for at in order], faulty=faulty)
         expect(busiest).to_have_text([str(regions[at]["id"]) for at in order])
         expect(console.tab.locator(":focus")).to_have_text(str(regions[2]["id"]))
