@@ -78,8 +78,8 @@ pub use message::{
 };
 pub use quiesce::count::QuiesceCounts;
 pub use read::{
-    LeaderPosition, LeaderWatch, Position, ReadDelegate, ReadDelegates, ReadMode, ReadStart,
-    RegionIter, RegionSnapshot, ScanMode,
+    LeaderPosition, LeaderWatch, Lookup, Position, ReadDelegate, ReadDelegates, ReadMode,
+    ReadStart, RegionIter, RegionSnapshot, ScanMode,
 };
 pub use region::configuration;
 pub use router::envelope::Envelope;

@@ -13,6 +13,6 @@ mod watch;
 
 pub use self::confirm::{ReadMode, ReadStart};
 pub use self::delegates::{ReadDelegates, StoreLeaders};
-pub use self::lease::{ReadDelegate, RegionIter, RegionSnapshot, ScanMode};
+pub use self::lease::{Lookup, ReadDelegate, RegionIter, RegionSnapshot, ScanMode};
 pub use self::position::Position;
 pub use self::watch::{LeaderPosition, LeaderWatch};

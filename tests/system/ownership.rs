@@ -25,6 +25,7 @@ async fn embedded() -> (esker::Cluster, KvClient, TxnClient) {
     (cluster, kv.clone(), TxnClient::new(kv))
 }
 
+#[expect(clippy::result_large_err, reason = "it is the client's own error")]
 async fn raw_client(address: &str, keyspace: &str) -> tikv_client::Result<RawClient> {
     let config = Config::default().with_keyspace(keyspace).with_timeout(MAX_WAIT);
     RawClient::new_with_config(vec![address], config).await

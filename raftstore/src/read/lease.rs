@@ -69,6 +69,9 @@ pub struct ReadDelegate {
 
 esker_raft::impl_prefetch!(ReadDelegate);
 
+/// The value of one key as the engine returns it.
+pub type Lookup = Result<Option<Vec<u8>>, EngineError>;
+
 /// What a reader took for the region's lease.
 enum Lease {
     Published,
@@ -342,11 +345,11 @@ impl ReadDelegate {
     /// The value of a key of the region. A single read of the engine needs no snapshot.
     pub(crate) fn lease_get(
         &self,
-        get: impl FnOnce() -> Result<Option<Vec<u8>>, EngineError>,
+        get: impl FnOnce() -> Lookup,
         key: &[u8],
         context: &RequestContext,
         now: Time,
-    ) -> Option<(Result<Option<Vec<u8>>, EngineError>, Term)> {
+    ) -> Option<(Lookup, Term)> {
         let get = || (get(), self.last_lease_term());
         let (found, term) =
             self.under_lease(context, now, |region| region.contains(key).then(get))??;

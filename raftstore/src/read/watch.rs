@@ -26,6 +26,8 @@ use crate::router::StoreHandle;
 /// A region, and an entry up to which it has every write that was acknowledged before a check.
 pub type LeaderPosition = (Arc<Region>, LogIndex);
 
+type QuiescentLeader = (QuiescentLease, Arc<ReadDelegate>);
+
 /// Tells which leaders, and which support, are confirmed for one check.
 trait Evidence {
     fn confirms(&self, leader: &ReadDelegate) -> bool;
@@ -52,7 +54,7 @@ pub struct LeaderWatch {
     quiescent: BTreeMap<RegionId, (Arc<Region>, Vec<Support>)>,
     /// The quiescent regions that depend on each store's support, and the quiescent lease of any of
     /// them with its leader, which know how long it counts.
-    promises: BTreeMap<Support, ((QuiescentLease, Arc<ReadDelegate>), BTreeSet<RegionId>)>,
+    promises: BTreeMap<Support, (QuiescentLeader, BTreeSet<RegionId>)>,
     leaders: BTreeMap<RegionId, StoreId>,
     /// How many of those each store leads.
     led: BTreeMap<StoreId, usize>,

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use esker_engine::{Cf, EngineError};
+use esker_engine::Cf;
 use esker_model::{Feature, RegionId, Term};
 use tokio::sync::oneshot;
 
@@ -15,7 +15,7 @@ use super::StoreHandle;
 use super::request::{Read, Request, count_read};
 use crate::error::RequestError;
 use crate::message::RequestContext;
-use crate::read::{ReadDelegate, ReadMode, ReadStart, RegionSnapshot};
+use crate::read::{Lookup, ReadDelegate, ReadMode, ReadStart, RegionSnapshot};
 
 /// A replica that held a lease in a term, and served a read under it.
 #[derive(Clone, Debug)]
@@ -112,7 +112,7 @@ impl StoreHandle {
         context: &RequestContext,
         cf: Cf,
         key: &[u8],
-    ) -> Option<(Result<Option<Vec<u8>>, EngineError>, Leaseholder)> {
+    ) -> Option<(Lookup, Leaseholder)> {
         let now = self.clock.now();
         let delegate = self.lease_delegate(region).filter(|_| !context.replica_read)?;
         let (value, term) = delegate.lease_get(|| self.kv.get(cf, key), key, context, now)?;

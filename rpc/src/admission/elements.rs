@@ -221,7 +221,7 @@ impl Counter {
                     // Each byte may be a number.
                     Some(Kind::Bool | Kind::Number) => {
                         self.skips_numbers = true;
-                        self.count(varint.div_ceil(8), 8 * size_of::<u64>())?;
+                        self.count(varint.div_ceil(8), size_of::<[u64; 8]>())?;
                     }
                     Some(Kind::Message(inner)) => {
                         self.count(1, inner.field_count() * FIELD_BYTES + WORKING_BYTES)?

@@ -17,12 +17,15 @@ const SLOT_BITS: u32 = 12;
 const MAX_ISSUED: usize = 8;
 const MIN_ISSUED_INTERVAL_MS: u64 = 100;
 
+/// A timestamp, and the moment since which the store has known it.
+type Known = (Timestamp, ReadStart);
+
 pub(super) struct ReadStarts {
     /// The first read at each of some timestamps. Such an entry says nothing of lower timestamps: a client
     /// may have made its own up, and must not make other clients' reads stale.
-    first_reads: Box<[Mutex<Option<(Timestamp, ReadStart)>>]>,
+    first_reads: Box<[Mutex<Option<Known>>]>,
     /// Timestamps that placement has given to this store, in rising order. Each covers all lower ones.
-    issued: Mutex<VecDeque<(Timestamp, ReadStart)>>,
+    issued: Mutex<VecDeque<Known>>,
 }
 
 impl Default for ReadStarts {

@@ -170,7 +170,7 @@ pub(in crate::server) async fn create(
         None => Some(claim::reserve_empty(leader_state, first, name).await?),
     };
     let facts = leader_state.lock_facts().await;
-    let mut keyspace = check(&*facts)?;
+    let mut keyspace = check(&facts)?;
     if let Some(reserved) = &reservation {
         (keyspace.id, keyspace.esker_claim) = (Some(reserved.id), reserved.claim.into());
     }
