@@ -172,8 +172,12 @@ impl TxnClient {
             reason: reason.to_owned(),
         };
         match self.settle(start_ts, &key).await? {
-            TxnStatus::Committed(commit) if self.commit_wait(commit).await? => Ok(Some(commit)),
-            TxnStatus::Committed(_) => Err(unknown("placement has not reached its commit")),
+            TxnStatus::Committed(commit) => match self.commit_wait(commit).await {
+                Ok(true) => Ok(Some(commit)),
+                Ok(false) => Err(unknown("placement has not reached its commit")),
+                // The deadline may end in the middle of a call to placement.
+                Err(error) => Err(unknown(&error.to_string())),
+            },
             TxnStatus::Alive | TxnStatus::Later => {
                 Err(unknown("a store has not ended the transaction"))
             }

@@ -128,7 +128,10 @@ fn what_could_be_prewritten_is_not_too_large_to_be_rolled_back() {
 fn a_commit_succeeds_once_its_primary_is_committed_although_the_region_splits() {
     // What client-go sends at once is one entry. The second needs several.
     for (count, is_one_entry) in [(2_048, true), (8_000, false)] {
-        let (c, s) = Stores::three();
+        // A truncation's entry would be taken for that of the commit.
+        let (c, s) = Stores::with(3, |config| {
+            config.log_gc_interval = std::time::Duration::from_secs(3_600)
+        });
         let names: Vec<String> = (0..count).map(|number| format!("k{number:07}")).collect();
         let all: Vec<&str> = names.iter().map(String::as_str).collect();
         let t = c.begin(all[count - 1]);

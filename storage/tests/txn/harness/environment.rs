@@ -215,12 +215,12 @@ pub(super) struct Link {
 impl Outbox for Link {
     fn send(&self, message: Envelope) {
         let mut network = self.env.network.lock();
-        let is_spared = |fault: &LinkFault| {
+        let passes = |fault: &LinkFault| {
             matches!(message.content, Content::Confirm(_))
                 && (*fault == LinkFault::Held || self.env.spares_confirmations.load(SeqCst))
         };
         let fault = network.faults.get(&(self.store, message.address.to.store.0));
-        match fault.filter(|fault| !is_spared(fault)) {
+        match fault.filter(|fault| !passes(fault)) {
             None => {
                 // The receiver may respond on this thread.
                 drop(network);
