@@ -203,7 +203,7 @@ fn fitting<'a>(
         let hint = if headers.iter().any(is_same_second) {
             "; give the number, which is exact"
         } else {
-            ""
+            "; choose one of those, or leave out --at for the newest"
         };
         return Err(Error::new(
             ErrorKind::NotFound,
