@@ -16,6 +16,10 @@ const MAX_ROUND_TRIP_MS: i64 = 1_000;
 /// clocks were set back, and is followed.
 const MAX_HOLD_MS: i64 = 2_000;
 
+/// For how long after the cluster's time has stepped back a time to live still starts from the time before the
+/// step. The time of a placement leader that was paused lags until the stores' clocks correct it.
+const STEP_BACK_DISTRUST_MS: i64 = 30_000;
+
 /// How far the cluster's time is ahead of the monotonic clock, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 struct Offset {
@@ -23,6 +27,8 @@ struct Offset {
     most: i64,
     /// A time that has been used already, so that an expired value does not return.
     floor_ms: i64,
+    /// The value of `most` before the time stepped back, and until when on the monotonic clock it counts.
+    before_step: Option<(i64, i64)>,
 }
 
 #[derive(Debug, Default)]
@@ -40,12 +46,15 @@ impl ClusterClock {
             return;
         }
         // Both clocks are rounded down to milliseconds.
-        let mut new = Offset { least: time_ms - now - 1, most: time_ms - asked + 1, floor_ms: 0 };
+        let (least, most) = (time_ms - now - 1, time_ms - asked + 1);
+        let mut new = Offset { least, most, floor_ms: 0, before_step: None };
         let mut known = self.0.write();
         if let Some(old) = *known {
             if old.least <= new.most && new.least <= old.most {
                 (new.least, new.most) = (new.least.max(old.least), new.most.min(old.most));
             }
+            let step = (new.most < old.least).then_some((old.most, now + STEP_BACK_DISTRUST_MS));
+            new.before_step = old.before_step.filter(|(_, until)| now < *until).max(step);
             if old.least - new.least <= MAX_HOLD_MS {
                 new.floor_ms = old.floor_ms.max(now + old.least);
             }
@@ -55,7 +64,9 @@ impl ClusterClock {
 
     /// The earliest and the latest that the time may be, in milliseconds since 1970.
     fn bounds(&self, now: Time) -> Option<(u64, u64)> {
-        let Offset { least, most, floor_ms } = (*self.0.read())?;
+        let Offset { least, most, floor_ms, before_step } = (*self.0.read())?;
+        let before_step = before_step.filter(|(_, until)| millis(now) < *until);
+        let most = before_step.map_or(most, |(before, _)| before.max(most));
         let time = |offset: i64| (millis(now) + offset).max(floor_ms).cast_unsigned();
         Some((time(least), time(most)))
     }
@@ -128,5 +139,15 @@ mod tests {
         assert_eq!([1_000, 1_400, 2_000].map(earliest), [1_000, 1_000, 1_500].map(|ms| NOON + ms));
         clock.observe(NOON + 1 - 60_000, at(3_000), at(3_000));
         assert_eq!(earliest(3_000), NOON - 60_000);
+    }
+
+    #[test]
+    fn a_time_to_live_does_not_start_from_a_time_that_has_just_stepped_back() {
+        let clock = ClusterClock::default();
+        let latest = |ms| clock.bounds(at(ms)).expect("it is known").1;
+        clock.observe(NOON, at(0), at(0));
+        clock.observe(NOON + 2_000, at(5_000), at(5_000));
+        clock.observe(NOON + 7_000, at(10_000), at(10_000));
+        assert_eq!([10_000, 35_000].map(latest), [NOON + 10_001, NOON + 32_001]);
     }
 }
