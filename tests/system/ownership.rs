@@ -1,4 +1,4 @@
-//! Whole clusters keep each client to its own keys. `storage/tests/txn/ownership.rs` has every request.
+//! Whole clusters keep each client to its own keys. `components/storage/tests/txn/ownership.rs` has every request.
 
 use std::fmt::Debug;
 

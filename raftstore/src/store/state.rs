@@ -16,7 +16,7 @@
 //! is committed, and the end of the truncated prefix. It is written when one of them but the commit
 //! index changes. Where the log ends, its entries say, and each of them how far the group was known
 //! to be committed when it was written: a peer that has a change of members in its log must know
-//! that the one before is committed (see `raft/src/group/membership.rs`).
+//! that the one before is committed (see `components/raft/src/group/membership.rs`).
 //!
 //! The `kv` engine may lose what it was last told; what is left is a consistent
 //! earlier state, and the log holds all that is needed to redo the rest. Three

@@ -68,7 +68,8 @@ fn sources(folder: &str, extension: &str) -> Vec<String> {
         let entries = std::fs::read_dir(folder).into_iter().flatten();
         entries.map(|entry| entry.expect("it is readable").path()).collect::<Vec<_>>()
     };
-    let crates = entries(root).into_iter().chain([root.to_owned()]);
+    let components = entries(&root.join("components"));
+    let crates = entries(root).into_iter().chain(components).chain([root.to_owned()]);
     let crates = crates.filter(|path| path.join("Cargo.toml").is_file());
     let (mut open, mut texts) =
         (crates.map(|path| path.join(folder)).collect::<Vec<_>>(), Vec::new());

@@ -1,4 +1,4 @@
-//! The sample of format 1 in `backup/samples`, which every release must restore. Never change it.
+//! The sample of format 1 in `components/backup/samples`, which every release must restore. Never change it.
 //!
 //! A new format gets a sample of its own: run the test of this release's backups with
 //! `ESKER_BACKUP_SAMPLE` set to the new folder.
@@ -84,7 +84,7 @@ async fn check(location: &Location) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_format_1_is_restored() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/backup/samples/format-1");
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/components/backup/samples/format-1");
     check(&Location::open(folder, &S3Options::default()).expect("it is checked in")).await;
 }
 

@@ -1,4 +1,4 @@
-//! Backups and restores of etcd's keys. `etcd/src/tests/restores.rs` has the sequencer's part.
+//! Backups and restores of etcd's keys. `components/etcd/src/tests/restores.rs` has the sequencer's part.
 
 use esker::backup::{
     self, CreateOptions, ErrorKind, Location, RestoreOptions, Restored, S3Options, Selection,
@@ -214,7 +214,7 @@ async fn an_interrupted_restore_serves_no_part_of_its_keys_and_is_aborted_or_res
 /// Release 0.2.0 wrote this full backup and its increment, whose changes are in the journal. Never change them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_an_earlier_release_is_restored_in_part_and_whole() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/backup/samples/format-1-etcd");
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/components/backup/samples/format-1-etcd");
     let (site, location) =
         (Site::start().await, Location::open(folder, &S3Options::default()).unwrap());
     site.restore(&location, only(prefix("app"))).await.unwrap();

@@ -1,5 +1,5 @@
 //! The bugs that TiDB is known to have had as a client, each by its name. Those of stores are in
-//! `storage/tests/txn/bugs`.
+//! `components/storage/tests/txn/bugs`.
 
 use std::collections::BTreeSet;
 

@@ -37,7 +37,7 @@
 //!   randomness. A generator has one source of randomness, and decides nothing by the order of a
 //!   hash map.
 //! - A run that violates a property is shrunk, and printed as a trace that replays it ([`Trace`],
-//!   the language of `raft/tests/traces`).
+//!   the language of `components/raft/tests/traces`).
 //! - A deliberate bug in the core is found: `tests/mutants.rs` plants them all, one at a time.
 
 mod action;

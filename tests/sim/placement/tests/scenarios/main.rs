@@ -9,7 +9,7 @@
 mod assignment;
 mod instant_cluster;
 mod settings;
-#[path = "../../../../placement/src/testing.rs"]
+#[path = "../../../../../placement/src/testing.rs"]
 #[allow(dead_code, reason = "placement's own tests use the rest")]
 mod testing;
 

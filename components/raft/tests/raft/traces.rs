@@ -2,7 +2,7 @@
 //!
 //! Each file in `tests/traces` is a script of commands and, below `---`, their effects.
 //! `UPDATE_GOLDENFILES=1 cargo test -p esker-raft traces` records them anew; read the difference
-//! before you accept it. `Trace::command` in `testing/raft-sim/src/trace.rs` documents the
+//! before you accept it. `Trace::command` in `tests/sim/raft/src/trace.rs` documents the
 //! commands.
 
 use esker_raft_simulator::Trace;

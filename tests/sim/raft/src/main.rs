@@ -44,7 +44,7 @@ struct Arguments {
     /// How many seeds run at once [default: one for each core]
     #[arg(long)]
     threads: Option<usize>,
-    /// Runs a script in the language of raft/tests/traces
+    /// Runs a script in the language of components/raft/tests/traces
     #[arg(long, value_name = "FILE")]
     script: Option<PathBuf>,
     /// Where the script of a violated property is written
