@@ -191,5 +191,5 @@ fn wall_ms() -> u64 {
 
 /// Text that others chose, with control characters escaped.
 fn printable(text: impl AsRef<[u8]>) -> String {
-    esker_rpc::text::Printable(text.as_ref()).to_string()
+    esker_common::text::Printable(text.as_ref()).to_string()
 }

@@ -12,8 +12,8 @@ pub mod life_time;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use esker_common::backoff::Backoff;
 use esker_model::Timestamp;
-use esker_rpc::backoff::Backoff;
 
 /// The interval between two ticks.
 pub const TICK: Duration = Duration::from_secs(1);

@@ -165,7 +165,7 @@ pub const CLUSTER_ID_PREFIX: &[u8] = CLUSTER_ID;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "the placement driver's stored value at {} is not readable: {why}",
-    esker_rpc::display_key(key)
+    esker_common::text::display_key(key)
 )]
 pub struct CorruptState {
     pub key: Vec<u8>,

@@ -12,13 +12,13 @@ use std::any::Any;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use esker_common::quota::Permit;
 use esker_engine::LogBatch;
 use esker_model::{Epoch, KeyRange, NewRegion, Peer, PeerChange, Region, RegionId, StoreId};
 use esker_raft::{
     Entries, Entry, LogIndex, PeerId, ProgressState, ReadyNumber, SnapshotMeta, Term, Time,
 };
 use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
-use esker_rpc::quota::Permit;
 use tokio::sync::oneshot;
 
 use crate::command::{MergeStep, Mutation};

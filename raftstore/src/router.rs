@@ -20,11 +20,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::TrySendError;
+use esker_common::quota::Quota;
 use esker_engine::{KvEngine, LogEngine};
 use esker_model::{Clock, Epoch, FeatureGate, KeyRange, Peer, RegionId, StoreId};
 use esker_raft::{PeerId, Term};
 use esker_rpc::proto::esker::RaftMessage;
-use esker_rpc::quota::Quota;
 use tokio::sync::SetOnce;
 
 use self::request::{Administer, Check, Read, Status, Write};

@@ -22,10 +22,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use crossbeam_channel::{bounded, unbounded};
+use esker_common::quota::Quota;
 use esker_engine::{KvEngine, LogEngine};
 use esker_model::{Clock, StoreId};
 use esker_mutants::bug;
-use esker_rpc::quota::Quota;
 use tokio::sync::SetOnce;
 
 use crate::apply::ApplyQueues;

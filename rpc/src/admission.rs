@@ -1,5 +1,4 @@
-//! Admission control: the memory quotas of [`requests`] and [`responses`], and the two kinds of byte
-//! [`quota`] that they and the layers above are built from.
+//! Admission control: the memory quotas of [`requests`] and [`responses`].
 //!
 //! [`elements`] bounds what a request becomes when it is decoded, and [`decoded`] what all of them become.
 //!
@@ -8,6 +7,5 @@
 
 pub mod decoded;
 pub mod elements;
-pub mod quota;
 pub mod requests;
 pub mod responses;

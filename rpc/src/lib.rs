@@ -10,7 +10,7 @@
 //! | [`feed`] | the keys of a watch | their regions; the timing of a change feed's session |
 //! | [`ownership`] | placement's table of keyspaces and fences | who owns a key |
 //! | [`metered`] | a store's requests and replies | their rate, errors and latency |
-//! | [`admission`] | the sizes of requests and responses | permits of a memory [`quota`], or backpressure |
+//! | [`admission`] | the sizes of requests and responses | permits of a memory quota, or backpressure |
 //! | [`auth`] | a certificate's names; calls | an identity; refusals and the audit log |
 //! | [`limits`] | | the largest message, and the flow-control windows |
 //! | [`page`] | the pairs of a scan or a batch get | whether they fill a page that is bounded in bytes |
@@ -19,10 +19,6 @@
 //! | [`channel`] | an address | a connection with the settings that all of them share |
 //! | [`tls`] | certificates, keys and revocation lists | connections whose other side is verified |
 //! | [`members`] | requests of one placement member to another | their responses |
-//! | [`backoff`] | failures in a row | how long to wait after each |
-//! | [`repeat`] | failures of one kind | those that deserve a line in the log |
-//! | [`setting`] | settings as operators type them | whole numbers in their units, or an error with the range |
-//! | [`text`] | bytes | readable text that reads back as the same bytes |
 //! | [`version`] | a node's release of Esker | the version of TiKV that clients see; the cluster version that a member supports |
 //!
 //! The crate promises that no client or store can make it hold more than the bounds that its
@@ -32,7 +28,6 @@
 
 pub mod admission;
 pub mod auth;
-pub mod backoff;
 pub mod boundaries;
 pub mod channel;
 pub mod convert;
@@ -44,19 +39,12 @@ pub mod ownership;
 pub mod page;
 pub mod procedures;
 pub mod proto;
-pub mod repeat;
 mod schema;
 pub mod server;
 pub mod service;
-pub mod setting;
-pub mod text;
 pub mod tls;
 pub mod transport;
 pub mod version;
-
-pub use admission::quota;
-
-pub use text::display_key;
 
 /// The former path of a type that callers of a [`service::StoreService`] could reach.
 #[doc(hidden)]

@@ -26,11 +26,11 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
+use esker_common::quota::Quota;
 use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::runtime::Handle;
 
-use crate::admission::quota::Quota;
 use crate::channel::Dialer;
 use crate::proto::esker::RaftMessage;
 

@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use esker_common::setting::parse_duration;
 use esker_rpc::auth::{Grant, Role, Tenant};
-use esker_rpc::setting::parse_duration;
 
 use self::authority::{Authority, Subject};
 use self::folder::Folder;

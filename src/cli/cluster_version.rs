@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use esker_client::placement::ClusterVersionStatus;
-use esker_rpc::text::Printable;
+use esker_common::text::Printable;
 use serde::Serialize;
 
 use super::cluster::ClusterArguments;

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use esker_client::AdminClient;
+use esker_common::setting::canonical_name;
 use esker_placement::gc::life_time;
 use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::proto::esker::{self as wire, ChangeSetting};
-use esker_rpc::setting::canonical_name;
 use serde::Serialize;
 use serde_json::Value;
 

@@ -6,9 +6,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use esker_common::text::{Printable, WIDE_SPACE};
 use esker_model::limits::KEYS_TOP;
 use esker_model::memcomparable;
-use esker_rpc::text::{Printable, WIDE_SPACE};
 use serde::{Serialize, Serializer};
 
 /// A key or a value: any bytes, in the form of text on the command line and in output.

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::{Arg, ArgGroup, Args, Command, Subcommand};
 use esker_client::kv::KeyTtl;
+use esker_common::setting::Unit;
+use esker_common::text::display_key;
 use esker_model::limits::MAX_KEY_BYTES;
-use esker_rpc::display_key;
-use esker_rpc::setting::Unit;
 use serde::Serialize;
 
 use super::cluster::ClusterArguments;

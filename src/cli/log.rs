@@ -8,8 +8,8 @@ use std::io::{IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 
 use clap::{Args, ValueEnum};
+use esker_common::text::Inert;
 use esker_model::StoreId;
-use esker_rpc::text::Inert;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};

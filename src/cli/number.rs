@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
 use clap::{Arg, Command, ValueEnum};
+use esker_common::setting::{Unit, parse_duration, parse_number};
 use esker_model::Timestamp;
-use esker_rpc::setting::{Unit, parse_duration, parse_number};
 
 /// A whole number from `least` to `most`.
 pub fn whole<T>(least: T, most: T) -> impl TypedValueParser<Value = T>

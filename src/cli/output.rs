@@ -6,7 +6,7 @@ use std::io::{IsTerminal as _, Write};
 use std::time::Duration;
 
 use comfy_table::{CellAlignment, Table, presets};
-use esker_rpc::text::Inert;
+use esker_common::text::Inert;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 use tokio::time::sleep;

@@ -1,7 +1,7 @@
 //! What the long commands share: a line of progress on a terminal, the rate limit, and their errors.
 
 use esker_backup::{Progress, RateLimit, Status};
-use esker_rpc::setting::parse_size;
+use esker_common::setting::parse_size;
 use indicatif::BinaryBytes;
 
 use super::error::CliError;

@@ -154,7 +154,7 @@ pub(super) fn store(typed: &str) -> Result<StoreId, String> {
 
 /// The id of a region or a store.
 fn id(typed: &str) -> Result<u64, String> {
-    esker_rpc::setting::parse_number(typed).ok_or_else(|| {
+    esker_common::setting::parse_number(typed).ok_or_else(|| {
         "an id is a number, as `esker region list` and `esker store list` show them".to_owned()
     })
 }

@@ -7,13 +7,13 @@ use std::str::FromStr;
 
 use clap::{ArgGroup, Args, Subcommand};
 use esker_client::AdminClient;
+use esker_common::setting::Unit;
+use esker_common::text::Printable;
 use esker_model::StoreId;
 use esker_model::labels::parse_label;
 use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::proto::esker::{ChangeStore, CopyLimits, Retirement};
 use esker_rpc::proto::metapb::StoreLabel;
-use esker_rpc::setting::Unit;
-use esker_rpc::text::Printable;
 use indicatif::HumanBytes;
 
 use super::cluster::ClusterArguments;

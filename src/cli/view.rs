@@ -5,10 +5,10 @@ use std::fmt;
 
 use esker_client::RegionInfo;
 use esker_client::admin::{MemberInfo, MemberState};
+use esker_common::text::Printable;
 use esker_model::{Peer, Region, ReplicaCounts, Role};
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::{esker as wire, metapb};
-use esker_rpc::text::Printable;
 use serde::Serialize;
 
 use super::key::Text;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use clap::Args;
 use esker_client::TxnClient;
 use esker_client::watch::{Event, Watch, WatchOptions};
+use esker_common::setting::parse_size;
 use esker_model::{KeyRange, Timestamp};
 use esker_rpc::convert::bound;
-use esker_rpc::setting::parse_size;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 

@@ -59,7 +59,7 @@ impl Query {
         let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let Some(name) = known.iter().find(|known| **known == name) else {
-                let name = esker_rpc::display_key(name.as_bytes());
+                let name = esker_common::text::display_key(name.as_bytes());
                 return Err(invalid(format!("this view has no parameter `{name}`")));
             };
             let value: Vec<u8> =
@@ -77,7 +77,7 @@ impl Query {
     pub fn number(&self, name: &str) -> Result<Option<u64>, (StatusCode, String)> {
         let Some(digits) = self.bytes(name) else { return Ok(None) };
         if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
-            let value = esker_rpc::display_key(digits);
+            let value = esker_common::text::display_key(digits);
             return Err(invalid(format!("`{name}` is a whole number, not `{value}`")));
         }
         Ok(Some(String::from_utf8_lossy(digits).parse().unwrap_or(u64::MAX)))

@@ -21,12 +21,12 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use esker_common::setting::{OutOfRange, Spec, Unit, canonical_name};
 use esker_engine::EngineOptions;
 use esker_placement::ScheduleConfig;
 use esker_raftstore::config::MAX_DEDUP_CACHE_BYTES;
 use esker_raftstore::{LoadLimits, RegionSizes, StoreConfig};
 use esker_rpc::server::{DecodeQuota, RequestQuota};
-use esker_rpc::setting::{OutOfRange, Spec, Unit, canonical_name};
 use esker_storage::ReadLimits;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};

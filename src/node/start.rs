@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use esker_client::LocalOracle;
 use esker_client::{ClientError, PlacementClient};
+use esker_common::repeat::Repeated;
 use esker_engine::{DataDir, EngineOptions, IDENT, Kind};
 use esker_model::Timestamp;
 use esker_model::{StoreId, SystemClock};
@@ -19,7 +20,6 @@ use esker_rpc::metered::Metered;
 use esker_rpc::proto::esker::GroupMember;
 use esker_rpc::proto::esker::admin_server::AdminServer;
 use esker_rpc::proto::esker::founding_server::FoundingServer;
-use esker_rpc::repeat::Repeated;
 use esker_rpc::server::{self, TikvService};
 use esker_rpc::transport::TransportService;
 use esker_storage::Storage;

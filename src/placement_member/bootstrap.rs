@@ -34,9 +34,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use esker_common::backoff::Backoff;
 use esker_engine::{DataDir, replace_file};
 use esker_placement::{MemberId, MemberInfo};
-use esker_rpc::backoff::Backoff;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::founding_client::FoundingClient;
 use esker_rpc::proto::esker::{GroupMember, MemberMemory, MemberStage, MemberStageRequest};

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
+use esker_common::repeat::Repeated;
 use esker_engine::{Cf, KvEngine, KvSnapshot};
 use esker_model::{Region, Role, StoreId};
 use esker_placement::{MemberId, MemberInfo, Pairs, StateError, StateWrite};
 use esker_raftstore::StoreHandle;
 use esker_raftstore::state::{RegionState, region_state};
 use esker_rpc::proto::esker::{GroupMember, MemberStage};
-use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 use prost::Message as _;
 

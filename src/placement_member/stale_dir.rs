@@ -18,11 +18,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use esker_common::repeat::Repeated;
+use esker_common::text::Printable;
 use esker_engine::{DataDir, replace_file};
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::{GroupMember, MemberMemory, MemberStage};
-use esker_rpc::repeat::Repeated;
-use esker_rpc::text::Printable;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

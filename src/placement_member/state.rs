@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use esker_common::repeat::Repeated;
 use esker_engine::{Cf, DataDir, EngineOptions, Engines, Ident, Kind, Stamp};
 use esker_model::{
     ClusterVersion, Epoch, FeatureGate, KeyRange, Peer, PeerId, Region, Role, StoreId, Term,
@@ -22,7 +23,6 @@ use esker_raftstore::{
 };
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::{GroupMember, MemberMemory};
-use esker_rpc::repeat::Repeated;
 use esker_rpc::transport::DEFAULT_SNAPSHOT_BYTES_PER_SECOND;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;

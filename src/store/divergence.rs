@@ -6,8 +6,8 @@
 use std::io;
 use std::path::Path;
 
+use esker_common::text::Printable;
 use esker_engine::{DataDir, replace_file};
-use esker_rpc::text::Printable;
 
 use crate::error::{Cause, Error, ErrorKind};
 

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use esker_client::{ClientError, PlacementClient};
+use esker_common::repeat::Repeated;
 use esker_model::{Action, Epoch, PeerChange, Region, RegionId, SchedulingCommand};
 use esker_raftstore::{Admin, RequestError, StoreHandle};
 use esker_rpc::proto::metapb::Store;
 use esker_rpc::proto::pdpb::SplitReason;
 use esker_rpc::proto::pdpb::{ErrorType, StoreStats, TimeInterval};
-use esker_rpc::repeat::Repeated;
 use esker_storage::{Storage, StorageError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};

@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use esker_client::placement::RegionInfo;
 use esker_client::{AdminClient, ClientError, PlacementClient};
+use esker_common::repeat::Repeated;
 use esker_engine::{DataDir, EngineError, EngineName, EngineOptions};
 use esker_model::{Peer, Region, RegionId, Role, StoreId};
 use esker_rpc::proto::metapb::StoreState;
 use esker_rpc::proto::{esker as wire, pdpb::ErrorType};
-use esker_rpc::repeat::Repeated;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 

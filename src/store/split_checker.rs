@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_client::PlacementClient;
+use esker_common::text::display_key;
 use esker_model::{Epoch, NewRegion, Region, RegionId};
 use esker_raftstore::{HotRegion, ReadDelegate};
-use esker_rpc::display_key;
 use esker_rpc::proto::pdpb::SplitReason;
 use esker_storage::cluster::ClusterFuture;
 use esker_storage::{Storage, StorageError};

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use esker_client::PlacementClient;
+use esker_common::repeat::Repeated;
 use esker_model::{ClusterVersion, FeatureGate, StoreId};
-use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 
 /// How often a store reports during an upgrade.

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use choose::Target;
 use esker_client::bulk::{BulkClient, UnfinishedRestore};
 use esker_client::{ErrorKind, TxnClient};
+use esker_common::text::display_key;
 use esker_model::Timestamp;
-use esker_rpc::text::display_key;
 use etcd::EtcdPart;
 use piece::Piece;
 

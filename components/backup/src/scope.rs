@@ -5,9 +5,9 @@ use std::fmt;
 
 use bytes::Bytes;
 use esker_client::bulk::{Entry, Family, Space, keyspace_range};
+use esker_common::text::display_key;
 use esker_etcd::backup as etcd;
 use esker_model::{KeyRange, memcomparable};
-use esker_rpc::text::display_key;
 use serde::{Deserialize, Serialize};
 
 use crate::format::Span;

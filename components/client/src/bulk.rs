@@ -41,9 +41,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::backoff::Backoff;
 use esker_model::limits::KEYS_TOP;
 use esker_model::{Feature, FeatureGate, KeyRange, Timestamp, memcomparable};
-use esker_rpc::backoff::Backoff;
 use esker_rpc::convert::end_key;
 use esker_rpc::feed::Keys;
 use esker_rpc::proto::bulkpb::{self, TxnId};

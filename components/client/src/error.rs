@@ -5,12 +5,12 @@ mod kind;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::text::Printable;
+use esker_common::text::display_key;
 use esker_model::limits::MAX_KEY_BYTES;
 use esker_model::{RegionId, StoreId, Timestamp};
 use esker_rpc::channel::AddressError;
-use esker_rpc::display_key;
 use esker_rpc::proto::pdpb::ErrorType;
-use esker_rpc::text::Printable;
 use tokio::time::Instant;
 
 pub use kind::{Cause, ErrorKind};

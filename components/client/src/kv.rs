@@ -36,8 +36,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::backoff::Backoff;
 use esker_model::{RegionId, StoreId};
-use esker_rpc::backoff::Backoff;
 use esker_rpc::proto::kvrpcpb::Requester;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::service::StoreService;

@@ -18,7 +18,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_rpc::backoff::Backoff;
+use esker_common::backoff::Backoff;
 use esker_rpc::channel::{self, Dialer};
 use esker_rpc::proto::pdpb::{self, ErrorType};
 use esker_rpc::tls::Tls;

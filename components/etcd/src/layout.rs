@@ -17,8 +17,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_model::memcomparable;
-use esker_rpc::display_key;
 use prost::Message;
 
 use crate::error::{Error, Result};

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use esker_rpc::display_key;
+use esker_common::text::display_key;
 use prost::Message as _;
 
 use crate::error::{Error, Result};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use esker_rpc::quota::{AsyncQuota, Permit, Quota};
+use esker_common::quota::{AsyncQuota, Permit, Quota};
 use tokio::sync::Notify;
 
 use crate::error::{Error, Result};

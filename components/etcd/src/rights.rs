@@ -2,8 +2,8 @@
 
 use axum::http::{Extensions, HeaderMap};
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_rpc::auth::{Access, Tenant};
-use esker_rpc::display_key;
 
 use crate::error::{Error, Result};
 use crate::eval::validate::{is_read_only, visit_keys};

@@ -17,13 +17,13 @@ use std::slice;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_engine::Cf;
 use esker_model::Feature;
 use esker_mutants::bug;
 use esker_raftstore::raw_value::{MalformedRawValue, RawValue};
 use esker_raftstore::{CompareAndSwap, Mutation, RequestError, Swap, WriteResult};
 use esker_rpc::admission::responses::{ResponsePermit, SMALL_VALUE_BYTES};
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
 use tokio::time::{Instant, sleep};

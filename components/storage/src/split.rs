@@ -12,13 +12,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::backoff::Backoff;
+use esker_common::text::display_key;
 use esker_engine::{Cf, KvSnapshot};
 use esker_model::limits::{KEYS_TOP, MAX_SPLIT_KEYS, MAX_SPLIT_REQUEST_KEYS};
 use esker_model::{Epoch, Feature, KeyRange, NewRegion, Region, RegionId, StoreId, memcomparable};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{RequestError, StoreHandle};
-use esker_rpc::backoff::Backoff;
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -1,6 +1,6 @@
 //! The setting `gc-life-time`: for how long old versions are kept. Its value is in milliseconds.
 
-use esker_rpc::setting::parse_duration;
+use esker_common::setting::parse_duration;
 
 /// The setting's name.
 pub const NAME: &str = "gc-life-time";

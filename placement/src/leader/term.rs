@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use esker_common::repeat::Repeated;
 use esker_model::{FeatureGate, StoreId, Time, Timestamp};
-use esker_rpc::repeat::Repeated;
 use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
 use tokio::sync::{Notify, watch};

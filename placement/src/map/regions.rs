@@ -70,7 +70,7 @@ pub enum RefusedReport {
 
 /// A part of a requested range that no known region covers.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("no region is known for the keys from {}", esker_rpc::display_key(from))]
+#[error("no region is known for the keys from {}", esker_common::text::display_key(from))]
 pub struct Gap {
     pub from: Bytes,
 }

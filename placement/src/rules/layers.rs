@@ -382,7 +382,7 @@ impl Layers {
 
 /// A key for users.
 fn shown(key: &[u8]) -> String {
-    esker_rpc::display_key(key)
+    esker_common::text::display_key(key)
 }
 
 /// One rule that asks for what some layers ask for together.

@@ -1,9 +1,9 @@
 //! The cluster settings, which an operator changes while placement runs. They are durable, and hold under every
-//! leader of placement. Values are parsed by [`esker_rpc::setting`], like those of a node's settings.
+//! leader of placement. Values are parsed by [`esker_common::setting`], like those of a node's settings.
 //!
 //! [`SETTINGS`] is the one table of them. `docs/reference/configuration.md` is checked against it.
 
-use esker_rpc::setting::{OutOfRange, Spec, Unit};
+use esker_common::setting::{OutOfRange, Spec, Unit};
 use thiserror::Error;
 
 use super::ScheduleConfig;

@@ -219,7 +219,7 @@ pub fn chosen_replicas(message: wire::ChosenReplicas) -> Result<ChosenReplicas, 
         // An earlier release let users choose several.
         if counts.witnesses > 1 {
             tracing::warn!(
-                start = %esker_rpc::display_key(range.start()),
+                start = %esker_common::text::display_key(range.start()),
                 "a region has one witness at most: the others that were chosen are voters now"
             );
             counts = ReplicaCounts { voters: counts.votes() - 1, witnesses: 1, ..counts };

@@ -89,7 +89,7 @@ pub async fn get_region(
     let report =
         poll_until(&leader_state, REQUEST_TIMEOUT, |cluster| view.show(cluster.region_of(&key)?))
             .await
-            .ok_or_else(|| not_found(&format!("key {}", esker_rpc::display_key(&key))))?;
+            .ok_or_else(|| not_found(&format!("key {}", esker_common::text::display_key(&key))))?;
     Ok(found(&report))
 }
 
@@ -105,7 +105,7 @@ pub async fn get_prev_region(
     let report = poll_until(&leader_state, REQUEST_TIMEOUT, |cluster| view.previous(cluster, &key))
         .await
         .ok_or_else(|| {
-            not_found(&format!("the region before key {}", esker_rpc::display_key(&key)))
+            not_found(&format!("the region before key {}", esker_common::text::display_key(&key)))
         })?;
     Ok(report.as_deref().map(found).unwrap_or_default())
 }

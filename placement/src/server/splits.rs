@@ -102,7 +102,7 @@ pub fn checked_keys(mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
     // Every key that can be stored is below, and the region from there on is empty for ever.
     let is_key = |key: &Bytes| !key.is_empty() && **key < KEYS_TOP[..];
     if let Some(key) = keys.iter().find(|key| !is_key(key)) {
-        let key = esker_rpc::display_key(key);
+        let key = esker_common::text::display_key(key);
         return Err(Refusal::invalid(format!("no region can be split at {key}")));
     }
     keys.sort_unstable();

@@ -8,9 +8,9 @@
 
 use std::time::Instant;
 
+use esker_common::repeat::Repeated;
 use esker_model::limits::MAX_LABEL_BYTES;
 use esker_model::{DownPeer, PeerId, Region, RegionReport, StoreId, Traffic};
-use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 use thiserror::Error;
 

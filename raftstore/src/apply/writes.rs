@@ -1,9 +1,9 @@
 //! The application of client writes: an entry's mutations in, a write batch and one response for
 //! each caller out.
 
+use esker_common::text::display_key;
 use esker_model::Epoch;
 use esker_mutants::bug;
-use esker_rpc::display_key;
 
 use super::dedup::{self, Verdict};
 use super::{Applier, PendingResponse, Progress};

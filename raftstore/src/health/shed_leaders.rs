@@ -2,8 +2,8 @@
 //! others' ([`super::slow_disk`]), because the process was paused ([`super::stalls`]), or because
 //! the store is about to stop.
 
+use esker_common::backoff::Backoff;
 use esker_raft::Time;
-use esker_rpc::backoff::Backoff;
 
 use crate::config::{
     DISK_PROBE_INTERVAL, MAX_TRANSFERS_PER_BATCH, SHED_RETRY_BACKOFF, TRANSFER_BATCH_INTERVAL,

@@ -19,9 +19,9 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use esker_common::backoff::Backoff;
 use esker_mutants::bug;
 use esker_raft::Time;
-use esker_rpc::backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use esker_rpc::quota::{Permit, Quota};
+use esker_common::quota::{Permit, Quota};
 
 use crate::config::{MAX_LAG_BYTES, MIN_THROTTLE_DELAY};
 

@@ -103,9 +103,9 @@ fn position(of: usize) -> u32 {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use esker_common::quota::Permit;
     use esker_engine::Cf;
     use esker_model::{KeyRange, LogIndex, RegionId, Term};
-    use esker_rpc::quota::Permit;
     use tokio::sync::oneshot;
 
     use super::*;

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use esker_common::backoff::Backoff;
 use esker_model::{DownPeer, Epoch, Peer as PeerMeta, Region, RegionId, RegionReport, Traffic};
 use esker_raft::{Group, LogIndex, PeerId, ProgressState, Time};
-use esker_rpc::backoff::Backoff;
 
 use crate::config::{
     DOWN_AFTER, MAX_REPORTED_MERGES, MERGE_REPORT_TTL, QUIESCENT_REPORT_INTERVAL, RegionSizes,

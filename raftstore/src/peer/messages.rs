@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
+use esker_common::repeat::Repeated;
 use esker_model::{Peer as PeerMeta, Region, StoreId};
 use esker_mutants::bug;
 use esker_raft::{
     LogIndex, MAX_INDEX_JUMP, Message, MessageBody, PeerId, Progress, ProgressState,
     SnapshotOutcome, StepError, Time,
 };
-use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 
 use super::{Lifecycle, Outputs, Peer};

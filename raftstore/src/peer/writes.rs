@@ -3,9 +3,9 @@
 
 use std::collections::VecDeque;
 
+use esker_common::quota::Permit;
 use esker_model::RegionId;
 use esker_raft::{Entries, Entry, LogIndex, ProposeError, Term, Time};
-use esker_rpc::quota::Permit;
 
 use crate::config::MAX_WAITING_PROPOSALS;
 use crate::error::RequestError;

@@ -6,9 +6,9 @@
 
 use std::io;
 
+use esker_common::quota::Permit;
 use esker_model::StoreId;
 use esker_rpc::proto::esker::RaftMessage;
-use esker_rpc::quota::Permit;
 use esker_rpc::transport::{Frame, Record};
 use prost::Message as _;
 

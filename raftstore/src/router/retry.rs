@@ -10,8 +10,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_rpc::backoff::Backoff;
-use esker_rpc::quota::{Permit, Quota};
+use esker_common::backoff::Backoff;
+use esker_common::quota::{Permit, Quota};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 

@@ -14,11 +14,11 @@ mod snapshot;
 
 use std::time::Instant;
 
+use esker_common::repeat::Repeated;
 use esker_model::limits::{MAX_BOUND_BYTES, MAX_STORED_KEY_BYTES};
 use esker_model::{KeyRange, Region, RegionId, StoreId};
 use esker_raft::{LogIndex, MessageBody};
 use esker_rpc::proto::esker::RaftMessage;
-use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 
 pub use super::validation_error::ValidationError;

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use esker_common::quota::Permit;
 use esker_engine::{Cf, KvEngine, KvIter, KvSnapshot, SstBuilder, SstFile};
 use esker_model::{KeyRange, Region};
 use esker_raft::SnapshotMeta;
-use esker_rpc::quota::Permit;
 
 use crate::error::StoreError;
 use crate::router::validation::PairCheck;

@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
+use esker_common::backoff::Backoff;
 use esker_raft::{LogIndex, PeerId, Time};
-use esker_rpc::backoff::Backoff;
 
 use crate::snapshot::limiter::{SnapshotProgress, Transfer};
 

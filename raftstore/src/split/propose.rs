@@ -97,7 +97,7 @@ fn checked_split(
         if !region.contains(key) || key == region.range.start() {
             return Err(refused(format!(
                 "key {} is not inside the region",
-                esker_rpc::display_key(key)
+                esker_common::text::display_key(key)
             )));
         }
     }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use esker_common::backoff::Backoff;
 use esker_model::{ClusterVersion, FeatureGate, QUIESCENT_REPORT_TTL_MS};
-use esker_rpc::backoff::Backoff;
 
 use crate::store::failure::FailureLatch;
 pub use crate::worker::campaigns::{INITIAL_CAMPAIGN_WINDOW, MAX_MINORITY_CAMPAIGNS};

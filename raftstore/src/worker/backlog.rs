@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use esker_rpc::quota::Quota;
+use esker_common::quota::Quota;
 
 /// The bytes in one queue.
 #[derive(Debug)]

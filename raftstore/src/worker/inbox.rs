@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::fence;
 
 use crossbeam_channel::Receiver;
+use esker_common::repeat::Repeated;
 use esker_model::limits::MAX_EPOCH_JUMP;
 use esker_model::{Epoch, Region, RegionId, may_follow};
 use esker_mutants::bug;
 use esker_raft::{CommitPoint, LogIndex, Message, MessageBody, PeerId, Time};
-use esker_rpc::repeat::Repeated;
 
 use super::{Tombstone, Worker};
 use crate::config::{MAX_EMPTY_PEERS, MAX_INPUTS_PER_TURN};

@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
+use esker_common::quota::{AsyncPermit, AsyncQuota};
 use esker_model::limits::MAX_COMMAND_BYTES;
 
-use super::quota::{AsyncPermit, AsyncQuota};
 use crate::proto::errorpb;
 use crate::service::Request;
 

@@ -15,12 +15,12 @@ use std::task::{Context, Poll, ready};
 use axum::body::Body;
 use axum::http::Request;
 use bytes::Bytes;
+use esker_common::quota::AsyncPermit;
 use futures_util::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
 use tonic::Status;
 
 use super::decoded::{DecodeQuota, SMALL_DECODED_BYTES};
-use super::quota::AsyncPermit;
 use super::requests::{REQUEST_QUOTA_EXHAUSTED, SMALL_REQUEST_BYTES, UNARY_ADMISSION_TIMEOUT};
 use crate::limits::MAX_MESSAGE_BYTES;
 use crate::schema::{self, Kind, MessageType};

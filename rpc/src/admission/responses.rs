@@ -20,10 +20,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use esker_common::quota::{AsyncPermit, AsyncQuota};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
-
-use super::quota::{AsyncPermit, AsyncQuota};
 
 /// The largest response, whatever the memory quota. Clients decode no message of 2 GiB.
 pub const MAX_RESPONSE_BYTES: usize = 1 << 30;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use axum::http::{Extensions, HeaderMap};
+use esker_common::text::{Inert, display_key};
 use esker_model::StoreId;
 use esker_model::limits::KEYS_TOP;
 use tonic::Status;
@@ -16,7 +17,6 @@ use super::guard::Guard;
 use super::identity::Identity;
 use super::scope::{KeyKind, KeyScope};
 use super::table::Need;
-use crate::text::{Inert, display_key};
 
 /// A refusal. It has been counted and audited.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

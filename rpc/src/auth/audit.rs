@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant, SystemTime};
 
+use esker_common::repeat::Repeated;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 
 use super::identity::Identity;
-use crate::repeat::Repeated;
 
 /// A file of this size is renamed to `NAME.1`.
 const MAX_FILE_BYTES: u64 = 64 << 20;

@@ -12,6 +12,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::{Buf as _, Bytes};
+use esker_common::text::{display_key, to_utf8};
 use flate2::bufread::GzDecoder;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
@@ -23,7 +24,6 @@ use super::access::Call;
 use super::guard::Next;
 use super::table::Audit;
 use crate::schema::{self, Kind, MessageType};
-use crate::text::{display_key, to_utf8};
 
 /// How much of a request, and of a response, is read for the log.
 const MAX_QUOTED_BYTES: usize = 4 << 10;

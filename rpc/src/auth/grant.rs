@@ -7,8 +7,7 @@ use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
 use bytes::Bytes;
-
-use crate::text::{Inert, display_key};
+use esker_common::text::{Inert, display_key};
 
 /// The beginning of a URI that states a grant.
 pub(super) const SCHEME: &str = "esker:";

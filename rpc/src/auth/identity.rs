@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use esker_common::text::{Inert, to_utf8};
 
 use super::grant::{Grant, GrantError, Role, SCHEME, Tenant, unescape};
-use crate::text::{Inert, to_utf8};
 
 /// The names in a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -254,7 +254,7 @@ fn grant_of(row: &toml::Value) -> Result<Grant, String> {
     Grant::new(role.parse().map_err(why)?, tenant, safe_point).map_err(why)
 }
 
-/// Reads the form of [`crate::text::Printable`].
+/// Reads the form of [`esker_common::text::Printable`].
 fn printable_bytes(text: &str) -> Option<Bytes> {
     let text = text.replace("\\\\", "\\x5C");
     (text.matches('\\').count() == text.matches("\\x").count()).then(|| unescape(&text, "\\x"))?

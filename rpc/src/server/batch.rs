@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use std::vec::IntoIter;
 
 use bytes::Bytes;
+use esker_common::repeat::Repeated;
 use futures_util::future::BoxFuture;
 
 use futures_util::{FutureExt, Stream, StreamExt};
@@ -47,7 +48,6 @@ use crate::proto::tikvpb::batch_commands_response::Response;
 use crate::proto::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsResponse,
 };
-use crate::repeat::Repeated;
 use crate::service::{
     Caller, MAX_INLINE_KEYS, Reply, Request, ResponseFuture, StoreResponse, StoreService,
     is_refusal,

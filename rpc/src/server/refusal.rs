@@ -9,12 +9,12 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use bytes::BufMut;
+use esker_common::repeat::REPEAT_INTERVAL;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::preface::{FRAME_HEADER_BYTES, MAGIC, SETTINGS};
-use crate::repeat::REPEAT_INTERVAL;
 use crate::transport::stream::hello;
 
 const NEEDS_TLS: &str =

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use esker_common::repeat::Repeated;
 use futures_util::{FutureExt, Stream, stream};
 use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -20,7 +21,6 @@ use tokio::task::JoinSet;
 use super::connections::{Connection, Connections, Registration};
 use super::opening::Opener;
 use super::preface::Preface;
-use crate::repeat::Repeated;
 use crate::tls::Socket;
 
 /// Connections that the system completes before they are accepted. In a burst larger than this,

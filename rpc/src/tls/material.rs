@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use esker_common::text::to_utf8;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
@@ -15,7 +16,6 @@ use super::trust::{self, Authorities, Trust, Usage};
 use super::x509::{self, Parsed};
 use super::{Certificate, TlsError};
 use crate::auth::{Role, RoleTable};
-use crate::text::to_utf8;
 
 /// A certificate with its intermediate CAs, and the key that matches it.
 #[derive(Debug)]

@@ -13,6 +13,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
+use esker_common::repeat::Repeated;
 use parking_lot::Mutex;
 
 use super::credentials::Contents;
@@ -21,7 +22,6 @@ use super::revocation::Revocations;
 use super::watched::{Connections, Opened};
 use super::{Certificate, Credentials, TlsError};
 use crate::channel::host;
-use crate::repeat::Repeated;
 
 /// How often the files are read, and the certificates of open connections checked.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,6 +9,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use esker_common::text::to_utf8;
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
@@ -18,7 +19,6 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate, 
 use super::TlsError;
 use super::trust::Authorities;
 use super::x509::{self, Issuer, Parsed};
-use crate::text::to_utf8;
 
 /// How the organizational unit begins that states a [`Holder`]'s generation.
 const GENERATION_PREFIX: &str = "generation ";

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
+use esker_common::text::to_utf8;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,6 @@ use x509_parser::prelude::{
 };
 
 use super::{Certificate, Holder, TlsError};
-use crate::text::to_utf8;
 
 /// The most characters of a name that a message shows. Anybody can present a certificate.
 const MAX_NAME_CHARS: usize = 256;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use esker_common::backoff::Backoff;
+use esker_common::repeat::Repeated;
 use esker_model::Feature;
 use futures_util::{Stream, stream};
 use parking_lot::RwLock;
@@ -11,10 +13,8 @@ use super::queue::{Full, Overflow, Queue};
 use super::stream::hello::{Hello, Refusal};
 use super::stream::outbound::Lanes;
 use super::{Outgoing, Shared, StreamOptions, checked};
-use crate::backoff::Backoff;
 use crate::channel;
 use crate::proto::esker::RaftBatch;
-use crate::repeat::Repeated;
 
 /// Messages in one batch on the wire.
 pub const MAX_BATCH_MESSAGES: usize = 1024;

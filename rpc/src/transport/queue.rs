@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use esker_common::quota::{Permit, Quota};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Notify;
 
-use crate::admission::quota::{Permit, Quota};
 use crate::proto::esker::RaftMessage;
 
 /// Messages that may wait for one store.

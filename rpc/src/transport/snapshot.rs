@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use esker_common::repeat::Repeated;
 use parking_lot::Mutex;
 use tokio::sync::{AcquireError, Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -20,7 +21,6 @@ use super::{SentSnapshot, Shared, SnapshotError, SnapshotOutcome};
 use crate::channel;
 use crate::proto::esker::snapshot_chunk::Part;
 use crate::proto::esker::{RaftMessage, SnapshotBlock, SnapshotChunk, SnapshotHead, SnapshotTail};
-use crate::repeat::Repeated;
 
 /// Snapshots sent at the same time.
 pub const MAX_CONCURRENT_SNAPSHOTS: usize = 4;

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use esker_rpc::text::to_utf8;
+use esker_common::text::to_utf8;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::pem::parse_x509_pem;
 

@@ -1,10 +1,10 @@
 //! The printed form of rules.
 
+use esker_common::text::Printable;
 use esker_model::labels::Constraint;
 use esker_model::{Region, ReplicaCounts, ReplicaKind};
 use esker_rpc::convert::Malformed;
 use esker_rpc::proto::esker as wire;
-use esker_rpc::text::Printable;
 use serde::{Serialize, Serializer};
 
 use crate::cli::key::Text;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use esker_rpc::setting::unit_hint;
+use esker_common::setting::unit_hint;
 
 use super::settings::names;
 

@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use esker_rpc::setting::canonical_name;
-use esker_rpc::text::{is_odd_space, to_utf8};
+use esker_common::setting::canonical_name;
+use esker_common::text::{is_odd_space, to_utf8};
 
 use super::settings::is_text;
 use super::value::needs_quotes;

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use esker_rpc::setting::{Spec, Unit, canonical_name};
+use esker_common::setting::{Spec, Unit, canonical_name};
 use esker_rpc::tls::TlsMode;
 use toml::Spanned;
 use toml::de::DeValue;

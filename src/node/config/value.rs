@@ -1,6 +1,6 @@
 //! A setting's value as a file or serde gives it, and its conversion to the setting's unit.
 
-use esker_rpc::setting::Unit;
+use esker_common::setting::Unit;
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 use toml::de::DeValue;

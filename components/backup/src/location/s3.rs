@@ -333,7 +333,7 @@ fn authorities(file: Option<PathBuf>) -> Result<RootCertStore> {
     })?;
     let pem = std::fs::read(&file)
         .map_err(|error| Error::io(format_args!("read {}", file.display()), &error))?;
-    let pem = esker_rpc::text::to_utf8(&pem);
+    let pem = esker_common::text::to_utf8(&pem);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(
         CertificateDer::pem_slice_iter(&pem).map_while(std::result::Result::ok),

@@ -3,11 +3,11 @@
 
 use esker_client::bulk::{Entry, Space};
 use esker_client::{ErrorKind, PlacementClient};
+use esker_common::text::display_key;
 use esker_etcd::backup::{Pages, RestoreClient, RowSource, rows_of};
 use esker_etcd::proto::etcdrestorepb::Page;
 use esker_etcd::proto::mvccpb::KeyValue;
 use esker_model::{KeyRange, Timestamp};
-use esker_rpc::text::display_key;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use prost::Message as _;

@@ -4,11 +4,11 @@
 
 use esker_client::ErrorKind;
 use esker_client::bulk::{Metadata, Space, keyspace_range};
+use esker_common::text::display_key;
 use esker_model::KeyRange;
 use esker_rpc::convert::end_key;
 use esker_rpc::ownership::{DEFAULT_KEYSPACE_ID, Owner};
 use esker_rpc::proto::keyspacepb::{Claim, KeyspaceMeta};
-use esker_rpc::text::display_key;
 
 use super::choose::Target;
 use super::{check_empty, check_first};

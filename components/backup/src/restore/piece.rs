@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use esker_client::bulk::{Entry, KeyModes, Space, Versions};
 use esker_client::{ErrorKind, Snapshot};
+use esker_common::text::display_key;
 use esker_model::KeyRange;
-use esker_rpc::text::display_key;
 
 use super::choose::Target;
 use crate::format::Section;

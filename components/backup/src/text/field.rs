@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use esker_rpc::setting::{Unit, parse_number};
-use esker_rpc::text::{Printable, is_odd_space};
+use esker_common::setting::{Unit, parse_number};
+use esker_common::text::{Printable, is_odd_space};
 
 /// The longest time to live, as in `esker kv put`: a hundred years.
 const MAX_TTL_S: u64 = 36_500 * 86_400;

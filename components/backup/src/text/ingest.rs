@@ -5,8 +5,8 @@ use bytes::Bytes;
 use esker_client::bulk::{BulkClient, Entry, KeyModes};
 use esker_client::placement::ClusterClock;
 use esker_client::{KvClient, TxnClient};
+use esker_common::text::Printable;
 use esker_rpc::ownership::Ownership;
-use esker_rpc::text::Printable;
 use tokio::task::JoinHandle;
 
 use super::import::Imported;

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::backoff::Backoff;
+use esker_common::text::display_key;
 use esker_model::{KeyRange, StoreId, Timestamp};
-use esker_rpc::backoff::Backoff;
 use esker_rpc::convert::key_range;
-use esker_rpc::display_key;
 use esker_rpc::proto::bulkpb::raw_pin_request::Step;
 use esker_rpc::proto::bulkpb::{RawExportRequest, RawExportResponse, RawPinRequest};
 use esker_rpc::proto::esker::KeyBounds;

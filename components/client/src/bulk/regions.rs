@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::backoff::Backoff;
 use esker_model::{KeyRange, RegionId, memcomparable};
-use esker_rpc::backoff::Backoff;
 use tokio::time::{sleep, timeout};
 
 use super::{BulkClient, BulkError, Renewal, Space, bounds, inner_bound};

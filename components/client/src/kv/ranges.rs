@@ -2,10 +2,10 @@
 //! doing what was meant.
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_model::limits::KEYS_TOP;
 use esker_model::memcomparable::{self, encode, first_key_from, is_encoded};
 use esker_rpc::convert::end_key;
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, ScanRequest, SplitRegionRequest};
 
 use super::{At, KvClient, Route};

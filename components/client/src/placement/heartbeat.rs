@@ -7,14 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use esker_common::backoff::Backoff;
+use esker_common::repeat::Repeated;
 use esker_model::{RegionReport, SchedulingCommand};
-use esker_rpc::backoff::Backoff;
 use esker_rpc::channel;
 use esker_rpc::convert;
 use esker_rpc::members::STREAM_KEEPALIVE_INTERVAL;
 use esker_rpc::proto::pdpb::RegionHeartbeatRequest;
 use esker_rpc::proto::pdpb::pd_client::PdClient;
-use esker_rpc::repeat::Repeated;
 use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};

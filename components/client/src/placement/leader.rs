@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use esker_rpc::backoff::Backoff;
+use esker_common::backoff::Backoff;
+use esker_common::repeat::Repeated;
 use esker_rpc::channel::{self, Dialer, bare};
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{
     GetMembersRequest, GetMembersResponse, Member, RequestHeader, ResponseHeader,
 };
-use esker_rpc::repeat::Repeated;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;

@@ -3,8 +3,8 @@
 
 use std::sync::Weak;
 
+use esker_common::backoff::Backoff;
 use esker_model::Timestamp;
-use esker_rpc::backoff::Backoff;
 use esker_rpc::channel;
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{TsoRequest, TsoResponse};

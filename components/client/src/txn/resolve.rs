@@ -17,9 +17,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::backoff::Backoff;
 use esker_model::Timestamp;
 use esker_model::limits::MAX_KEY_BYTES;
-use esker_rpc::backoff::Backoff;
 use esker_rpc::proto::bulkpb::TxnId;
 use esker_rpc::proto::kvrpcpb::{
     Action, BatchRollbackRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest,

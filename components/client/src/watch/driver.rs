@@ -15,11 +15,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_model::{KeyRange, StoreId, Timestamp};
 use esker_mutants::bug;
 use esker_rpc::auth::Denied;
 use esker_rpc::convert::end_key;
-use esker_rpc::display_key;
 use esker_rpc::feed::{Keys, POLL_WAIT};
 use esker_rpc::proto::feedpb::{FeedResponse, Open, Subscribe};
 use fnv::FnvHashMap;

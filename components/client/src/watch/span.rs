@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::backoff::Backoff;
 use esker_model::{KeyRange, StoreId, Timestamp};
-use esker_rpc::backoff::Backoff;
 
 /// What a remembered key takes beside its bytes.
 const KEY_OVERHEAD_BYTES: usize = 96;

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use esker_rpc::display_key;
+use esker_common::text::display_key;
 use prost::Message as _;
 
 use super::batch::Batch;

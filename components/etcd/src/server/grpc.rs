@@ -13,7 +13,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use bytes::{Buf as _, BufMut as _, Bytes};
-use esker_rpc::quota::{AsyncQuota, Permit};
+use esker_common::quota::{AsyncQuota, Permit};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
 use http_body::Frame;

@@ -66,7 +66,7 @@ async fn send(
 
 #[cfg(test)]
 mod tests {
-    use esker_rpc::quota::Quota;
+    use esker_common::quota::Quota;
     use futures_util::TryStreamExt as _;
 
     use super::*;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_client::TxnClient;
+use esker_common::repeat::Repeated;
 use esker_model::{ClusterVersion, Feature, KeyRange, StoreId, memcomparable};
 use esker_placement::leader::LeaderState;
 use esker_placement::schedule::affinity::LeaderAffinity;
-use esker_rpc::repeat::Repeated;
 use tokio::time::sleep;
 use tonic::async_trait;
 

@@ -163,7 +163,7 @@ async fn a_lease_expires_although_the_response_to_its_renewal_is_never_read() {
 
 #[tokio::test(start_paused = true)]
 async fn a_candidate_whose_wait_fails_leaves_the_queue() {
-    let quotas = Quotas { watches: esker_rpc::quota::Quota::new(0), ..Quotas::new(0) };
+    let quotas = Quotas { watches: esker_common::quota::Quota::new(0), ..Quotas::new(0) };
     let leader = Leader::start_with(&Memory::new(), TestTerm::default(), quotas).await;
     let (caller, name) = (leader.caller(), Bytes::from("lock"));
     for id in [1, 2] {

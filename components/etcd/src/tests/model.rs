@@ -265,7 +265,7 @@ async fn nested_comparisons_see_the_keys_before_the_transaction_and_ranges_see_i
 
 #[tokio::test(start_paused = true)]
 async fn a_request_that_fails_midway_leaves_nothing_and_spares_its_batch() {
-    let quotas = Quotas { responses: esker_rpc::quota::Quota::new(100_000), ..Quotas::new(0) };
+    let quotas = Quotas { responses: esker_common::quota::Quota::new(100_000), ..Quotas::new(0) };
     let leader = Leader::start_with(&Memory::new(), TestTerm::default(), quotas).await;
     leader.write(put("large", &"x".repeat(200_000), 0)).await;
     let failing =

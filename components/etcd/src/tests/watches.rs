@@ -120,7 +120,8 @@ async fn a_consumer_that_does_not_read_takes_no_memory_and_misses_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_hundred_thousand_watches_share_a_stream_and_further_ones_are_refused_in_the_end() {
     const WATCHES: usize = 100_000;
-    let quotas = Quotas { watches: esker_rpc::quota::Quota::new(WATCHES * 800), ..Quotas::new(0) };
+    let quotas =
+        Quotas { watches: esker_common::quota::Quota::new(WATCHES * 800), ..Quotas::new(0) };
     // As much as a node with the standard budget has for etcd.
     assert!(quotas.watches.limit() < Quotas::new(768 << 20).watches.limit());
     let leader = Leader::start_with(&Memory::new(), TestTerm::default(), quotas).await;
@@ -162,7 +163,7 @@ async fn a_large_revision_is_divided_only_for_a_watch_that_asks_for_fragments() 
 
 #[tokio::test(start_paused = true)]
 async fn a_revision_above_the_quota_is_delivered_beside_a_slow_consumer() {
-    let quotas = Quotas { events: esker_rpc::quota::Quota::new(1 << 20), ..Quotas::new(0) };
+    let quotas = Quotas { events: esker_common::quota::Quota::new(1 << 20), ..Quotas::new(0) };
     let leader = Leader::start_with(&Memory::new(), TestTerm::default(), quotas).await;
     for key in 0..3 {
         leader.write(put(&format!("{key}"), &"x".repeat(1 << 20), 0)).await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_rpc::quota::{Permit, Quota};
+use esker_common::quota::{Permit, Quota};
 use prost::Message as _;
 
 use super::{Watch, Watches, response};

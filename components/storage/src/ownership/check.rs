@@ -7,10 +7,10 @@
 //! | a range to export | refused, because a backup must not lack keys silently | refused |
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_model::{KeyRange, Timestamp, memcomparable};
 use esker_raftstore::RequestError;
 use esker_rpc::convert::key_range;
-use esker_rpc::display_key;
 use esker_rpc::feed::Keys;
 use esker_rpc::ownership::{
     DEFAULT_KEYSPACE_ID, ETCD_KEYSPACE_ID, Fence, Owner, Ownership, id_of_key, id_of_stored,

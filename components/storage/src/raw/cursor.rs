@@ -5,13 +5,13 @@
 //! elsewhere, the region's keys are not the first keys of the range, so the cursor is refused.
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_engine::Cf;
 use esker_model::limits::KEYS_TOP;
 use esker_model::{KeyRange, Region, memcomparable};
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::{RegionIter, RegionSnapshot, RequestError, ScanMode};
 use esker_rpc::convert::{bound, end_key};
-use esker_rpc::display_key;
 use esker_rpc::feed::Keys;
 
 use super::malformed;

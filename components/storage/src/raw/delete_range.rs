@@ -4,6 +4,7 @@
 //! if plain keys lie among those of a keyspace, or if the client may have sent another range than its caller named.
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_engine::Cf;
 use esker_model::memcomparable::{ceiling, is_encoded};
 use esker_model::{KeyRange, Region};
@@ -11,7 +12,6 @@ use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::state::bounds;
 use esker_raftstore::{Mutation, RequestContext, RequestError};
 use esker_rpc::convert::bound;
-use esker_rpc::display_key;
 use esker_rpc::feed::Keys;
 use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, RawDeleteRangeResponse};
 

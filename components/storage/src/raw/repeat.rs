@@ -11,10 +11,10 @@
 
 use std::time::Duration;
 
+use esker_common::text::display_key;
 use esker_raftstore::raw_value::RawValue;
 use esker_raftstore::state::bounds;
 use esker_raftstore::{CompareAndSwap, Mutation, Swap};
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::Context;
 use tokio::time::sleep;
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_engine::Cf;
 use esker_model::Region;
 use esker_model::limits::MAX_KEY_BYTES;
 use esker_raftstore::RegionSnapshot;
 use esker_rpc::admission::responses::{ConnectionQuota, ResponsePermit};
 use esker_rpc::convert::end_key;
-use esker_rpc::display_key;
 use esker_rpc::page::page_limit;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::{Caller, ScanQuirk};

@@ -9,10 +9,10 @@
 //! Timestamps are inverted, so that the newest record of a key comes first.
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_engine::VERSION_BYTES;
 use esker_model::{KeyRange, Region, Timestamp, memcomparable};
 use esker_rpc::convert::bound;
-use esker_rpc::display_key;
 
 use crate::StorageError;
 use crate::keys::KeyLayout;

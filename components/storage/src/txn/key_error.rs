@@ -1,8 +1,8 @@
 //! Key errors: the reasons for which a request fails on a key, in the terms that clients act on.
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_model::Timestamp;
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
 use prost::Message as _;

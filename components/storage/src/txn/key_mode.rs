@@ -16,6 +16,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_engine::{Cf, KvSnapshot};
 use esker_model::limits::KEYS_TOP;
 use esker_model::{KeyRange, Timestamp, memcomparable};
@@ -23,7 +24,6 @@ use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::state::bounds;
 use esker_raftstore::{RequestContext, RequestError};
-use esker_rpc::display_key;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 

@@ -1,9 +1,9 @@
 //! The MVCC reader: the lock, versions and values of one key, as a view has them.
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_engine::{Cf, KvIter, KvSnapshot};
 use esker_model::Timestamp;
-use esker_rpc::display_key;
 
 use super::key::{self, Key};
 use super::record::{Lock, Write, WriteKind};

@@ -1,8 +1,8 @@
 //! Locks and versions, and their stored forms. Each begins with the number of its format.
 
 use bytes::{BufMut, Bytes};
+use esker_common::text::display_key;
 use esker_model::Timestamp;
-use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{LockInfo, Op};
 use prost::Message;
 

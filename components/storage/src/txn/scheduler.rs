@@ -11,11 +11,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use esker_common::quota::{AsyncPermit, AsyncQuota};
 use esker_model::Timestamp;
 use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::{Leaseholder, ReadDelegate, RequestContext, RequestError};
-use esker_rpc::quota::{AsyncPermit, AsyncQuota};
 use esker_rpc::service::MAX_INLINE_KEYS;
 use tokio::sync::oneshot;
 use tokio::time::sleep;

@@ -9,10 +9,10 @@
 //! key's own region. It is a format byte and the timestamp. Only a deletion of the key's range removes it.
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_engine::Cf;
 use esker_model::Timestamp;
 use esker_raftstore::Mutation;
-use esker_rpc::display_key;
 
 use super::key::{self, Key};
 use super::key_error::aborted;

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
+use esker_common::quota::{Permit, Quota};
 use esker_engine::Cf;
 use esker_model::{Region, RegionId, Term, Timestamp};
 use esker_raftstore::Mutation;
-use esker_rpc::quota::{Permit, Quota};
 use parking_lot::{Mutex, RwLock};
 
 use super::key::Key;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use esker_common::setting::{canonical_name, parse_bool};
 use esker_model::labels::canonical_key;
-use esker_rpc::setting::{canonical_name, parse_bool};
 use serde_json::{Map, Value, json};
 
 use super::scheduler::{Activity, activity, pause_schedulers};
@@ -343,7 +343,7 @@ pub async fn change_settings_for(
 
 #[cfg(test)]
 mod tests {
-    use esker_rpc::setting::Unit;
+    use esker_common::setting::Unit;
 
     use super::*;
 

@@ -19,9 +19,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use esker_common::repeat::Repeated;
 use esker_model::{Feature, Timestamp};
 use esker_mutants::bug;
-use esker_rpc::repeat::Repeated;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -9,8 +9,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use esker_common::text::display_key;
 use esker_rpc::auth::{Access, Denied, KeyScope, Tenant};
-use esker_rpc::display_key;
 use esker_rpc::proto::keyspacepb::keyspace_server::Keyspace;
 use esker_rpc::proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use esker_rpc::proto::{keyspacepb, pdpb};

@@ -7,10 +7,10 @@
 
 use std::fmt;
 
+use esker_common::setting::{Unit, parse_bool};
+use esker_common::text::display_key;
+use esker_common::text::{is_odd_space, to_utf8};
 use esker_model::labels::canonical_key;
-use esker_rpc::display_key;
-use esker_rpc::setting::{Unit, parse_bool};
-use esker_rpc::text::{is_odd_space, to_utf8};
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 

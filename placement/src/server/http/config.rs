@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::routing::get;
 use axum::{Extension, Json, Router};
-use esker_rpc::setting::Unit;
+use esker_common::setting::Unit;
 use serde_json::{Value, json};
 
 use super::body::is_remark;

@@ -9,10 +9,10 @@ use std::ops::RangeInclusive;
 use axum::extract::{FromRequest, FromRequestParts, Path, Request};
 use axum::http::request::Parts;
 use bytes::Bytes;
+use esker_common::setting::{Unit, parse_bool};
 use esker_model::limits::{MAX_BOUND_BYTES, MAX_ID};
 use esker_model::{KeyRange, MemberId, RegionId, StoreId};
 use esker_rpc::convert;
-use esker_rpc::setting::{Unit, parse_bool};
 use percent_encoding::percent_decode;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -49,7 +49,7 @@ fn checked_key(key: Vec<u8>) -> Result<Bytes, ApiError> {
 pub fn hex_key(text: &[u8]) -> Result<Bytes, ApiError> {
     let digits = text.trim_ascii();
     let key = hex::decode(digits.strip_prefix(b"0x").unwrap_or(digits)).map_err(|_| {
-        let text = esker_rpc::display_key(text);
+        let text = esker_common::text::display_key(text);
         ApiError::invalid(format!("{text} is no key in hexadecimal"))
     })?;
     checked_key(key)

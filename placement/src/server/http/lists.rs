@@ -9,9 +9,9 @@ use axum::response::Response;
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use bytes::Bytes;
+use esker_common::setting::Unit;
 use esker_model::limits::MAX_ID;
 use esker_model::{KeyRange, RegionReport, ReplicaCounts, Role, StoreId};
-use esker_rpc::setting::Unit;
 use serde_json::{Value, json};
 
 use super::error::ApiError;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use axum::routing::get;
 use axum::{Extension, Json, Router};
+use esker_common::setting::canonical_name;
 use esker_model::{NewReplica, Region, ReplicaChanges, ReplicaKind, StoreId};
 use esker_rpc::proto::pdpb;
-use esker_rpc::setting::canonical_name;
 use serde_json::Value;
 
 use super::body::{Field, Kind, NUMBER, is_spelling};

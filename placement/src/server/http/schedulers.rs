@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
-use esker_rpc::setting::Unit;
+use esker_common::setting::Unit;
 use serde_json::{Value, json};
 
 use super::body::{Field, Kind, NUMBER, is_spelling};

@@ -109,7 +109,7 @@ async fn a_receiver_that_takes_no_more_blocks_keeps_neither_a_permit_nor_the_dat
 
     let (outcomes, mut outcome) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared {
-        queued: crate::quota::Quota::new(usize::MAX),
+        queued: esker_common::quota::Quota::new(usize::MAX),
         max_queued_bytes: super::super::MAX_QUEUED_BYTES.into(),
         streams: Default::default(),
         resolver: Arc::new(At(address)),

@@ -13,6 +13,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use esker_common::quota::Quota;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::io::Interest;
@@ -23,7 +24,6 @@ use tokio::time::{MissedTickBehavior, timeout};
 use super::frame::{FrameBuilder, Outgoing};
 use super::hello::{Hello, Refusal};
 use super::{ByteStream, KEEPALIVE_INTERVAL};
-use crate::admission::quota::Quota;
 use crate::channel::{self, Dialer};
 use crate::tls::Protocol;
 use crate::transport::queue::{Overflow, has_capacity};

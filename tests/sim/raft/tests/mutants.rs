@@ -102,7 +102,8 @@ fn table(bug: Bug) -> (Found, &'static [&'static str]) {
 
 /// Whether a trace differs from its record.
 fn differs_from_recording(name: &str) -> bool {
-    let path = format!("{}/../../../components/raft/tests/traces/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    let path =
+        format!("{}/../../../components/raft/tests/traces/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let recorded = std::fs::read_to_string(path).expect("the trace is there");
     let mut trace = simulator::Trace::default();
     let output = simulator::catching(|| Ok(goldenscript::generate(&mut trace, &recorded)));

@@ -12,13 +12,13 @@
 //! version that an incremental backup could find, so placement records each deletion before it is proposed.
 
 use bytes::Bytes;
+use esker_common::backoff::Backoff;
 use esker_engine::{Cf, KvSnapshot};
 use esker_model::limits::KEYS_TOP;
 use esker_model::memcomparable::first_key_from;
 use esker_model::{KeyRange, Region, StoreId, Timestamp};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{Mutation, RequestContext, RequestError};
-use esker_rpc::backoff::Backoff;
 use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::esker::KeyBounds;
 use esker_rpc::proto::kvrpcpb::{

@@ -5,11 +5,11 @@
 //! that a scan has passed get their changes while it goes on.
 
 use bytes::Bytes;
+use esker_common::text::display_key;
 use esker_engine::{Cf, KvIter, KvSnapshot};
 use esker_model::{KeyRange, Timestamp};
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::state::bounds;
-use esker_rpc::display_key;
 use esker_rpc::feed::Keys;
 use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::feedpb::{Change, ChangeKind};

@@ -6,11 +6,11 @@
 //! followed by the scan, gives the watcher exactly what the range holds. Otherwise the store cannot say which keys are
 //! gone, and the watch fails. So it does after an unsafe recovery, which is recorded in the same way.
 
+use esker_common::text::display_key;
 use esker_engine::{Cf, KvSnapshot};
 use esker_model::{KeyRange, Timestamp};
 use esker_raftstore::state::bounds;
 use esker_rpc::convert::end_key;
-use esker_rpc::display_key;
 use esker_rpc::feed::Keys;
 use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::feedpb::{Change, ChangeKind};
