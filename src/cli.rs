@@ -59,10 +59,8 @@ use clap::error::ContextKind;
 use clap::{CommandFactory, Parser, Subcommand};
 use cluster::PLACEMENT_VARIABLE;
 use error::{CliError, EXIT_USAGE};
+use esker_node::version::BUILD;
 use output::one_line;
-
-/// The release and its commit.
-const BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("ESKER_BUILD_COMMIT"), ")");
 
 /// A sharded, replicated key-value store
 #[derive(Debug, Parser)]

@@ -44,18 +44,8 @@
 
 #[cfg(feature = "cli")]
 pub mod cli;
-mod cluster;
 #[cfg(feature = "cli")]
 mod compat;
-mod console;
-pub mod error;
-mod monitoring;
-pub mod node;
-#[cfg_attr(feature = "simulation", allow(missing_docs, reason = "only the simulator sees it"))]
-mod placement_member;
-#[cfg_attr(feature = "simulation", allow(missing_docs, reason = "only the simulator sees it"))]
-mod store;
-mod version;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use esker_ycsb as ycsb;
@@ -67,39 +57,20 @@ pub mod playground {
     pub use crate::compat::playground::{PlaygroundOptions, run};
 }
 
-/// What a node is put together from, for the simulator, which puts it together in another way. No
-/// promise is made about anything in it.
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub mod parts {
-    pub use crate::placement_member::bootstrap::{
-        GroupRecord, MemberIdentity, PendingMember, initial_group, nonce,
+/// One node: a store, a placement member, or both, behind one port.
+pub mod node {
+    pub use esker_node::node::{
+        Address, AddressError, AddressesError, ConfigError, Node, NodeBuilder, NodeConfig,
+        NodeSettings, Roles, SETTINGS, Setting, SettingError,
     };
-    pub use crate::placement_member::ids::{member_of, store_of};
-    pub use crate::placement_member::join::MemberSlot;
-    pub use crate::placement_member::members::Members;
-    pub use crate::placement_member::registry::MemberRegistry;
-    pub use crate::placement_member::service::MembershipService;
-    pub use crate::placement_member::state::{MemberState, first_region, store_config};
-    pub use crate::placement_member::store_link::ClientLink;
-    pub use crate::store::admin::AdminService;
-    pub use crate::store::bootstrap::{RegisteredStore, Registration, register};
-    pub use crate::store::heartbeats;
-    pub use crate::store::http::DiskSpace;
-    pub use crate::store::known_stores::KnownStores;
-    pub use crate::store::link::ClusterLink;
-    pub use crate::store::outbox::{MAX_WAITING_REPORTS, RegionLeader, ReportSink};
-    pub use crate::store::rejoin::register_or_rejoin;
-    pub use crate::store::space;
-    pub use crate::store::split_checker::SplitChecker;
-    pub use crate::store::store_slot::StoreSlot;
-    pub use crate::store::upgrade::VersionFollower;
+
+    #[cfg(feature = "cli")]
+    #[allow(deprecated)]
+    pub use crate::compat::node::{NodeOptions, run};
 }
 
 /// Keys and values, cheap to clone. `String`, `Vec<u8>` and `&'static str` turn into it.
 pub use bytes::Bytes;
-pub use cluster::{Cluster, ClusterOptions, MAX_STORES};
-pub use error::{Error, ErrorKind};
 /// Backup, restore, import and export, behind the feature `backup`. It is the crate `esker_backup`.
 #[cfg(feature = "backup")]
 #[doc(inline)]
@@ -123,6 +94,9 @@ pub use esker_etcd::concurrency;
 /// `esker_model`.
 #[doc(inline)]
 pub use esker_model as model;
+#[doc(inline)]
+pub use esker_node::{
+    COMMIT, Cluster, ClusterOptions, Error, ErrorKind, MAX_STORES, Node, NodeBuilder, NodeConfig,
+    NodeSettings, Roles, VERSION, error,
+};
 pub use esker_rpc::tls::{Credentials, Tls, TlsError, TlsMode};
-pub use node::{Node, NodeBuilder, NodeConfig, NodeSettings, Roles};
-pub use version::{COMMIT, VERSION};

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use esker_common::setting::parse_duration;
+use esker_node::node::Address;
 use esker_rpc::auth::{Grant, Role, Tenant};
 
 use self::authority::{Authority, Subject};
@@ -26,7 +27,6 @@ use super::cluster::CERTS_VARIABLE;
 use super::error::CliError;
 use super::key::Text;
 use super::output::note;
-use crate::node::Address;
 
 /// The heading of the options that every subcommand takes.
 const HEADING: &str = "Certificates";

@@ -7,14 +7,14 @@ use std::time::Duration;
 use clap::Args;
 use esker_client::placement::CONNECT_DEADLINE;
 use esker_client::{AdminClient, ClientError, KvClient, PlacementClient};
+use esker_node::console::peers;
+use esker_node::node::Address;
 use esker_rpc::channel::Dialer;
 use esker_rpc::tls::{Credentials, Tls};
 
 use super::cert::folder::Folder;
 use super::cert::user_name;
 use super::error::CliError;
-use crate::console::peers;
-use crate::node::Address;
 
 /// The heading of these arguments in the help of every command that has them.
 const CLUSTER_HEADING: &str = "Cluster";

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use esker_client::AdminClient;
 use esker_common::setting::canonical_name;
+use esker_node::node::NodeSettings;
 use esker_placement::gc::life_time;
 use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::proto::esker::{self as wire, ChangeSetting};
@@ -15,7 +16,6 @@ use serde_json::Value;
 use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::output::{Align, note, print, print_json, table};
-use crate::node::NodeSettings;
 
 /// How many voters a region has for which there is no rule.
 const MAX_REPLICAS: &str = "max-replicas";

@@ -17,6 +17,7 @@ use axum::http::header::IF_NONE_MATCH;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
 use clap::Args;
+use esker_node::Error;
 use esker_rpc::channel::Dialer;
 use esker_rpc::members::forward_http;
 use esker_rpc::server::OriginPolicy;
@@ -28,7 +29,6 @@ use super::error::CliError;
 use super::interrupt::Interrupt;
 use super::output::{note, print, print_json};
 use super::status;
-use crate::Error;
 
 /// How long one node may take for a view before the next is asked.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);

@@ -11,6 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use esker_node::console::peers;
+use esker_node::console::status::Status;
 use esker_rpc::channel::Dialer;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -23,8 +25,6 @@ use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::output::{note, print, print_json};
 use super::status;
-use crate::console::peers;
-use crate::console::status::Status;
 
 /// How long one file may take.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -155,8 +155,8 @@ async fn write(
     let Manifest { files, missing } = &bundle.manifest;
     let manifest = json!({
         "created_unix_seconds": created_s,
-        "version": crate::VERSION,
-        "commit": crate::COMMIT,
+        "version": esker_node::VERSION,
+        "commit": esker_node::COMMIT,
         "files": files,
         "missing": missing,
     });

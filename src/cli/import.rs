@@ -12,6 +12,7 @@ use esker_backup::text::{
 use esker_client::placement::CONNECT_DEADLINE;
 use esker_client::{Dialer, PlacementClient};
 use esker_model::Timestamp;
+use esker_node::node::Address;
 use esker_rpc::tls::{Credentials, Tls};
 
 use super::cluster::ClusterArguments;
@@ -20,7 +21,6 @@ use super::kv::KeyArguments;
 use super::number::{choice, timestamp};
 use super::output::{Align, note, print, print_json, table};
 use super::progress;
-use crate::node::Address;
 
 const CSV_HEADING: &str = "CSV";
 const TIKV_HEADING: &str = "From TiKV";

@@ -1,8 +1,7 @@
 //! The shutdown signals: Ctrl-C and SIGTERM.
 
+use esker_node::Error;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-
-use crate::Error;
 
 /// A request to end this process. It listens from the moment when it is made, so that a signal
 /// kills the process at no stage of a start.

@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use clap::{Args, ValueEnum};
 use esker_common::text::Inert;
 use esker_model::StoreId;
+use esker_node::placement_member::ids;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -22,7 +23,6 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::error::CliError;
 use super::number::choice;
-use crate::placement_member::ids;
 
 /// Set to something like `info` or `warn,esker_raft=debug` to choose what is logged.
 const LOG_VARIABLE: &str = "ESKER_LOG";

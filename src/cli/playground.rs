@@ -3,6 +3,8 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use esker_node::Error;
+use esker_node::cluster::{CERTS_FOLDER, Cluster, ClusterOptions};
 use tempfile::TempDir;
 
 use super::cert::{self, folder::Folder};
@@ -10,8 +12,6 @@ use super::cluster::quoted;
 use super::error::CliError;
 use super::interrupt::Interrupt;
 use super::process::{block_on, raise_descriptors, read_settings};
-use crate::cluster::{CERTS_FOLDER, Cluster, ClusterOptions};
-use crate::{Error, NodeSettings};
 
 /// The options of `esker playground`.
 #[derive(Debug, Clone, Default)]
@@ -61,7 +61,8 @@ pub fn run(options: PlaygroundOptions) -> Result<(), Error> {
             config: settings.config.clone(),
         };
         // One node can have the probe port.
-        let of_others = NodeSettings { probe_listen: None, ..settings.clone() };
+        let mut of_others = settings.clone();
+        of_others.probe_listen = None;
         let starting = Cluster::start_with(cluster_options, |number, node| {
             node.added_settings(if number == 0 { &settings } else { &of_others })
         });

@@ -7,15 +7,15 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use esker_common::repeat::Repeated;
+use esker_node::Error;
+use esker_node::node::descriptors::{self, MAX_DESCRIPTORS, MIN_DESCRIPTORS, Share};
+use esker_node::node::{Node, NodeSettings, Roles};
+use esker_node::store::http;
 use futures_util::FutureExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::interrupt::Interrupt;
 use super::log;
-use crate::Error;
-use crate::node::descriptors::{self, MAX_DESCRIPTORS, MIN_DESCRIPTORS, Share};
-use crate::node::{Node, NodeSettings, Roles};
-use crate::store::http;
 
 /// With fewer open files a node cannot run even without load. Below [`MIN_DESCRIPTORS`] it gets a warning.
 const MIN_DESCRIPTORS_PER_NODE: u64 = 80;

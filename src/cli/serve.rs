@@ -8,14 +8,14 @@ use std::str::FromStr;
 use clap::builder::TypedValueParser;
 use clap::{Args, ValueEnum};
 use esker_model::labels::{canonical_key, parse_label};
+use esker_node::cluster::MAX_STORES;
+use esker_node::node::{Address, AddressError, NodeSettings, Roles};
 
 use super::error::CliError;
 use super::log::LogArguments;
 use super::number::{choice, whole};
 use super::playground::{self, PlaygroundOptions};
 use super::process::{self, NodeOptions};
-use crate::cluster::MAX_STORES;
-use crate::node::{Address, AddressError, NodeSettings, Roles};
 
 /// Runs a whole cluster in this process, on loopback
 ///

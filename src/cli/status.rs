@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use clap::Args;
+use esker_node::console::peers;
+use esker_node::console::status::{Member, Problem, Severity, Status, Store, StoreState, Verdict};
 use esker_rpc::channel::Dialer;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -12,8 +14,6 @@ use indicatif::{HumanBytes, HumanDuration};
 use super::cluster::{ClusterArguments, tls_failure};
 use super::error::CliError;
 use super::output::{Align, print, print_json, table};
-use crate::console::peers;
-use crate::console::status::{Member, Problem, Severity, Status, Store, StoreState, Verdict};
 
 /// How long a node may take: it may wait for a leader that is frozen, and then ask the members.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);

@@ -67,7 +67,7 @@ fn the_address_and_json_reach_the_command() {
     let arguments = parse("esker kv get k --placement 10.0.0.1:9 --json").expect("right");
     let debug = format!("{arguments:?}");
     let address =
-        format!("{:?}", "10.0.0.1:9".parse::<crate::node::Address>().expect("an address"));
+        format!("{:?}", "10.0.0.1:9".parse::<esker_node::node::Address>().expect("an address"));
     assert!(debug.contains(&address) && debug.contains("json: true"), "{debug}");
 }
 

@@ -22,7 +22,7 @@ pub struct VersionArguments {
 impl VersionArguments {
     pub fn execute(self) -> Result<(), CliError> {
         if self.json {
-            let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("ESKER_BUILD_COMMIT"));
+            let (version, commit) = (esker_node::VERSION, esker_node::COMMIT);
             print_json(&serde_json::json!({ "version": version, "commit": commit }))
         } else {
             print(&format!("esker {}", super::BUILD))

@@ -250,7 +250,7 @@ async fn measure<D: Database>(
     plan: &Plan,
     json: bool,
 ) -> Result<Vec<PhaseReport>, CliError> {
-    if env!("ESKER_BUILD_PROFILE") != "release" {
+    if esker_node::version::PROFILE != "release" {
         super::output::note(
             "warning: this is not a release build, so its figures are too low: measure with `cargo build --release`",
         );

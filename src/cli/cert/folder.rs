@@ -6,12 +6,12 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
+use esker_node::node::MANAGED_STEM;
 use esker_rpc::auth::Role;
 use tempfile::NamedTempFile;
 
 use super::{failure, list};
 use crate::cli::error::CliError;
-use crate::node::security::MANAGED_STEM;
 
 /// The stems of files, before `.crt` and `.key`.
 pub const CA: &str = "ca";

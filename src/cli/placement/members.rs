@@ -3,12 +3,12 @@
 use clap::Args;
 use esker_client::AdminClient;
 use esker_client::admin::{ChangedMember, ReplacedMember};
+use esker_node::node::Address;
 use serde::Serialize;
 
 use crate::cli::error::CliError;
 use crate::cli::output::{self, note, print, print_json};
 use crate::cli::view::MemberView;
-use crate::node::Address;
 
 /// Adds a node as a placement member
 ///

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker::parts::DiskSpace;
 use esker_model::{RegionId, Term};
+use esker_node::store::http::DiskSpace;
 use esker_raftstore::state::raft_state;
 use esker_rpc::proto::kvrpcpb::{Context, RawDeleteRequest, RawPutRequest};
 use esker_rpc::service::{Caller, Reply, Request, StoreResponse, StoreService as _};

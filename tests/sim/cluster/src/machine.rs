@@ -6,13 +6,19 @@ mod running;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker::parts::{
-    self, AdminService, ClusterLink, KnownStores, MAX_WAITING_REPORTS, RegisteredStore,
-    Registration, ReportSink, SplitChecker, StoreSlot, VersionFollower, heartbeats,
-};
 use esker_client::PlacementClient;
 use esker_engine::{DataDir, EngineOptions, Engines, Kind};
 use esker_model::{RegionId, StoreId};
+use esker_node::store::admin::AdminService;
+use esker_node::store::bootstrap::{RegisteredStore, Registration};
+use esker_node::store::heartbeats;
+use esker_node::store::known_stores::KnownStores;
+use esker_node::store::link::ClusterLink;
+use esker_node::store::outbox::{MAX_WAITING_REPORTS, ReportSink};
+use esker_node::store::rejoin::register_or_rejoin;
+use esker_node::store::split_checker::SplitChecker;
+use esker_node::store::store_slot::StoreSlot;
+use esker_node::store::upgrade::VersionFollower;
 use esker_raftstore::{Parts, Store, StoreConfig, StoreError};
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::admin_server::AdminServer;
@@ -92,9 +98,9 @@ struct Refusal {
 }
 
 impl Refusal {
-    fn of(error: &esker::Error) -> Refusal {
+    fn of(error: &esker_node::Error) -> Refusal {
         // What placement says, or does not say, to a store that asks.
-        let may_pass = matches!(error, esker::Error::Client(_));
+        let may_pass = matches!(error, esker_node::Error::Client(_));
         Refusal { reason: error.to_string(), may_pass }
     }
 }
@@ -376,7 +382,7 @@ impl Machine {
                 let placement = found.await.map_err(|error| Refusal::of(&error.into()))?;
                 let registration = Registration { address: &address, labels: &[], replace };
                 let introduced =
-                    parts::register_or_rejoin(&mut data, &placement, &options(), registration)
+                    register_or_rejoin(&mut data, &placement, &options(), registration)
                         .await
                         .map_err(|error| Refusal::of(&error))?;
                 let id = StoreId(introduced.ident.store_id);
@@ -438,7 +444,7 @@ impl Machine {
         self.tasks.spawn(async move { loading.load_ownership().await });
         let disk = self.space.clone();
         let space = move || disk.now();
-        self.tasks.spawn(parts::space::watch(handle.clone(), space.clone()));
+        self.tasks.spawn(esker_node::store::space::watch(handle.clone(), space.clone()));
         let split_checker = SplitChecker::new(storage, placement.clone()).on_one_thread();
         let reporting =
             heartbeats::run(handle, placement, waiting, space, descriptor, split_checker);

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::Arc;
 
-use esker::parts::{RegionLeader, ReportSink};
 use esker_engine::{KvEngine, LogEngine};
 use esker_model::{Peer, Region, RegionId, RegionReport, StoreId, Term};
+use esker_node::store::outbox::{RegionLeader, ReportSink};
 use esker_raft::{AppendOutcome, Message, MessageBody};
 use esker_raftstore::envelope::Content;
 use esker_raftstore::state::{RegionState, raft_state, region_state};

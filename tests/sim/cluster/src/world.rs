@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker::parts::StoreSlot;
 use esker_model::{PeerChange, PeerId, PeerLocation, Region, RegionId, Role as PeerRole, StoreId};
+use esker_node::store::store_slot::StoreSlot;
 use esker_raftstore::StoreHandle;
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};

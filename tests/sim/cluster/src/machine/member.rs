@@ -4,12 +4,19 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker::parts::{
-    self, ClientLink, GroupRecord, MemberIdentity, MemberRegistry, MemberSlot, MemberState,
-    Members, MembershipService, PendingMember, RegionLeader, ReportSink,
-};
 use esker_engine::{DataDir, Ident, Kind};
 use esker_model::StoreId;
+use esker_node::placement_member::bootstrap::{
+    self, GroupRecord, MemberIdentity, PendingMember, initial_group,
+};
+use esker_node::placement_member::ids::{member_of, store_of};
+use esker_node::placement_member::join::MemberSlot;
+use esker_node::placement_member::members::Members;
+use esker_node::placement_member::registry::MemberRegistry;
+use esker_node::placement_member::service::MembershipService;
+use esker_node::placement_member::state::{MemberState, first_region, store_config};
+use esker_node::placement_member::store_link::ClientLink;
+use esker_node::store::outbox::{RegionLeader, ReportSink};
 use esker_placement::{MemberId, MemberInfo, PlacementConfig, PlacementServer, ReplicatedState};
 use esker_raftstore::StoreConfig;
 use esker_raftstore::state::bootstrap_region;
@@ -52,15 +59,12 @@ impl Machine {
             (Some(ident), _) => {
                 let record = GroupRecord::read(&data).map_err(|error| said(&error))?;
                 let record = record.ok_or("it does not know its group")?;
-                MemberIdentity { me: parts::member_of(StoreId(ident.store_id)), record }
+                MemberIdentity { me: member_of(StoreId(ident.store_id)), record }
             }
             (None, Some(number)) if !self.replaces => {
                 let nonce = |member: &MemberInfo| (member.name.clone(), member.id.0);
                 let nonces = members.all.iter().map(nonce).collect();
-                MemberIdentity {
-                    me: MemberId(number),
-                    record: parts::initial_group(&members, &nonces),
-                }
+                MemberIdentity { me: MemberId(number), record: initial_group(&members, &nonces) }
             }
             (None, _) => return self.await_join(data, members, member_slot, dialer),
         };
@@ -120,7 +124,7 @@ impl Machine {
         member_slot: Arc<MemberSlot>,
         dialer: Dialer,
     ) -> Result<(), String> {
-        let (nonce, _) = parts::nonce(&data).map_err(|error| said(&error))?;
+        let (nonce, _) = bootstrap::nonce(&data).map_err(|error| said(&error))?;
         member_slot.announce(nonce);
         let (sender, joined) = oneshot::channel();
         self.tasks.spawn(async move {
@@ -155,7 +159,7 @@ impl Machine {
     fn open_member(&mut self, env: &Environment, joined: Joined) -> Result<(), String> {
         let Joined { mut data, identity: MemberIdentity { me, record }, members, member_slot } =
             joined;
-        let store = parts::store_of(me);
+        let store = store_of(me);
         let engines = data.open_engines(&options()).map_err(|error| said(&error))?;
         if data.ident().is_none() {
             record.write(&data).map_err(|error| said(&error))?;
@@ -163,7 +167,7 @@ impl Machine {
             data.bootstrap(ident, rand::random(), &engines).map_err(|error| said(&error))?;
         }
         if record.is_initial_member(me) && !data.was_started() {
-            bootstrap_region(&engines.kv, &engines.log, store, &parts::first_region(&record))
+            bootstrap_region(&engines.kv, &engines.log, store, &first_region(&record))
                 .map_err(|error| said(&error))?;
         }
         data.begin(&engines).map_err(|error| said(&error))?;
@@ -173,7 +177,7 @@ impl Machine {
             log_gc_interval: Duration::from_secs(1),
             flush_after: Duration::from_secs(4),
             flush_files_after: Duration::from_secs(2),
-            ..parts::store_config()
+            ..store_config()
         };
         let report_sink = ReportSink::Member(leaders);
         let on = self

@@ -7,14 +7,17 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker::parts::{
-    MemberRegistry, MemberState, Members, RegionLeader, first_region, initial_group, store_of,
-};
 use esker_engine::{Cf, EngineOptions, KvEngine, LogEngine, MemoryEnv};
 use esker_model::{
     Clock, Epoch, KeyRange, LogIndex, NewRegion, Peer, PeerId, Region, RegionId, RegionReport,
     StoreId, Term, Time,
 };
+use esker_node::placement_member::bootstrap::initial_group;
+use esker_node::placement_member::ids::store_of;
+use esker_node::placement_member::members::Members;
+use esker_node::placement_member::registry::MemberRegistry;
+use esker_node::placement_member::state::{MemberState, first_region};
+use esker_node::store::outbox::RegionLeader;
 use esker_placement::{MemberId, MemberInfo, ReplicatedState, StateWrite};
 use esker_raft::{AppendOutcome, CommitPoint, GroupId, Message, MessageBody, Stamp};
 use esker_raftstore::config::{INITIAL_INDEX, INITIAL_TERM};

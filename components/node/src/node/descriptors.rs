@@ -8,7 +8,7 @@
 use rustix::process::{Resource, getrlimit};
 
 /// A node has no use for a higher limit, and some systems allow a billion.
-pub(crate) const MAX_DESCRIPTORS: u64 = 1 << 20;
+pub const MAX_DESCRIPTORS: u64 = 1 << 20;
 
 /// What a node needs besides the files and connections below: standard streams, its listener,
 /// journals, manifests and logs of the engines, and files that flushes and compactions write.
@@ -31,14 +31,14 @@ const OUTGOING_CONNECTIONS: std::ops::RangeInclusive<u64> = 16..=1024;
 const ACCEPTED_CONNECTIONS: std::ops::RangeInclusive<u64> = 32..=16_384;
 
 /// With fewer, a node could not even have the minimum of each of the above.
-pub(crate) const MIN_DESCRIPTORS: u64 = FIXED_DESCRIPTORS
+pub const MIN_DESCRIPTORS: u64 = FIXED_DESCRIPTORS
     + ENGINES * *ENGINE_FILES.start()
     + *OUTGOING_CONNECTIONS.start()
     + *ACCEPTED_CONNECTIONS.start();
 
 /// How one node divides its descriptors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Share {
+pub struct Share {
     /// SST files that each engine may hold open.
     pub engine_files: i32,
     /// Connections that the port may hold.
@@ -72,7 +72,7 @@ impl Share {
 }
 
 /// How many descriptors this process may have.
-pub(crate) fn current() -> u64 {
+pub fn current() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(MAX_DESCRIPTORS).min(MAX_DESCRIPTORS)
 }
 

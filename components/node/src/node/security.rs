@@ -19,7 +19,7 @@ use crate::cluster::PORT_FILE;
 use crate::error::{Cause, ErrorKind};
 
 /// The stem of the files that cert-manager and Kubernetes write: `tls.crt` and `tls.key`.
-pub(crate) const MANAGED_STEM: &str = "tls";
+pub const MANAGED_STEM: &str = "tls";
 
 /// The audit log in a node's data directory.
 const AUDIT_FILE: &str = "audit.log";

@@ -33,7 +33,7 @@ use crate::store::local_transport::LocalTransport;
 /// The most stores of `esker playground`. With more, the cluster only gets slower.
 pub const MAX_STORES: u32 = 32;
 /// The folder of a secure playground's certificates, in its data directory.
-pub(crate) const CERTS_FOLDER: &str = "certs";
+pub const CERTS_FOLDER: &str = "certs";
 /// The file in a node's folder that keeps the port at which the node listened last.
 pub(crate) const PORT_FILE: &str = "PORT";
 
@@ -101,6 +101,7 @@ impl ClusterOptions {
 /// process. What [`Node`] says of programs that embed a node holds here, too.
 ///
 /// ```no_run
+/// # use esker_node as esker;
 /// use esker::{Cluster, ClusterOptions};
 ///
 /// # async fn example() -> Result<(), esker::Error> {
@@ -145,6 +146,7 @@ impl Cluster {
     /// that certificate, and others bring theirs:
     ///
     /// ```no_run
+    /// # mod esker { pub use {esker_client::PlacementClient, esker_node::*, esker_rpc::tls::*}; }
     /// use esker::{Cluster, ClusterOptions, Credentials, PlacementClient, Tls};
     ///
     /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {

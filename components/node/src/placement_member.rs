@@ -12,7 +12,7 @@ pub mod members;
 mod membership;
 pub mod registry;
 pub mod service;
-pub mod stale_dir;
+pub(crate) mod stale_dir;
 pub mod state;
 pub mod store_link;
 mod unsafe_recovery;

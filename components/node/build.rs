@@ -47,9 +47,9 @@ fn head() -> Option<String> {
     Some(commit)
 }
 
-/// Asks this package's own repository. A tarball may be unpacked inside another one.
+/// Asks this workspace's own repository. A tarball may be unpacked inside another one.
 fn git(arguments: &[&str]) -> Option<String> {
-    let output = Command::new("git").arg("--git-dir=.git").args(arguments).output().ok()?;
+    let output = Command::new("git").arg("--git-dir=../../.git").args(arguments).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
     output.status.success().then(|| text.trim().to_owned())
 }

@@ -28,6 +28,7 @@ impl Error {
     /// The class of this error. Prefer it to the variants: one variant may carry several kinds.
     ///
     /// ```no_run
+    /// # use esker_node as esker;
     /// use esker::{ErrorKind, Node};
     ///
     /// # async fn example() -> Result<(), esker::Error> {

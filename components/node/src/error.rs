@@ -27,6 +27,7 @@ use esker_model::StoreId;
 /// `docs/operations/disk-failures.md` says what to do when a directory is permanently lost.
 ///
 /// ```no_run
+/// # use esker_node as esker;
 /// use esker::error::DirError;
 /// use esker::{Error, Node};
 ///

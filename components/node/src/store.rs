@@ -4,18 +4,18 @@
 //! Everything here connects the sockets of `esker-rpc` with the regions of `esker-raftstore`. It
 //! decides nothing about regions.
 
-pub mod addresses;
+pub(crate) mod addresses;
 pub mod admin;
-pub mod assembly;
+pub(crate) mod assembly;
 pub mod bootstrap;
-pub mod divergence;
+pub(crate) mod divergence;
 pub mod heartbeats;
 pub mod http;
 pub mod known_stores;
 pub mod link;
-pub mod local_transport;
+pub(crate) mod local_transport;
 pub mod outbox;
-pub mod raft_ingress;
+pub(crate) mod raft_ingress;
 pub mod rejoin;
 pub mod space;
 pub mod split_checker;

@@ -17,6 +17,7 @@ use crate::node::{Address, descriptors, security};
 /// the default. [`NodeBuilder::settings`](crate::NodeBuilder::settings) takes them.
 ///
 /// ```
+/// # use esker_node as esker;
 /// let mut settings = esker::NodeSettings::default();
 /// settings.max_descriptors = Some(4_096);
 /// settings.set("block-cache-mib", "1GiB")?;
@@ -170,8 +171,8 @@ impl NodeSettings {
     }
 
     /// Every setting with the value that a node alone on this machine would have.
-    #[cfg(feature = "cli")]
-    pub(crate) fn effective(&self) -> Vec<(&'static str, u64)> {
+    #[doc(hidden)]
+    pub fn effective(&self) -> Vec<(&'static str, u64)> {
         let NodeSettings { config, max_descriptors, pessimistic_locks_in_memory, .. } = self;
         let mut all = config.clone().sized_for(super::Machine::shared_by(1)).effective();
         let limit = descriptors::current();
@@ -181,7 +182,8 @@ impl NodeSettings {
     }
 
     /// The security settings that are set, as text.
-    pub(crate) fn texts(&self) -> Vec<(&'static str, String)> {
+    #[doc(hidden)]
+    pub fn texts(&self) -> Vec<(&'static str, String)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let values = [
             path(&self.certs_dir),

@@ -210,7 +210,7 @@ fn all_parts_together_take_the_whole_budget_and_no_more() {
 
 #[test]
 fn the_documentation_has_every_setting_with_its_default_and_range() {
-    let documented: Vec<_> = include_str!("../../../docs/reference/configuration.md")
+    let documented: Vec<_> = include_str!("../../../../../docs/reference/configuration.md")
         .lines()
         .skip_while(|line| *line != "## Node settings")
         .skip_while(|line| !line.starts_with("|---"))

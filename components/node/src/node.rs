@@ -9,7 +9,7 @@ mod catch_up;
 mod config;
 mod corruption;
 mod critical_task;
-pub(crate) mod descriptors;
+pub mod descriptors;
 mod directory;
 mod effective;
 mod etcd;
@@ -48,10 +48,7 @@ use crate::store::store_slot::StoreSlot;
 
 pub use address::{Address, AddressError, AddressesError};
 pub use config::{ConfigError, NodeConfig, NodeSettings, SETTINGS, Setting, SettingError};
-
-#[cfg(feature = "cli")]
-#[allow(deprecated)]
-pub use crate::compat::node::{NodeOptions, run};
+pub use security::MANAGED_STEM;
 
 /// The folders of the store and of the placement member in a node's data directory.
 pub(crate) const STORE_FOLDER: &str = "store";
@@ -73,6 +70,7 @@ pub struct Roles {
 /// labels differ:
 ///
 /// ```no_run
+/// # use esker_node as esker;
 /// use esker::Node;
 ///
 /// # async fn example() -> Result<(), esker::Error> {
@@ -122,6 +120,7 @@ impl std::panic::RefUnwindSafe for NodeBuilder {}
 /// acknowledged, and makes the next start slower.
 ///
 /// ```no_run
+/// # use esker_node as esker;
 /// use esker::{Node, NodeConfig};
 ///
 /// # async fn example() -> Result<(), esker::Error> {
@@ -234,6 +233,7 @@ impl Node {
     /// directory has everything that was acknowledged.
     ///
     /// ```no_run
+    /// # use esker_node as esker;
     /// # async fn example(node: esker::Node) -> Result<(), esker::Error> {
     /// tokio::select! {
     ///     error = node.failed() => return Err(error),
@@ -250,6 +250,7 @@ impl Node {
     /// purposes are made:
     ///
     /// ```no_run
+    /// # mod esker { pub use {esker_client::{self as client, AdminClient, ClientError}, esker_model as model, esker_node::Node}; }
     /// use std::time::Duration;
     ///
     /// use esker::AdminClient;
@@ -299,6 +300,7 @@ impl Node {
     /// requests of its own clients, and nothing of other nodes in this process.
     ///
     /// ```no_run
+    /// # use esker_node as esker;
     /// # async fn example(node: &esker::Node) {
     /// let metrics = node.metrics().await;
     /// for line in metrics.lines().filter(|line| line.starts_with("esker_requests_total")) {
@@ -428,8 +430,8 @@ impl NodeBuilder {
     }
 
     /// As [`settings`](Self::settings), but those of [`SETTINGS`] stay as they are.
-    #[cfg(feature = "cli")]
-    pub(crate) fn added_settings(self, settings: &NodeSettings) -> Self {
+    #[doc(hidden)]
+    pub fn added_settings(self, settings: &NodeSettings) -> Self {
         let config = self.config.clone();
         self.settings(NodeSettings { config, ..settings.clone() })
     }

@@ -45,7 +45,8 @@ impl NodeConfig {
     }
 
     /// One sentence for each deprecated value.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    #[doc(hidden)]
+    pub fn warnings(&self) -> Vec<String> {
         let values = self.values().into_iter().zip(self.clamped().values());
         let mut warnings = Vec::new();
         for (setting, (given, used)) in SETTINGS.iter().zip(values) {

@@ -30,6 +30,7 @@ const MAX_LABEL_BYTES: usize = 63;
 /// a dot at the end. Numbers are as the standard library prints them. Names are not looked up.
 ///
 /// ```
+/// # use esker_node as esker;
 /// use esker::node::{Address, AddressError};
 ///
 /// let address: Address = "DB-1.example:2379".parse()?;

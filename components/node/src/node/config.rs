@@ -62,6 +62,7 @@ macro_rules! settings {
         /// is 2²⁰ bytes, `ms` milliseconds, `percent` hundredths, and the others are numbers of things.
         ///
         /// ```
+        /// # use esker_node as esker;
         /// use esker::NodeConfig;
         ///
         /// let config = NodeConfig { block_cache_mib: Some(1_024), ..NodeConfig::default() };
