@@ -6,7 +6,9 @@ use std::path::Path;
 use crate::common::cluster::{self, Nodes};
 use crate::common::eventually;
 use crate::common::operator::Operator;
-use crate::common::process::{Finished, MAX_WAIT, Process, free_address, run, run_with};
+use crate::common::process::{
+    ESKER, Finished, MAX_WAIT, Process, free_address, run, run_with, spawn_node,
+};
 use bytes::Bytes;
 use esker::{Cluster, ClusterOptions};
 use esker_client::RegionInfo;
@@ -196,8 +198,8 @@ async fn a_directory_of_another_number_of_stores_says_so_at_once() {
 async fn a_node_without_a_placement_member_is_named_where_one_is_expected() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let [member, store, listen] = [(); 3].map(|()| free_address());
-    let _member = Process::node(&root.path().join("1"), &member, std::slice::from_ref(&member));
-    let mut other = Process::node(&root.path().join("2"), &store, std::slice::from_ref(&member));
+    let _member = spawn_node(&root.path().join("1"), &member, std::slice::from_ref(&member));
+    let mut other = spawn_node(&root.path().join("2"), &store, std::slice::from_ref(&member));
     other.line_after("ready: ").await;
     let third = root.path().join("3");
     let start = ["start", "--data-dir", text(&third), "--listen", &listen, "--join", &store];
@@ -221,7 +223,7 @@ async fn a_write_while_placement_has_no_leader_says_so() {
     let join: Vec<_> = (0..3).map(|_| free_address()).collect();
     let mut nodes = Vec::new();
     for (number, address) in join.iter().enumerate() {
-        nodes.push(Process::node(&root.path().join(number.to_string()), address, &join));
+        nodes.push(spawn_node(&root.path().join(number.to_string()), address, &join));
     }
     for node in &mut nodes {
         node.line_after("ready: ").await;
@@ -265,7 +267,7 @@ async fn a_node_that_is_told_to_end_while_it_starts_ends_well() {
             let root = tempfile::tempdir().expect("a temporary directory");
             let (listen, nobody) = (free_address(), free_address());
             let join = if waits { &nobody } else { &listen };
-            let node = Process::node(root.path(), &listen, std::slice::from_ref(join));
+            let node = spawn_node(root.path(), &listen, std::slice::from_ref(join));
             eventually(stage, MAX_WAIT, async || {
                 if root.path().join(stage).exists() { Ok(()) } else { Err(node.log()) }
             })
@@ -284,7 +286,8 @@ async fn a_node_that_is_told_to_end_while_it_starts_ends_well() {
     for stage in ["node-1/store/LOCK", "node-3/store/IDENT"] {
         let root = tempfile::tempdir().expect("a temporary directory");
         let data_dir = text(root.path());
-        let playground = Process::spawn(&["playground", "--port", "0", "--data-dir", data_dir]);
+        let playground =
+            Process::spawn(ESKER, &["playground", "--port", "0", "--data-dir", data_dir]);
         eventually(stage, MAX_WAIT, async || {
             if root.path().join(stage).exists() { Ok(()) } else { Err(playground.log()) }
         })
@@ -342,7 +345,7 @@ async fn a_data_directory_in_use_or_of_another_cluster_is_refused_and_left_alone
     let root = tempfile::tempdir().expect("a temporary directory");
     let (ours, theirs) = (root.path().join("ours"), root.path().join("theirs"));
     let address = free_address();
-    let node = Process::node(&ours, &address, std::slice::from_ref(&address));
+    let node = spawn_node(&ours, &address, std::slice::from_ref(&address));
     let operator = Operator::connect(std::slice::from_ref(&address)).await;
     operator.whole(1, MAX_WAIT).await;
     operator.kv().put("a", "1").await.expect("a whole cluster takes writes");
@@ -354,13 +357,13 @@ async fn a_data_directory_in_use_or_of_another_cluster_is_refused_and_left_alone
 
     // A second cluster. The first one's directory is now to join it.
     let other = free_address();
-    let _other = Process::node(&theirs, &other, std::slice::from_ref(&other));
+    let _other = spawn_node(&theirs, &other, std::slice::from_ref(&other));
     Operator::connect(std::slice::from_ref(&other)).await.whole(1, MAX_WAIT).await;
     let listen = free_address();
     let join = ["start", "--data-dir", text(&ours), "--listen", &listen, "--join", &other];
     is_refused(&join, 1, &[text(&ours), "belongs to"]).await;
 
-    let _node = Process::node(&ours, &address, std::slice::from_ref(&address));
+    let _node = spawn_node(&ours, &address, std::slice::from_ref(&address));
     let operator = Operator::connect(std::slice::from_ref(&address)).await;
     operator.whole(1, MAX_WAIT).await;
     let kept = operator.kv().get("a").await.expect("the directory is what it was");

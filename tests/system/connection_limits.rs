@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::common::http::metric;
 use crate::common::load::Load;
 use crate::common::operator::Operator;
-use crate::common::process::{MAX_WAIT, Process, free_address};
+use crate::common::process::{ESKER, MAX_WAIT, Process, free_address};
 use crate::common::{alone, eventually, in_own_process};
 use esker::Node;
 use esker::node::Roles;
@@ -193,7 +193,7 @@ async fn thousands_of_idle_neighbours_cost_no_client_its_time_and_the_store_no_f
     let text = |path: &Path| path.to_str().expect("a plain name").to_owned();
     let (data, config) = (text(&data_dir), text(&settings));
     let start = ["start", "--data-dir", &data, "--listen", &address, "--join", &address];
-    let mut node = Process::spawn_limited(limits, &[&start[..], &["--config", &config]].concat());
+    let mut node = Process::spawn_limited(ESKER, limits, &[&start[..], &["--config", &config]].concat());
     node.line_after("ready: node at ").await;
     let operator = Operator::connect(std::slice::from_ref(&address)).await;
     operator.whole(1, MAX_WAIT).await;
@@ -256,7 +256,7 @@ async fn a_limit_that_is_too_low_for_a_node_is_refused_in_one_line() {
     let address = free_address();
     let data_dir = data.to_str().expect("a plain name");
     let start = ["start", "--data-dir", data_dir, "--listen", &address, "--join", &address];
-    let mut node = Process::spawn_limited("-n 64", &start);
+    let mut node = Process::spawn_limited(ESKER, "-n 64", &start);
     eventually("it ends", MAX_WAIT, async || {
         if node.still_runs() { Err("it runs".to_owned()) } else { Ok(()) }
     })

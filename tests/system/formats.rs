@@ -13,7 +13,7 @@ use esker::{Cluster, ClusterOptions};
 
 use self::fixture::{FORMAT_1, Fixture, files, releases};
 use crate::common::operator::Operator;
-use crate::common::process::{Process, free_address, run};
+use crate::common::process::{ESKER, Process, free_address, run};
 use crate::full_disk::disk::SmallDisk;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -21,7 +21,7 @@ async fn the_playground_of_every_release_opens_whole() {
     for release in releases() {
         let (fixture, root) = (Fixture::new(&release, "playground"), tempfile::tempdir().unwrap());
         fixture.unpack(root.path());
-        let (process, placement) = Process::playground(root.path()).await;
+        let (process, placement) = Process::playground(ESKER, root.path()).await;
         fixture.assert_served_by(&placement).await;
         let migrated = process.log().matches(" migrated ").count();
         assert_eq!(migrated, if release == FORMAT_1 { 4 } else { 0 }, "{}", process.log());

@@ -4,13 +4,13 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::common::process::{Process, free_address, run_with};
+use crate::common::process::{ESKER, Process, free_address, run_with};
 
 fn node(root: &Path, address: &str, join: &[String], more: &[&str]) -> Process {
     let directory = root.join(address.replace(':', "-"));
     let (directory, join) = (directory.to_str().expect("a plain name"), join.join(","));
     let start = ["start", "--data-dir", directory, "--listen", address, "--join", &join];
-    Process::spawn(&[&start[..], more].concat())
+    Process::spawn(ESKER, &[&start[..], more].concat())
 }
 
 /// The whole log of a node that is ended by SIGTERM.

@@ -8,7 +8,7 @@ use crate::common::cluster::{Cluster, Nodes};
 use crate::common::http::metric;
 use crate::common::load::{self, Load, Outcome};
 use crate::common::operator::Operator;
-use crate::common::process::{MAX_WAIT, Process};
+use crate::common::process::{ESKER, MAX_WAIT, Process};
 use crate::common::{alone, eventually, undisturbed};
 use esker_client::{KvClient, RegionInfo};
 use futures_util::future::try_join_all;
@@ -169,7 +169,7 @@ async fn with_three_placement_members_no_node_is_indispensable() {
 }
 
 async fn operator_of_playground(data_dir: &Path) -> (Process, Operator) {
-    let (process, placement) = Process::playground(data_dir).await;
+    let (process, placement) = Process::playground(ESKER, data_dir).await;
     let operator = Operator::connect(&[placement]).await;
     (process, operator)
 }

@@ -16,7 +16,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::*;
 use crate::common::eventually;
-use crate::common::process::{MAX_WAIT, Process};
+use crate::common::process::{ESKER, MAX_WAIT, Process};
 
 /// Drops `work` when it has waited `steps` times, for a response or for a task.
 ///
@@ -228,7 +228,7 @@ async fn a_killed_command_resumes_at_its_timestamp_until_its_hold_expires() {
     let kill = async |url: &str, window: &str| {
         let flags = ["--rate-limit", "64KiB", "--resume-within", window];
         let words = ["backup", "create", url, "--placement", source.address()];
-        let process = Process::spawn(&[&words[..], &flags[..]].concat());
+        let process = Process::spawn(ESKER, &[&words[..], &flags[..]].concat());
         let location = Location::open(url, &Default::default()).unwrap();
         let id = eventually("the backup begins", MAX_WAIT, async || {
             let backups = list(&location).await.map_err(|error| error.to_string())?;

@@ -12,14 +12,14 @@ use crate::common::certs::{ADMIN, Certs};
 use crate::common::cluster::{Nodes, words};
 use crate::common::eventually;
 use crate::common::http::fetch;
-use crate::common::process::{MAX_WAIT, Process, free_address, run, run_with};
+use crate::common::process::{ESKER, MAX_WAIT, Process, free_address, run, run_with};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_secure_playground_prints_commands_that_work_and_keeps_its_certificates() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let data = root.path().to_str().expect("the path is UTF-8");
     let start = ["playground", "--secure", "--stores", "1", "--port", "0", "--data-dir", data];
-    let mut playground = Process::spawn(&start);
+    let mut playground = Process::spawn(ESKER, &start);
     let placement = playground.line_after("ready: placement at ").await;
     let put = words(format!("kv put {}", playground.line_after("  esker kv put ").await));
     let put = run(&put.iter().map(String::as_str).collect::<Vec<_>>()).await;
@@ -29,7 +29,7 @@ async fn a_secure_playground_prints_commands_that_work_and_keeps_its_certificate
     let ca = fs::read(format!("{certs}/ca.crt")).expect("the certificates are beside the data");
     playground.terminate().await;
 
-    let mut playground = Process::spawn(&start);
+    let mut playground = Process::spawn(ESKER, &start);
     let placement = playground.line_after("ready: placement at ").await;
     let variables = [("ESKER_PLACEMENT", &*placement), ("ESKER_CERTS_DIR", &*certs)];
     let got = run_with(&["kv", "get", "hello"], &variables).await;
@@ -96,7 +96,7 @@ async fn the_console_is_served_behind_its_token_and_only_reads() {
     assert_refused(&certs.command("shop", placement, &["console"]).await, 1, "refused");
 
     let flags = ["--certs-dir", certs.arg(), "--user", "watch", "--placement", placement];
-    let mut console = Process::spawn(&[&["console"], &flags[..]].concat());
+    let mut console = Process::spawn(ESKER, &[&["console"], &flags[..]].concat());
     let url = console.line_after("ready: console at http://").await;
     let (address, token) = url.trim_end_matches('/').split_once('/').expect("it has a path");
     assert!(address.starts_with("127.0.0.1:") && token.len() == 32, "{url}");

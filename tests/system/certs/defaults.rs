@@ -16,7 +16,7 @@ use crate::common::cluster::{Cluster, Nodes, REPLICAS};
 use crate::common::eventually;
 use crate::common::http::fetch;
 use crate::common::operator::Operator;
-use crate::common::process::{MAX_WAIT, Process, free_address, run};
+use crate::common::process::{ESKER, MAX_WAIT, Process, free_address, run};
 
 /// Runs the test of this name again, in a network namespace that has only loopback. Returns whether
 /// this is that second run.
@@ -89,7 +89,7 @@ async fn beyond_loopback_a_node_needs_certificates_or_to_be_told_that_it_is_inse
     fs::write(&config, "insecure = true").expect("it is writable");
     for flags in [&["--insecure"][..], &["--config", &config]] {
         let mut node =
-            Process::spawn(&[&open[..], flags, &["--probe-listen", &probe_listen]].concat());
+            Process::spawn(ESKER, &[&open[..], flags, &["--probe-listen", &probe_listen]].concat());
         assert!(node.line_after("ready: node at ").await.starts_with(&address));
         // The store and the placement member are both found at the advertised address.
         let operator = Operator::connect(std::slice::from_ref(&address)).await;
@@ -101,7 +101,7 @@ async fn beyond_loopback_a_node_needs_certificates_or_to_be_told_that_it_is_inse
         }
         node.terminate().await;
     }
-    let mut node = Process::spawn(&[&open[..], &["--certs-dir", certs.arg()]].concat());
+    let mut node = Process::spawn(ESKER, &[&open[..], &["--certs-dir", certs.arg()]].concat());
     node.line_after("ready: ").await;
     node.terminate().await;
 }
@@ -120,7 +120,7 @@ async fn a_data_directory_is_private_also_if_an_earlier_release_made_it() {
         fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o077 != 0)
     };
     for _ in 0..2 {
-        let (playground, placement) = Process::playground(&data).await;
+        let (playground, placement) = Process::playground(ESKER, &data).await;
         let put = run(&["kv", "put", "a", "secret", "--placement", &placement]).await;
         assert!(put.status.success(), "{put:?}");
         playground.terminate().await;

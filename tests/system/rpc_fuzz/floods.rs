@@ -7,7 +7,7 @@ use tonic::{Code, Request};
 
 use super::{Raw, channel};
 use crate::common::operator::Operator;
-use crate::common::process::{MAX_WAIT, Process, free_address};
+use crate::common::process::{MAX_WAIT, free_address, spawn_node};
 
 /// How much a node's peak memory may grow.
 const MAX_GROWTH_BYTES: u64 = 128 << 20;
@@ -21,7 +21,7 @@ fn field(number: u32, content: Vec<u8>) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn millions_of_empty_elements_are_refused_before_they_are_decoded() {
     let (folder, address) = (tempfile::tempdir().expect("a folder"), free_address());
-    let node = Process::node(folder.path(), &address, std::slice::from_ref(&address));
+    let node = spawn_node(folder.path(), &address, std::slice::from_ref(&address));
     let operator = Operator::connect(std::slice::from_ref(&address)).await;
     operator.whole(1, MAX_WAIT).await;
     node.forget_peak();

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::start;
-use crate::common::process::{Process, run};
+use crate::common::process::{ESKER, Process, run};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn it_prints_commits_as_rows_or_as_json() {
@@ -56,7 +56,8 @@ async fn it_prints_raw_changes_at_once_and_ends_on_a_signal() {
     let cluster = start(1).await;
     let client = cluster.client().await.unwrap();
     client.put("a", "1").await.unwrap();
-    let mut watch = Process::spawn(&["watch", "--raw", "--placement", cluster.placement_address()]);
+    let mut watch =
+        Process::spawn(ESKER, &["watch", "--raw", "--placement", cluster.placement_address()]);
     assert_eq!(watch.line_after("existing").await.trim(), "a  1");
     watch.line_after("synced").await;
     client.delete_range("a", "b").await.unwrap();
