@@ -1,20 +1,20 @@
-//! Operators: the changes that the placement driver makes to a region, step by step.
+//! Operators: multi-step plans by which placement changes a region.
 //!
-//! A scheduler, or a user, proposes an [`Operator`]. [`OperatorSet`] admits it when its region has none
-//! and its stores have capacity. From then on every heartbeat of the region is compared with the current
-//! step: the step is done, is to be sent, is to be waited for, or is no longer possible. Nothing is
-//! kept of what was sent. Only what leaders report counts, so a lost command is sent again, and a
-//! step that was already taken in another way is not taken twice. If anybody else changed the region's
-//! members, the operator ends: it was planned for the members that it saw. While a region is to be merged,
-//! its neighbour gets no operator either.
+//! A scheduler or a user proposes an [`Operator`]. [`OperatorSet`] admits it if its region has no
+//! other operator and its stores have capacity. Each heartbeat of the region is then compared with
+//! the current step, which is either done, ready to send, waiting, or no longer possible. Progress
+//! is judged only by what leaders report, never by what was sent. So a lost command is resent, and
+//! a step that has already happened by other means is not repeated. An operator is planned for one
+//! membership, and ends if anything else changes the region's members. While a region is being
+//! merged, the target region gets no operator either.
 //!
-//! An operator that cannot go on ends, and says why: the region is no longer as it was, a store is lost, its
-//! leader does not do what it is asked to do, or its time is over. Another replica may lead than when the
-//! operator was planned. If that one is to lose its vote and no voter can take over, a repair ends and is planned
-//! anew. Any other operator gives the new votes first.
+//! An operator that cannot continue ends with a reason: the region has changed, a store is lost,
+//! the leader does not execute its commands, or it has timed out. The leader may also have changed
+//! since the operator was planned. If the new leader is to be demoted and no voter can take over, a
+//! repair ends and is planned again. Any other operator promotes its learners first.
 //!
-//! Flows in: operators, reports, the time. Flows out: commands for regions' leaders, and how
-//! operators ended.
+//! The inputs are operators, region heartbeats and the time. The outputs are commands for region
+//! leaders and the outcomes of operators.
 
 mod limits;
 mod set;
@@ -34,45 +34,49 @@ use esker_model::{
     Role, StoreId, Time,
 };
 
-/// How long the stores may take to carry out a merge when all is ready for it. They need a few seconds
-/// at most, and both regions are left alone meanwhile.
+/// Timeout for the merge step itself, once its preparation is done. Stores need a few seconds at
+/// most, and no other operator can run on either region meanwhile.
 const MERGE_TIMEOUT_MS: u64 = 30_000;
-/// How long an operator may take that copies a replica: by a snapshot with a limited rate.
+/// Base timeout of an operator that copies a replica. It is long because snapshots are
+/// rate-limited.
 const COPY_TIMEOUT_MS: u64 = 10 * 60_000;
-/// How long an operator may try to change the votes before it yields to the repair of another replica.
+/// How long an operator may be stuck on a membership change before it yields to the repair of
+/// another replica.
 const STALL_MS: u64 = 10_000;
-/// So many bytes of the replica give it another millisecond: a large one would be copied in vain again and again.
+/// The copy timeout grows by one millisecond for this many bytes of the replica. Otherwise the copy
+/// of a large replica would time out and restart forever.
 const COPY_BYTES_PER_MS: u64 = 4 << 10;
-/// Why an operator ends whose region has other members than it was planned for.
+/// The reason given when an operator is cancelled because its region's membership has changed.
 const MEMBERS_CHANGED_REASON: &str = "somebody else changed its members";
 
-/// Why an operator exists, as far as limits and timeouts are concerned.
+/// The purpose of an operator, which determines its limits and its timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OperatorKind {
     /// Repairs the set of replicas; may copy a region's data.
     Replica,
-    /// Moves a replica to a better place; copies a region's data.
+    /// Moves a replica to satisfy rules and labels; copies a region's data.
     Place,
-    /// Spreads leaders.
+    /// Balances leaders across stores.
     Leader,
-    /// Asked for by a client or an admin.
+    /// Scatters a region, at the request of a client or an administrator.
     Scatter,
     /// Merges a region into its neighbour; may copy the region's data to the neighbour's stores first.
     Merge,
-    /// Changes a region's replicas as a user has asked; may copy the region's data.
+    /// Changes a region's replicas at a user's request; may copy the region's data.
     Admin,
     /// Moves a replica, so that each store has its share of the data.
     Region,
-    /// Moves the leader or a replica of a region that is read or written much.
+    /// Moves the leader or a replica of a hot region.
     Hot,
-    /// Has a region split by load.
+    /// Splits a region by load.
     Split,
 }
 
 impl OperatorKind {
-    /// Milliseconds after which an operator that copies nothing times out. A repair may wait for a replica
-    /// that another operator has begun to copy. A leader moves at once. A store looks for some seconds where
-    /// to split a region by load.
+    /// The timeout of an operator that copies no data itself. A repair gets the copy timeout,
+    /// because it may wait for a copy that another operator began. A leader transfer is immediate.
+    /// A split by load takes longer, because the store first spends some seconds finding the split
+    /// key.
     pub fn timeout_ms(self) -> u64 {
         match self {
             Self::Replica | Self::Place | Self::Merge | Self::Admin | Self::Region => {
@@ -83,7 +87,7 @@ impl OperatorKind {
         }
     }
 
-    /// The name by which users and metrics know it.
+    /// The kind's name in user output and in metric labels.
     pub fn name(self) -> &'static str {
         match self {
             Self::Replica => "replica",
@@ -98,12 +102,13 @@ impl OperatorKind {
         }
     }
 
-    /// Whether no small region is merged for long afterwards.
+    /// Whether an operator of this kind starts the region's long cooldown, in which it is not
+    /// merged.
     fn settles(self) -> bool {
         matches!(self, Self::Merge | Self::Admin)
     }
 
-    /// Whether there is capacity for it however much is to be balanced.
+    /// Whether this kind has priority, so that balancing operators can never use up its capacity.
     fn comes_first(self) -> bool {
         matches!(self, Self::Replica | Self::Admin)
     }
@@ -115,13 +120,14 @@ impl fmt::Display for OperatorKind {
     }
 }
 
-/// Whether an operator runs, or how it ended.
+/// The state of an operator: running, or its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Status {
     Running,
     Success,
     Timeout,
-    /// The region is no longer as it was when the operator was planned.
+    /// The operator could not continue, for example because its region has changed. Holds the
+    /// reason.
     Cancelled(String),
 }
 
@@ -136,46 +142,47 @@ impl std::fmt::Display for Status {
     }
 }
 
-/// What a user who asked for an operator is to hear of it.
+/// A user's request for an operator, kept so that the outcome can be reported to that user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ManualRequest {
-    /// Drawn by the one who asked.
+    /// Identifies the request. The requester draws it.
     pub ticket: u64,
-    /// How many replicas the region is to have when the operator has succeeded.
+    /// The replica counts that the region will have once the operator succeeds.
     pub wanted: ReplicaCounts,
 }
 
-/// Steps that bring one region from its present state to the wanted one.
+/// A sequence of steps that takes one region from its current state to the desired one.
 #[derive(Clone, Debug)]
 pub struct Operator {
     pub region: RegionId,
     pub kind: OperatorKind,
-    /// For a user: why, and from where to where.
+    /// A description for users: why the operator exists, and between which stores it moves
+    /// something.
     pub reason: String,
     /// The version of the region's range that the operator was planned for.
     pub version: u64,
     pub created: Time,
-    /// Where a user asked for it to change the region's replicas.
+    /// Set if a user requested this change of the region's replicas.
     pub asked: Option<ManualRequest>,
     /// The store that led the region when the operator was planned. New replicas are copied from there.
     leader: StoreId,
-    /// Bytes of one replica, as its leader estimated them then.
+    /// The leader's estimate of one replica's size, in bytes, when the operator was planned.
     size: u64,
     steps: Vec<Step>,
     current: usize,
-    /// When the current step's turn came.
+    /// When the current step became current.
     reached: Time,
     /// The range that the operator was planned for.
     range: KeyRange,
-    /// The version of the members that the operator was planned for. The ids of new peers, which are
-    /// added before anything else is changed, were drawn for it: if another peer has come and gone
-    /// since, its store would take no peer with a smaller id.
+    /// The membership version that the operator was planned for. New peers are added before any
+    /// other change, and their ids were allocated at this version. If another peer has been added
+    /// and removed since, its store would reject a peer with a smaller id.
     conf_ver: u64,
-    /// The members that the region has if nothing but the steps that are done has changed them.
+    /// The expected membership: the one at planning time, with the completed steps applied.
     members: Members,
 }
 
-/// The role of each member, as it is when a joint configuration was left.
+/// The role that each member has once any joint configuration has been left.
 type Members = BTreeMap<PeerId, Role>;
 
 fn members(region: &Region) -> Members {
@@ -184,7 +191,7 @@ fn members(region: &Region) -> Members {
         Role::DemotingVoter => Role::Learner,
         Role::Voter | Role::Learner => role,
     };
-    // A witness becomes no learner: it leaves.
+    // A demoted witness does not become a learner: it leaves the region.
     let stays = |peer: &&Peer| !(peer.witness && peer.role == Role::DemotingVoter);
     region.peers.iter().filter(stays).map(|peer| (peer.id, settled(peer.role))).collect()
 }
@@ -193,7 +200,7 @@ impl Operator {
     /// Plans `steps` for the region as `report` shows it.
     ///
     /// # Panics
-    /// Without a step: a scheduler that has nothing to do proposes no operator.
+    /// If `steps` is empty. A scheduler that has nothing to do proposes no operator.
     pub fn plan(
         report: &RegionReport,
         kind: OperatorKind,
@@ -220,17 +227,17 @@ impl Operator {
         }
     }
 
-    /// All steps, and the number of those that are done.
+    /// All steps, and the number of completed ones.
     pub fn steps(&self) -> (&[Step], usize) {
         (&self.steps, self.current)
     }
 
-    /// The keys of the region, as they were when the operator was planned.
+    /// The region's key range when the operator was planned.
     pub fn range(&self) -> &KeyRange {
         &self.range
     }
 
-    /// The stores that the operator burdens, each once.
+    /// The stores that the operator involves, without duplicates.
     pub fn stores(&self) -> Vec<StoreId> {
         let mut stores: Vec<_> = self.steps.iter().flat_map(Step::stores).collect();
         stores.sort_unstable();
@@ -238,7 +245,7 @@ impl Operator {
         stores
     }
 
-    /// The stores to which the operator has the region's data copied.
+    /// The stores that receive a copy of the region's data from this operator.
     fn copies(&self) -> Vec<StoreId> {
         let is_new = |step: &Step| match step {
             Step::AddLearner(location) => Some(location.store),
@@ -247,8 +254,8 @@ impl Operator {
         self.steps.iter().filter_map(is_new).collect()
     }
 
-    /// The stores with replicas that the operator waits for until they are filled, each once. They may have
-    /// been added before it.
+    /// The stores whose replicas must catch up before the operator can finish, without duplicates.
+    /// This includes replicas that were added before the operator began.
     fn fills(&self) -> Vec<StoreId> {
         let mut filled = self.copies();
         for step in &self.steps {
@@ -265,8 +272,7 @@ impl Operator {
         filled
     }
 
-    /// Where the replicas and the leader of the region will be when the operator has succeeded, beside what
-    /// its leader reports now.
+    /// The changes of replicas and leader that the remaining steps will make, relative to `report`.
     pub fn outcome(&self, report: &RegionReport) -> Outcome {
         let mut outcome = Outcome::default();
         let leader = report.leader;
@@ -311,7 +317,7 @@ impl Operator {
         })
     }
 
-    /// The neighbour that the region is merged into in the end.
+    /// The target region, if the operator ends with a merge.
     pub fn merges_into(&self) -> Option<RegionId> {
         match self.steps.last() {
             Some(Step::Merge { into }) => Some(*into),
@@ -319,24 +325,24 @@ impl Operator {
         }
     }
 
-    /// Whether the region is to be split.
+    /// Whether the operator splits its region by load.
     pub(crate) fn splits_by_load(&self) -> bool {
         matches!(self.steps[..], [Step::SplitByLoad])
     }
 
-    /// Whether all is ready for the merge, and its stores have to carry it out.
+    /// Whether the preparation is complete, and the current step is the merge itself.
     pub fn is_merging(&self) -> bool {
         matches!(self.steps.get(self.current), Some(Step::Merge { .. }))
     }
 
-    /// The stores whose replicas have to do their part for the current step. None if the step is
-    /// between the others.
+    /// The stores whose replicas the current step depends on. Empty if it depends on no particular
+    /// store.
     pub fn counts_on(&self) -> Vec<StoreId> {
         self.steps.get(self.current).map_or_else(Vec::new, Step::counts_on)
     }
 
-    /// Compares the operator with the report of the region's leader. Passes over the steps that are
-    /// done, and returns what comes next.
+    /// Compares the operator with its region's latest report, skips the completed steps, and
+    /// returns what to do next.
     pub(crate) fn advance(&mut self, report: &RegionReport, now: Time) -> Advance {
         if report.region.epoch.version != self.version {
             return self.on_new_version(&report.region, now);
@@ -350,13 +356,14 @@ impl Operator {
                 }
                 Progress::Impossible(why) => return Advance::Ended(Status::Cancelled(why)),
                 _ if self.is_late(now) => return Advance::Ended(Status::Timeout),
-                // What it waits for may have gone with a member.
+                // The membership has changed, so the replica that the step waits for may be gone.
                 Progress::Wait if !self.has_its_members(step, &report.region) => {
                     return Advance::Ended(Status::Cancelled(MEMBERS_CHANGED_REASON.to_owned()));
                 }
                 Progress::Wait => match step.detour(report) {
                     None => return Advance::Wait,
-                    // The checker plans anew at once. The replica that was to go leads, so it may be well again.
+                    // The replica checker plans again at once. The replica that was to be removed
+                    // is now the leader, so it may have recovered.
                     Some(_) if self.kind == OperatorKind::Replica => {
                         let leader = PeerLocation::from(report.leader);
                         let why =
@@ -365,7 +372,8 @@ impl Operator {
                     }
                     Some(steps) => drop(self.steps.splice(self.current..=self.current, steps)),
                 },
-                // The learner that nobody needed may be a voter now.
+                // Send nothing after an outside change: a learner that was surplus may be a voter
+                // by now.
                 Progress::Send(_) if self.is_changed(step, &report.region) => {
                     return Advance::Ended(Status::Cancelled(MEMBERS_CHANGED_REASON.to_owned()));
                 }
@@ -375,15 +383,17 @@ impl Operator {
         Advance::Ended(Status::Success)
     }
 
-    /// Why an operator ends whose region's leader does not do what it was asked to do for so long.
+    /// The reason for cancelling an operator whose command the leader has not executed for
+    /// `for_ms`.
     fn unexecuted_reason(&self, for_ms: u64) -> String {
         let step = self.steps.get(self.current).map_or_else(String::new, ToString::to_string);
         format!("the region's leader did not do it within {} s: {step}", for_ms / 1_000)
     }
 
-    /// What comes next when the region has another version than the operator was planned for. A region
-    /// that is being merged takes no requests under the next version. Either its neighbour has its range
-    /// soon, and the region is not reported any more, or it goes on under the version after that.
+    /// Decides how to continue when the region's version differs from the one that the operator was
+    /// planned for. Preparing a merge raises the source's version by one, and the source serves no
+    /// requests at that version. Then either the target absorbs it, and it is no longer reported,
+    /// or the merge is rolled back, which raises the version again.
     fn on_new_version(&self, region: &Region, now: Time) -> Advance {
         let version = region.epoch.version;
         if self.splits_by_load() {
@@ -403,38 +413,41 @@ impl Operator {
         Advance::Ended(Status::Cancelled(why))
     }
 
-    /// Whether somebody else has changed the region's members before the next step, perhaps there
-    /// and back.
+    /// Whether something other than this operator has changed the region's members. If `step` adds
+    /// a peer, a change that has since been undone counts too.
     fn is_changed(&self, step: &Step, region: &Region) -> bool {
         let adds = matches!(
             step,
             Step::AddLearner(_) | Step::AddWitness(_) | Step::ExchangeWitness { .. }
         );
-        // Each replica that was added before this one counts as one change.
+        // Each earlier step added one replica, and so raised `conf_ver` by one.
         let conf_ver = self.conf_ver + self.current as u64;
         members(region) != self.members || adds && region.epoch.conf_ver != conf_ver
     }
 
-    /// Whether the region has the members of before a step, or those of after it: a step may wait for what it has
-    /// asked for.
+    /// Whether the region has the membership expected either before or after `step`. A step can
+    /// still be waiting after its own change has been applied.
     fn has_its_members(&self, step: &Step, region: &Region) -> bool {
         let (present, mut after) = (members(region), self.members.clone());
         step.take_effect(&mut after);
         present == self.members || present == after
     }
 
-    /// Whether it yields to the repair of its region. One that only moves the leader is over in a moment.
+    /// Whether the operator is cancelled when its region needs a repair. One that only transfers
+    /// leadership is not, because it finishes in a moment.
     pub(crate) fn yields_to_repair(&self) -> bool {
         let is_short =
             |step: &Step| matches!(step, Step::TransferLeader { .. } | Step::MoveLeader(_));
         !self.kind.comes_first() && !self.steps.iter().all(is_short)
     }
 
-    /// Whether it has failed for a while to demote or remove a replica, or to add a witness. None of that
-    /// is done while a lost replica would leave the region to depend on a witness.
+    /// Whether the operator has been unable, for `STALL_MS`, to demote or remove a replica or to
+    /// add a witness. These changes are blocked while they would leave a region with a lost replica
+    /// dependent on a witness.
     pub(crate) fn is_stalled(&self, report: &RegionReport, now: Time) -> bool {
         let awaits_no_copy = match self.steps.get(self.current) {
-            // The time may have gone into a copy. The repair that follows can use that copy.
+            // Time spent waiting for a copy is not a stall. If the operator does yield, the
+            // following repair can reuse the copy.
             Some(Step::Exchange(votes)) => {
                 votes.promote.iter().all(|location| report.is_caught_up(location.peer))
             }
@@ -447,7 +460,7 @@ impl Operator {
     /// Milliseconds after which the operator times out.
     pub fn timeout_ms(&self) -> u64 {
         let copies = self.steps.iter().any(|step| matches!(step, Step::AddLearner(_)));
-        // Another operator may have begun to copy what this one waits for.
+        // The operator may wait for a copy that another operator began.
         let waits = |step: &Step| matches!(step, Step::CatchUp(_) | Step::Promote(_));
         let within = if copies { COPY_TIMEOUT_MS } else { self.kind.timeout_ms() };
         if copies || self.steps.iter().any(waits) {
@@ -457,7 +470,7 @@ impl Operator {
         }
     }
 
-    /// Whether the operator's time is over.
+    /// Whether the operator has timed out.
     pub fn is_late(&self, now: Time) -> bool {
         now.millis_since(self.created) >= self.timeout_ms()
             || self.is_merging() && now.millis_since(self.reached) >= MERGE_TIMEOUT_MS
@@ -476,18 +489,18 @@ impl fmt::Display for Operator {
     }
 }
 
-/// What an operator has yet to change.
+/// The changes that an operator has yet to make.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// The stores that are to get a replica.
+    /// The stores that will gain a replica.
     pub added: Vec<StoreId>,
-    /// The stores whose replicas go.
+    /// The stores that will lose their replica.
     pub removed: Vec<StoreId>,
-    /// The store that is to lead, if another does now.
+    /// The store that will lead, if the operator transfers leadership.
     pub leader: Option<StoreId>,
 }
 
-/// What comes next for an operator.
+/// An operator's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Advance {
     Send(Action),
@@ -504,12 +517,13 @@ mod tests {
         PeerLocation { peer: peer_id(1, store), store: StoreId(store) }
     }
 
-    /// These voters with data, a witness on store 3, and a learner on store 4.
+    /// A region with full voters on the given stores, a witness on store 3, and a learner on store
+    /// 4.
     fn region(voters: &[u64]) -> ReportBuilder {
         report(1, "", "").voters(voters).witness(3).with(4, Role::Learner)
     }
 
-    /// Gives the place of the voter on store 1 to the learner. It was planned while store 2 led.
+    /// An operator that replaces the voter on store 1 with the learner, planned while store 2 led.
     fn replacement(kind: OperatorKind) -> Operator {
         let votes =
             Exchange { promote: vec![location(4)], demote: vec![location(1)], transferee: None };

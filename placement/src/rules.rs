@@ -1,16 +1,16 @@
 //! Placement rules: the number of replicas of each kind, their stores, and their isolation.
 //!
-//! A [`Rule`] holds for a range of keys. No two rules share a key, so it is never a question which one holds.
-//! Regions are split where a rule begins or ends, and not merged there. Where there is no rule, regions have as
-//! many voters as the cluster's setting says, on any stores.
+//! A [`Rule`] applies to a range of keys. Rules never overlap, so at most one applies to a key.
+//! Regions are split at rule boundaries, and never merged across them. A region without a rule has
+//! the number of voters given by the cluster's setting, on any stores.
 //!
-//! Beside that, somebody may have chosen other numbers for a single region, by adding or removing a replica by
-//! hand ([`ChosenReplicas`]). They take the place of the rule's numbers, and the rule still says where the replicas
-//! are. They are no rules themselves, because a copy of a rule would be out of date as soon as the rule changes.
-//! A rule that is set later takes the place of what was chosen for its keys.
+//! A user can also override the replica counts of a single region, by adding or removing a replica
+//! by hand ([`ChosenReplicas`]). The override replaces the rule's counts, while the rule still
+//! decides where the replicas go. Overrides are not stored as rules, because a copy of a rule would
+//! be stale as soon as the rule changed. Setting a rule later clears the overrides for its keys.
 //!
-//! How far apart replicas are is not only up to a rule. The labels that say where a store is belong to the site:
-//! see [`crate::map::Site`]. How well stores fit a rule is found out in [`crate::schedule::fit`].
+//! Isolation does not depend on the rule alone: the location labels are a cluster-wide setting,
+//! kept in [`crate::map::Site`]. [`crate::schedule::fit`] computes how well stores fit a rule.
 
 pub mod labels;
 pub mod layers;
@@ -27,40 +27,41 @@ use thiserror::Error;
 pub use self::ranges::{ChosenReplicas, RangeMap};
 use crate::map::Label;
 
-/// The name of what holds where there is no rule.
+/// The name of the implicit rule for keys that no other rule covers.
 pub const DEFAULT: &str = "default";
-/// Rules of one cluster.
+/// The maximum number of rules in a cluster.
 const MAX_RULES: usize = 1_024;
-/// Bytes of a rule's name.
+/// The maximum length of a rule's name.
 const MAX_NAME_BYTES: usize = 64;
-/// Replicas of one kind that a rule may want.
+/// The maximum number of replicas of one kind in a rule.
 const MAX_OF_A_KIND: usize = 9;
-/// Parts of one rule, and constraints of one part.
+/// The maximum number of parts in a rule, and of constraints in a part.
 const MAX_PARTS: usize = 16;
 
-/// What the replicas of the regions in a range are to be.
+/// The replicas required for the regions in a key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
     pub name: String,
     pub range: KeyRange,
     pub parts: Vec<Part>,
-    /// The location label of which no two replicas are to have the same value, if other stores are there.
-    /// `None`: the one of the whole site.
+    /// The location label in which all replicas should differ, as far as the available stores
+    /// allow. `None` uses the cluster-wide isolation level.
     pub isolation: Option<String>,
-    /// What the store of a leader is to be like, if one of the replicas is on such a store and can lead.
+    /// Preferred labels for the leader's store. They apply only if a replica on a matching store
+    /// can lead.
     pub leaders: Vec<Constraint>,
 }
 
-/// Some replicas of a region that are alike.
+/// A number of replicas that share a kind and label constraints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
     pub kind: ReplicaKind,
     pub count: usize,
-    /// What their stores must be like. None: any will do.
+    /// Constraints on their stores' labels. If empty, any store qualifies.
     pub on: Vec<Constraint>,
 }
 
-/// Why a rule makes no sense. Each message goes on from "the rule was not set".
+/// Why a rule is invalid. Each message is worded to follow "the rule was not set".
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RuleError {
     #[error(
@@ -109,8 +110,9 @@ impl Rule {
         kinds.collect()
     }
 
-    /// The rule with voters that hold data in place of all witnesses but the first. An earlier release took rules
-    /// with several, and what it has stored must not stop placement.
+    /// Returns the rule with every witness but the first turned into a full voter. An earlier
+    /// release accepted rules with several witnesses, and such a stored rule must not stop
+    /// placement.
     #[must_use]
     pub fn with_one_witness(mut self) -> Rule {
         if self.counts().witnesses <= 1 {
@@ -133,7 +135,8 @@ impl Rule {
         self
     }
 
-    /// Checks what can be known of a rule without the cluster. Its labels come last.
+    /// Validates the rule as far as that is possible without the cluster. Labels are checked last,
+    /// because `Rules::restore` tolerates a contradiction but no other error.
     fn check(&self) -> Result<(), RuleError> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         let name = &self.name;
@@ -144,7 +147,8 @@ impl Rule {
         if self.parts.len() > MAX_PARTS || conditions().any(|on| on.len() > MAX_PARTS) {
             return Err(RuleError::TooManyParts);
         }
-        // Before they are added up.
+        // Check each count before summing them, because the sum takes time in proportion to the
+        // counts.
         let large = self.parts.iter().map(|part| part.count).find(|count| *count > MAX_OF_A_KIND);
         if let Some(count) = large {
             return Err(RuleError::TooMany { count });
@@ -170,28 +174,29 @@ impl Rule {
     }
 }
 
-/// All rules.
+/// A cluster's rules, indexed by key range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
     by_range: RangeMap<Rule>,
 }
 
 impl Rules {
-    /// The rule for a region with these keys, if there is one. None holds for a region that has other keys, too,
-    /// and is yet to be split: these must not lose replicas because the rule wants few.
+    /// The rule that covers the whole of `region`, if any. A region that straddles a rule's
+    /// boundary has no rule until it is split, because its keys outside the rule must not lose
+    /// replicas to a rule that asks for fewer.
     pub fn of(&self, region: &KeyRange) -> Option<&Rule> {
         let rule = self.by_range.of(region)?;
         let holds = rule.range.contains_range(region);
         holds.then_some(rule)
     }
 
-    /// Whether a region is to be split, because a rule begins or ends inside it.
+    /// Whether a rule begins or ends inside a region, which must then be split.
     pub fn have_bound_in(&self, region: &KeyRange) -> bool {
         let mut sharing = self.by_range.overlapping(region);
         sharing.any(|(range, _)| !range.contains_range(region))
     }
 
-    /// The rule of this name.
+    /// The rule with this name.
     pub fn named(&self, name: &str) -> Option<&Rule> {
         self.iter().find(|rule| rule.name == name)
     }
@@ -201,17 +206,18 @@ impl Rules {
         self.by_range.iter().map(|(_, rule)| rule)
     }
 
-    /// Adds a rule, or replaces the one of its name.
+    /// Adds a rule, or replaces the one with the same name.
     ///
     /// # Errors
-    /// When the rule makes no sense, or shares a key with another one. Then nothing has changed.
+    /// If the rule is invalid, or overlaps another one. The rules are then unchanged.
     pub fn set(&mut self, rule: Rule) -> Result<(), RuleError> {
         rule.check()?;
         self.insert(rule)
     }
 
-    /// Adds a stored rule. An earlier release told labels apart by their case, so it took rules that contradict
-    /// themselves now. They must not stop placement.
+    /// Adds a stored rule, even one whose constraints contradict each other. An earlier release
+    /// compared labels case-sensitively, so it accepted rules that are contradictory now. They must
+    /// not stop placement.
     pub(crate) fn restore(&mut self, rule: Rule) -> Result<(), RuleError> {
         let rule = rule.with_one_witness();
         match rule.check() {
@@ -239,13 +245,13 @@ impl Rules {
         Ok(())
     }
 
-    /// Another rule that holds for one of a rule's keys.
+    /// A rule with another name that overlaps `rule`.
     fn sharing_keys(&self, rule: &Rule) -> Option<&Rule> {
         let mut sharing = self.by_range.overlapping(&rule.range).map(|(_, other)| other);
         sharing.find(|other| other.name != rule.name)
     }
 
-    /// Takes out the rule of a name. Returns false if there is none.
+    /// Removes the rule with this name. Returns false if there is none.
     pub fn remove(&mut self, name: &str) -> bool {
         let known = self.named(name).map(|known| known.range.clone());
         if let Some(known) = &known {
@@ -259,8 +265,8 @@ impl Rules {
         self.by_range.has_bound(key)
     }
 
-    /// Where a region has to be split, so that one rule holds for all of its keys, or none does. Where there
-    /// are many such keys, the first of them.
+    /// The rule boundaries inside a region, at which it must be split. Returns at most the first
+    /// `MAX_SPLIT_KEYS`.
     pub fn split_keys(&self, region: &KeyRange) -> Vec<Bytes> {
         let ranges = self.by_range.overlapping(region).map(|(range, _)| range);
         let bounds = ranges.flat_map(|range| [Some(range.start()), range.end()]).flatten();
@@ -270,8 +276,8 @@ impl Rules {
     }
 }
 
-/// Gives as many stores as possible a place in a part of a rule, and returns how many each part has got.
-/// `stores` are their labels.
+/// Assigns as many stores as possible to the parts of a rule (a maximum bipartite matching), and
+/// returns the number assigned to each part. `stores` holds each store's labels.
 pub fn assign(parts: &[&Part], stores: &[&[Label]]) -> Vec<usize> {
     let mut assigned = vec![Vec::new(); parts.len()];
     for store in 0..stores.len() {
@@ -280,7 +286,8 @@ pub fn assign(parts: &[&Part], stores: &[&[Label]]) -> Vec<usize> {
     assigned.iter().map(Vec::len).collect()
 }
 
-/// Finds a place for one more store. Others may have to change to another part for that.
+/// Assigns one more store to a part, moving other stores between parts if necessary (an augmenting
+/// path). Returns whether it succeeded.
 fn assign_store(
     store: usize,
     parts: &[&Part],
@@ -397,7 +404,8 @@ mod tests {
             placed(&[part(2, constraints("zone=a")), part(1, constraints("zone=b"))]),
             [2, 1]
         );
-        // The store with a good disk comes first in the first part, and has to make space there.
+        // The store with a `disk` label is first assigned to the first part, and must then move to
+        // the second.
         let ssd = constraints("disk");
         assert_eq!(placed(&[part(2, constraints("zone=a,zone=b")), part(1, ssd.clone())]), [2, 1]);
         assert_eq!(

@@ -1,33 +1,35 @@
 //! The schedulers: pure functions from a view of the cluster to operators.
 //!
-//! - [`replicas`] brings every region to the healthy replicas that it is to have.
-//! - [`rule_placement`] moves replicas and leaders to where they lie better, and has regions split where a rule begins
-//!   or ends. [`affinity`] keeps one leader beside its writer.
-//! - [`leaders`], [`regions`] and [`hot`] balance: leaders, data, and what is read and written.
-//! - [`evict`] moves the leaders away from stores that are not to lead, and [`slow`] finds those that are
-//!   slow.
-//! - [`merges`] merges small regions that are hardly used, and others on request.
-//! - [`moves`] changes the replicas of a region as a user asks, and [`scatter`] spreads those of many
-//!   regions. The others heed what a user chose so.
+//! - [`replicas`] gives every region the number of healthy replicas that it should have.
+//! - [`rule_placement`] moves replicas and leaders to stores that fit the rules better, and splits
+//!   regions at rule boundaries. [`affinity`] keeps one region's leader next to its writer.
+//! - [`leaders`], [`regions`] and [`hot`] balance leaders, data, and read and write load.
+//! - [`evict`] moves leaders off stores that should not lead, and [`slow`] detects slow stores.
+//! - [`merges`] merges small idle regions, and any others on request.
+//! - [`moves`] changes a region's replicas at a user's request, and [`scatter`] spreads those of
+//!   many regions. The other schedulers respect these choices.
 //! - [`drain`] decides whether a store can leave the cluster.
 //!
-//! What regions are to have is said by [`crate::rules`], and [`fit`] compares stores with that.
+//! [`crate::rules`] defines the replicas that regions should have, and [`fit`] scores stores
+//! against those rules.
 //!
-//! They read nothing but the view, and change nothing. The caller decides whether to admit what
-//! they propose.
+//! Schedulers read only the view, and change nothing. The caller decides whether to admit the
+//! operators that they propose.
 //!
-//! **What balances has one measure** ([`shares`]): what a store has, beside its share. Each says when a
-//! store has too much of something. A move is made only if it evens out more than it upsets, in everything
-//! that is balanced. So no scheduler undoes for ever what another one does.
+//! **All balancers share one objective** ([`shares`]): each store's load relative to its fair
+//! share. A balancer decides when a store has too much of its own measure, but makes a move only if
+//! the move removes more imbalance than it adds, summed over all measures. So two schedulers cannot
+//! undo each other's work forever.
 //!
-//! **A balanced cluster is left alone.** Nothing moves until the stores differ by more than a tolerance. Then
-//! it goes on until they differ by half of that ([`View::gap`]). A move is followed by a cooldown.
+//! **A balanced cluster is left alone.** Nothing moves until stores differ by more than a
+//! tolerance. Balancing then continues until they differ by half of it ([`View::gap`]). Every move
+//! is followed by a cooldown.
 //!
-//! **No scheduler examines all regions.** The sums for each store are kept up to date with the reports
-//! ([`crate::map`]), and of a store's regions a few are examined each time (`round.rs`).
+//! **No scheduler examines all regions.** Heartbeats keep per-store totals up to date
+//! ([`crate::map`]), and each round samples a few of a store's regions (`round.rs`).
 //!
-//! Users pause the schedulers that are in the [`registry`], and change the [`settings`]. What they have
-//! decided is in [`tuning`].
+//! Users can pause the schedulers in the [`registry`], and change the [`settings`]. [`tuning`]
+//! holds these decisions.
 
 pub mod affinity;
 pub mod drain;
@@ -63,68 +65,70 @@ use crate::rules::{ChosenReplicas, Rule, Rules};
 /// The goals of the schedulers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScheduleConfig {
-    /// Voters of a region for which there is no rule, unless somebody has chosen otherwise.
+    /// The number of voters of a region that has neither a rule nor an override.
     pub max_replicas: usize,
-    /// What the replicas of regions in some ranges are to be.
+    /// The placement rules.
     pub rules: Rules,
-    /// What operators have chosen for single regions.
+    /// Users' overrides of the replica counts of individual regions.
     pub chosen: ChosenReplicas,
-    /// The location label of which no two replicas of a region are to have the same value, if other stores are
-    /// there, and no rule names another label.
+    /// The location label in which a region's replicas should all differ, as far as the available
+    /// stores allow. A rule may name another label.
     pub isolation: Option<String>,
-    /// For how many milliseconds all stores must have been where they are before replicas move for their places.
+    /// How long the set of stores and their labels must be unchanged before replicas are moved for
+    /// better placement.
     pub place_cooldown_ms: u64,
     pub stores: StoreConfig,
-    /// By how many hundredths of their shares two stores may differ in the regions that they lead.
+    /// The tolerated difference in leader count between two stores, in percent of their shares.
     pub leader_tolerance: u64,
-    /// The same for their data.
+    /// The tolerated difference in data size between two stores, in percent of their shares.
     pub data_tolerance: u64,
-    /// The same for the number of their replicas.
+    /// The tolerated difference in replica count between two stores, in percent of their shares.
     pub region_tolerance: u64,
-    /// By how many hundredths a store may be read or written more than the average.
+    /// How far a store's read or write load may exceed the average, in percent.
     pub hot_tolerance: u64,
-    /// For how many milliseconds balance does not move a region's leader again, because each move
-    /// costs its clients a retry.
+    /// How long balancing waits before it moves a region's leader again. Each move costs the
+    /// region's clients a retry.
     pub leader_cooldown_ms: u64,
-    /// The same for its replicas, because each move copies all data.
+    /// How long balancing waits before it moves a region's replicas again. Each move copies all of
+    /// the region's data.
     pub region_cooldown_ms: u64,
-    /// Transfers that one round of balance proposes at most where the stores differ little.
+    /// The maximum number of leader transfers per balancing round while the imbalance is small.
     pub leader_batch: usize,
-    /// The same however much they differ.
+    /// The maximum number of leader transfers per balancing round, however large the imbalance.
     pub max_leader_batch: usize,
-    /// Transfers that one round proposes at most for each store that is not to lead.
+    /// The maximum number of leader transfers per round for each store that is being evicted.
     pub evict_batch: usize,
-    /// By how many hundredths a store must be less busy than the average to get a hot region. Zero: it only has to
-    /// be less busy than the store that gives the region.
+    /// How far below the average load, in percent, a store must be to receive a hot region. With
+    /// zero, it only has to be less busy than the source.
     pub hot_target_tolerance: u64,
-    /// A region with fewer bytes a second is not moved for its bytes.
+    /// The byte rate, per second, below which a region is not moved to balance bytes.
     pub min_hot_bytes: u64,
-    /// The same for keys.
+    /// The key rate, per second, below which a region is not moved to balance keys.
     pub min_hot_keys: u64,
-    /// The same for requests.
+    /// The request rate, per second, below which a region is not moved to balance requests.
     pub min_hot_requests: u64,
-    /// A store with so many replicas that are not caught up gets no further one. Zero: no limit.
+    /// A store with this many lagging replicas gets no new one. Zero means no limit.
     pub max_pending_peers: u64,
-    /// Regions with more keys than this are not merged unless a user asks for it. Zero: none are.
+    /// Regions with more keys than this are merged only on request. Zero disables automatic merges.
     pub max_merge_keys: u64,
-    /// Regions with less than so many bytes are merged into a neighbour if they are hardly used. Zero:
-    /// none are.
+    /// Idle regions with fewer bytes than this are merged into a neighbour. Zero disables automatic
+    /// merges.
     pub merge_below: u64,
-    /// For how many milliseconds both must have had their ranges before that.
+    /// How long the ranges of both regions must be unchanged before an automatic merge.
     pub merge_cooldown_ms: u64,
-    /// For how many milliseconds old versions are kept. See [`crate::gc::life_time`].
+    /// How long old versions are kept. See [`crate::gc::life_time`].
     pub gc_life_time_ms: u64,
     /// Whether leaders serve reads and timestamps under their leases alone.
     pub lease_reads: bool,
-    /// Stores split a region that has so many bytes.
+    /// The size in bytes at which stores split a region.
     pub region_max: u64,
-    /// A store that uses more than so many thousandths of its disk gets no replica.
+    /// A store whose disk usage exceeds this, in thousandths, gets no new replica.
     pub low_space_permille: u64,
-    /// What users have decided of the schedulers and the stores.
+    /// Users' decisions about schedulers and stores.
     pub tuning: Tuning,
     /// The ranges in which restores keep small regions from being merged.
     pub merge_holds: MergeHolds,
-    /// The region that is to be led on a certain store.
+    /// The region whose leader should stay on a particular store, if any.
     pub leader_affinity: Option<LeaderAffinity>,
 }
 
@@ -166,19 +170,20 @@ impl Default for ScheduleConfig {
 }
 
 impl ScheduleConfig {
-    /// How many replicas a region has for which nobody has chosen a number.
+    /// The replica counts of a region without an override: its rule's, or else the default.
     pub fn usual(&self, region: &KeyRange) -> ReplicaCounts {
         let without = ReplicaCounts { voters: self.max_replicas, ..ReplicaCounts::default() };
         self.rules.of(region).map_or(without, Rule::counts)
     }
 
-    /// How many replicas a region with these keys is to have.
+    /// The replica counts that the region with this range should have.
     pub fn wanted(&self, region: &KeyRange) -> ReplicaCounts {
         let chosen = self.chosen.of(region);
         chosen.copied().unwrap_or_else(|| self.usual(region))
     }
 
-    /// Remembers how many replicas somebody wants a region with these keys to have.
+    /// Records a user's choice of replica counts for a range. Choosing the usual counts clears the
+    /// override.
     pub fn choose(&mut self, region: &KeyRange, wanted: ReplicaCounts) {
         let chosen = Some(wanted).filter(|wanted| *wanted != self.usual(region));
         if self.chosen.of(region) != chosen.as_ref() {
@@ -187,8 +192,8 @@ impl ScheduleConfig {
     }
 }
 
-/// The replica on `store`, if it could take over from the region's leader at once. Whether the store is to lead is
-/// another question.
+/// The replica on `store`, if it could take over from the region's leader at once. This does not
+/// check whether the store should lead.
 fn transferee_on(report: &RegionReport, store: StoreId) -> Option<Peer> {
     let peer = *report.region.peer_on(store)?;
     let is_able = peer.role == Role::Voter
@@ -199,7 +204,8 @@ fn transferee_on(report: &RegionReport, store: StoreId) -> Option<Peer> {
     is_able.then_some(peer)
 }
 
-/// The id of a new replica in a plan that is only examined. No command comes of it, so the id does not matter.
+/// A dummy id for a new replica in a dry run. The plan is never executed, so the id does not
+/// matter.
 fn placeholder_peer() -> Option<PeerId> {
     Some(PeerId(0))
 }
@@ -214,12 +220,13 @@ pub struct View<'a> {
 }
 
 impl View<'_> {
-    /// The state of `store`, as far as a replica on it is concerned.
+    /// The health of `store`, as it affects the replicas on it.
     pub fn health(&self, store: StoreId) -> StoreHealth {
         self.stores.health(store, &self.config.stores, self.now)
     }
 
-    /// The state of a replica: that of its store, unless the store lives and the replica does not respond.
+    /// The health of a replica. It is that of its store, unless the store is healthy and the leader
+    /// reports the replica as down.
     pub(crate) fn replica_health(&self, report: &RegionReport, peer: &Peer) -> StoreHealth {
         let down = report.down.iter().find(|down| down.peer == peer.id);
         let down_for = down.map_or(0, |down| down.seconds.saturating_mul(1_000));
@@ -242,7 +249,7 @@ impl View<'_> {
         self.stores.get(store).is_some_and(|store| store.stats.is_full())
     }
 
-    /// Whether a store has disk for a further replica.
+    /// Whether a store has enough disk space for another replica.
     pub fn has_free_disk(&self, store: &Store) -> bool {
         let (capacity, available) = (store.stats.capacity, store.stats.available);
         let reserved = 1_000_u64.saturating_sub(self.config.low_space_permille);
@@ -250,33 +257,36 @@ impl View<'_> {
             && u128::from(available) * 1_000 >= u128::from(capacity) * u128::from(reserved)
     }
 
-    /// Whether an operator wants `store` to hold no replica that another store can hold as well.
+    /// Whether a user has set the data weight of `store` to zero, so that it should hold no replica
+    /// that another store could hold.
     pub fn has_no_data_weight(&self, store: StoreId) -> bool {
         self.config.tuning.store(store).data_weight == 0
     }
 
-    /// Whether `store` is to lead as few regions as possible, because its disk is full or slow, or because a
-    /// user wants that.
+    /// Whether `store` should lead as few regions as possible, because its disk is full or slow, or
+    /// at a user's request.
     pub fn should_shed_leaders(&self, store: StoreId) -> bool {
         let policy = self.config.tuning.store(store);
         let reports = self.stores.get(store).is_none_or(|store| store.stats.should_shed_leaders());
         policy.leads_nothing || policy.leader_weight == 0 || policy.is_slow || reports
     }
 
-    /// Whether a region's leader refuses writes because its disk is full, and one on `store` would take them.
+    /// Whether a region's leader refuses writes because its disk is full, while a leader on `store`
+    /// would accept them.
     pub(crate) fn relieves_full_disk(&self, report: &RegionReport, store: StoreId) -> bool {
         self.is_full(report.leader.store)
             && self.health(store) == StoreHealth::Good
             && self.stores.get(store).is_some_and(|store| !store.stats.should_shed_leaders())
     }
 
-    /// Whether the disk of a store does not keep up, or did not lately.
+    /// Whether a store's disk is slow now, or was recently marked as slow.
     pub fn is_slow(&self, store: &Store) -> bool {
         store.stats.is_busy || self.config.tuning.store(store.descriptor.id).is_slow
     }
 
-    /// How far apart two stores may be: their tolerance in hundredths, as a part of a share. While such
-    /// operators are at work, half of it.
+    /// The tolerated difference between two stores, as a fraction of a share. `tolerance` is in
+    /// percent. It is halved while operators of `kind` are active, which gives balancing its
+    /// hysteresis.
     pub fn gap(&self, tolerance: u64, kind: OperatorKind) -> f64 {
         let gap = tolerance as f64 / 100.0;
         if self.operators.is_at_work(kind, self.now) { gap / 2.0 } else { gap }
@@ -287,17 +297,19 @@ impl View<'_> {
         replicas::check(self, report, &mut placeholder_peer).is_none()
     }
 
-    /// Whether something was done to a region so lately that balance leaves it alone for now.
+    /// Whether a region's last operator ended so recently that balancing must leave the region
+    /// alone.
     pub fn is_cooling_down(&self, region: RegionId, cooldown_ms: u64) -> bool {
         self.operators.last_finished(region).is_some_and(|last| {
-            // The parts of a region that was split are to be spread.
+            // Repairs and splits start no cooldown. The parts of a split region should be spread at
+            // once.
             let counts = !matches!(last.operator.kind, OperatorKind::Replica | OperatorKind::Split);
             counts && self.now.millis_since(last.at) < cooldown_ms
         })
     }
 
-    /// Whether balance may move a region's replica from one store to another, as far as the region itself is
-    /// concerned. Otherwise placement would move it back.
+    /// Whether the region's placement allows balancing to move its replica from `from` to `to`. A
+    /// move that made the placement worse would be reverted.
     pub fn may_hold(&self, report: &RegionReport, from: StoreId, to: StoreId) -> bool {
         let voters = report.region.peers.iter();
         let voters = voters.filter(|peer| ReplicaKind::from(*peer) == ReplicaKind::Voter);
@@ -305,7 +317,7 @@ impl View<'_> {
         report.region.peer_on(to).is_none() && fit::may_move(self, report, &voters, from, to)
     }
 
-    /// Stores that take new leaders and replicas.
+    /// The stores that are up and healthy, and so can take new leaders and replicas.
     pub fn good_stores(&self) -> impl Iterator<Item = &Store> {
         self.stores.iter().filter(|store| {
             store.descriptor.state == StoreState::Up
@@ -318,7 +330,7 @@ impl View<'_> {
         self.operators.has_capacity(store, kind) && self.pending_headroom(store) > 0
     }
 
-    /// How many more replicas `store` may get before it has too many that are not caught up.
+    /// How many more replicas `store` may receive before it reaches its limit of lagging replicas.
     pub fn pending_headroom(&self, store: StoreId) -> usize {
         if self.config.max_pending_peers == 0 {
             return usize::MAX;

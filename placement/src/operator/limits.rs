@@ -1,12 +1,14 @@
-//! Operator limits: the concurrent operators of each store, and the rates of copies to it and from it.
+//! Operator limits: the number of concurrent operators per store, and the rates at which replicas
+//! are copied to and from it.
 //!
-//! A copy is counted where it goes to, and at the store that leads the region, from where it comes: in number
-//! and in bytes a second.
+//! A copy counts against both its destination and its source, which is the store that leads the
+//! region. Both the number of copies and their bytes per second are limited.
 //!
-//! Repairs come before balance. Balance has half of the slots, so that the others are free for repairs. What
-//! copies nothing is over soon, and repairs have as many slots for it as balance, beside those. And a repair may
-//! begin up to [`REPAIR_BURST_MS`] before the store has had the time for what was copied already. What a user asks
-//! for waits for no rate, but counts: the others wait for it.
+//! Repairs have priority over balancing. Balancing may use only half of the slots, so the other
+//! half is always available to repairs. Operators that copy nothing finish quickly; for these,
+//! repairs get as many additional slots as balancing has. A repair may also run up to
+//! [`REPAIR_BURST_MS`] ahead of a store's rate limit. An operator that a user requested never waits
+//! for the rate limit, but it is charged to it, and so delays the others.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,13 +17,13 @@ use thiserror::Error;
 
 use super::{Operator, OperatorKind};
 
-/// How far repairs may be ahead of what a store copies in a second, in milliseconds.
+/// How far repairs may run ahead of a store's copy rate limit.
 const REPAIR_BURST_MS: u64 = 10_000;
-/// However much has begun, the next copy does not wait for longer than this, in milliseconds: a repair would
-/// wait, too.
+/// The longest that the rate limit delays the next copy, however much data is in flight. It is
+/// capped because repairs are delayed too.
 const MAX_COPY_WAIT_MS: u64 = 60_000;
 
-/// The most operators that a cluster can be set to run at once.
+/// The highest configurable limit on a cluster's concurrent operators.
 pub const MAX_OPERATORS: usize = 65_536;
 
 /// Why an operator was not admitted.
@@ -40,8 +42,8 @@ pub enum AdmissionError {
     Rate { store: StoreId, wait_ms: u64 },
 }
 
-/// How many operators of each kind the schedulers may have running. Zero stops that kind of scheduling. Operators
-/// that a user asks for are not held back.
+/// How many operators of each kind the schedulers may have running. Zero disables that kind of
+/// scheduling. Operators that a user requests are exempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScheduleLimits {
     pub leader: usize,
@@ -75,22 +77,24 @@ impl ScheduleLimits {
     }
 }
 
-/// What one store may take part in. Of a store with limits of its own, zero stands for that of all stores.
+/// One store's limits on copying replicas. In a per-store override, zero means the cluster-wide
+/// value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
-    /// Replicas that are copied to the store at the same time.
+    /// The maximum number of concurrent copies to the store.
     pub incoming: usize,
-    /// Replicas that are copied from the store at the same time, because it leads their regions.
+    /// The maximum number of concurrent copies from the store, which is the source for the regions
+    /// that it leads.
     pub outgoing: usize,
-    /// Bytes a second that are copied to the store, on average.
+    /// The maximum average rate of copies to the store, in bytes per second.
     pub bytes_in: u64,
-    /// Bytes a second that are copied from the store, on average.
+    /// The maximum average rate of copies from the store, in bytes per second.
     pub bytes_out: u64,
 }
 
 impl Default for StoreLimits {
     fn default() -> Self {
-        // As much as a store sends of snapshots in a second.
+        // The rates match a store's default rate for sending snapshots.
         Self { incoming: 8, outgoing: 8, bytes_in: 100 << 20, bytes_out: 100 << 20 }
     }
 }
@@ -98,14 +102,14 @@ impl Default for StoreLimits {
 /// How many operators may run at once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperatorLimits {
-    /// Operators in the whole cluster. Half of them may be for balance.
+    /// The limit for the whole cluster. Balancing may use half of it.
     pub total: usize,
-    /// Operators that copy nothing, but change the leaders or the members of regions, at one store. Repairs have as
-    /// many again.
+    /// The limit per store for operators that change leaders or members without copying data.
+    /// Repairs may use twice as many.
     pub leader_per_store: usize,
-    /// For each store that has none of its own.
+    /// The limits of every store that has no override.
     pub store: StoreLimits,
-    /// Those of some stores.
+    /// Per-store overrides.
     pub stores: BTreeMap<StoreId, StoreLimits>,
     /// Caps the incoming and the outgoing replicas of every store. Zero counts as one.
     pub max_snapshots: usize,
@@ -126,12 +130,12 @@ impl Default for OperatorLimits {
 }
 
 impl StoreLimits {
-    /// No limits of a store's own.
+    /// An override that inherits every cluster-wide limit.
     pub const INHERITED: Self = Self { incoming: 0, outgoing: 0, bytes_in: 0, bytes_out: 0 };
 }
 
 impl OperatorLimits {
-    /// The limits of a store.
+    /// The effective limits of a store.
     pub fn of(&self, store: StoreId) -> StoreLimits {
         let usual = self.store;
         let own = self.stores.get(&store).unwrap_or(&StoreLimits::INHERITED);
@@ -145,30 +149,30 @@ impl OperatorLimits {
     }
 }
 
-/// How many more operators for balance a store may take part in.
+/// How many more balancing operators a store may take part in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreHeadroom {
-    /// Those that copy nothing.
+    /// Free slots for operators that copy no data.
     pub leaders: usize,
     pub incoming: usize,
     pub outgoing: usize,
 }
 
-/// How many of the slots are for operators of a kind.
+/// The share of `limit` that operators of this kind may use.
 pub(super) fn part(limit: usize, kind: OperatorKind) -> usize {
     if kind.comes_first() { limit } else { limit.div_ceil(2) }
 }
 
-/// The copies to a store, or from it.
+/// The copies in flight to or from one store.
 #[derive(Clone, Copy, Debug, Default)]
 struct Copies {
     count: usize,
-    /// When the store will have had the time for all that has begun.
+    /// When all copies begun so far would be complete at the store's rate limit.
     paid: Time,
 }
 
 impl Copies {
-    /// How many more may begin now.
+    /// How many more copies may begin now.
     fn free_slots(self, limit: usize, kind: OperatorKind, now: Time) -> usize {
         if self.wait_ms(kind, now) > 0 {
             return 0;
@@ -176,7 +180,7 @@ impl Copies {
         part(limit, kind).saturating_sub(self.count)
     }
 
-    /// How long the next one has to wait until the store has had the time for those before.
+    /// How long the rate limit delays the next copy of this kind.
     fn wait_ms(self, kind: OperatorKind, now: Time) -> u64 {
         match kind {
             OperatorKind::Admin => 0,
@@ -193,7 +197,7 @@ impl Copies {
     }
 }
 
-/// What the running operators are for the stores.
+/// The slots and the copy rate that running operators use at each store.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     changes: HashMap<StoreId, usize>,
@@ -202,7 +206,7 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Why an operator may not begin now.
+    /// The limit that keeps an operator from starting now, if any.
     pub fn refusal(
         &self,
         operator: &Operator,
@@ -237,7 +241,7 @@ impl Usage {
         to.or_else(|| refused(outgoing, from, limits.of(from).outgoing, "outgoing replicas"))
     }
 
-    /// Counts an operator that begins.
+    /// Charges a starting operator to its stores.
     pub fn begin(&mut self, operator: &Operator, limits: &OperatorLimits, now: Time) {
         let filled = operator.fills();
         if filled.is_empty() {
@@ -257,7 +261,7 @@ impl Usage {
         from.begin(all, limits.of(operator.leader).bytes_out, now);
     }
 
-    /// Counts an operator that has ended.
+    /// Releases the slots of an operator that has ended.
     pub fn end(&mut self, operator: &Operator) {
         let filled = operator.fills();
         let counted = "a running operator is counted at each of its stores";
@@ -277,7 +281,7 @@ impl Usage {
         self.changes.get(&store).copied().unwrap_or(0)
     }
 
-    /// How many more operators of a kind may fill a replica on a store.
+    /// How many more operators of this kind may copy a replica to `store`.
     pub fn free_slots(
         &self,
         store: StoreId,
@@ -289,7 +293,7 @@ impl Usage {
         copies.free_slots(limits.of(store).incoming, kind, now)
     }
 
-    /// How many more operators for balance a store may take part in.
+    /// How many more balancing operators `store` may take part in.
     pub fn headroom(&self, store: StoreId, limits: &OperatorLimits, now: Time) -> StoreHeadroom {
         let outgoing = self.outgoing.get(&store).copied().unwrap_or_default();
         let kind = OperatorKind::Region;
@@ -300,7 +304,7 @@ impl Usage {
         }
     }
 
-    /// Whether a repair could have a replica copied from a store now.
+    /// Whether a repair could copy a replica from `store` now.
     pub fn may_send(&self, store: StoreId, limits: &OperatorLimits, now: Time) -> bool {
         let outgoing = self.outgoing.get(&store).copied().unwrap_or_default();
         outgoing.free_slots(limits.of(store).outgoing, OperatorKind::Replica, now) > 0
@@ -317,7 +321,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Copies a region of so many MiB from store 1 to another one.
+    /// An operator that copies a region of `mib` MiB from store 1 to store `to`.
     fn copy(region: u64, mib: u64, to: u64, kind: OperatorKind, at_ms: u64) -> Operator {
         let location = PeerLocation { peer: peer_id(region, to), store: StoreId(to) };
         let report = report(region, "", "").size(mib * MIB).build();
@@ -381,7 +385,7 @@ mod tests {
         assert_eq!(set.headroom(StoreId(2)).incoming, 0);
         set.admit(balance(3, 2, 10_000)).unwrap();
 
-        // Repairs may be ten seconds ahead, and a user waits for nothing.
+        // Repairs may run ten seconds ahead of the rate limit, and a user's operator never waits.
         let mut set = OperatorSet::new(limits);
         let repair = |region| copy(region, 40, 2, OperatorKind::Replica, 0);
         set.admit(repair(1)).unwrap();

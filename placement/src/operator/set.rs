@@ -1,4 +1,4 @@
-//! The operators that run, and the last ones that ended.
+//! The set of running operators, and a bounded history of finished ones.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -7,17 +7,18 @@ use esker_model::{Action, RegionId, RegionReport, SchedulingCommand, StoreId, Ti
 use super::limits::{AdmissionError, OperatorLimits, StoreHeadroom, Usage, part};
 use super::{Advance, Operator, OperatorKind, Status};
 
-/// Ended operators that are kept, for a question about how one ended, and so that a moved region has its
-/// cooldown. Where most stores lead nothing, some hundreds end in a second.
+/// How many finished operators are kept. The history answers queries about outcomes, and provides
+/// the cooldown of moved regions. It is large because several hundred operators can finish per
+/// second when most stores have no leaders yet.
 const MAX_FINISHED_OPERATORS: usize = 16_384;
 /// A command is resent after this long without a report that shows it done.
 pub const RESEND_AFTER_MS: u64 = 2_000;
-/// An operator is abandoned when its region's leader has not done for so long what it was asked to do.
+/// An operator is cancelled if its region's leader has not executed a command within this time.
 const COMMAND_TIMEOUT_MS: u64 = 60_000;
-/// Balance is at work for so long after its last operator.
+/// Balancing counts as active for this long after its last successful operator.
 const BALANCE_ACTIVE_MS: u64 = 60_000;
 
-/// An operator that ended.
+/// A finished operator and its outcome.
 #[derive(Clone, Debug)]
 pub struct Finished {
     pub operator: Operator,
@@ -31,7 +32,8 @@ struct Running {
     sent: Option<SentCommand>,
 }
 
-/// A command that was sent. Only used to hold back repetitions, and to see that it is in vain.
+/// A command that was sent. It is kept only to limit resends, and to detect that the leader does
+/// not execute it.
 struct SentCommand {
     action: Action,
     first: Time,
@@ -41,23 +43,24 @@ struct SentCommand {
 /// All operators, at most one for each region.
 pub struct OperatorSet {
     pub limits: OperatorLimits,
-    /// As of the last time that something was done.
+    /// The latest time passed to `admit` or `expire`.
     now: Time,
     running: BTreeMap<RegionId, Running>,
-    /// The regions into which others are to be merged, each with the one that is.
+    /// Maps the target of each running merge to its source.
     merge_targets: HashMap<RegionId, RegionId>,
     usage: Usage,
-    /// Running operators that are no repairs, and that no user has asked for.
+    /// The number of running operators that are neither repairs nor a user's changes of replicas.
     balancing: usize,
-    /// Running operators of each kind.
+    /// The number of running operators of each kind.
     by_kind: HashMap<OperatorKind, usize>,
     /// Oldest first.
     finished: VecDeque<Finished>,
-    /// How many have left `finished` again.
+    /// How many operators have been evicted from `finished`.
     forgotten: usize,
-    /// The last one of each region in `finished`, by the number of those that ended before it.
+    /// The sequence number of each region's last finished operator. Subtracting `forgotten` gives
+    /// its index in `finished`.
     last: HashMap<RegionId, usize>,
-    /// The same for the last one after which the region is left as it is for long.
+    /// The sequence number of each region's last operator that started a long cooldown.
     last_settled: HashMap<RegionId, usize>,
 }
 
@@ -84,8 +87,8 @@ impl OperatorSet {
         self.running.get(&region).map(|running| &running.operator)
     }
 
-    /// The running operator for which a region has to stay as it is: its own, or the one that merges
-    /// another region into it.
+    /// The running operator that occupies a region: its own, or one that merges another region into
+    /// it.
     pub fn concerning(&self, region: RegionId) -> Option<&Operator> {
         self.get(region).or_else(|| self.get(*self.merge_targets.get(&region)?))
     }
@@ -95,8 +98,8 @@ impl OperatorSet {
         self.finished.get(self.last.get(&region)? - self.forgotten)
     }
 
-    /// The same for the last merge, or the last change that a user asked for. After these, the region is
-    /// left as it is for long.
+    /// How the region's last merge, or last change requested by a user, ended. These operators
+    /// start a long cooldown.
     pub fn last_settled(&self, region: RegionId) -> Option<&Finished> {
         self.finished.get(self.last_settled.get(&region)? - self.forgotten)
     }
@@ -106,7 +109,7 @@ impl OperatorSet {
         self.running.values().map(|running| &running.operator)
     }
 
-    /// The operators that ended, oldest first.
+    /// The finished operators, oldest first.
     pub fn finished(&self) -> impl DoubleEndedIterator<Item = &Finished> {
         self.finished.iter()
     }
@@ -116,17 +119,17 @@ impl OperatorSet {
         self.usage.free_slots(store, kind, &self.limits, self.now) > 0
     }
 
-    /// How many more operators for balance `store` may take part in.
+    /// How many more balancing operators `store` may take part in.
     pub fn headroom(&self, store: StoreId) -> StoreHeadroom {
         self.usage.headroom(store, &self.limits, self.now)
     }
 
-    /// Whether a repair may have a replica copied from `store` now.
+    /// Whether a repair may copy a replica from `store` now.
     pub fn may_send(&self, store: StoreId) -> bool {
         self.usage.may_send(store, &self.limits, self.now)
     }
 
-    /// Whether an operator of this kind runs, or has succeeded lately.
+    /// Whether an operator of this kind is running, or has succeeded recently.
     pub fn is_at_work(&self, kind: OperatorKind, now: Time) -> bool {
         let lately = self.finished.iter().rev();
         let mut lately = lately.take_while(|ended| now.millis_since(ended.at) < BALANCE_ACTIVE_MS);
@@ -134,7 +137,7 @@ impl OperatorSet {
             || lately.any(|ended| ended.operator.kind == kind && ended.status == Status::Success)
     }
 
-    /// Whether the cluster may have one more operator.
+    /// Whether the cluster has reached its limit of running operators.
     pub fn is_full(&self) -> bool {
         self.running.len() >= self.limits.total
     }
@@ -155,7 +158,7 @@ impl OperatorSet {
             }
         }
         self.now = self.now.max(operator.created);
-        // However much is to be balanced, there is capacity for repairs.
+        // Balancing may use only part of the total, so that repairs always have capacity.
         let balances = !operator.kind.comes_first();
         let limit = part(self.limits.total, operator.kind);
         let has_its_part = balances && self.balancing >= limit;
@@ -206,7 +209,7 @@ impl OperatorSet {
         }
     }
 
-    /// Ends operators that took too long, also where reports no longer come.
+    /// Ends operators that have timed out, including those whose regions no longer send heartbeats.
     pub fn expire(&mut self, now: Time) {
         self.now = self.now.max(now);
         let late: Vec<_> = self
@@ -220,13 +223,14 @@ impl OperatorSet {
         }
     }
 
-    /// Ends a region's operator without success. Returns false when the region has none.
+    /// Cancels a region's operator. Returns false if the region has none.
     pub fn cancel(&mut self, region: RegionId, why: &str, now: Time) -> bool {
         self.end(region, Status::Cancelled(why.to_owned()), now)
     }
 
-    /// Ends the operator of a region of whose range another region holds a part now. That is a success if the
-    /// region was to be merged into that one, or to be split. Returns false when the region has no operator.
+    /// Ends a region's operator because region `by` now covers part of its range. That is a success
+    /// if the operator was to merge the region into `by`, or to split it. Returns false if the
+    /// region has no operator.
     pub fn taken_over(&mut self, region: RegionId, by: RegionId, now: Time) -> bool {
         let is_done =
             |running: &Operator| running.merges_into() == Some(by) || running.splits_by_load();
@@ -387,11 +391,11 @@ mod tests {
             .unwrap();
         };
         remove(&mut set);
-        // The learner has become a voter in the place of another.
+        // The learner has been promoted in place of another voter.
         let changed = report(1, "", "").voters(&[1, 2, 4]).with(3, Role::Learner);
         assert_eq!(set.on_report(&changed.build(), Time::from_millis(1)), None);
         assert!(matches!(set.last_finished(RegionId(1)).unwrap().status, Status::Cancelled(_)));
-        // What the operator itself does is no such change.
+        // The operator's own change does not cancel it.
         remove(&mut set);
         assert!(set.on_report(&before, Time::from_millis(2)).is_some());
         let done = report(1, "", "").voters(&[1, 2, 3]).build();
@@ -423,7 +427,7 @@ mod tests {
     fn a_merge_succeeds_when_the_neighbour_has_the_range_and_is_cancelled_when_the_region_goes_on()
     {
         let at = |version| report(1, "", "m").voters(&[1, 2, 3]).version(version).build();
-        // Until the region has stopped taking requests.
+        // Runs the merge up to the point at which the source stops serving requests.
         let begun = || {
             let mut set = set();
             set.admit(merge(1, 2)).unwrap();

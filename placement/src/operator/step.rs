@@ -1,5 +1,5 @@
-//! One step of an operator: how the reports of a region's leader show whether the step is done, and
-//! what the leader is asked to do until it is.
+//! The steps of an operator. Each step reads its progress from the region's heartbeat, and yields
+//! the command that the leader should get until the step is done.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,13 +15,13 @@ pub enum Step {
     AddLearner(PeerLocation),
     /// Adds a replica that votes and keeps the log, and holds no data.
     AddWitness(PeerLocation),
-    /// Waits until a replica has caught up. There is no command to send for that.
+    /// Waits until a replica has caught up. This step sends no command.
     CatchUp(PeerLocation),
     /// Makes a caught-up learner a voter.
     Promote(PeerLocation),
-    /// Makes caught-up learners voters and voters learners, in one joint change. Where as many get a vote
-    /// as lose it, there are at no moment fewer voters than before. If the leader is among those that lose
-    /// their vote, another voter leads first.
+    /// Promotes caught-up learners and demotes voters in one joint change. If it promotes as many
+    /// as it demotes, the number of voters never drops. If the leader is to be demoted, leadership
+    /// is transferred to another voter first.
     Exchange(Exchange),
     /// Adds a witness and removes another, in one joint change. There is no data to copy first.
     ExchangeWitness { add: PeerLocation, remove: PeerLocation },
@@ -29,26 +29,28 @@ pub enum Step {
     LeaveJoint,
     /// Removes a replica.
     Remove(PeerLocation),
-    /// Makes another voter the leader.
+    /// Transfers leadership to another voter, provided that store `from` still leads.
     TransferLeader { from: StoreId, to: PeerLocation },
-    /// Makes a voter the leader, whichever leads.
+    /// Transfers leadership to a voter, whichever replica leads now.
     MoveLeader(PeerLocation),
-    /// Has the store that leads the region split it by load. It takes the store some seconds to see that, and
-    /// where the load cannot be split, it does nothing. This is an operator's only step.
+    /// Asks the leader's store to split the region by load. The store needs some seconds to find a
+    /// split key, and does nothing if the load cannot be divided. This is always an operator's only
+    /// step.
     SplitByLoad,
-    /// Merges the region into a neighbour, which has its replicas and its leader on the same stores.
-    /// This is an operator's last step. It has succeeded when the neighbour has the region's range.
+    /// Merges the region into a neighbour whose replicas and leader are on the same stores. This is
+    /// always an operator's last step. It has succeeded once the neighbour covers the region's
+    /// range.
     Merge { into: RegionId },
 }
 
-/// Votes that are given and taken in one change.
+/// Promotions and demotions that are made in one membership change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exchange {
-    /// Learners that get a vote when all of them have caught up.
+    /// Learners to promote, once all of them have caught up.
     pub promote: Vec<PeerLocation>,
     /// Voters that become learners.
     pub demote: Vec<PeerLocation>,
-    /// The voter that takes over from a leader that is to lose its vote, if it can.
+    /// The preferred new leader, if the current leader is to be demoted.
     pub transferee: Option<PeerLocation>,
 }
 
@@ -64,13 +66,13 @@ pub enum Progress {
     Impossible(String),
 }
 
-/// The command for one change of the members.
+/// The command for a single membership change.
 fn change(change: PeerChange) -> Progress {
     Progress::Send(Action::ChangePeers(vec![change]))
 }
 
 impl Step {
-    /// The stores that the step burdens.
+    /// The stores that the step involves.
     pub(crate) fn stores(&self) -> Vec<StoreId> {
         match self {
             Self::AddLearner(location)
@@ -88,7 +90,7 @@ impl Step {
         }
     }
 
-    /// The stores whose replicas have to catch up, or to take over, for the step.
+    /// The stores whose replicas must catch up, or take over leadership, for the step to finish.
     pub(crate) fn counts_on(&self) -> Vec<StoreId> {
         match self {
             Self::AddLearner(location)
@@ -105,7 +107,7 @@ impl Step {
         }
     }
 
-    /// Changes the members of a region as the step does.
+    /// Applies the step's membership change to `members`.
     pub(super) fn take_effect(&self, members: &mut BTreeMap<PeerId, Role>) {
         match self {
             Self::AddLearner(location) => drop(members.insert(location.peer, Role::Learner)),
@@ -130,8 +132,9 @@ impl Step {
         }
     }
 
-    /// The steps that do the same, if this one only waits because the leader is to lose its vote and no voter can take
-    /// over. The learners get their votes first, and then one of them can.
+    /// Equivalent steps for an exchange that is blocked only because it demotes the leader and no
+    /// other voter can take over. They promote the learners first, so that one of those can become
+    /// the leader.
     pub(super) fn detour(&self, report: &RegionReport) -> Option<Vec<Step>> {
         let Self::Exchange(votes) = self else { return None };
         let (leader, successor) = (PeerLocation::from(report.leader), *votes.promote.first()?);
@@ -162,7 +165,8 @@ impl Step {
                 Some(peer) if peer.id != location.peer => taken(location, peer),
                 Some(peer) if report.is_caught_up(peer.id) => Progress::Done,
                 Some(_) => Progress::Wait,
-                // It votes at once, and the others must not need it for that long.
+                // A new witness counts as a voter at once, so the others must form a quorum without
+                // it until it responds.
                 None if region.in_joint() || !can_decide(report, 1, &[], &[]) => Progress::Wait,
                 None => change(PeerChange::AddWitness(*location)),
             },
@@ -187,7 +191,7 @@ impl Step {
             Self::LeaveJoint => Progress::Done,
             Self::Remove(location) => match region.peer(location.peer) {
                 None => Progress::Done,
-                // A witness leads only until it has transferred leadership.
+                // A witness that leads transfers leadership by itself, so wait for that.
                 Some(peer) if report.leader.id == location.peer && peer.witness => Progress::Wait,
                 Some(_) if report.leader.id == location.peer => {
                     Progress::Impossible(format!("replica {location} leads the region"))
@@ -213,7 +217,7 @@ impl Step {
             Self::MoveLeader(to) if report.leader.id == to.peer => Progress::Done,
             Self::MoveLeader(to) => lead(report, to),
             Self::SplitByLoad | Self::Merge { .. } if region.in_joint() => Progress::Wait,
-            // A new version shows that it is done.
+            // Completion shows as a new region version, which `Operator::advance` detects.
             Self::SplitByLoad => Progress::Send(Action::Divide),
             Self::Merge { into } => Progress::Send(Action::Merge(*into)),
         }
@@ -237,7 +241,8 @@ impl Exchange {
         if given == self.promote.len() && left == 0 {
             return Progress::Done;
         }
-        // All change at once.
+        // A joint change is atomic, so a partial result means that something else changed the
+        // votes.
         if given > 0 || left < self.demote.len() {
             return Progress::Impossible("some of its votes changed in another way".to_owned());
         }
@@ -256,14 +261,14 @@ impl Exchange {
         Progress::Send(Action::ChangePeers(promote.chain(demote).collect()))
     }
 
-    /// Whether the votes could change now, whichever voter leads.
+    /// Whether the exchange could be made now, regardless of which voter leads.
     fn is_ready(&self, report: &RegionReport) -> bool {
         !report.region.in_joint()
             && self.promote.iter().all(|location| report.is_caught_up(location.peer))
             && can_decide(report, 0, &self.promote, &self.demote)
     }
 
-    /// A voter that keeps its vote, and could lead at once.
+    /// A voter that is not being demoted and could lead at once.
     fn transferee(&self, report: &RegionReport) -> Option<PeerLocation> {
         let is_able = |peer: &&Peer| {
             peer.role == Role::Voter
@@ -280,8 +285,8 @@ impl Exchange {
     }
 }
 
-/// Whether the voters that respond are a majority when `promote` have got a vote, `demote` have
-/// lost theirs, and so many voters were added that do not respond yet.
+/// Whether the responsive voters would be a majority after promoting `promote`, demoting `demote`,
+/// and adding `unheard` voters that do not respond yet.
 fn can_decide(
     report: &RegionReport,
     unheard: usize,
@@ -303,7 +308,7 @@ fn can_decide(
     responsive * 2 > all
 }
 
-/// Has a voter lead as soon as it has caught up.
+/// Transfers leadership to a voter as soon as it has caught up.
 fn lead(report: &RegionReport, to: &PeerLocation) -> Progress {
     match report.region.peer(to.peer).map(|peer| peer.role) {
         None => gone(to),
@@ -330,7 +335,8 @@ fn exchange_progress(report: &RegionReport, add: &PeerLocation, remove: &PeerLoc
         (None, None) => gone(remove),
         (None, Some(_)) => match region.peer_on(add.store) {
             Some(peer) => taken(add, peer),
-            // The new one votes before it responds.
+            // The new witness counts as a voter before it responds, so the others must form a
+            // quorum.
             None if region.in_joint() || !can_decide(report, 1, &[], &[*remove]) => Progress::Wait,
             None => Progress::Send(Action::ChangePeers(vec![
                 PeerChange::AddWitness(*add),
@@ -344,7 +350,7 @@ fn gone(location: &PeerLocation) -> Progress {
     Progress::Impossible(format!("replica {location} is gone"))
 }
 
-/// Peer locations in a list for users.
+/// Formats peer locations as a list for users.
 fn list(locations: &[PeerLocation]) -> String {
     let names: Vec<_> = locations.iter().map(|location| format!("replica {location}")).collect();
     names.join(" and ")
@@ -405,7 +411,7 @@ mod tests {
         let step = exchange(&[4, 5], &[1, 2]);
         assert_eq!(step.progress(&region), Progress::Wait, "a learner is not filled yet");
         region.pending.clear();
-        // Store 2 is to lose its vote, too.
+        // Store 2 is being demoted too, so it cannot take over.
         let command = Progress::Send(Action::TransferLeader(location(3)));
         assert_eq!(step.progress(&region), command);
         region.leader = *region.region.peer(peer_id(1, 3)).unwrap();

@@ -1,10 +1,11 @@
-//! Label constraints: a rule's conditions on all labels of a store together.
+//! Label constraints: matching a rule's conditions against a store's labels, and detecting
+//! contradictions.
 
 use esker_model::labels::{Constraint, Test, is_same};
 
 use crate::map::Label;
 
-/// Whether a store with these labels meets all of some constraints.
+/// Whether a store with these labels meets all the constraints.
 pub fn are_met(constraints: &[Constraint], labels: &[Label]) -> bool {
     constraints.iter().all(|constraint| {
         let label = labels.iter().find(|label| is_same(&label.key, &constraint.key));
@@ -12,7 +13,7 @@ pub fn are_met(constraints: &[Constraint], labels: &[Label]) -> bool {
     })
 }
 
-/// The label that no store can have as the constraints want it, because they contradict each other.
+/// A label whose constraints contradict each other, so that no store can meet them.
 pub fn contradiction(constraints: &[Constraint]) -> Option<&str> {
     let is_impossible = |one: &&Constraint| {
         let Test::In(values) = &one.test else { return false };
@@ -52,7 +53,7 @@ mod tests {
         ] {
             assert_eq!(contradiction(&constraints(wanted)), expected, "{wanted}");
         }
-        // Such as no user can write.
+        // An empty list of values, which the syntax for users cannot express.
         let nothing = [Constraint { key: "zone".to_owned(), test: Test::In(Vec::new()) }];
         assert_eq!(contradiction(&nothing), Some("zone"));
         assert_eq!(

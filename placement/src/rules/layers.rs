@@ -1,11 +1,14 @@
-//! Rules as tools of the placement driver set them. Several may hold for one key, and what they ask for adds up.
+//! Rules in the form that PD's tools use. Several may cover one key, and their replica counts add
+//! up.
 //!
-//! Each of these [`Layer`]s belongs to a group. The groups, and the layers of a group, have an order. A layer can
-//! take the place of those before it in its group, and a group that of all groups before it. [`Layers::flat`] makes
-//! of all this the [`Rules`] by which placement works, of which only one holds for a key.
+//! Each such rule is a [`Layer`], and belongs to a group. Groups are ordered, and so are the layers
+//! within a group. A layer can override the earlier layers of its group, and a group can override
+//! all earlier groups. [`Layers::flat`] flattens the layers into the non-overlapping [`Rules`] that
+//! placement works with.
 //!
-//! The layer `default` of the group `pd` stands for what holds where there is no rule, as long as it asks for no
-//! more than a number of voters. A rule that was set by command has a group of its own, with a layer for each part.
+//! The layer `default` of the group `pd` represents the cluster's default, as long as it asks only
+//! for a number of voters. A native rule, which is one set with Esker's own command, has a group of
+//! its own, with one layer for each part.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,68 +21,67 @@ use super::{DEFAULT, MAX_NAME_BYTES, Part, Rule, RuleError, Rules};
 
 /// The group of the layer [`DEFAULT`].
 pub const DEFAULT_GROUP: &str = "pd";
-/// What the name of the group of a rule begins with that was set by command. Names of rules have no colon.
+/// The prefix of the group name of a native rule. Rule names cannot contain a colon.
 const COMMANDED: &str = "esker:";
-/// Layers of one cluster, and groups for which something else than usual was set.
+/// The maximum number of layers in a cluster, and of groups with a non-default rank.
 const MAX_LAYERS: usize = 4_096;
-/// Bytes of the name of a layer or of a group.
+/// The maximum length of the name of a layer or group.
 const MAX_ID_BYTES: usize = 256;
 
-/// What some replicas of a region are to be, for the regions in a range.
+/// One rule in PD's form: a number of replicas with one role, for the regions in a key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layer {
     pub group: String,
-    /// Its name in the group.
+    /// The layer's name within its group.
     pub id: String,
-    /// The layers of a group are in the order of this, and then of their names.
+    /// The layers of a group are ordered by this index, and then by name.
     pub index: i64,
-    /// Whether it takes the place of the layers before it in its group.
+    /// Whether this layer overrides the earlier layers of its group.
     pub overrides: bool,
     pub range: KeyRange,
     pub duty: LayerRole,
     pub count: usize,
-    /// What their stores must be like.
+    /// Constraints on the labels of the replicas' stores.
     pub on: Vec<Constraint>,
-    /// What the store of the region's leader is to be like, if that can be had. Only rules that were set by command
-    /// have this.
+    /// Preferred labels for the leader's store. Only native rules have these.
     pub leaders: Vec<Constraint>,
-    /// The labels that say where stores are. Only those of the default count.
+    /// The location labels. They take effect only in the default layer.
     pub location: Vec<String>,
-    /// The one of which no two replicas are to have the same value.
+    /// The location label in which all replicas should differ.
     pub isolation: Option<String>,
 }
 
-/// What replicas are for.
+/// The role of a layer's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LayerRole {
-    /// They vote, and can lead.
+    /// Voters that may lead.
     Voter,
-    /// It leads.
+    /// The voter that should lead.
     Leader,
-    /// They vote, and are not to lead.
+    /// Voters that should not lead.
     Follower,
     Learner,
     Witness,
 }
 
-/// Where a group stands among the others. Those with the same index are in the order of their names.
+/// A group's position in the order of groups. Groups with equal indexes are ordered by name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rank {
     pub index: i64,
-    /// Whether the group takes the place of all groups before it.
+    /// Whether this group overrides all earlier groups.
     pub overrides: bool,
 }
 
-/// All layers.
+/// A cluster's layers, and the ranks of their groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Layers {
-    /// By the names of their groups and their own.
+    /// Keyed by group name and layer name.
     layers: BTreeMap<(String, String), Layer>,
-    /// The groups for which something else than usual was set.
+    /// The groups that have a non-default rank.
     groups: BTreeMap<String, Rank>,
 }
 
-/// Why layers make no sense. Each message goes on from "the rules were not changed".
+/// Why a set of layers is invalid. Each message is worded to follow "the rules were not changed".
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LayerError {
     #[error("a rule and a group have names of 1 to {MAX_ID_BYTES} bytes")]
@@ -107,7 +109,7 @@ pub enum LayerError {
 }
 
 impl LayerRole {
-    /// The kind of the replicas.
+    /// The kind of replica that fills this role.
     pub fn kind(self) -> ReplicaKind {
         match self {
             Self::Voter | Self::Leader | Self::Follower => ReplicaKind::Voter,
@@ -128,7 +130,7 @@ impl From<ReplicaKind> for LayerRole {
 }
 
 impl Layer {
-    /// What holds where there is no rule.
+    /// The layer that represents the cluster's default.
     pub fn default_of(voters: usize, location: Vec<String>, isolation: Option<String>) -> Self {
         Self {
             group: DEFAULT_GROUP.to_owned(),
@@ -145,7 +147,8 @@ impl Layer {
         }
     }
 
-    /// Whether it says no more than what can be said where there is no rule.
+    /// Whether this is the default layer, and asks for nothing that the cluster's settings cannot
+    /// express.
     fn is_default(&self) -> bool {
         let is_free = self.on.is_empty() && self.leaders.is_empty();
         let is_named = self.group == DEFAULT_GROUP && self.id == DEFAULT;
@@ -158,7 +161,7 @@ impl Layer {
 }
 
 impl Layers {
-    /// Rules that were set by command, as layers. What tools have set of groups stays.
+    /// Converts native rules to layers. The group ranks that tools have set are kept from `known`.
     pub fn of(rules: &Rules, default: Layer, known: &Layers) -> Self {
         let mut all = known.without_layers();
         all.layers.insert(default.name(), default);
@@ -168,14 +171,14 @@ impl Layers {
         all
     }
 
-    /// What tools have set of groups, without any layer.
+    /// A copy that has only the group ranks that tools have set, and no layers.
     pub fn without_layers(&self) -> Self {
         let of_tools = self.groups.iter().filter(|(group, _)| !group.starts_with(COMMANDED));
         let groups = of_tools.map(|(group, rank)| (group.clone(), *rank)).collect();
         Self { layers: BTreeMap::new(), groups }
     }
 
-    /// Adds a rule that is set by command, or replaces the one of its name. It takes the place of the default.
+    /// Adds a native rule, or replaces the one with the same name. It overrides the default layer.
     pub fn command(&mut self, rule: &Rule) {
         self.forget(&rule.name);
         let group = format!("{COMMANDED}{}", rule.name);
@@ -198,20 +201,20 @@ impl Layers {
         }
     }
 
-    /// Takes out a rule that was set by command. Returns false if there is none of this name.
+    /// Removes a native rule. Returns false if there is none with this name.
     pub fn forget(&mut self, rule: &str) -> bool {
         let group = format!("{COMMANDED}{rule}");
         self.groups.remove(&group);
         self.remove(&group, |_| true) > 0
     }
 
-    /// Whether a rule was set by command.
+    /// Whether a native rule with this name exists.
     pub fn is_commanded(&self, rule: &str) -> bool {
         let group = format!("{COMMANDED}{rule}");
         self.layers.values().any(|layer| layer.group == group)
     }
 
-    /// What was stored.
+    /// Rebuilds the layers from their stored form.
     pub fn resume(layers: Vec<Layer>, groups: BTreeMap<String, Rank>) -> Self {
         Self { layers: layers.into_iter().map(|layer| (layer.name(), layer)).collect(), groups }
     }
@@ -221,17 +224,17 @@ impl Layers {
         self.layers.is_empty()
     }
 
-    /// All layers, by their names.
+    /// All layers, ordered by group name and layer name.
     pub fn iter(&self) -> impl Iterator<Item = &Layer> {
         self.layers.values()
     }
 
-    /// The groups for which something else than usual was set.
+    /// The groups that have a non-default rank.
     pub fn ranks(&self) -> &BTreeMap<String, Rank> {
         &self.groups
     }
 
-    /// All groups, also those that have no layer yet.
+    /// All groups, including those that have no layer yet.
     pub fn groups(&self) -> BTreeMap<&str, Rank> {
         let with_layers = self.layers.values().map(|layer| layer.group.as_str());
         let groups = with_layers.chain(self.groups.keys().map(String::as_str));
@@ -251,12 +254,13 @@ impl Layers {
         self.sorted().into_iter().filter(|layer| layer.group == group).collect()
     }
 
-    /// The layer that says what holds where there is no rule, if it says no more than that.
+    /// The default layer, provided that it asks for nothing beyond the cluster's settings.
     pub fn default_layer(&self) -> Option<&Layer> {
         self.get(DEFAULT_GROUP, DEFAULT).filter(|layer| layer.is_default())
     }
 
-    /// The same where something else holds by now where there is no rule.
+    /// Updates the default layer to the cluster's current settings, given as `default`. Its index
+    /// and its override flag are kept.
     pub fn with_default(mut self, default: Layer) -> Self {
         if let Some(known) = self.default_layer() {
             let Layer { index, overrides, .. } = *known;
@@ -265,7 +269,7 @@ impl Layers {
         self
     }
 
-    /// Adds a layer, or replaces the one of its name.
+    /// Adds a layer, or replaces the one with the same name.
     pub fn set(&mut self, layer: Layer) -> Result<(), LayerError> {
         let fits = |name: &String| (1..=MAX_ID_BYTES).contains(&name.len());
         if !fits(&layer.group) || !fits(&layer.id) {
@@ -275,14 +279,14 @@ impl Layers {
         if self.layers.len() > MAX_LAYERS { Err(LayerError::TooMany) } else { Ok(()) }
     }
 
-    /// Takes out the layers of a group that are meant. Returns how many there were.
+    /// Removes the layers of a group whose ids satisfy `is_meant`, and returns their number.
     pub fn remove(&mut self, group: &str, is_meant: impl Fn(&str) -> bool) -> usize {
         let before = self.layers.len();
         self.layers.retain(|(of, id), _| of != group || !is_meant(id));
         before - self.layers.len()
     }
 
-    /// Says where a group stands.
+    /// Sets a group's rank.
     pub fn set_rank(&mut self, group: &str, rank: Rank) -> Result<(), LayerError> {
         if !(1..=MAX_ID_BYTES).contains(&group.len()) {
             return Err(LayerError::Name);
@@ -299,7 +303,7 @@ impl Layers {
     pub fn sorted(&self) -> Vec<&Layer> {
         let mut sorted: Vec<_> = self.layers.values().collect();
         let index = |layer: &Layer| self.rank(&layer.group).index;
-        // Those with the same index stay in the order of their names.
+        // The sort is stable, so layers with equal indexes stay ordered by name.
         sorted.sort_by(|one, other| {
             let groups = index(one).cmp(&index(other)).then_with(|| one.group.cmp(&other.group));
             groups.then(one.index.cmp(&other.index))
@@ -307,13 +311,14 @@ impl Layers {
         sorted
     }
 
-    /// The layers that hold for a region with these keys.
+    /// The layers in force at a region's first key.
     pub fn over(&self, region: &KeyRange) -> Vec<&Layer> {
         let sorted = self.sorted().into_iter();
         self.in_force(sorted.filter(|layer| layer.range.contains(region.start())))
     }
 
-    /// What is left of some layers, in their order, when each has taken the place of others as it says.
+    /// The layers that remain after overrides are applied. `layers` must be in the order of
+    /// `sorted`.
     fn in_force<'a>(&self, layers: impl Iterator<Item = &'a Layer>) -> Vec<&'a Layer> {
         let (mut before, mut group) = (Vec::new(), Vec::<&Layer>::new());
         for layer in layers {
@@ -332,7 +337,7 @@ impl Layers {
         before
     }
 
-    /// The rules that say the same, of which only one holds for a key.
+    /// Flattens the layers into equivalent rules that do not overlap.
     pub fn flat(&self) -> Result<Rules, LayerError> {
         let (sorted, first) = (self.sorted(), Bytes::new());
         let mut bounds = BTreeMap::from([(&first, Vec::new())]);
@@ -341,7 +346,8 @@ impl Layers {
                 bounds.entry(bound).or_default().push(at);
             }
         }
-        // The ranges, with the layers that hold there. Neighbours with the same ones are one range.
+        // Each range's start, with the layers in force there. Adjacent ranges with the same layers
+        // are joined.
         let mut ranges: Vec<(&Bytes, Vec<&Layer>)> = Vec::new();
         let mut here = BTreeSet::new();
         for (start, changing) in bounds {
@@ -380,12 +386,12 @@ impl Layers {
     }
 }
 
-/// A key for users.
+/// Formats a key for users.
 fn shown(key: &[u8]) -> String {
     esker_common::text::display_key(key)
 }
 
-/// One rule that asks for what some layers ask for together.
+/// Combines the layers of one range into a single rule.
 fn joined<'a>(
     range: KeyRange,
     layers: &[&'a Layer],
@@ -396,7 +402,8 @@ fn joined<'a>(
         |layer: &&Layer| Part { kind: layer.duty.kind(), count: layer.count, on: layer.on.clone() };
     let parts = layers.iter().map(part).collect();
     let leaders = leaders(layers, key)?;
-    // The default has that of the whole site, as a rule without one has.
+    // Skip the default layer: its isolation level is the cluster-wide one, which a rule inherits
+    // anyway.
     let own = layers.iter().filter(|layer| !layer.is_default());
     let mut isolations = own.filter_map(|layer| layer.isolation.as_ref());
     let isolation = isolations.next();
@@ -410,7 +417,7 @@ fn joined<'a>(
     Ok(Rule { name, parts, isolation: isolation.cloned(), leaders, range })
 }
 
-/// What the store of a leader is to be like.
+/// Derives the constraints on the leader's store from the layers' roles.
 fn leaders(layers: &[&Layer], key: impl Fn() -> String) -> Result<Vec<Constraint>, LayerError> {
     let with = |duty: LayerRole| layers.iter().filter(move |layer| layer.duty == duty);
     if let Some(leader) = with(LayerRole::Leader).next() {
@@ -423,7 +430,7 @@ fn leaders(layers: &[&Layer], key: impl Fn() -> String) -> Result<Vec<Constraint
     if with(LayerRole::Follower).next().is_none() {
         return Ok(layers.iter().flat_map(|layer| &layer.leaders).cloned().collect());
     }
-    // The leader is one of the others.
+    // Followers must not lead, so the leader is one of the plain voters.
     match with(LayerRole::Voter).next() {
         Some(first) if with(LayerRole::Voter).all(|other| other.on == first.on) => {
             Ok(first.on.clone())
@@ -432,10 +439,10 @@ fn leaders(layers: &[&Layer], key: impl Fn() -> String) -> Result<Vec<Constraint
     }
 }
 
-/// Names for rules, after those of groups. A rule that was set by command keeps its name.
+/// Generates unique rule names from group names. A native rule keeps its own name.
 struct Names<'a> {
     given: BTreeSet<String>,
-    /// How many rules have the name of each group.
+    /// How many rules have been named after each group.
     counts: BTreeMap<&'a str, usize>,
 }
 
@@ -486,7 +493,7 @@ mod tests {
         all
     }
 
-    /// Each rule as its name, its keys, and how many replicas of each kind it wants.
+    /// Describes each rule by its name, its range, and its replica counts.
     fn described(layers: &Layers) -> Vec<String> {
         let rules = layers.flat().unwrap();
         let rules = rules.iter().map(|rule| {
@@ -504,7 +511,7 @@ mod tests {
         assert!(described(&with([])).is_empty());
         let tiflash = layer("tiflash/t-71", ("b", "d"), Learner, 1);
         let mut all = with([tiflash, layer("eu/a", ("c", "m"), Voter, 2)]);
-        // Groups are in the order of their names, and a rule has the name of the last one.
+        // Groups are ordered by name, and a rule is named after the last one.
         let sums =
             ["tiflash b..c: 3 voter, 1 learner", "tiflash-2 c..d: 2 voter, 3 voter, 1 learner"];
         assert_eq!(described(&all), [sums[0], sums[1], "pd d..m: 2 voter, 3 voter"]);
@@ -553,7 +560,7 @@ mod tests {
         let default = || Layer::default_of(3, vec!["zone".to_owned()], None);
         let layers = Layers::of(&rules, default(), &Layers::default());
         assert_eq!(layers.flat(), Ok(rules.clone()));
-        // A tool's group may have the name of such a rule, and keys before it.
+        // A tool's group may have the name of a native rule, and cover earlier keys.
         let mut layers = Layers::of(&rules, default(), &Layers::default());
         layers.set(layer("us/a", ("", "a"), Learner, 1)).unwrap();
         let named = layers.flat().unwrap();

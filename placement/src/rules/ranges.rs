@@ -1,8 +1,8 @@
-//! Values for ranges of keys that do not overlap: rules, and the numbers of replicas that somebody has chosen by
-//! hand.
+//! A map from non-overlapping key ranges to values. It holds rules, and users' overrides of replica
+//! counts.
 //!
-//! There may be tens of thousands of them, and lookups of regions wait while one is changed. So a change
-//! touches only those that share a key with it.
+//! There may be tens of thousands of entries, and region lookups are blocked during a change. So a
+//! change touches only the entries that it overlaps.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,22 +10,22 @@ use std::ops::Bound;
 use bytes::Bytes;
 use esker_model::{KeyRange, ReplicaCounts};
 
-/// What all bounds of chosen numbers together may take, in bytes. So the numbers fit in one value of
-/// placement's state.
+/// The maximum total size of all replica-count overrides. They must fit in one value of placement's
+/// state.
 const MAX_CHOSEN_BYTES: usize = 4 << 20;
 
-/// A value for each of some ranges, no two of which overlap.
+/// A map from non-overlapping key ranges to values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeMap<T> {
-    /// By the first key of each range.
+    /// Keyed by the start of each range.
     ranges: BTreeMap<Bytes, (KeyRange, T)>,
-    /// What all of them take.
+    /// The total size of all entries.
     bytes: usize,
 }
 
-/// How many replicas operators have chosen for single regions, by the keys of the regions.
+/// The replica counts that users have chosen for individual regions.
 ///
-/// They are kept for the keys, and not for the region's id: what is split off keeps them.
+/// They are stored by key range rather than by region id, so both halves of a split keep them.
 pub type ChosenReplicas = RangeMap<ReplicaCounts>;
 
 impl<T> Default for RangeMap<T> {
@@ -37,19 +37,19 @@ impl<T> Default for RangeMap<T> {
 impl<T: Clone> RangeMap<T> {
     /// The value for a region with these keys, if there is one.
     pub fn of(&self, region: &KeyRange) -> Option<&T> {
-        // The first key speaks for all: a region is split where a rule begins, and regions are merged only
-        // if the same numbers were chosen for both.
+        // The first key represents the whole region: regions are split at rule boundaries, and
+        // merged only if both have the same chosen counts.
         let (range, value) = self.before(region)?;
         range.contains(region.start()).then_some(value)
     }
 
-    /// The last one that begins at the first key of a range, or before it.
+    /// The last entry that starts at or before the start of `range`.
     fn before(&self, range: &KeyRange) -> Option<&(KeyRange, T)> {
         let up_to = (Bound::Unbounded, Bound::Included(&range.start()[..]));
         self.ranges.range::<[u8], _>(up_to).next_back().map(|(_, entry)| entry)
     }
 
-    /// Those that share a key with a range, in key order.
+    /// The entries that overlap `range`, in key order.
     pub fn overlapping(&self, range: &KeyRange) -> impl Iterator<Item = &(KeyRange, T)> {
         let first = self.before(range).map_or(range, |(first, _)| first);
         let from = (Bound::Included(&first.start()[..]), Bound::Unbounded);
@@ -59,7 +59,7 @@ impl<T: Clone> RangeMap<T> {
             .filter(move |(known, _)| known.overlaps(range))
     }
 
-    /// Whether one of them begins or ends at a key.
+    /// Whether an entry begins or ends at `key`.
     pub fn has_bound(&self, key: &[u8]) -> bool {
         let below = (Bound::Unbounded, Bound::Excluded(key));
         let before = self.ranges.range::<[u8], _>(below).next_back();
@@ -67,7 +67,8 @@ impl<T: Clone> RangeMap<T> {
         self.ranges.contains_key(key) || before.is_some_and(|(_, (range, _))| ends_there(range))
     }
 
-    /// Sets the value for a range, or, without any, forgets those for its keys.
+    /// Sets the value for a range, or clears the range if `value` is `None`. Overlapping entries
+    /// are trimmed.
     pub fn set(&mut self, range: &KeyRange, value: Option<T>) {
         while let Some((known, value)) = self.take_last(range) {
             for part in outside(&known, range) {
@@ -79,7 +80,7 @@ impl<T: Clone> RangeMap<T> {
         }
     }
 
-    /// Takes out the last one that shares a key with a range.
+    /// Removes and returns the last entry that overlaps `range`.
     fn take_last(&mut self, range: &KeyRange) -> Option<(KeyRange, T)> {
         let end = range.end().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
         let (start, (last, _)) =
@@ -93,14 +94,14 @@ impl<T: Clone> RangeMap<T> {
         Some(taken)
     }
 
-    /// Adds one that shares no key with any other.
+    /// Adds an entry, which must not overlap any other.
     fn insert(&mut self, range: KeyRange, value: T) {
         debug_assert!(self.overlapping(&range).next().is_none(), "ranges never overlap");
         self.bytes += Self::size(&range);
         self.ranges.insert(range.start().clone(), (range, value));
     }
 
-    /// What it takes to remember a value for a range, in bytes.
+    /// The size of the entry for `range`, in bytes.
     fn size(range: &KeyRange) -> usize {
         size_of::<(KeyRange, T)>() + range.start().len() + range.end().map_or(0, |end| end.len())
     }
@@ -112,7 +113,7 @@ impl<T: Clone> RangeMap<T> {
 }
 
 impl ChosenReplicas {
-    /// Whether there is capacity for more.
+    /// Whether another override may be added.
     pub fn has_capacity(&self) -> bool {
         self.bytes < MAX_CHOSEN_BYTES
     }
@@ -150,7 +151,7 @@ mod tests {
         for (start, end) in [("", "d"), ("m", ""), ("m", "z")] {
             assert_eq!(of(&chosen, start, end), None, "{start} to {end}");
         }
-        // One of the parts is changed again, and another one is as all others are.
+        // Change one part again, and reset another to the default.
         chosen.set(&range("f", "h"), Some(voters(4)));
         chosen.set(&range("k", ""), None);
         let all = chosen.iter().map(|(range, counts)| (range.clone(), counts.voters));
@@ -181,7 +182,7 @@ mod tests {
         assert_eq!(chosen.iter().count(), made);
         chosen.set(&KeyRange::all(), None);
         assert_eq!(chosen, ChosenReplicas::default());
-        // If each examined all others, it would take minutes.
+        // If each change examined all entries, this would take minutes.
         assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
     }
 }

@@ -1,7 +1,8 @@
-//! Leader affinity: the leader of one region stays on the store beside that region's only writer.
+//! Leader affinity: keeps one region's leader on the store next to that region's only writer.
 //!
-//! Only the leader moves for it, never a replica. Balance leaves both on that store. Rules, evictions, a weight of
-//! zero and the store's health come first.
+//! Affinity moves only the leader, never a replica. Balancing leaves both the leader and its
+//! replica on that store. Rules, evictions, a weight of zero and the store's health take
+//! precedence.
 
 use bytes::Bytes;
 use esker_model::{PeerLocation, RegionReport, StoreId};
@@ -11,7 +12,7 @@ use super::{View, transferee_on};
 use crate::map::StoreHealth;
 use crate::operator::{Operator, OperatorKind, Step};
 
-/// The store that is to lead the region of a key.
+/// A preference for `store` to lead the region that contains `key`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeaderAffinity {
@@ -20,13 +21,13 @@ pub struct LeaderAffinity {
 }
 
 impl LeaderAffinity {
-    /// `key` is in the form that the bounds of regions have.
+    /// `key` must be encoded like a region boundary.
     pub fn new(key: Bytes, store: StoreId) -> Self {
         Self { key, store }
     }
 }
 
-/// The store that a region has an affinity to, if that may lead it now.
+/// The region's preferred store, if it has one and that store may lead now.
 pub(super) fn store_of(view: &View<'_>, report: &RegionReport) -> Option<StoreId> {
     let LeaderAffinity { key, store } = view.config.leader_affinity.as_ref()?;
     let range = &report.region.range;
@@ -38,7 +39,7 @@ pub(super) fn store_of(view: &View<'_>, report: &RegionReport) -> Option<StoreId
     may_lead.then_some(*store)
 }
 
-/// Proposes to transfer the region's leadership to its store.
+/// Proposes to transfer the region's leadership to its preferred store.
 pub(crate) fn transfer(view: &View<'_>) -> Option<Operator> {
     let report = view.regions.by_key(&view.config.leader_affinity.as_ref()?.key)?;
     let (region, from) = (report.region.id, report.leader.store);
@@ -66,7 +67,7 @@ mod tests {
 
     const NOW: Time = Time::from_millis(10_000_000);
 
-    /// Three stores and these regions. That of the key `m` has an affinity to store 2.
+    /// A cluster of three stores with these regions. The region of key `m` prefers store 2.
     fn cluster<const N: usize>(regions: [ReportBuilder; N]) -> Cluster {
         let leader_affinity = Some(LeaderAffinity::new("m".into(), StoreId(2)));
         let config = ScheduleConfig { leader_affinity, ..ScheduleConfig::default() };

@@ -1,8 +1,8 @@
 //! Drain planning: whether a store can leave the cluster, and how.
 //!
-//! A store that is to leave serves while its replicas move elsewhere, as the replica checker has it: see
-//! [`super::replicas`]. It leaves when nothing is on it any more. What could never end, or would lose data, is refused
-//! with the reason.
+//! A draining store keeps serving while the replica checker moves its replicas elsewhere: see
+//! [`super::replicas`]. It leaves once it is empty. A request that could never finish, or would
+//! lose data, is refused with the reason.
 
 use esker_model::{RegionId, RegionReport, ReplicaKind, StoreId};
 use thiserror::Error;
@@ -12,32 +12,34 @@ use super::{View, placeholder_peer, replicas};
 use crate::map::{PutStoreError, Store, StoreState};
 use crate::operator::{OperatorLimits, OperatorSet};
 
-/// Regions of a store that are asked whether they have another store to go to.
+/// How many of a store's regions are sampled to check that their replicas have somewhere to go.
 const MAX_CHECKED_REGIONS: usize = 256;
 
-/// How a store is to leave.
+/// How a store leaves the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemovalMode {
-    /// It is emptied, and leaves then.
+    /// The store is emptied, and then removed. It must be responding.
     Drain,
-    /// The same, also if it does not respond. Its replicas are made anew from the others then.
+    /// The store is emptied and removed even if it does not respond. Its replicas are then rebuilt
+    /// from the other replicas.
     Remove,
-    /// The same, and one store gets what it has: this one, or the only one that is empty.
+    /// The store is drained into one successor: the given store, or else the only empty one.
     Replace(Option<StoreId>),
-    /// It leaves at once, because its disk is gone.
+    /// The store is removed at once, because its disk is lost.
     Force,
-    /// It stays after all.
+    /// Cancels a drain, so that the store stays.
     Cancel,
 }
 
-/// What is to be noted of a store.
+/// The state and successor to record for a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DrainPlan {
     pub state: StoreState,
     pub successor: Option<StoreId>,
 }
 
-/// Why a store does not leave, or stay. Each message goes on from "store A stays as it is".
+/// Why a store's removal, or its cancellation, is refused. Each message is worded to follow "store
+/// A stays as it is".
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LeaveError {
     #[error("there is no such store: `esker store list` shows those that exist")]
@@ -83,7 +85,7 @@ pub enum LeaveError {
 }
 
 impl LeaveError {
-    /// Whether the reason may pass within seconds.
+    /// Whether the error is transient, so that a retry within seconds may succeed.
     pub fn is_passing(&self) -> bool {
         match self {
             Self::Silent { is_passing, .. } => *is_passing,
@@ -93,7 +95,7 @@ impl LeaveError {
     }
 }
 
-/// Decides what becomes of a store. To ask for the same again changes nothing.
+/// Decides the store's new state. Repeating a request changes nothing.
 pub fn plan(view: &View<'_>, store: StoreId, how: RemovalMode) -> Result<DrainPlan, LeaveError> {
     let known = view.stores.get(store).ok_or(LeaveError::Unknown)?;
     let draining = |successor| DrainPlan { state: StoreState::Offline, successor };
@@ -114,7 +116,8 @@ pub fn plan(view: &View<'_>, store: StoreId, how: RemovalMode) -> Result<DrainPl
             return Err(LeaveError::Silent { store, is_passing: !known.is_heard });
         }
         RemovalMode::Replace(named) => {
-            // It may have been chosen when this was asked for first, and is not empty any more.
+            // On a repeated request, keep the successor chosen the first time. It is no longer
+            // empty.
             let chosen = known.settings.successor.filter(|_| is_draining(known));
             Some(successor(view, store, named.or(chosen))?)
         }
@@ -140,7 +143,7 @@ pub fn plan(view: &View<'_>, store: StoreId, how: RemovalMode) -> Result<DrainPl
     }
 }
 
-/// The store that takes the place of another one.
+/// The store that replaces `store`: the named one, or else the only empty one.
 fn successor(
     view: &View<'_>,
     store: StoreId,
@@ -160,7 +163,7 @@ fn successor(
     }
 }
 
-/// Checks that every region with a replica on a store can decide without it.
+/// Checks that every region with a replica on `store` keeps a responsive majority without it.
 pub(crate) fn check_majorities(view: &View<'_>, store: StoreId) -> Result<(), LeaveError> {
     if !view.regions.covers_all_keys() {
         return Err(LeaveError::Unheard);
@@ -183,8 +186,8 @@ pub(crate) fn check_majorities(view: &View<'_>, store: StoreId) -> Result<(), Le
     }
 }
 
-/// A region whose replica on a store could go nowhere if the store is to leave. Asks the replica checker about some of
-/// the store's regions, as if nothing else were to be done.
+/// Finds a region whose replica would have nowhere to go if `store` left. Runs the replica checker
+/// on up to `most` of the store's regions, as if no other operators were running.
 pub fn stranded(view: &View<'_>, store: StoreId, most: usize) -> Option<RegionId> {
     find_stranded(view, store, most, |_| true)
 }
@@ -205,10 +208,12 @@ fn find_stranded(
     regions.iter().copied().step_by(every).find(|region| {
         view.regions.get(*region).filter(|report| is_examined(report)).is_some_and(|report| {
             if !report.down.is_empty() {
-                // The checker may only be waiting for the replica to come back.
+                // An idle checker proves nothing here: it may only be waiting for the down replica
+                // to return.
                 return audit::verdict(&later, report, &mut 0) == audit::Verdict::Stranded;
             }
-            // The checker would wait for a replica that lags, as each does after a change of leader.
+            // Ignore lagging replicas, or the checker would just wait for them. All replicas appear
+            // to lag after a leader change.
             let caught_up = RegionReport { pending: Vec::new(), ..RegionReport::clone(report) };
             replicas::check(&later, &caught_up, &mut placeholder_peer).is_none()
         })
@@ -238,14 +243,14 @@ mod tests {
     }
 
     impl Scene {
-        /// So many stores, and a region.
+        /// A cluster of `stores` stores with one region.
         fn new(stores: usize, region: ReportBuilder) -> Self {
             let mut regions = RegionMap::default();
             regions.report(region.build()).unwrap();
             Self { stores: labelled(&vec![""; stores], NOW), regions, config: Default::default() }
         }
 
-        /// These stores have not been heard of for 30 seconds.
+        /// Makes these stores silent for the last 30 seconds.
         fn silent(mut self, silent: &[u64]) -> Self {
             let count = self.stores.iter().count();
             self.stores = labelled(&vec![""; count], Time(NOW.0 - Time::from_millis(30_000).0));
@@ -292,7 +297,7 @@ mod tests {
             Err(LeaveError::Silent { store, is_passing: false })
         );
         assert_eq!(silent().plan(THREE, Remove), offline(None));
-        // The other store has no place for it.
+        // The rule allows no replica on the spare store.
         let mut scene = Scene::new(4, three());
         let voters = [(ReplicaKind::Voter, 3, constraints("disk"))];
         scene.config.rules.set(rule("fast", "", "", &voters)).unwrap();
@@ -345,7 +350,7 @@ mod tests {
         let mut scene = Scene::new(4, three());
         scene.stores.set_state(THREE, StoreState::Offline, NOW);
         assert_eq!(scene.plan(THREE, RemovalMode::Drain), offline(None));
-        // The only empty store has begun to take its place.
+        // The only empty store has begun to receive the replicas.
         let settings = StoreSettings { successor: Some(StoreId(4)), ..StoreSettings::default() };
         scene.stores.set(THREE, settings, NOW);
         let filled = three().with(4, Role::Learner).conf_ver(2).build();

@@ -1,13 +1,14 @@
-//! Leader eviction: it moves leaders off the stores that are not to lead.
+//! Leader eviction: moves leaders off stores that should not lead.
 //!
-//! There are three reasons. A user wants a store to lead nothing, for example before its machine is worked
-//! on. The disk of a store is full: it would take no data for the regions that it leads. Or a store was
-//! found to be [slow](super::slow).
+//! A store is evicted for one of three reasons. A user has asked that it lead nothing, for example
+//! before maintenance. Its disk is full, so that the regions it leads would refuse writes. Or it
+//! was found to be [slow](super::slow).
 //!
-//! Such a store transfers all its leaders, each region to the one of its other voters whose store leads
-//! least for its share. What could not be transferred, because no other voter is ready, is tried again. The
-//! store gets no leaders from any scheduler, unless they could otherwise only stay on a full disk. A witness leads
-//! nothing either: it has no data, and its store transfers leadership by itself if it was elected.
+//! An evicted store transfers all its leaders, each to the voter whose store leads the fewest
+//! regions relative to its share. If no other voter is ready, the transfer is retried in a later
+//! round. No scheduler gives the store new leaders, except as a last resort for a leader on a full
+//! disk. Witnesses need no eviction: a witness has no data, so it transfers leadership by itself if
+//! it is elected.
 
 use esker_model::StoreId;
 
@@ -16,7 +17,7 @@ use super::round::Round;
 use crate::map::{Flows, Store};
 use crate::operator::{Operator, OperatorKind};
 
-/// Proposes to move the leaders away from stores whose disks are full, and from those that a user wants to
+/// Proposes to move leaders off stores whose disks are full, and off stores that a user wants to
 /// lead nothing.
 pub fn leaders(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     evict(view, flows, |store| {
@@ -51,7 +52,7 @@ fn evict(
     let mut round = Round::new(view, flows);
     for (store, why) in meant {
         let Some(at) = round.shares.place(store).filter(|at| round.shares.is_live(*at)) else {
-            // Its regions elect new leaders by themselves.
+            // The store does not respond, so its regions elect new leaders by themselves.
             continue;
         };
         let Some(load) = round.load(at) else { continue };
@@ -80,7 +81,8 @@ mod tests {
 
     const NOW: Time = Time::from_millis(10_000_000);
 
-    /// What happens to regions of store 1 with this policy and on this disk.
+    /// Describes the transfers proposed for the regions of store 1, given its policy and disk
+    /// statistics.
     fn evicted(
         policy: StorePolicy,
         stats: StoreStats,
@@ -89,7 +91,7 @@ mod tests {
         evicted_with(&[policy], stats, regions)
     }
 
-    /// The same with policies for stores 1, 2 and so on.
+    /// Like `evicted`, with one policy each for stores 1, 2 and so on.
     fn evicted_with(
         policies: &[StorePolicy],
         stats: StoreStats,
@@ -140,7 +142,7 @@ mod tests {
         assert_eq!(evicted(asked, StoreStats::default(), two()), moved("is to lead nothing"));
         let slow = StorePolicy { is_slow: true, ..usual() };
         assert_eq!(evicted(slow, StoreStats::default(), two()), moved("is slow"));
-        // Nobody else can lead this one.
+        // No other replica can lead this region.
         let alone = [region(1).witness(2).pending(3)];
         assert_eq!(evicted(slow, StoreStats::default(), alone), nothing);
     }

@@ -1,13 +1,13 @@
-//! Rule fit: how well stores match the replicas that a region is to have.
+//! Rule fit: how well stores match the replicas that a region should have.
 //!
-//! A replica lies badly where its store does not have the labels that the region's rule wants, or where it is
-//! nearer to the others than it would be elsewhere. [`PlacementScore`] makes that comparable: less is better. Whoever
-//! moves replicas moves one only to where it stands better, or, for a reason of another kind, at least as well
-//! ([`may_move`]). So replicas converge: with each move for its place, a region lies better than before, and
-//! there are only so many ways for it to lie.
+//! A replica is badly placed if its store lacks the labels that the region's rule requires, or if
+//! it is closer to the other replicas than it would be elsewhere. [`PlacementScore`] ranks
+//! placements, and lower is better. A move made for placement must lower the score, and a move made
+//! for any other reason must not raise it ([`may_move`]). So placement converges: each placement
+//! move improves the region, and a region has finitely many placements.
 //!
-//! What a rule asks of labels is a condition: a replica is never placed where it would be broken. That replicas are
-//! apart is a wish.
+//! A rule's label constraints are hard: no replica is ever placed in violation of them. Isolation
+//! between replicas is best-effort.
 
 use std::fmt;
 
@@ -19,32 +19,32 @@ use super::matching::KINDS;
 use crate::map::{Label, Proximity, Store};
 use crate::rules::{self, Part, Rule, labels};
 
-/// A replica that a region has, or would have.
+/// An existing or hypothetical replica of a region.
 #[derive(Clone, Copy, Debug)]
 pub struct Held<'a> {
     pub store: &'a Store,
     pub kind: ReplicaKind,
 }
 
-/// How badly a replica lies beside the others of its region. Less is better.
+/// How badly a replica is placed, given the other replicas of its region. Lower is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PlacementScore {
-    /// Replicas of its kind for which the rule has no place.
+    /// The number of replicas of its kind that match no part of the rule.
     misfits: usize,
     near: Proximity,
 }
 
-/// What a region is to have, beside the stores that there are.
+/// A region's requirements, evaluated against the cluster's stores.
 pub struct Fit<'a> {
     view: &'a View<'a>,
     rule: Option<&'a Rule>,
     counts: ReplicaCounts,
-    /// The level of the site at which no two replicas are to be in one place.
+    /// The location level at which no two replicas should share a location.
     isolation: Option<usize>,
 }
 
 impl<'a> Fit<'a> {
-    /// For a region with these keys.
+    /// The requirements of the region with this range.
     pub fn of(view: &'a View<'a>, region: &KeyRange) -> Self {
         let rule = view.config.rules.of(region);
         let isolation = rule.and_then(|rule| rule.isolation.as_ref());
@@ -53,22 +53,23 @@ impl<'a> Fit<'a> {
         Self { view, rule, counts: view.config.wanted(region), isolation }
     }
 
-    /// The same for a region that is to have other numbers of replicas.
+    /// Replaces the required replica counts.
     pub fn with(self, counts: ReplicaCounts) -> Self {
         Self { counts, ..self }
     }
 
-    /// How many replicas of each kind the region is to have.
+    /// How many replicas of each kind the region should have.
     pub fn counts(&self) -> ReplicaCounts {
         self.counts
     }
 
-    /// The rule, if it says how many replicas there are, and nobody has chosen other numbers.
+    /// The region's rule, unless a user has overridden its replica counts.
     pub fn rule_of_kinds(&self) -> Option<&'a Rule> {
         self.rule.filter(|rule| rule.counts() == self.counts)
     }
 
-    /// The parts of the rule, if there is one. Replicas that an operator has chosen beyond it may be anywhere.
+    /// The parts of the region's rule, if it has one, plus unconstrained parts for any replicas
+    /// that a user has added beyond the rule's counts.
     pub fn parts(&self) -> Option<Vec<Part>> {
         let rule = self.rule?;
         let asked = rule.counts();
@@ -82,7 +83,8 @@ impl<'a> Fit<'a> {
         self.rule.map_or(rules::DEFAULT, |rule| rule.name.as_str())
     }
 
-    /// Of replicas of one kind, how many are where the rule has no place for them.
+    /// How many of these replicas of one kind match no part of the rule. `stores` holds their
+    /// stores' labels.
     fn misfits(&self, kind: ReplicaKind, stores: &[&[Label]]) -> usize {
         let parts = self.rule.iter().flat_map(|rule| &rule.parts);
         let parts: Vec<&Part> = parts.filter(|part| part.kind == kind).collect();
@@ -90,7 +92,7 @@ impl<'a> Fit<'a> {
             return 0;
         }
         let placed: usize = rules::assign(&parts, stores).iter().sum();
-        // More than the rule has may be anywhere, if somebody wants them.
+        // Replicas that a user has added beyond the rule's count may be on any store.
         let asked: usize = parts.iter().map(|part| part.count).sum();
         let free = self.counts.of(kind).saturating_sub(asked);
         (stores.len() - placed).saturating_sub(free)
@@ -102,7 +104,7 @@ impl<'a> Fit<'a> {
         self.misfits(kind, &stores)
     }
 
-    /// How badly a replica would lie beside others.
+    /// The score of the replica `one`, given the region's other replicas.
     pub fn standing(&self, one: Held<'_>, others: &[Held<'_>]) -> PlacementScore {
         let alike = others.iter().filter(|held| held.kind == one.kind).chain([&one]);
         let stores: Vec<_> = alike.map(|held| held.store.labels.as_slice()).collect();
@@ -112,31 +114,32 @@ impl<'a> Fit<'a> {
         }
     }
 
-    /// How near a store is to the voters among some replicas.
+    /// How close a store is to the voters among `others`.
     pub fn nearness(&self, store: &Store, others: &[Held<'_>]) -> Proximity {
-        // What happens to one place is to take no two votes.
+        // Learners do not count: isolation exists so that one location's failure cannot take two
+        // votes.
         let votes = others.iter().filter(|held| held.kind != ReplicaKind::Learner);
         let places = votes.map(|held| held.store.place);
         self.view.stores.site().nearness(store.place, places, self.isolation)
     }
 
-    /// Whether the rule has no place for one of these replicas.
+    /// Whether any of these replicas matches no part of the rule.
     pub fn has_misfit(&self, replicas: &[Held<'_>]) -> bool {
         KINDS.into_iter().any(|kind| self.misfits_among(kind, replicas) > 0)
     }
 
-    /// Whether the rule has a place for a replica beside others.
+    /// Whether `one` can join `others` without adding a violation of the rule.
     pub fn takes(&self, one: Held<'_>, others: &[Held<'_>]) -> bool {
         self.standing(one, others).misfits <= self.misfits_among(one.kind, others)
     }
 
-    /// Whether the rule could do without a replica sooner than without another one of its kind.
+    /// Whether removing `one` would reduce the violations of the rule.
     pub fn is_misfit(&self, one: Held<'_>, others: &[Held<'_>]) -> bool {
         self.misfits_among(one.kind, others) < self.standing(one, others).misfits
     }
 
-    /// The stores that can take one more replica, each with how it would lie there. `is_free` says whether a
-    /// store has none of the region yet.
+    /// The stores that can take a new replica, each with the score it would have there. `is_free`
+    /// tells whether a store has no replica of the region yet.
     pub fn candidates(
         &self,
         kind: ReplicaKind,
@@ -152,27 +155,27 @@ impl<'a> Fit<'a> {
             .collect()
     }
 
-    /// Whether a replica would lie as well on any store as on any other: there is no rule, and no store says where it
-    /// is.
+    /// Whether all stores are equally good for the region: it has no rule, and no store has
+    /// location labels.
     pub fn is_indifferent(&self) -> bool {
         self.rule.is_none() && !self.view.stores.site().has_locations()
     }
 
-    /// Whether the rule likes leaders on a store.
+    /// Whether `store` meets the rule's preference for leaders.
     pub fn leads_well(&self, store: &Store) -> bool {
         self.rule.is_none_or(|rule| labels::are_met(&rule.leaders, &store.labels))
     }
 }
 
 impl PlacementScore {
-    /// Whether a replica could lie better, if there were the right store for it.
+    /// Whether the placement could be improved, given a suitable store.
     pub fn is_bad(self) -> bool {
         self != Self::default()
     }
 }
 
-/// The replicas of a region beside the one on a store. `voters` are the stores of all its voters with data, as they are
-/// to be.
+/// The region's replicas other than the one on `store`. `voters` lists the planned stores of all
+/// its full voters, and takes the place of the reported ones.
 fn beside<'a>(
     view: &View<'a>,
     report: &RegionReport,
@@ -186,9 +189,9 @@ fn beside<'a>(
     others.filter_map(|(id, kind)| Some(Held { store: view.stores.get(id)?, kind })).collect()
 }
 
-/// Whether a replica of a region may move from one store to another for a reason that has nothing to do with its
-/// place, such as balance. `voters` are the stores of all its voters with data, as they are to be. Who does not ask
-/// this sees the replica moved back.
+/// Whether a replica may move from `from` to `to` for a reason other than placement, such as
+/// balancing. `voters` lists the planned stores of all the region's full voters. A caller that
+/// skips this check may see the replica moved back.
 pub fn may_move(
     view: &View<'_>,
     report: &RegionReport,
@@ -207,8 +210,8 @@ pub fn may_move(
     fit.takes(there, &others) && fit.standing(there, &others) <= fit.standing(here, &others)
 }
 
-/// The stores on which one of a region's voters would lie best, if it would lie better there than where it is. `voters`
-/// as for [`may_move`].
+/// The best-scoring stores for the voter on `from`, if they are better than its current store.
+/// `voters` is as for [`may_move`].
 pub fn better_locations(
     view: &View<'_>,
     report: &RegionReport,
@@ -230,18 +233,18 @@ pub fn better_locations(
     better.into_iter().map(|(_, store)| store.descriptor.id).collect()
 }
 
-/// Stores that are missing for a part of a rule.
+/// A shortage of stores for one part of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {
     pub part: Part,
-    /// How many more there have to be.
+    /// How many more stores are needed.
     pub missing: usize,
-    /// Those that there are. Some of them may be needed for other parts.
+    /// The stores that match the part. Some of them may be needed for other parts.
     pub there: Vec<StoreId>,
 }
 
-/// What is missing for a region to have all of these replicas. Stores that do not respond for a while are there,
-/// and those that are down or to leave are not.
+/// The parts for which there are too few stores. Briefly silent stores count as available; stores
+/// that are down or leaving do not.
 pub fn shortages(view: &View<'_>, parts: &[Part]) -> Vec<Shortage> {
     let is_there = |store: &&Store| !view.health(store.descriptor.id).must_be_left();
     let stores: Vec<&Store> = view.stores.iter().filter(is_there).collect();
@@ -320,7 +323,7 @@ mod tests {
                 ],
                 "1 more store with zone=c,zone=d is needed for 1 learner, and there is none",
             ),
-            // The first part leaves the store that the second one needs.
+            // The first part does not take the store that the second one needs.
             (
                 vec![
                     Part::anywhere(Voter, 2),

@@ -1,28 +1,31 @@
 //! The hot-region scheduler: it spreads reads and writes over the stores.
 //!
-//! It examines the requests, bytes and keys of all clients, each for itself. A store is too busy with one
-//! of them when it has much of it, and more than the average store by the tolerance. Then some of its
-//! regions leave it, until it has half as much too much:
+//! It balances client requests, bytes and keys as separate measures. A store is overloaded in a
+//! measure if its load is significant, and exceeds the average by more than the tolerance. Regions
+//! then leave it until the excess is within half the tolerance. The remedies are:
 //!
-//! 1. What clients ask, the leader does. So the leader of a busy region moves to one of its other replicas.
-//!    That costs nearly nothing, so it is done for stores that have time for much more, too.
-//! 2. If no other replica is on a store that has less to do, the leader's replica moves to such a store,
+//! 1. The leader serves all client requests, so the leadership of a hot region moves to another of
+//!    its replicas. That is nearly free, so it is done even for stores that are far from saturated.
+//! 2. If no other replica is on a less loaded store, the leader's replica is moved to such a store,
 //!    and leads there.
-//! 3. What is written, every replica writes. So of the regions that are written most a replica moves.
-//! 4. If nothing of that helps, and one region has a large part of a store's share, its store is asked to
-//!    split it by load. Where the load cannot be split, because all are for one key, the region stays as it
-//!    is. Beside a region that alone has more than a store's share, small ones stay, too: it would not help
-//!    if they left.
+//! 3. Every replica applies every write, so write load is balanced by moving replicas of the
+//!    most-written regions.
+//! 4. If none of that helps, and one region carries a large part of the store's share, the store is
+//!    asked to split that region by load. If the load cannot be split, because it is all on one
+//!    key, the region stays as it is. While one region alone exceeds the store's share, small
+//!    regions stay too, because moving them would not help.
 //!
-//! **A busy region may turn the difference between two stores around.** Regions are split into parts that all have
-//! as much, and such a part is often more than half of what one store has too much, and another too little. It
-//! moves if much less of the difference is left then, the other way round. Small regions follow.
+//! **Moving a hot region may reverse the imbalance between two stores.** A split by load yields
+//! parts of equal load, and one part often exceeds half the difference between two stores. It is
+//! moved if the reversed difference is much smaller than the original one. Small regions then even
+//! out the rest.
 //!
-//! **Copies are few.** Replicas move only for a store that has really much to do, and only when its busiest regions
-//! have been where they are for a while. Before that, leaders may still be moving. And to move many quiet regions in
-//! the place of a busy one in its cooldown would copy many times as much.
+//! **Copies are kept rare.** Replicas move only off a store that is really busy, and only once its
+//! hottest regions have stayed in place for a while. Until then, leader transfers may still fix the
+//! imbalance. And moving many quiet regions instead of a hot one that is in its cooldown would copy
+//! far more data.
 //!
-//! Averages are over half a minute, so a burst moves nothing.
+//! Loads are averaged over half a minute, so a short burst moves nothing.
 
 use esker_model::{PeerId, RegionId};
 
@@ -33,32 +36,37 @@ use super::shares::{Goal, Measure, busy, of_leader, of_replica};
 use crate::map::Flows;
 use crate::operator::{Operator, OperatorKind};
 
-/// Stores that one round examines for each thing that is read or written.
+/// How many stores one round examines for each read or write measure.
 const MAX_STORES_PER_ROUND: usize = 32;
-/// Leaders that move in one round, at most.
+/// The maximum number of leader transfers in one round.
 const MAX_TRANSFERS_PER_ROUND: usize = 32;
-/// Replicas that move in one round, at most.
+/// The maximum number of replica moves in one round, for each measure.
 const MAX_MOVES_PER_ROUND: usize = 4;
-/// Regions of one store that are examined, beside the busiest.
+/// How many of a store's regions are sampled, in addition to its hottest ones.
 const SAMPLED_REGIONS: usize = 16;
-/// Of a store's busiest regions, so many are waited for before others are copied.
+/// No replica is copied off a store while any of this many of its hottest regions is moving or in
+/// its cooldown.
 const AWAITED_HOT_REGIONS: usize = 4;
-/// A copy evens out so many times what it upsets. A transfer only has to do more good than harm.
+/// A replica move must remove this many times the imbalance that it adds. A leader transfer only
+/// has to break even.
 const MIN_GAIN_RATIO: f64 = 2.0;
-/// Which part of a difference may be left the other way round.
+/// The largest reversed difference that a move may leave, as a fraction of the original difference.
 const MAX_OVERSHOOT_RATIO: f64 = 0.75;
-/// What a region has of a store's share when it is worth splitting.
+/// A region is worth splitting only if it carries this fraction of its store's share.
 const MIN_SPLIT_SHARE_RATIO: f64 = 0.25;
-/// And which part it has of what makes a store busy.
+/// A region is worth splitting only if it also carries this fraction of the load at which a store
+/// counts as busy.
 const MIN_SPLIT_BUSY_RATIO: f64 = 0.4;
-/// A region makes a difference that has one in so many of what its store has too much, or of its share if that is less.
-/// Otherwise none would leave a store that has hundreds of equal parts of a region that was split.
+/// Regions that carry less than 1 % of the store's excess load, or of its share if that is smaller,
+/// are ignored. With a higher threshold, nothing would leave a store that holds hundreds of equal
+/// parts of a split region.
 const SIGNIFICANT_LOAD_DIVISOR: f64 = 100.0;
-/// Where there is little to do, a share is what counts at all. A store below its share is left alone then.
+/// A store whose load is below its share is never overloaded. In a lightly loaded cluster the
+/// shares are at their minimum, so this keeps insignificant loads from causing moves.
 const MIN_SHARE_RATIO: f64 = 1.0;
 
-/// Proposes to move leaders and replicas of busy regions, and to split some. `fresh` draws the id of a
-/// new replica, and returns `None` when no id is at hand.
+/// Proposes to move leaders and replicas of hot regions, and to split some. `fresh` allocates the
+/// id of a new replica, and returns `None` if no id is available.
 pub fn balance(
     view: &View<'_>,
     flows: &Flows,
@@ -88,7 +96,7 @@ pub fn balance(
     round.proposed
 }
 
-/// The busiest store that is not spent, if it has too much.
+/// The busiest store that this round has not yet `spent`, if it is overloaded.
 fn too_busy(round: &Round<'_>, goal: &Goal, spent: &[bool]) -> Option<usize> {
     let (shares, measure) = (&round.shares, goal.measure);
     let most = shares.most(measure, |at| !spent[at])?;
@@ -158,8 +166,8 @@ fn spread_writes(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> 
     }
 }
 
-/// Whether one of a store's busiest regions is being moved, or was so lately that its replicas are in their cooldown.
-/// The busiest come first.
+/// Whether one of a store's hottest regions is being moved, or is still in the cooldown of a move.
+/// `regions` lists the hottest first.
 fn waits(round: &Round<'_>, regions: &[RegionId]) -> bool {
     let (view, cooldown_ms) = (round.view, round.view.config.region_cooldown_ms);
     let moves = |region: &RegionId| {
@@ -168,8 +176,8 @@ fn waits(round: &Round<'_>, regions: &[RegionId]) -> bool {
     regions.iter().take(AWAITED_HOT_REGIONS).any(moves)
 }
 
-/// Proposes to move a replica of one of some regions away from a store that is too busy, to one of others. Returns
-/// false if none can move now.
+/// Proposes to move a replica of one of `regions` from the overloaded store to one of `targets`.
+/// Returns false if none can move now.
 fn relocate(
     round: &mut Round<'_>,
     from: usize,
@@ -186,7 +194,8 @@ fn relocate(
     round.relocate(&best, OperatorKind::Hot, &why, fresh)
 }
 
-/// Those of some regions that make a difference if they leave a store that is too busy.
+/// The regions, among `busiest` and `others`, that carry enough load for their move to relieve the
+/// store.
 fn significant_regions(
     round: &Round<'_>,
     from: usize,
@@ -196,7 +205,7 @@ fn significant_regions(
 ) -> Vec<RegionId> {
     let shares = &round.shares;
     let excess = shares.level(from, measure).unwrap_or(0.0) - shares.middle(measure);
-    // Beside one that alone is too much for a store, the small ones make none.
+    // If one region alone exceeds the store's share, moving small regions does not help.
     let least = match busiest.first() {
         Some(first) if part_of_share(round, from, *first, measure) > 1.0 => MIN_SPLIT_SHARE_RATIO,
         _ => excess.min(1.0) / SIGNIFICANT_LOAD_DIVISOR,
@@ -205,7 +214,8 @@ fn significant_regions(
     all.filter(|region| part_of_share(round, from, *region, measure) >= least).collect()
 }
 
-/// How much a region has of a store's share of something. Zero for a region below the least rate that counts as hot.
+/// A region's load as a fraction of the store's share. Zero if the region is below the minimum rate
+/// that counts as hot.
 fn part_of_share(round: &Round<'_>, at: usize, region: RegionId, measure: Measure) -> f64 {
     let Some(report) = round.view.regions.get(region) else { return 0.0 };
     let flow = round.flows.of(region);
@@ -224,8 +234,8 @@ fn part_of_share(round: &Round<'_>, at: usize, region: RegionId, measure: Measur
     }
 }
 
-/// Has the busiest region of a store split, if that is worth it. While others are waited for, only one that is too
-/// much for any store.
+/// Proposes to split a store's hottest region, if it is hot enough. While other hot regions are
+/// still settling (`waits`), it must exceed a whole share, and so be too hot for any store.
 fn split_by_load(
     round: &mut Round<'_>,
     at: usize,
@@ -271,7 +281,7 @@ mod tests {
     }
 
     impl Scene {
-        /// Regions that have been used in the same manner for some minutes.
+        /// A cluster whose regions have had a steady load for some minutes.
         fn new(count: u64, regions: impl IntoIterator<Item = ReportBuilder>) -> Self {
             let mut scene = Self {
                 count,
@@ -303,7 +313,7 @@ mod tests {
             balance(&view, &self.flows, &mut || Some(PeerId(7_777)))
         }
 
-        /// The stores that lead the regions when balance has had its way with leaders.
+        /// Runs leader transfers until they settle, and returns each region's leading store.
         fn settled(&mut self) -> Vec<u64> {
             for _ in 0..20 {
                 let proposed = self.balance();
@@ -325,7 +335,7 @@ mod tests {
         }
     }
 
-    /// Regions on three stores, each with the store that leads it and its requests a second.
+    /// Regions on three stores, each given as its leading store and its requests per second.
     fn led(regions: &[(u64, u64)]) -> Vec<ReportBuilder> {
         let key = |id: u64| format!("{id:04}");
         let region = |(id, (leader, requests)): (u64, &(u64, u64))| {
@@ -370,7 +380,7 @@ mod tests {
         let split = "region 1: store 1 is too busy, and one region has much of that: \
                    split it by load";
         assert_eq!(described(&scene), split);
-        // It was asked for in vain.
+        // The split fails, and is not requested again until the retry delay has passed.
         scene.operators.admit(scene.balance().remove(0)).unwrap();
         scene.operators.cancel(RegionId(1), "for the test", scene.now);
         assert_eq!(described(&scene), "");
@@ -378,7 +388,7 @@ mod tests {
         assert_eq!(described(&scene), split);
     }
 
-    /// Thirty regions with so many requests each, on three of five stores, all of which lead as many.
+    /// Thirty regions with `requests` each, on three of five stores, which lead ten each.
     fn on_three_of_five(requests: u64) -> Scene {
         let key = |id: u64| format!("{id:04}");
         let regions = (1..=30_u64).map(|id| {
@@ -393,7 +403,7 @@ mod tests {
         let moved = described(&on_three_of_five(2_000));
         assert!(moved.contains("add learner 7777 on store 4"), "{moved}");
         assert!(moved.contains("move the leader to store 4"), "{moved}");
-        // Ten of these are no reason to copy anything.
+        // Ten regions at this rate are too little load to justify a copy.
         assert_eq!(described(&on_three_of_five(400)), "");
     }
 
@@ -409,7 +419,7 @@ mod tests {
     #[test]
     fn nothing_is_copied_while_leaders_of_the_busiest_regions_still_move() {
         let mut scene = on_three_of_five(2_000);
-        // One on each store.
+        // One region on each store.
         for id in [28, 29, 30] {
             let region = scene.regions.get(RegionId(id)).unwrap();
             let (kind, why) = (OperatorKind::Leader, "for the test".to_owned());
@@ -430,7 +440,7 @@ mod tests {
             move |id: u64| {
                 let region = report(id, &key(id), &key(id + 1)).voters(&stores).size(MIB);
                 let mut region = region.build();
-                // Between two reports.
+                // The bytes written between two reports.
                 region.traffic.bytes_written = 10 * 4 * MIB;
                 region
             }
@@ -456,7 +466,7 @@ mod tests {
         for _ in 0..40 {
             scene.now = scene.now.plus_millis(10_000);
             for id in 1..=200 {
-                // All have a replica on store 1, and the others are spread evenly.
+                // Every region has a replica on store 1, and its other replicas are spread evenly.
                 let stores = [2 + id % 40, 2 + (id + 1) % 40, 1];
                 let region = report(id, &key(id), &key(id + 1)).voters(&stores).leader(stores[0]);
                 let mut region = region.size(MIB).build();
@@ -465,7 +475,7 @@ mod tests {
                 scene.flows.take(&region, scene.now);
             }
         }
-        // Each store has its turn in some of the rounds.
+        // Each store is examined only in some rounds, so try several.
         let leaves = (0..20).any(|_| {
             scene.now = scene.now.plus_millis(500);
             described(&scene).contains("store 1 has 1367 % of its share of what is written")

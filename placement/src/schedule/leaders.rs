@@ -1,13 +1,14 @@
 //! Leader balance: gives each store its share of the leaders.
 //!
-//! It begins when two stores differ by more than the tolerance in how much of their shares they lead, and by two
-//! leaders at least. Then it goes on until they differ by half of that. The store that is furthest from the middle
-//! has its turn: one with too many gives leaders away, and one with too few gets some. Of the regions that could
-//! change their leaders, the one moves that evens out most. When half of a round has gone to stores for which
-//! nothing can be done, the remainder of it is for a few stores that are others each time.
+//! Balancing starts when the leader counts of two stores, relative to their shares, differ by more
+//! than the tolerance and by at least two leaders. It continues until they differ by half the
+//! tolerance. The store furthest from the average goes first: it gives leaders away if it has too
+//! many, and receives some if it has too few. Among the sampled regions, the transfer that removes
+//! the most imbalance is chosen. Once half of a round's budget has gone to stores for which nothing
+//! can be done, the rest goes to a small subset of stores that changes every round.
 //!
-//! A transfer that is in flight counts as done, so that two rounds do not both move a leader for
-//! the same difference. A region whose leader was moved is left alone for a while.
+//! A transfer in flight counts as done, so that two rounds do not both correct the same imbalance.
+//! A region whose leader has moved is then left alone for a cooldown.
 
 use esker_model::RegionId;
 
@@ -17,21 +18,23 @@ use super::shares::{Goal, Measure, ROUNDING_EPSILON, Shares};
 use crate::map::Flows;
 use crate::operator::{Operator, OperatorKind};
 
-/// One round evens out this part of what stores lead beyond their shares, where that is more than
-/// `leader_batch` transfers. So a store with thousands of regions gets its share within seconds, and a small
-/// difference causes no stir.
+/// One round moves a quarter of the leaders that stores hold beyond their shares, if that is more
+/// than `leader_batch` transfers. So a store with thousands of regions reaches its share within
+/// seconds, while a small imbalance causes few transfers.
 const SURPLUS_DIVISOR: f64 = 4.0;
-/// Regions that one round examines, so that it takes a bounded time. Among a million, each takes some microseconds,
-/// because hardly anything of it is in the processor's caches.
+/// How many regions one round examines, which bounds its duration. With a million regions, each
+/// takes some microseconds, because it is rarely in the processor's caches.
 const MAX_REGIONS_PER_ROUND: usize = 2_048;
-/// Regions of one store that are examined for one transfer. The more leaders are to move, the fewer.
+/// How many of a store's regions are sampled for one transfer. The larger the batch, the smaller
+/// the sample.
 const SAMPLED_REGIONS: std::ops::RangeInclusive<usize> = 4..=32;
 
-/// Proposes transfers, more of them the more the stores differ.
+/// Proposes leader transfers. The larger the imbalance, the more it proposes.
 pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     let (config, measure) = (view.config, Measure::Leaders);
     let mut round = Round::new(view, flows);
-    // What a store with a slow disk still leads is on its way to others, and one of them may get all of it.
+    // A store with a slow disk is shedding its remaining leaders, and one other store may get all
+    // of them. Widen the tolerance by that many.
     let slow = view.stores.iter().filter(|store| store.stats.is_busy);
     let in_flight: usize = slow.map(|store| view.regions.leader_count(store.descriptor.id)).sum();
     let pending_transfer = in_flight as f64 / round.shares.mean(measure);
@@ -41,7 +44,7 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     let batch = wanted.max(config.leader_batch).min(config.max_leader_batch);
     let sample = (MAX_REGIONS_PER_ROUND / batch.max(1))
         .clamp(*SAMPLED_REGIONS.start(), *SAMPLED_REGIONS.end());
-    // The leaders that move change nothing about it.
+    // Transfers barely change the average, so it is computed once.
     let middle = round.shares.middle(measure);
     let mut spent = Spent::of(&round.shares);
     let (budget, mut failures) = (MAX_REGIONS_PER_ROUND / sample, 0);
@@ -58,7 +61,8 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
             None => {
                 spent.mark(end);
                 failures += 1;
-                // The next round would examine the same stores first. Each of the others takes up to two attempts.
+                // Otherwise the next round would start with the same hopeless stores. Each of the
+                // remaining stores takes up to two attempts.
                 if failures == budget / 2 {
                     spent.skip_stores(&round.skipped_stores(budget / 4));
                 }
@@ -68,14 +72,14 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     round.proposed
 }
 
-/// A store that is to give leaders away, or to get some.
+/// A store that should give leaders away, or receive some.
 #[derive(Clone, Copy, Debug)]
 enum End {
     Gives(usize),
     Gets(usize),
 }
 
-/// The stores for which nothing was found in this round.
+/// The stores for which this round has found no transfer.
 struct Spent {
     givers: Vec<bool>,
     getters: Vec<bool>,
@@ -87,9 +91,11 @@ impl Spent {
         Self { givers: none.clone(), getters: none }
     }
 
-    /// The store that is furthest from the middle, of those that differ by more than `gap` from another one.
+    /// The store furthest from the average, among those that differ from some other store by more
+    /// than `gap`.
     fn next(&self, shares: &Shares, middle: f64, gap: f64) -> Option<End> {
-        // This is asked for each transfer, and there may be a thousand stores. So it passes over them once.
+        // This runs for every transfer, and there may be a thousand stores, so it makes a single
+        // pass.
         let (mut top, mut bottom) = (f64::MIN, f64::MAX);
         let (mut most, mut least) = ((f64::MIN, None), (f64::MAX, None));
         for (at, (gave, got)) in self.givers.iter().zip(&self.getters).enumerate() {
@@ -112,7 +118,7 @@ impl Spent {
         }
     }
 
-    /// Leaves out the stores at these places.
+    /// Excludes the stores whose flag in `skipped` is set.
     fn skip_stores(&mut self, skipped: &[bool]) {
         for (at, _) in skipped.iter().enumerate().filter(|(_, is_out)| **is_out) {
             (self.givers[at], self.getters[at]) = (true, true);
@@ -127,7 +133,7 @@ impl Spent {
     }
 }
 
-/// The best transfer of a few that the store could give or get.
+/// The best transfer from or to the store, among a sample of its regions.
 fn best<'a>(round: &mut Round<'a>, end: End, sample: usize, goal: &Goal) -> Option<Transfer<'a>> {
     let (at, only_to) = match end {
         End::Gives(at) => (at, None),
@@ -172,8 +178,8 @@ mod tests {
     }
 
     impl Scene {
-        /// Three stores, and for each number in `led` that many regions on all
-        /// three, led by store 1, 2 and 3.
+        /// Three stores that all hold every region. Stores 1, 2 and 3 lead the numbers of regions
+        /// in `led`.
         fn new(led: [usize; 3]) -> Self {
             let mut scene = Self {
                 stores: stores(3, NOW),
@@ -213,7 +219,7 @@ mod tests {
             [1, 2, 3].map(|store| self.regions.leader_count(StoreId(store)))
         }
 
-        /// One round, all of whose transfers succeed. Stores that are not to lead have their turn first.
+        /// Runs one round in which all transfers succeed. Evictions go first.
         fn balance_and_obey(&mut self) -> usize {
             self.operators.expire(self.now);
             let evicted = evict::leaders(&self.view(), &Flows::default());
@@ -236,7 +242,7 @@ mod tests {
             count
         }
 
-        /// So much time passes, in which the stores live.
+        /// Advances the time, keeping the stores alive.
         fn wait(&mut self, millis: u64) {
             self.now = self.now.plus_millis(millis);
             self.stores = stores(3, self.now);
@@ -264,7 +270,7 @@ mod tests {
         }
         let led = scene.led();
         assert!(led.iter().all(|led| (2_900..=3_100).contains(led)), "{led:?}");
-        // What is left of the difference is left alone.
+        // The remaining imbalance is tolerated.
         scene.wait(120_000);
         assert_eq!(scene.balance_and_obey(), 0);
     }
@@ -314,7 +320,7 @@ mod tests {
         }
         let led = scene.led();
         assert!((58..=62).contains(&led[1]) && led[0].abs_diff(led[2]) <= 1, "{led:?}");
-        // One more would be too much for it, although it has a little less than its share.
+        // Store 2 has slightly less than its share, but one more leader would overshoot it.
         let few = Scene { config: scene.config, ..Scene::new([2, 2, 2]) };
         assert!(few.balance().is_empty());
     }
@@ -371,7 +377,7 @@ mod tests {
         assert_eq!(scene.balance().len(), 1);
     }
 
-    /// To which stores leaders of four regions of store 1 would go.
+    /// Counts the proposed leader transfers by target store.
     fn targets(scene: &Scene) -> BTreeMap<StoreId, usize> {
         let mut targets = BTreeMap::new();
         for to in scene.balance().iter().filter_map(Operator::moves_leader_to) {

@@ -1,10 +1,11 @@
 //! The assignment of a rule's replicas to stores, as a minimum-cost flow.
 //!
-//! In: the parts of a rule, and what each store costs for each kind of replica. Out: the cheapest assignment in
-//! which every replica has a store of its own that meets its part's constraints, if any such assignment exists.
+//! The inputs are the parts of a rule, and the cost of each store for each kind of replica. The
+//! output is the cheapest assignment in which every replica has a store of its own that meets its
+//! part's constraints, if any such assignment exists.
 //!
-//! The network is source → kind → part → store → sink. The layer of kinds lets a region have fewer replicas of a kind
-//! than its rule has, because an operator chose so.
+//! The network is source → kind → part → store → sink. The layer of kinds lets a region have fewer
+//! replicas of a kind than its rule asks for, if a user has chosen so.
 
 use esker_model::{ReplicaCounts, ReplicaKind};
 

@@ -1,12 +1,12 @@
-//! Merges: a region is merged into its neighbour on request, and small regions that are hardly used by
-//! themselves.
+//! Region merges: plans a merge on request, and proposes merges of small idle regions
+//! automatically.
 //!
-//! The stores merge two regions only where both have their replicas and their leaders on the same
-//! stores. So the replicas of the region that is to go move to its neighbour's stores first. As with the
-//! replica checker, a voter loses its vote in the same change in which a caught-up replica gets it. A
-//! witness has to meet a witness, and makes place for a new one on the neighbour's store.
+//! Stores merge two regions only if both have their replicas and their leaders on the same stores.
+//! So the source region's replicas first move to the target's stores. As in the replica checker, a
+//! voter is demoted in the same change that promotes a caught-up replica. A witness must be paired
+//! with a witness, so the source's witness is exchanged for a new one on the store of the target's.
 //!
-//! The neighbour gets no operator meanwhile. What else becomes of it, by an election or a split, may
+//! The target gets no operator meanwhile. Other changes to it, such as an election or a split, may
 //! end the merge: see [`obstacle`].
 
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use super::{View, moves};
 use crate::map::{StoreHealth, bounds};
 use crate::operator::{AdmissionError, Operator, OperatorKind, Step};
 
-/// For this part of [`ScheduleConfig::merge_cooldown_ms`](super::ScheduleConfig) (one in so many) neither
-/// region may have been in use.
+/// Both regions must have been idle for
+/// [`ScheduleConfig::merge_cooldown_ms`](super::ScheduleConfig) divided by this.
 const IDLE_PERIOD_DIVISOR: u64 = 6;
 
-/// Why a region is not merged into another. Each message goes on from "region A was not merged into
-/// region B".
+/// Why a merge is refused. Each message is worded to follow "region A was not merged into region
+/// B".
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MergeError {
     #[error("there is no region {region} that placement knows of")]
@@ -60,8 +60,9 @@ pub enum MergeError {
 }
 
 impl MergeError {
-    /// Whether the reason may pass within seconds. Right after a split, for example, the sizes of the
-    /// parts are guessed, and new leaders take their followers for behind.
+    /// Whether the error is transient, so that a retry within seconds may succeed. Right after a
+    /// split, for example, the parts' sizes are only estimates, and new leaders report their
+    /// followers as lagging.
     pub fn is_passing(&self) -> bool {
         match self {
             Self::TooLarge { .. }
@@ -82,8 +83,8 @@ impl MergeError {
     }
 }
 
-/// Plans to merge region `source` into region `into`. `why` is for a user. `fresh_peer` draws the id
-/// of a new replica, and returns `None` when no id is at hand.
+/// Plans to merge region `source` into region `into`. `why` is the reason shown to users.
+/// `fresh_peer` allocates the id of a new replica, and returns `None` if no id is available.
 pub fn plan(
     view: &View<'_>,
     source: RegionId,
@@ -109,7 +110,8 @@ pub fn plan(
         check_ready(view, report)?;
         check_learners(&report.region)?;
     }
-    // One may lack a replica that no store can take yet. The merged region would forget that.
+    // Compare the wanted counts too: one region may lack a replica that no store can take yet, and
+    // the merged region would lose that requirement.
     if view.config.wanted(&report.region.range) != view.config.wanted(&target.region.range) {
         return Err(MergeError::OtherReplicas);
     }
@@ -118,7 +120,7 @@ pub fn plan(
     Ok(Operator::plan(report, OperatorKind::Merge, reason, steps, view.now))
 }
 
-/// The bound at which one of two regions ends and the other begins.
+/// The boundary between two regions, if they are adjacent.
 fn bound_between<'a>(one: &'a Region, other: &'a Region) -> Option<&'a Bytes> {
     let end_of = |left: &'a Region, right: &'a Region| {
         left.range.end().filter(|end| *end == right.range.start())
@@ -126,7 +128,8 @@ fn bound_between<'a>(one: &'a Region, other: &'a Region) -> Option<&'a Bytes> {
     end_of(one, other).or_else(|| end_of(other, one))
 }
 
-/// Checks that nothing is being done to a region, or is to be done first.
+/// Checks that a region has no operator, that its replicas are healthy, and that it needs no
+/// repair.
 fn check_ready(view: &View<'_>, report: &RegionReport) -> Result<(), MergeError> {
     let region = report.region.id;
     if let Some(running) = view.operators.concerning(region) {
@@ -143,7 +146,8 @@ fn check_ready(view: &View<'_>, report: &RegionReport) -> Result<(), MergeError>
     if view.is_whole(report) { Ok(()) } else { Err(MergeError::Incomplete { region }) }
 }
 
-/// Checks that a region has no learner. One that somebody asked for has no place in the neighbour.
+/// Checks that a region has no learner. A learner that a user requested would have no counterpart
+/// in the merged region.
 fn check_learners(region: &Region) -> Result<(), MergeError> {
     match region.peers.iter().find(|peer| peer.role == Role::Learner) {
         Some(Peer { store, .. }) => Err(MergeError::Learner { region: region.id, store: *store }),
@@ -151,15 +155,14 @@ fn check_learners(region: &Region) -> Result<(), MergeError> {
     }
 }
 
-/// The replicas of one region on stores where the other has none of the same kind.
+/// The replicas of `one` on stores where `other` has no replica of the same kind.
 fn only_in<'a>(one: &'a Region, other: &'a Region) -> impl Iterator<Item = &'a Peer> {
     one.peers.iter().filter(move |peer| {
         other.peer_on(peer.store).is_none_or(|there| there.witness != peer.witness)
     })
 }
 
-/// The steps that move the replicas and the leader of a region to where its neighbour has its own, and
-/// then merge it.
+/// The steps that move the source's replicas and leader to the target's stores, and then merge it.
 fn steps(
     report: &RegionReport,
     target: &RegionReport,
@@ -186,7 +189,7 @@ fn steps(
     let mut outgoing: Vec<PeerLocation> = outgoing.into_iter().map(PeerLocation::from).collect();
     let mut coming: Vec<StoreId> = coming.into_iter().map(|peer| peer.store).collect();
     let mut leader = PeerLocation::from(report.leader);
-    // The new leader's replica is the first to vote, and the old one's the last to lose its vote.
+    // Promote the future leader's replica first, and demote the current leader's last.
     coming.sort_by_key(|store| *store != goal);
     outgoing.sort_by_key(|location| *location == leader);
     let mut steps = Vec::new();
@@ -196,7 +199,8 @@ fn steps(
         steps.push(Step::AddLearner(location));
         added.push(location);
     }
-    // Only one: an operator adds nobody after a joint change, as it would not know the members' version.
+    // This loop runs at most once. An operator cannot add a peer after a joint change, because it
+    // could not predict `conf_ver`.
     for (coming, outgoing) in coming_witnesses.into_iter().zip(outgoing_witnesses) {
         let add = PeerLocation { peer: fresh_peer().ok_or(MergeError::NoId)?, store: coming.store };
         let exchange = Step::ExchangeWitness { add, remove: PeerLocation::from(outgoing) };
@@ -225,8 +229,8 @@ fn steps(
     Ok(steps)
 }
 
-/// Why a merge that was planned cannot go on, if it cannot. When the region has stopped taking requests
-/// for it, its stores decide.
+/// Why a planned merge cannot continue, if it cannot. Once the source has stopped serving requests
+/// for the merge, only its stores decide the outcome.
 pub fn obstacle(view: &View<'_>, operator: &Operator) -> Option<String> {
     let into = operator.merges_into()?;
     let report = view.regions.get(operator.region)?;
@@ -248,9 +252,9 @@ pub fn obstacle(view: &View<'_>, operator: &Operator) -> Option<String> {
         .then(|| format!("region {into} is led by another store, or has moved"))
 }
 
-/// Proposes to merge one of `part` of the regions into a neighbour. It must be small, neither of the two
-/// may have been in use lately, and both must have had their ranges for long. So what was just split, by
-/// hand or by the stores, stays so for a while.
+/// Proposes to merge one of the regions in `part` into a neighbour. The region must be small, and
+/// both must have been idle recently and have kept their ranges for the merge cooldown. So a fresh
+/// split, whether manual or automatic, is not undone at once.
 pub fn small_neighbours(
     view: &View<'_>,
     part: &[Arc<RegionReport>],
@@ -263,13 +267,14 @@ pub fn small_neighbours(
     }
     part.iter().find_map(|report| {
         let (region, size) = (&report.region, report.approximate_size);
-        // Zero stands for a size that is not known.
+        // A size of zero means unknown.
         let is_small =
             size < config.merge_below && report.approximate_keys <= config.max_merge_keys;
         if size == 0 || !is_small || !is_settled(view, report) {
             return None;
         }
-        // What was merged must not be split again when it grows a little. And the smaller one moves.
+        // The smaller region is the one that moves. The result must be small enough not to be split
+        // again as soon as it grows a little.
         let is_fit = |into: &&Arc<RegionReport>| {
             into.approximate_size >= size
                 && into.approximate_size.saturating_add(size) <= config.region_max / 2
@@ -286,9 +291,9 @@ pub fn small_neighbours(
     })
 }
 
-/// Whether a region has had its range for long, was not in use lately, and was neither to be merged in
-/// vain nor changed by a user lately. A leader of placement knows that only of its own time. A region that
-/// is being restored is not settled.
+/// Whether a region may be merged automatically: its range is old enough, it has been idle, it has
+/// had no recent merge attempt or change by a user, and it is not being restored. Placement's
+/// leader knows this history only for its own term.
 fn is_settled(view: &View<'_>, report: &RegionReport) -> bool {
     let (region, cooldown_ms) = (report.region.id, view.config.merge_cooldown_ms);
     let is_past = |time, for_ms| view.now.millis_since(time) >= for_ms;
@@ -296,7 +301,7 @@ fn is_settled(view: &View<'_>, report: &RegionReport) -> bool {
         is_past(history.range_changed_at, cooldown_ms)
             && is_past(history.used, cooldown_ms / IDLE_PERIOD_DIVISOR)
     });
-    // Its leader may have moved since.
+    // Not `last_finished`: a leader transfer may have run since.
     let last = view.operators.last_settled(region);
     is_quiet
         && last.is_none_or(|last| is_past(last.at, cooldown_ms))

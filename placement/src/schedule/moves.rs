@@ -1,15 +1,17 @@
 //! Manual replica changes: the plans that add, remove and move replicas at a user's request.
 //!
-//! What was asked for together changes together. New replicas come as learners and are filled side by
-//! side. Then one joint change gives them their votes and takes those of the replicas that go. A leader
-//! that is to go transfers leadership first. Only where all voters go does it stay until others can
-//! take over. A witness has no data to copy: one that moves makes place for the new one in a change of
-//! their own.
+//! Changes that are requested together are made together. New replicas join as learners and catch
+//! up in parallel. One joint change then promotes them and demotes the outgoing voters. An outgoing
+//! leader transfers leadership first; only if all voters are outgoing does it stay until a new one
+//! can take over. A witness has no data to copy, so it is moved by exchanging it for a new one in a
+//! separate change.
 //!
-//! In every configuration on the way a majority of the voters responds, and not more than half of them are witnesses.
-//! No second witness is added. What would need another way, or makes no sense, is refused with the reason.
+//! In every intermediate configuration, a majority of the voters is responsive, and at most half of
+//! them are witnesses. No second witness is added. A request that cannot be met this way, or makes
+//! no sense, is refused with the reason.
 //!
-//! How many replicas the region is to have from then on follows from what was asked for: see `wanted`.
+//! The request also determines the replica counts that the region should have afterwards: see
+//! `wanted`.
 
 #[cfg(test)]
 mod tests;
@@ -28,8 +30,8 @@ use super::fit::{Fit, Held};
 use crate::map::{Liveness, StoreHealth, StoreMap};
 use crate::operator::{AdmissionError, Exchange, Step};
 
-/// Why a region's replicas are not changed. Each message goes on from "the replicas of region A were not
-/// changed".
+/// Why a change of replicas is refused. Each message is worded to follow "the replicas of region A
+/// were not changed".
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MoveError {
     #[error("placement knows of no such region")]
@@ -113,7 +115,7 @@ pub enum MoveError {
 }
 
 impl MoveError {
-    /// Whether the reason may pass within seconds.
+    /// Whether the error is transient, so that a retry within seconds may succeed.
     pub fn is_passing(&self) -> bool {
         match self {
             Self::Unknown { is_passing } | Self::UnfitStore { is_passing, .. } => *is_passing,
@@ -142,30 +144,32 @@ impl MoveError {
         }
     }
 
-    /// Whether placement would move a replica again.
+    /// Whether the change was refused because placement would move the new replica again.
     pub fn is_misplaced(&self) -> bool {
         matches!(self, Self::Unwanted { .. } | Self::TooNear { .. } | Self::WouldReturn { .. })
     }
 }
 
-/// Stores in a list for users.
+/// Formats store ids as a list for users.
 fn list(stores: &[StoreId]) -> String {
     let names: Vec<_> = stores.iter().map(StoreId::to_string).collect();
     names.join(", ")
 }
 
-/// How a region's replicas are changed.
+/// A plan for changing a region's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// None where all is as it is to be.
+    /// Empty if the region is already in the requested state.
     pub steps: Vec<Step>,
-    /// How many replicas the region is to have afterwards.
+    /// The replica counts that the region should have afterwards.
     pub wanted: ReplicaCounts,
 }
 
-/// Plans to change the replicas of a region. `begun` is there if an earlier leader of placement has begun
-/// the same change: how many replicas the region was to have. What is done already is no mistake then.
-/// `fresh_peer` draws the id of a new replica, and returns `None` when no id is at hand.
+/// Plans a change of a region's replicas.
+///
+/// `begun` is set if an earlier placement leader began the same change, and holds the replica
+/// counts that it decided on. Parts of the change that are already done are then not errors.
+/// `fresh_peer` allocates the id of a new replica, and returns `None` if no id is available.
 pub fn plan(
     view: &View<'_>,
     region: RegionId,
@@ -189,7 +193,8 @@ pub fn plan(
         return Err(MoveError::TooManyChosen);
     }
     let outgoing = change.check().map_err(|refused| {
-        // Until a new leader of placement has heard from a store, it takes the store for silent.
+        // A new placement leader treats a store as silent until its first heartbeat. Report that as
+        // a transient error.
         let mut stores = report.region.peers.iter().filter_map(|peer| view.stores.get(peer.store));
         let unheard = stores.find(|store| {
             let liveness = StoreMap::liveness(store, &view.config.stores, view.now);
@@ -214,14 +219,15 @@ pub fn plan(
     Ok(Plan { steps: change.steps(outgoing, fresh_peer)?, wanted })
 }
 
-/// Whether placement leaves the replicas of a region where these changes put them.
+/// Whether placement would leave the region's replicas where these changes put them.
 pub fn are_kept(view: &View<'_>, report: &RegionReport, changes: &ReplicaChanges) -> bool {
     let change = Change::new(view, report, changes, false);
     change.is_ok_and(|change| change.check_locations(change.wanted()).is_ok())
 }
 
-/// The changes with each replica that moves as a new one on one store, and one that goes on another. The new
-/// one is what the old one is now, and where the move has begun already, what the new one is.
+/// Rewrites each move as an addition on one store and a removal on another. The new replica gets
+/// the kind that the old one has now. If the move has already begun and the new replica already
+/// votes, it keeps its own kind.
 fn resolved(region: &Region, changes: &ReplicaChanges, has_begun: bool) -> ReplicaChanges {
     let kind_on = |store| region.peer_on(store).map(ReplicaKind::from);
     let mut resolved = changes.clone();
@@ -238,7 +244,7 @@ fn resolved(region: &Region, changes: &ReplicaChanges, has_begun: bool) -> Repli
     resolved
 }
 
-/// Each store is named once.
+/// Checks that no store is named twice.
 fn check_names(changes: &ReplicaChanges) -> Result<(), MoveError> {
     let added: Vec<_> = changes.added.iter().map(|new| new.store).collect();
     for stores in [&added, &changes.removed] {
@@ -253,7 +259,7 @@ fn check_names(changes: &ReplicaChanges) -> Result<(), MoveError> {
     }
 }
 
-/// Whether a store takes new replicas now.
+/// Checks that a store can take a new replica now.
 fn check_store(view: &View<'_>, store: StoreId) -> Result<(), MoveError> {
     let known = view.stores.get(store).ok_or(MoveError::NoStore { store })?;
     let why = match view.health(store) {
@@ -264,11 +270,11 @@ fn check_store(view: &View<'_>, store: StoreId) -> Result<(), MoveError> {
         StoreHealth::Draining => "is being emptied",
         StoreHealth::Gone => "has left the cluster",
     };
-    // Placement has a new leader, which has yet to hear of the store.
+    // The error is transient if placement's leader is new, and has not yet heard from the store.
     Err(MoveError::UnfitStore { store, why, is_passing: !known.is_heard })
 }
 
-/// A voter of a configuration that the region has on the way.
+/// A voter in one of the region's intermediate configurations.
 #[derive(Clone, Copy, Debug)]
 struct Vote {
     store: StoreId,
@@ -276,7 +282,7 @@ struct Vote {
     is_responsive: bool,
 }
 
-/// Checks that a region with these voters can decide, and keeps its data.
+/// Checks that these voters have a responsive majority, and that enough of them hold data.
 fn check_votes(votes: &[Vote]) -> Result<(), MoveError> {
     let voters = votes.len();
     let witnesses = votes.iter().filter(|vote| !vote.has_data).count();
@@ -293,23 +299,23 @@ fn check_votes(votes: &[Vote]) -> Result<(), MoveError> {
     Ok(())
 }
 
-/// What was asked for, beside the replicas that are there.
+/// A requested change, resolved against the region's current replicas.
 struct Change<'a> {
     view: &'a View<'a>,
     report: &'a RegionReport,
-    /// Learners that get a vote.
+    /// Existing learners to promote.
     promoted: Vec<PeerLocation>,
-    /// Replicas that an earlier leader of placement has added, and that are not filled yet.
+    /// Replicas that an earlier placement leader added, and that have not caught up yet.
     unfilled: Vec<PeerLocation>,
     added: Vec<NewReplica>,
     removed: Vec<Peer>,
     leader: Option<StoreId>,
 }
 
-/// Which voters lose their votes in the joint change, and which one does so later.
+/// The voters to demote in the joint change, and the one to demote after it.
 struct Demotions {
     at_once: Vec<PeerLocation>,
-    /// The leader, if nobody can take over before.
+    /// The leader, if no voter can take over before the joint change.
     later: Option<PeerLocation>,
 }
 
@@ -371,7 +377,7 @@ impl<'a> Change<'a> {
         self.removed.iter().any(|removed| removed.id == peer.id)
     }
 
-    /// The witness that makes place for the new one, if one moves.
+    /// The outgoing witness, if the change replaces one witness with another.
     fn moved_witness(&self) -> Option<PeerLocation> {
         let come = self.added.iter().filter(|new| new.kind == ReplicaKind::Witness).count();
         let gone: Vec<&Peer> = self.removed.iter().filter(|peer| peer.witness).collect();
@@ -381,13 +387,13 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// The stores that get a voter with data.
+    /// The stores that gain a full voter.
     fn gains(&self) -> impl Iterator<Item = StoreId> {
         let added = self.added.iter().filter(|new| new.kind == ReplicaKind::Voter);
         self.promoted.iter().map(|location| location.store).chain(added.map(|new| new.store))
     }
 
-    /// How many replicas the region is to have afterwards: see [`wanted`].
+    /// The replica counts that the region should have afterwards: see [`wanted`].
     fn wanted(&self) -> ReplicaCounts {
         let present = self.report.region.peers.iter().map(ReplicaKind::from).collect();
         let promoted = self.promoted.iter();
@@ -403,7 +409,7 @@ impl<'a> Change<'a> {
         wanted(known, present, come, gone, released)
     }
 
-    /// Checks each configuration that the region has on the way.
+    /// Checks each intermediate configuration of the region.
     fn check(&self) -> Result<Demotions, MoveError> {
         let peers = &self.report.region.peers;
         let voters = peers.iter().filter(|peer| ReplicaKind::from(*peer) != ReplicaKind::Learner);
@@ -420,7 +426,8 @@ impl<'a> Change<'a> {
             if self.moved_witness().is_none() && votes.iter().any(|vote| !vote.has_data) {
                 return Err(MoveError::SecondWitness);
             }
-            // The others must not need it before it responds.
+            // The new witness counts as a voter before it responds, so the others must form a
+            // quorum without it.
             let unheard = Vote { store: new.store, has_data: false, is_responsive: false };
             let beside = check_votes(&[&votes[..], &[unheard]].concat());
             beside.map_err(|error| match error {
@@ -447,8 +454,8 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Checks that the region does not lose so many voters that fewer than a majority of those is left that the
-    /// rules want.
+    /// Checks that a change which removes voters leaves more than half of the number that the rules
+    /// ask for.
     fn check_number(&self) -> Result<(), MoveError> {
         let votes = |peer: &&Peer| ReplicaKind::from(*peer) != ReplicaKind::Learner;
         let present = self.report.region.peers.iter().filter(votes).count();
@@ -463,7 +470,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Checks that the new replicas are where placement will leave them.
+    /// Checks that placement would not move the new replicas again.
     fn check_locations(&self, wanted: ReplicaCounts) -> Result<(), MoveError> {
         let held = |store, kind| Some(Held { store: self.view.stores.get(store)?, kind });
         let stay = self.report.region.peers.iter().filter(|peer| {
@@ -492,7 +499,7 @@ impl<'a> Change<'a> {
             let elsewhere = fit.candidates(one.kind, &others, is_free).into_iter();
             let elsewhere = elsewhere.map(|(there, store)| (there, store.descriptor.id));
             let better = elsewhere.filter(|(there, _)| *there < here);
-            // Of those that are as good, one that the region does not leave can be chosen instead.
+            // Among equally good stores, prefer to suggest one that the region is not leaving.
             match better.map(|(there, store)| (there, is_left(store), store)).min() {
                 None => {}
                 Some((_, true, from)) => return Err(MoveError::WouldReturn { store, from }),
@@ -515,7 +522,7 @@ impl<'a> Change<'a> {
         Demotions { at_once, later: Some(leader) }
     }
 
-    /// The voter that takes over if the leader goes.
+    /// The voter that takes over if the leader is removed.
     fn transferee(&self) -> Option<PeerLocation> {
         transferee(self.view, self.report, self.leader, |peer| !self.is_removed(peer))
     }
@@ -539,7 +546,7 @@ impl<'a> Change<'a> {
                 ReplicaKind::Witness => witnesses.push(location),
             }
         }
-        // What is added comes first, because its ids are good for the members that there are now.
+        // Additions come first, because the new ids are valid only for the current membership.
         let mut steps: Vec<Step> = filled.iter().copied().map(Step::AddLearner).collect();
         for add in witnesses {
             match self.moved_witness() {
@@ -571,8 +578,8 @@ impl<'a> Change<'a> {
     }
 }
 
-/// The best of the voters that stay and could lead at once: the one on the store that is to lead in the end, or
-/// the one whose store leads least.
+/// The best remaining voter that could lead at once: the one on the store `to_lead`, or else the
+/// one whose store has the fewest leaders.
 pub(super) fn transferee(
     view: &View<'_>,
     report: &RegionReport,
@@ -598,7 +605,7 @@ pub(super) fn transferee(
     best.map(PeerLocation::from)
 }
 
-/// The steps that give and take votes in one change.
+/// The steps that promote and demote replicas in one membership change.
 pub(super) fn exchange(
     promote: Vec<PeerLocation>,
     demote: Vec<PeerLocation>,
@@ -611,14 +618,18 @@ pub(super) fn exchange(
     }
 }
 
-/// How many replicas a region is to have when some have come and gone at a user's wish. `known` is how
-/// many it was to have before, and `present` how many it has.
+/// The replica counts that a region should have after a user has added `come` and removed `gone`.
+/// `known` is the previous target, and `present` the current counts. Each kind is handled
+/// separately:
 ///
-/// More of a kind come than go: it is to have as many as it has then. So a user who helps out with a replica that was
-/// missing anyway does not get another one. Fewer come: it is to have so many fewer. One that was missing before is
-/// still added, and one that was too many may be the one that goes. As many come as go: nothing changes, because they
-/// only moved. Of those that go, `released` are the ones on stores that are well. Any other is to be replaced where
-/// nothing comes for it.
+/// - If more are added than removed, the target rises to the resulting count. So a user who adds a
+///   replica that was missing anyway does not get a further one.
+/// - If fewer are added than removed, the target falls by the difference. A replica that was
+///   missing before is still added, and removing a surplus one does not lower the target.
+/// - If the numbers are equal, the replicas only moved, and the target stays.
+///
+/// `released` counts the removed replicas that are on healthy stores. Removing any other replica
+/// does not lower the target, so placement replaces it unless the user has.
 fn wanted(
     known: ReplicaCounts,
     present: ReplicaCounts,

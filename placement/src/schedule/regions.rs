@@ -1,19 +1,19 @@
 //! Region balance: gives each store its share of the data, and of the regions.
 //!
-//! A disk twice as large gets twice as much data, and so does a store of twice the weight. When two stores
-//! differ by more than the tolerance in how much of their shares they have, replicas move from the one with
-//! most to one of those with least, until they differ by half of that.
+//! A store with twice the disk, or twice the weight, gets twice the data. When two stores differ by
+//! more than the tolerance relative to their shares, replicas move from the fullest store to one of
+//! the emptiest, until they differ by half the tolerance.
 //!
-//! Regions without data are spread, too: each costs its store something. So the same is done for the number
-//! of replicas, with more tolerance. Only small ones move for that. Others would upset the data, and more would
-//! be copied to even that out again.
+//! Even an empty region costs its store resources, so the number of replicas is balanced too, with
+//! a wider tolerance. Only small regions move for that purpose. Large ones would unbalance the
+//! data, and correcting that would take more copies.
 //!
-//! A store of weight 0 gives away every replica that another store can hold as well.
+//! A store of weight 0 gives away every replica that another store can hold.
 //!
-//! Of a store's regions a few are examined, and the one moves that evens out most. A follower moves rather than a
-//! leader. Leadership moves to another voter, so what its clients ask counts against the move. A region
-//! that lacks a replica is repaired first. One that was moved, or whose replicas a user has changed, stays where it
-//! is for a while.
+//! Each move is the best among a sample of the store's regions. Followers are preferred to leaders.
+//! Moving a leader's replica hands leadership to another voter, so the region's client load counts
+//! against that move. A region that lacks a replica is repaired first. A region that was recently
+//! moved, or whose replicas a user has changed, is left alone for a cooldown.
 
 use esker_model::{PeerId, RegionId};
 
@@ -23,21 +23,22 @@ use super::shares::{Goal, Measure, Shares};
 use crate::map::Flows;
 use crate::operator::{Operator, OperatorKind};
 
-/// Stores that one round examines for the data, and as many for the number of replicas.
+/// How many stores one round examines for data size, and again for replica count.
 const MAX_STORES_PER_ROUND: usize = 128;
-/// Replicas that one round has moved, at most.
+/// The maximum number of replica moves in one round.
 const MAX_MOVES_PER_ROUND: usize = 64;
-/// Regions of one store that are examined for one move.
+/// How many of a store's regions are sampled for one move.
 const SAMPLED_REGIONS: usize = 16;
-/// The emptiest stores that each region is examined for, and as many others.
+/// How many of the emptiest stores are considered as targets. The same number of other stores is
+/// considered after them.
 const MAX_TARGET_STORES: usize = 8;
-/// A region is small that has less than this part of what one has on average.
+/// A region is small if its size is below this fraction of the average.
 const SMALL_REGION_RATIO: f64 = 0.5;
-/// A move evens out so many times what it upsets.
+/// A move must remove this many times the imbalance that it adds.
 const MIN_GAIN_RATIO: f64 = 2.0;
 
-/// Proposes to move replicas. `fresh` draws the id of a new replica, and returns `None` when no id is at
-/// hand.
+/// Proposes replica moves. `fresh` allocates the id of a new replica, and returns `None` if no id
+/// is available.
 pub fn balance(
     view: &View<'_>,
     flows: &Flows,
@@ -103,7 +104,7 @@ fn even_out(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Optio
         let Some(from) = round.shares.most(measure, |at| !spent[at]) else { return };
         let targets = target_stores(round, from, goal);
         if targets.is_empty() {
-            // All others have even less to give, or nobody has capacity.
+            // The remaining sources are even less full, or no target has capacity.
             return;
         }
         spent[from] = true;
@@ -122,14 +123,15 @@ fn even_out(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Optio
     }
 }
 
-/// Whether a region has so little data that it can move for the number of replicas alone.
+/// Whether a region is small enough to be moved only to balance replica counts.
 fn is_small(round: &Round<'_>, region: RegionId) -> bool {
     let bytes = round.view.regions.get(region).map_or(0, |report| report.approximate_size);
     let usual = round.shares.mean(Measure::Data) / round.shares.mean(Measure::Replicas);
     (bytes as f64) < usual * SMALL_REGION_RATIO
 }
 
-/// Stores that could get a replica, and have so much less than another one. The one with least comes first.
+/// The stores that can receive a replica, and whose level is below that of `from` by more than the
+/// goal's gap. The emptiest comes first.
 pub(super) fn target_stores(round: &Round<'_>, from: usize, goal: &Goal) -> Vec<usize> {
     let (shares, measure) = (&round.shares, goal.measure);
     let level = |at| shares.level(at, measure).unwrap_or(0.0);
@@ -144,7 +146,7 @@ pub(super) fn target_stores(round: &Round<'_>, from: usize, goal: &Goal) -> Vec<
     targets
 }
 
-/// What two stores have, for a user.
+/// Describes the imbalance between two stores, for users.
 pub(super) fn reason(shares: &Shares, from: usize, to: usize, measure: Measure) -> String {
     let what = match measure {
         Measure::Leaders => "the leaders",
@@ -178,7 +180,7 @@ mod tests {
     const NOW: Time = Time::from_millis(10_000_000);
     const GIB: u64 = 1 << 30;
 
-    /// What balance proposes for some regions on four stores, or "nothing".
+    /// Describes the moves proposed for some regions on four stores, or returns "nothing".
     fn balanced(
         adjust: impl FnOnce(&mut StoreMap, &mut ScheduleConfig),
         regions: impl IntoIterator<Item = ReportBuilder>,
@@ -195,7 +197,7 @@ mod tests {
         adjust(&mut stores, &mut config);
         let (mut map, mut flows) = (RegionMap::default(), Flows::default());
         for region in regions.into_iter().map(ReportBuilder::build) {
-            // It has been used in the same manner for long.
+            // Two reports far apart make the load count as steady.
             flows.take(&region, Time(0));
             flows.take(&region, NOW);
             map.report(region).unwrap();
@@ -222,7 +224,7 @@ mod tests {
     #[test]
     fn a_replica_moves_to_the_store_without_data_and_the_reason_is_given() {
         let described = balanced(|_, _| {}, [region(1, 10), region(2, 10)]);
-        // Whichever of the two regions it is.
+        // Either of the two regions may move.
         let why =
             "store 1 has 133 % of its share of the data, and store 4 has 0 %: add learner 7777";
         assert_eq!(described.matches(why).count(), 1, "{described}");
@@ -247,7 +249,7 @@ mod tests {
         let many = (1..=90).map(|id| alone(id, (id - 1) / 30 + 1, 10));
         let described = balanced(one, many.chain([alone(91, 4, 300)]));
         nothing(described, "it would upset the data more than it evens out the numbers");
-        // What has no data is not moved for data.
+        // A witness holds no data, so it is not moved to balance data.
         let with_witness = |id| region(id, 10).leader(2).witness(1);
         let described = balanced(|_, _| {}, [with_witness(1), with_witness(2)]);
         let stays = |replica: &str| !described.contains(&format!("remove replica {replica}"));
@@ -256,7 +258,8 @@ mod tests {
 
     #[test]
     fn the_replica_of_a_busy_leader_stays_where_its_transferee_would_have_too_much_to_do() {
-        // Each store is as busy as the others. Store 1 has a little too much data, and leads what could move.
+        // All stores are equally busy. Store 1 has slightly too much data, and leads the regions
+        // that could move.
         let described = |requests: u64| {
             let two = |_: &mut StoreMap, config: &mut ScheduleConfig| config.max_replicas = 2;
             let on = |id, gib, stores: [u64; 2]| region(id, gib).voters(&stores).leader(stores[0]);

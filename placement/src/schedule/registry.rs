@@ -1,6 +1,7 @@
 //! The scheduler registry: the name and the purpose of each scheduler.
 //!
-//! Repairs are not among them. A region that lacks a replica gets one, whatever is paused.
+//! Repairs are not in the registry, and cannot be paused. A region that lacks a replica always gets
+//! one.
 
 use std::fmt;
 
@@ -16,11 +17,11 @@ pub enum Scheduler {
     Merge,
 }
 
-/// What `pd-ctl` appends to the names.
+/// The suffix that `pd-ctl` appends to scheduler names.
 pub const SUFFIX: &str = "-scheduler";
 
 impl Scheduler {
-    /// Every one, in the order in which they have their turns.
+    /// All schedulers, in the order in which they run.
     pub const ALL: [Scheduler; 7] = [
         Scheduler::EvictLeader,
         Scheduler::EvictSlowStore,
@@ -31,7 +32,7 @@ impl Scheduler {
         Scheduler::Merge,
     ];
 
-    /// The name by which it is paused.
+    /// The name that users give to pause it.
     pub fn name(self) -> &'static str {
         match self {
             Self::EvictLeader => "evict-leader",
@@ -44,13 +45,13 @@ impl Scheduler {
         }
     }
 
-    /// The one of this name, with or without the ending that it has in `pd-ctl`.
+    /// The scheduler with this name, with or without `pd-ctl`'s suffix.
     pub fn named(name: &str) -> Option<Self> {
         let name = name.strip_suffix(SUFFIX).unwrap_or(name);
         Self::ALL.into_iter().find(|scheduler| scheduler.name() == name)
     }
 
-    /// What it does, for a user.
+    /// A description of the scheduler, for users.
     pub fn purpose(self) -> &'static str {
         match self {
             Self::EvictLeader => {

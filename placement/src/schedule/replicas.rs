@@ -1,25 +1,26 @@
-//! The replica checker: brings every region to the healthy replicas that its rule wants, or that somebody has
-//! chosen for it.
+//! The replica checker: gives every region the healthy replicas that its rule, or a user's
+//! override, asks for.
 //!
-//! It examines one region and proposes the next operator, or nothing. It reads only the present
-//! state, so it also finishes what an earlier operator left half done. It takes a region out of a
-//! joint configuration, and promotes or removes a learner that was left over.
+//! It examines one region and proposes the next operator, if any. It reads only the current state,
+//! so it also finishes what an earlier operator left half done: it leaves a joint configuration,
+//! and promotes or removes a leftover learner.
 //!
-//! What is most urgent comes first: replicas that are missing, then those that there are too many, then those on
-//! stores that are down, and those on stores that are to leave. When nothing of that is left, [`misplaced`] moves a
-//! replica to where it lies better. See [`super::fit`] for what that is.
+//! The most urgent defect comes first: missing replicas, then surplus ones, then those on stores
+//! that are down, and then those on draining stores. When none is left, [`misplaced`] moves a
+//! replica to a better store, as defined by [`super::fit`].
 //!
 //! Where the parts of a rule compete for stores, one replica at a time is not enough: see `target.rs`.
 //!
-//! Two rules hold in every proposal. A replica that responds loses its vote only when as many others as wanted
-//! have all data and keep theirs, or in the same change in which a caught-up replica gets it. And the leader is
-//! moved away before its replica is touched.
+//! Every proposal keeps two invariants. First, a responsive replica loses its vote only if the
+//! wanted number of other voters are caught up and remain, or in the same change that promotes a
+//! caught-up replica. Second, leadership is transferred before the leader's replica is touched.
 //!
-//! A region in which a rule begins or ends is split first. Until then it loses no replica that is well: other keys of
-//! it may need it.
+//! A region that straddles a rule boundary is split first. Until then it loses no healthy replica,
+//! because some of its keys may need that replica.
 //!
-//! A witness counts as a voter, and its place is given to another witness. Where there is no rule, whether a region
-//! has one is for others to decide. But of too many voters, a witness that nobody has chosen is the first to go.
+//! A witness counts as a voter, and is replaced by another witness. Without a rule, the checker
+//! does not decide whether a region has a witness. But when there are too many voters, a witness
+//! that no user asked for is removed first.
 
 pub mod audit;
 mod target;
@@ -38,8 +39,8 @@ use super::{View, moves, placeholder_peer};
 use crate::map::{Store, StoreHealth};
 use crate::operator::{Operator, OperatorKind, Step};
 
-/// Proposes what `report`'s region needs next. `fresh_peer` draws the id of a new replica, and
-/// returns `None` when no id is at hand.
+/// Proposes the next operator that the region needs. `fresh_peer` allocates the id of a new
+/// replica, and returns `None` if no id is available.
 pub fn check(
     view: &View<'_>,
     report: &RegionReport,
@@ -64,14 +65,15 @@ pub fn check(
     {
         return Some(repair);
     }
-    // A voter is repaired also where no safe step leads to the rule.
+    // Repair a missing voter even if no safe step leads towards the rule.
     if needs_voter && !target.has_next_step() {
         return replicas.missing(fresh_peer);
     }
     target.approach(OperatorKind::Replica, |fresh_peer| replicas.remedy(fresh_peer), fresh_peer)
 }
 
-/// Whether a region that needs a voter is to remove its learner on `store`, and not wait for it to catch up.
+/// Whether a region that needs a voter would remove its learner on `store`, rather than wait for it
+/// to catch up.
 pub(crate) fn abandons_learner(view: &View<'_>, report: &RegionReport, store: StoreId) -> bool {
     let replicas = Replicas::of(view, report);
     let is_removed =
@@ -86,21 +88,21 @@ pub fn awaits_rule(view: &View<'_>, report: &RegionReport) -> bool {
     Target::of(&Replicas::of(view, report)).is_some()
 }
 
-/// Whether a region has the replicas that it is to have, each on a store that its rule allows.
+/// Whether a region has the wanted replicas, each on a store that its rule allows.
 pub fn meets_rule(view: &View<'_>, report: &RegionReport) -> bool {
     let replicas = Replicas::of(view, report);
     replicas.is_complete() && !replicas.has_misfit()
 }
 
-/// Whether no replica of a region could lie better, whatever stores there were. To know that takes a moment, and to
-/// look for a better store takes longer.
+/// Whether no store at all could improve the placement of the region's replicas. This check is
+/// cheap, whereas searching for a better store is expensive.
 pub fn is_well_placed(view: &View<'_>, report: &RegionReport) -> bool {
     Fit::of(view, &report.region.range).is_indifferent()
         || Replicas::of(view, report).badly_placed().is_empty()
 }
 
-/// Proposes to move a replica of a region to where it lies better. Does nothing as long as [`check`] has something
-/// to do, or a replica does not respond.
+/// Proposes to move one of a region's replicas to a better store. Does nothing while [`check`] has
+/// work to do, or while a replica does not respond.
 pub fn misplaced(
     view: &View<'_>,
     report: &RegionReport,
@@ -145,15 +147,15 @@ struct Replica {
     is_caught_up: bool,
 }
 
-/// One region's replicas, sorted by role.
+/// One region's replicas, grouped by role.
 struct Replicas<'a> {
     view: &'a View<'a>,
     report: &'a RegionReport,
     voters: Vec<Replica>,
     learners: Vec<Replica>,
-    /// What the region is to have.
+    /// The region's requirements.
     fit: Fit<'a>,
-    /// Voters, with data or without.
+    /// The wanted number of voters, including witnesses.
     wanted: usize,
     wanted_learners: usize,
     wanted_witnesses: usize,
@@ -194,7 +196,7 @@ impl<'a> Replicas<'a> {
             .or_else(|| self.other_kind(fresh_peer))
     }
 
-    /// A replica with data that has to be replaced. One that does not respond comes before one that does.
+    /// A full voter that must be replaced. An unresponsive one is chosen before a responsive one.
     fn bad_voter(&self) -> Option<&Replica> {
         self.bad(|voter| !voter.peer.witness)
     }
@@ -210,7 +212,7 @@ impl<'a> Replicas<'a> {
             .min_by_key(|voter| (voter.health.is_live(), voter.peer.id))
     }
 
-    /// Whether the others are enough with data, and not mostly witnesses.
+    /// Whether at most half of the remaining voters would be witnesses without `replica`.
     fn can_do_without(&self, replica: &Replica) -> bool {
         let others = self.voters.iter().filter(|voter| voter.peer.id != replica.peer.id);
         let witnesses = others.filter(|voter| voter.peer.witness).count();
@@ -221,7 +223,7 @@ impl<'a> Replicas<'a> {
         self.voters.iter().filter(|voter| voter.peer.witness).count()
     }
 
-    /// Whether there are more voters of this one's kind, with data or without, than there are to be.
+    /// Whether the region has too many voters of this replica's kind: full voters, or witnesses.
     fn is_of_surplus_kind(&self, replica: &Replica) -> bool {
         if replica.peer.witness {
             self.witnesses() > self.wanted_witnesses
@@ -230,7 +232,7 @@ impl<'a> Replicas<'a> {
         }
     }
 
-    /// Whether the region lacks a voter that is to be a witness.
+    /// Whether the region lacks a voter, and the missing one is a witness.
     fn lacks_witness(&self) -> bool {
         let with_data = self.voters.len() - self.witnesses();
         self.voters.len() < self.wanted
@@ -238,12 +240,12 @@ impl<'a> Replicas<'a> {
             && with_data >= self.wanted - self.wanted_witnesses
     }
 
-    /// Whether the region lacks a voter with data.
+    /// Whether the region lacks a full voter.
     fn lacks_data(&self) -> bool {
         self.voters.len() < self.wanted && !self.lacks_witness()
     }
 
-    /// Voters that have all data and respond, beside one that goes.
+    /// The number of responsive, caught-up voters other than `gone`.
     fn able_beside(&self, gone: &Replica) -> usize {
         let others = self.voters.iter().filter(|voter| voter.peer.id != gone.peer.id);
         others.filter(|voter| voter.health.is_live() && voter.is_caught_up).count()
@@ -263,7 +265,7 @@ impl<'a> Replicas<'a> {
         Some(Held { store, kind: ReplicaKind::from(&replica.peer) })
     }
 
-    /// The replicas that stay where they are when some others are gone.
+    /// The replicas that will remain: all but those in `gone` and those that must be replaced.
     fn beside(&self, gone: &[PeerId]) -> Vec<Held<'a>> {
         let all = self.voters.iter().chain(&self.learners);
         all.filter(|replica| !gone.contains(&replica.peer.id) && !replica.health.must_be_left())
@@ -271,7 +273,7 @@ impl<'a> Replicas<'a> {
             .collect()
     }
 
-    /// The steps that move the leadership away from `replica`: none if it does not lead. `None` if
+    /// The steps that move leadership away from `replica`. Empty if it does not lead, and `None` if
     /// no other replica can lead.
     fn lead_elsewhere(&self, replica: &Replica) -> Option<Vec<Step>> {
         if !self.is_leader(replica) {
@@ -301,10 +303,11 @@ impl<'a> Replicas<'a> {
         let removable = self.voters.iter().filter(|voter| self.can_do_without(voter));
         let chosen = match self.bad(|_| true) {
             Some(bad) if self.can_do_without(bad) => bad,
-            // It is replaced first.
+            // The bad voter cannot be spared, so it must be replaced first.
             Some(_) => return None,
-            // No copy of the data if there is a witness too many. Then one that lies worse than the others, and
-            // then the voter on the fullest store, but not the leader if that can be avoided.
+            // Prefer a voter of the surplus kind, so that an extra witness never costs a copy of
+            // the data. Then prefer the worst placed, then a follower, and then the one on the
+            // fullest store.
             None => removable.max_by_key(|voter| {
                 let store = voter.peer.store;
                 let is_follower = !self.is_leader(voter);
@@ -312,7 +315,8 @@ impl<'a> Replicas<'a> {
                 (self.is_of_surplus_kind(voter), self.lying(voter), is_follower, count, store)
             })?,
         };
-        // A silent voter may come back, and one that is behind may catch up. Until then, this one is needed.
+        // Keep a live voter until enough others are responsive and caught up. A silent voter may
+        // still return, and a lagging one may catch up.
         if chosen.health.is_live() && self.able_beside(chosen) < self.wanted {
             return None;
         }
@@ -337,12 +341,12 @@ impl<'a> Replicas<'a> {
         if !lacks_voter && bad.is_none() {
             return self.surplus_learner();
         }
-        // A caught-up learner comes first. Any other is waited for.
+        // Prefer a caught-up learner. Otherwise the operator waits for one to catch up.
         let able = self.learners.iter().filter(|learner| self.may_vote(learner, bad));
         let learner = able.min_by_key(|learner| (!learner.is_caught_up, learner.peer.id))?;
-        // The learner's store went away before the learner was filled, as its leader and placement
-        // both see, or its disk is full. It holds nothing that would be missed, and the region lacks a
-        // voter while it is waited for. Any other is waited for like a voter.
+        // Give up on a learner that has not caught up if its disk is full, or if both its leader
+        // and placement find it unreachable. It holds nothing of value, and the region lacks a
+        // voter for as long as it waits. Any other learner is given as much time as a voter.
         let is_away = self.report.down.iter().any(|down| down.peer == learner.peer.id)
             && self.view.is_silent(learner.peer.store);
         if !learner.is_caught_up
@@ -367,7 +371,7 @@ impl<'a> Replicas<'a> {
         Some(operator(self.view, self.report, &self.why(bad), steps))
     }
 
-    /// Whether the rule has a place for a learner as a voter, in the place of `bad`.
+    /// Whether the rule allows this learner to become a voter, replacing `bad`.
     fn may_vote(&self, learner: &Replica, bad: Option<&Replica>) -> bool {
         let gone: Vec<_> = bad.into_iter().chain([learner]).map(|gone| gone.peer.id).collect();
         let Some(held) = self.held(learner) else { return false };
@@ -379,7 +383,8 @@ impl<'a> Replicas<'a> {
         if self.learners.len() <= self.wanted_learners || self.needs_split() {
             return None;
         }
-        // A replica was on its way to a better place when placement changed its leader.
+        // A learner on a better store is probably an interrupted placement move, for example after
+        // a change of placement's leader. Finish that move.
         let moving = self.learners.iter().find_map(|learner| {
             let worse =
                 self.voters.iter().find(|voter| self.is_placed_worse_than(voter, learner))?;
@@ -395,24 +400,27 @@ impl<'a> Replicas<'a> {
         Some(operator(self.view, self.report, "a learner that nobody needs", steps))
     }
 
-    /// The kind of replica of which there are too few, or of which one has to be replaced.
+    /// The kind of replica that is missing, or of which one must be replaced.
     fn missing_kind(&self) -> Option<ReplicaKind> {
         if self.lacks_data() || self.bad_voter().is_some() {
             Some(ReplicaKind::Voter)
         } else if self.lacks_witness() {
-            // A witness votes before it responds, so it comes when the others are well.
+            // A witness counts as a voter before it responds, so it is added only when the full
+            // voters are healthy.
             Some(ReplicaKind::Witness)
         } else {
             (self.learners.len() < self.wanted_learners).then_some(ReplicaKind::Learner)
         }
     }
 
-    /// The kind of voter that a rule wants, if the region has one of the other kind instead.
+    /// The kind of voter to add, if the region has the right number of voters but the wrong mix of
+    /// full voters and witnesses.
     fn kind_instead(&self) -> Option<ReplicaKind> {
         let (witnesses, wanted) = (self.witnesses(), self.wanted_witnesses);
         let differs = self.voters.len() == self.wanted && witnesses != wanted;
         let kind = if witnesses < wanted { ReplicaKind::Witness } else { ReplicaKind::Voter };
-        // A second witness is from an earlier release.
+        // A second witness can only come from an earlier release, and is replaced even without a
+        // rule.
         (differs && (self.fit.rule_of_kinds().is_some() || witnesses > 1)).then_some(kind)
     }
 
@@ -438,11 +446,11 @@ impl<'a> Replicas<'a> {
         Some(operator(self.view, self.report, &why, steps))
     }
 
-    /// Gives the place of a witness that is lost, or has to go, to a new one.
+    /// Replaces a witness that is lost or must leave its store.
     fn witness(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
         let bad = self.bad(|voter| voter.peer.witness)?;
-        // The new one votes before it responds. Until the others can decide without it, the region is
-        // free for other repairs.
+        // The new witness counts as a voter before it responds. Until the others form a quorum
+        // without it, propose nothing, so that the region stays free for other repairs.
         let stays = |voter: &&Replica| voter.peer.id != bad.peer.id && voter.health.is_live();
         if self.voters.iter().filter(stays).count() * 2 <= self.voters.len() {
             return None;
@@ -454,8 +462,9 @@ impl<'a> Replicas<'a> {
         Some(operator(self.view, self.report, &self.why(bad), steps))
     }
 
-    /// Adds a voter of the kind that a rule wants, if the region has one of the other kind instead. That one is
-    /// the first to go then. A region that is on every store keeps what it has.
+    /// Adds a voter of the wanted kind if the region has one of the other kind instead. That one
+    /// then becomes surplus, and is removed. A region that is already on every store stays as it
+    /// is.
     fn other_kind(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
         let is_well = |voter: &Replica| voter.health == StoreHealth::Good && voter.is_caught_up;
         let kind = self.kind_instead().filter(|_| self.voters.iter().all(is_well))?;
@@ -470,15 +479,15 @@ impl<'a> Replicas<'a> {
         Some(operator(self.view, self.report, &why, steps))
     }
 
-    /// How badly a replica lies: whether the rule would sooner do without it than without another one, and how
-    /// near it is to the others.
+    /// How badly a replica is placed: whether removing it would reduce the violations of the rule,
+    /// and its score.
     fn lying(&self, replica: &Replica) -> (bool, PlacementScore) {
         let Some(held) = self.held(replica) else { return Default::default() };
         let others = self.beside(&[replica.peer.id]);
         (self.fit.is_misfit(held, &others), self.fit.standing(held, &others))
     }
 
-    /// Whether a voter would lie better where a learner is.
+    /// Whether `voter` would be better placed on the learner's store.
     fn is_placed_worse_than(&self, voter: &Replica, learner: &Replica) -> bool {
         let others = self.beside(&[voter.peer.id, learner.peer.id]);
         let (Some(here), Some(there)) = (self.held(voter), self.held(learner)) else {
@@ -490,8 +499,8 @@ impl<'a> Replicas<'a> {
             && self.fit.standing(there, &others) < self.fit.standing(here, &others)
     }
 
-    /// The replicas that could lie better if there were the right stores, the worst first. A copy without a vote may
-    /// be near to the others.
+    /// The replicas whose placement could be improved given suitable stores, worst first. Learners
+    /// need not be isolated from the other replicas.
     fn badly_placed(&self) -> Vec<&Replica> {
         let is_bad = |replica: &Replica, (is_misfit, standing): (bool, PlacementScore)| {
             is_misfit || replica.peer.role != Role::Learner && standing.is_bad()
@@ -505,7 +514,7 @@ impl<'a> Replicas<'a> {
         badly.into_iter().map(|(_, replica)| replica).collect()
     }
 
-    /// Moves the first replica that lies badly and for which there is a better store.
+    /// Moves the worst-placed replica for which a better store exists.
     fn misplaced(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
         let mut badly = self.badly_placed().into_iter();
         let (worse, store) = badly.find_map(|worse| Some((worse, self.better_store(worse)?)))?;
@@ -521,8 +530,8 @@ impl<'a> Replicas<'a> {
         Some(Operator::plan(self.report, OperatorKind::Place, reason, steps, self.view.now))
     }
 
-    /// The steps that give the vote of `bad` to `promote` in one joint change, and then remove
-    /// `bad`. A leader for which nobody can take over keeps its vote until its successor can.
+    /// The steps that promote `promote` and demote `bad` in one joint change, and then remove
+    /// `bad`. If `bad` leads and no voter can take over, it keeps its vote until its successor can.
     fn replace(&self, bad: &Replica, promote: PeerLocation) -> Vec<Step> {
         let demote = location(&bad.peer);
         let mut steps = match self.lead_elsewhere(bad) {
@@ -555,7 +564,7 @@ impl<'a> Replicas<'a> {
         }
     }
 
-    /// The store for a new replica, perhaps in the place of one that goes.
+    /// Chooses the store for a new replica, which may replace an outgoing one.
     fn choose_store(
         &self,
         kind: ReplicaKind,
@@ -566,7 +575,7 @@ impl<'a> Replicas<'a> {
         self.best(candidates, replaced_replica, OperatorKind::Replica)
     }
 
-    /// The stores on which a replica would lie better than where it is.
+    /// The stores on which a replica would be better placed than it is now.
     fn better_stores(&self, worse: &Replica) -> Vec<(PlacementScore, &'a Store)> {
         let others = self.beside(&[worse.peer.id]);
         let Some(held) = self.held(worse) else { return Vec::new() };
@@ -576,12 +585,12 @@ impl<'a> Replicas<'a> {
         candidates
     }
 
-    /// The best of these for now.
+    /// The best of the `better_stores` that has capacity now.
     fn better_store(&self, worse: &Replica) -> Option<StoreId> {
         self.best(self.better_stores(worse), None, OperatorKind::Place)
     }
 
-    /// The stores that can take one more replica beside others.
+    /// The stores that can take a new replica, given the region's other replicas.
     fn candidates(
         &self,
         kind: ReplicaKind,
@@ -594,9 +603,10 @@ impl<'a> Replicas<'a> {
         })
     }
 
-    /// The best of some stores for a replica. Of those on which it would lie alike, the one that is to have what
-    /// the replica's old store has, or else the one with the fewest replicas. A store that has too much to do now is
-    /// waited for, if the replica would lie worse on all others: it would only have to move once more.
+    /// Chooses among the candidates with the best score. It prefers the successor of the replaced
+    /// replica's store, and otherwise the store with the fewest replicas. If the best stores have
+    /// no capacity now, it returns `None` and waits, because a replica on a worse store would only
+    /// have to move again.
     fn best(
         &self,
         mut candidates: Vec<(PlacementScore, &Store)>,
@@ -624,7 +634,7 @@ impl<'a> Replicas<'a> {
             .into_iter()
             .map(|(_, store)| (self.view.is_slow(store), store.descriptor.id))
             .filter(|(_, store)| self.view.has_capacity(*store, kind))
-            // A slow disk is better than a replica less.
+            // Slow stores come last, but a slow disk is better than a missing replica.
             .min_by_key(|(is_slow, store)| {
                 let coming = coming.get(store).copied().unwrap_or(0);
                 (*is_slow, self.view.regions.replica_count(*store) + coming, *store)

@@ -1,7 +1,7 @@
-//! One round of balance: the regions that it samples, and the operators that it has proposed so far.
+//! One balancing round: the regions that it samples, and the operators that it has proposed so far.
 //!
-//! A store may have hundreds of thousands of regions. So a few of them are examined, and others in the next
-//! round. Which ones follows from the time, so that the same view always leads to the same proposals.
+//! A store may have hundreds of thousands of regions, so each round samples a different few. The
+//! sample is derived from the time, so the same view always yields the same proposals.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -15,21 +15,21 @@ use super::{View, affinity, moves, replicas, rule_placement, transferee_on};
 use crate::map::{Flows, StoreLoad};
 use crate::operator::{Operator, OperatorKind, Status, Step};
 
-/// How long a store is not asked again to split a region that it has split, in milliseconds. Before that, nobody knows
-/// how busy the parts are.
+/// The delay after a successful split by load before the region is split again. Until then, the
+/// load of its parts is unknown.
 const SPLIT_COOLDOWN_MS: u64 = 20_000;
-/// The same if it has not split it.
+/// The delay before a failed split by load is requested again.
 pub(super) const SPLIT_RETRY_MS: u64 = 5 * 60_000;
 
-/// What a round works with.
+/// The state of one balancing round. Stores are identified by their index in `shares`.
 pub(super) struct Round<'a> {
     pub view: &'a View<'a>,
     pub flows: &'a Flows,
     pub shares: Shares,
     pub proposed: Vec<Operator>,
-    /// Regions for which something is proposed.
+    /// The regions that already have a proposal in this round.
     taken: HashSet<RegionId>,
-    /// How often some regions were chosen.
+    /// The number of samples drawn so far, which varies the next sample.
     chosen: u64,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Relocation<'a> {
     pub report: &'a RegionReport,
     from: usize,
     pub to: usize,
-    /// The new replica leads in the end.
+    /// Whether leadership moves with the replica.
     leads: bool,
     worth: f64,
 }
@@ -62,12 +62,12 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The regions on the store at a place.
+    /// The regions on the store at index `at`.
     pub fn load(&self, at: usize) -> Option<&'a StoreLoad> {
         self.view.regions.load(self.shares.store(at))
     }
 
-    /// Some of these regions, and others the next time.
+    /// A sample of up to `count` of these regions. Each call returns a different one.
     pub fn some(&mut self, regions: &BTreeSet<RegionId>, count: usize) -> Vec<RegionId> {
         self.chosen += 1;
         let Some(from) = any(regions, self.view.now.0.wrapping_add(self.chosen)) else {
@@ -76,27 +76,30 @@ impl<'a> Round<'a> {
         regions.range(from..).chain(regions.range(..from)).take(count).copied().collect()
     }
 
-    /// Which stores do not have their turns in this round, of which each can examine so many. Otherwise those for
-    /// which nothing can be done would keep the others waiting for ever, where there are very many stores.
+    /// Flags the stores to skip in this round, so that about `budget` remain. The choice changes
+    /// every round. Otherwise, in a very large cluster, stores for which nothing can be done would
+    /// starve the others.
     pub fn skipped_stores(&self, budget: usize) -> Vec<bool> {
         (0..self.shares.count()).map(|at| !self.has_turn(at, budget)).collect()
     }
 
-    /// Whether the store at a place is not one of the [skipped](Self::skipped_stores).
+    /// Whether the store at index `at` is examined in this round, rather than
+    /// [skipped](Self::skipped_stores).
     pub fn has_turn(&self, at: usize, budget: usize) -> bool {
         let groups = self.shares.count().div_ceil(budget).max(1) as u64;
         splitmix64(self.view.now.0 ^ self.shares.store(at).0).is_multiple_of(groups)
     }
 
-    /// Whether balance may touch a region now, where the cooldown after a move is so long.
+    /// Whether balancing may change a region now: it has no operator or proposal, and its cooldown
+    /// has passed.
     fn is_free(&self, region: RegionId, cooldown_ms: u64) -> bool {
         !self.view.is_cooling_down(region, cooldown_ms)
             && !self.taken.contains(&region)
             && self.view.operators.concerning(region).is_none()
     }
 
-    /// The voter on the store at a place, if it could lead the region at once, and the region's rule does not want
-    /// the leader where it is.
+    /// The voter on the store at index `at`, if it could lead the region at once, and no rule or
+    /// affinity keeps the leader where it is.
     fn can_lead(&self, report: &RegionReport, at: usize) -> Option<Peer> {
         let store = self.shares.store(at);
         let transferee = transferee_on(report, store)?;
@@ -106,8 +109,8 @@ impl<'a> Round<'a> {
         is_able.then_some(transferee)
     }
 
-    /// Of some regions, the one whose leader is most worth moving, and to whom. `only_to` is the place of the
-    /// store that is to get it, if that is given.
+    /// The most valuable leader transfer among `regions`. If `only_to` is given, only transfers to
+    /// the store at that index are considered.
     pub fn best_transfer(
         &self,
         regions: impl IntoIterator<Item = RegionId>,
@@ -140,9 +143,9 @@ impl<'a> Round<'a> {
         best
     }
 
-    /// Of some regions, the best voter that could take over from the leader at once: that on the store that
-    /// leads least for its share. From a full disk, a store that is not to lead is the last resort. `None` if there
-    /// is none.
+    /// The best transfer for evicting a region's leader: to the ready voter whose store leads the
+    /// fewest regions relative to its share. If the leader's disk is full, a store that should not
+    /// lead is the last resort. `None` if no voter can take over.
     pub fn successor(&self, region: RegionId) -> Option<Transfer<'a>> {
         let report: &'a RegionReport = self.view.regions.get(region)?;
         if self.taken.contains(&region) || self.view.operators.concerning(region).is_some() {
@@ -158,8 +161,8 @@ impl<'a> Round<'a> {
         Some(Transfer { report, to, worth: 0.0 })
     }
 
-    /// The best voter that [relieves](View::relieves_full_disk) the leader. If its store has too many transfers, the
-    /// region waits for it.
+    /// The best voter that [relieves](View::relieves_full_disk) the leader. If its store is at its
+    /// limit of transfers, returns `None`, so that the region waits for it.
     fn last_resort(&self, report: &RegionReport) -> Option<Peer> {
         let stores = report.region.peers.iter().map(|peer| peer.store);
         let stores = stores.filter(|store| self.view.relieves_full_disk(report, *store));
@@ -187,31 +190,32 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// What moves with a replica.
+    /// The load that moves with a replica, including the leader's load if `leads`.
     fn amounts(&self, report: &RegionReport, leads: bool) -> Amounts {
         let flow = self.flows.of(report.region.id);
         let held = of_replica(report, flow);
         if leads { together(&of_leader(flow), &held) } else { held }
     }
 
-    /// The place of the store that leads a region when its leader's replica has moved to `to`, and is not asked to lead
-    /// there. Another voter takes over if one can.
+    /// The index of the store that will lead a region after its leader's replica has moved to `to`
+    /// without the leadership. That is another voter if one can take over, and otherwise `to`.
     fn transferee(&self, report: &RegionReport, to: usize) -> usize {
         let transferee = moves::transferee(self.view, report, None, |_| true);
         transferee.and_then(|transferee| self.shares.place(transferee.store)).unwrap_or(to)
     }
 
-    /// What it upsets that the transferee gets all that clients ask of a region. That it leads one region more
-    /// does not count: any other leader makes up for that, and regions with one replica could hardly move
-    /// otherwise.
+    /// The imbalance added when the transferee takes over the region's client load. Its extra
+    /// leader is not counted: moving any other leader compensates for that, and otherwise regions
+    /// with one replica could hardly move.
     fn transferee_imbalance(&self, report: &RegionReport, from: usize, to: usize) -> f64 {
         let mut asked = of_leader(self.flows.of(report.region.id));
         asked[Measure::Leaders as usize] = 0.0;
         self.shares.upset(from, self.transferee(report, to), &asked)
     }
 
-    /// Of some regions, the one whose replica is most worth moving away from a store, to one of some others,
-    /// of which the first that can have it gets it. If it is to lead there, it must lead now.
+    /// The most valuable move of a replica of one of `regions` off the store `from`. Each region is
+    /// considered for the first of `targets` that can take it. With `leads`, leadership moves too,
+    /// so only regions that `from` leads qualify.
     pub fn best_relocation(
         &self,
         regions: impl IntoIterator<Item = RegionId>,
@@ -224,7 +228,7 @@ impl<'a> Round<'a> {
         let mut best: Option<(bool, Relocation<'a>)> = None;
         for region in regions {
             let Some(report) = view.regions.get(region) else { continue };
-            // A leader that moves costs its clients a retry.
+            // Prefer followers, because moving a leader costs its clients a retry.
             let is_follower = report.leader.store != store;
             let is_meant = !(leads && is_follower) && self.may_move(report, store);
             if !is_meant || !self.is_free(region, view.config.region_cooldown_ms) {
@@ -244,7 +248,7 @@ impl<'a> Round<'a> {
                 let Some(worth) = self.shares.worth_beside(from, to, &amounts, goal, upset) else {
                     continue;
                 };
-                // The next ones have more already.
+                // The remaining targets are fuller, so they cannot beat the best move.
                 if least.is_some_and(|least| (is_follower, worth) <= least) {
                     break;
                 }
@@ -253,7 +257,8 @@ impl<'a> Round<'a> {
                 if !may_hold || leads && rule_placement::keeps_leader(view, report, target) {
                     continue;
                 }
-                // A region on its way to its rule may have freed this store for another replica.
+                // A region that is still converging on its rule may have freed this store for
+                // another replica.
                 if view.is_whole(report) && !replicas::awaits_rule(view, report) {
                     best = Some((is_follower, Relocation { report, from, to, leads, worth }));
                 }
@@ -263,8 +268,9 @@ impl<'a> Round<'a> {
         best.map(|(_, relocation)| relocation)
     }
 
-    /// Whether a region's replica on a store has data that could be copied elsewhere now. While another one is to be
-    /// replaced, and waits for its turn, it does not move: the repair would take what was copied for the lost one.
+    /// Whether the region's replica on `store` has data that can be copied elsewhere now. It does
+    /// not move while another replica awaits replacement, because the repair would use the new copy
+    /// to replace the lost replica instead.
     fn may_move(&self, report: &RegionReport, store: StoreId) -> bool {
         let has_data = |peer: &Peer| ReplicaKind::from(peer) != ReplicaKind::Witness;
         let is_lost = |peer: &Peer| self.view.health(peer.store).must_be_left();
@@ -276,7 +282,7 @@ impl<'a> Round<'a> {
             && affinity::store_of(self.view, report) != Some(store)
     }
 
-    /// Whether a user has changed the region's replicas lately, or it was merged.
+    /// Whether a user has recently changed the region's replicas, or the region had a recent merge.
     fn is_chosen(&self, region: RegionId) -> bool {
         let last = self.view.operators.last_settled(region);
         let cooldown_ms = self.view.config.merge_cooldown_ms;
@@ -315,7 +321,7 @@ impl<'a> Round<'a> {
         true
     }
 
-    /// Proposes to have a region split by load, if it may be touched.
+    /// Proposes to split a region by load, unless it is busy or a split was requested recently.
     pub fn split_by_load(&mut self, region: RegionId, why: &str) {
         let Some(report) = self.view.regions.get(region) else { return };
         let last = self.view.operators.last_finished(region);
@@ -337,8 +343,8 @@ impl<'a> Round<'a> {
     }
 }
 
-/// One of some regions, another one for each number. Ids may have large gaps, so the space between the
-/// first and the last one is bisected until one is left, and both parts have the same chance.
+/// Picks a pseudo-random region, seeded by `number`. Ids may have large gaps, so the range of ids
+/// is bisected until one is left, choosing either half with equal probability.
 fn any(regions: &BTreeSet<RegionId>, number: u64) -> Option<RegionId> {
     let (mut first, mut last) = (*regions.first()?, *regions.last()?);
     let mut choices = splitmix64(number);
@@ -359,7 +365,7 @@ mod tests {
 
     #[test]
     fn every_region_of_a_store_has_its_turn_however_large_the_gaps_between_their_ids_are() {
-        // After a recovery of placement, ids go on a thousand million further.
+        // After a recovery of placement, ids jump ahead by a billion.
         let begins = [1, 1_000_000_000, 2_000_000_000];
         let ids = begins.into_iter().flat_map(|begin| (0..400).map(move |id| begin + id * 4));
         let regions: BTreeSet<RegionId> = ids.map(RegionId).collect();

@@ -1,10 +1,10 @@
-//! The scheduler `place`, for rule work that can wait: replicas that would be better placed elsewhere, leaders that
-//! their region's rule wants elsewhere, and regions in which a rule begins or ends.
+//! The `place` scheduler, for rule work that is not urgent. It moves badly placed replicas, moves
+//! leaders to the stores that their rules prefer, and splits regions at rule boundaries.
 //!
-//! Nothing of that is done to a region that lacks something. A replica is only moved to where it lies better, and a
-//! leader only to where the rule wants it. So all of it comes to an end, and nothing goes to and fro. After stores
-//! have come, gone or got other labels, replicas stay where they are for a while: more of that may follow, and
-//! copying is expensive.
+//! A region that needs a repair is left to the replica checker. A replica moves only to a better
+//! store, and a leader only to a store that the rule prefers, so the scheduler converges and never
+//! oscillates. After stores join, leave or change labels, replicas stay in place for a cooldown,
+//! because more changes may follow and copying is expensive.
 
 use std::sync::Arc;
 
@@ -16,12 +16,13 @@ use crate::map::{Store, StoreHealth};
 use crate::operator::{Operator, OperatorKind, Step};
 use crate::rules::labels;
 
-/// Moves that one round proposes at most.
+/// The maximum number of moves in one round.
 const MAX_MOVES_PER_ROUND: usize = 8;
-/// How many stores one round compares at most, counted for each region for which it looks for a better one.
+/// The maximum number of store comparisons in one round. Each search for a better store compares
+/// all stores.
 const MAX_COMPARED_STORES: usize = 50_000;
 
-/// Proposes to move replicas and leaders of `part` of the regions to where they lie better.
+/// Proposes to move replicas and leaders of the regions in `part` to better stores.
 pub fn improve(
     view: &View<'_>,
     part: &[Arc<RegionReport>],
@@ -47,8 +48,8 @@ pub fn improve(
     proposed
 }
 
-/// The regions, each time from another one on. So none is left out for ever where there is too much to do for one
-/// round.
+/// The regions, starting at a different one in each round. So no region is starved when there is
+/// more work than one round can do.
 fn rotated<'a>(
     view: &View<'_>,
     part: &'a [Arc<RegionReport>],
@@ -59,7 +60,8 @@ fn rotated<'a>(
     from.iter().chain(before)
 }
 
-/// Has a region led where its rule wants that, if one of its replicas there can lead.
+/// Proposes to move a region's leader to a store that its rule prefers, if a replica there can
+/// lead.
 fn lead_where_wanted(view: &View<'_>, report: &RegionReport) -> Option<Operator> {
     let (region, from) = (report.region.id, report.leader.store);
     let fit = Fit::of(view, &report.region.range);
@@ -86,8 +88,8 @@ fn lead_where_wanted(view: &View<'_>, report: &RegionReport) -> Option<Operator>
     Some(Operator::plan(report, OperatorKind::Leader, reason, steps, view.now))
 }
 
-/// Whether a region's leader is where its rule or its affinity wants it, and would not be so on another store. A store
-/// that leads badly is left all the same.
+/// Whether a region's affinity or rule keeps its leader on the current store, rather than on `to`.
+/// A rule does not keep a leader on a store that should shed its leaders.
 pub(super) fn keeps_leader(view: &View<'_>, report: &RegionReport, to: StoreId) -> bool {
     let here = report.leader.store;
     if affinity::store_of(view, report) == Some(here) {
@@ -99,7 +101,7 @@ pub(super) fn keeps_leader(view: &View<'_>, report: &RegionReport, to: StoreId) 
     !view.should_shed_leaders(here) && is_wanted(here) && !is_wanted(to)
 }
 
-/// Commands to split regions where a rule begins or ends. They are given again until the regions are split.
+/// Commands that split regions at rule boundaries. They are resent until the regions have split.
 pub fn split_commands(view: &View<'_>, part: &[Arc<RegionReport>]) -> Vec<SchedulingCommand> {
     let is_idle = |report: &&Arc<RegionReport>| {
         !report.region.in_joint() && view.operators.concerning(report.region.id).is_none()
@@ -174,7 +176,7 @@ mod tests {
             self.proposed().iter().map(Operator::to_string).collect()
         }
 
-        /// Has the region's leader do what is proposed.
+        /// Executes the proposed operator on the region.
         fn carry_out(&mut self) {
             let operator = self.proposed().pop().expect("something is to be done");
             let mut region = (**self.regions.get(RegionId(1)).unwrap()).clone();
@@ -208,7 +210,7 @@ mod tests {
         scene.carry_out();
         assert_eq!(scene.described(), [""; 0]);
         assert!(is_as_wanted(&scene));
-        // In two zones no three replicas are apart.
+        // With only two zones, three replicas cannot all be isolated.
         let mut scene = Scene::new(&["zone=a", "zone=b", "zone=b", "zone=a"]);
         assert_eq!(scene.described(), [""; 0]);
         assert!(is_as_wanted(&scene));

@@ -1,13 +1,14 @@
-//! Scatter: it spreads the replicas and the leaders of some regions over the stores, at the request of a user or a
-//! client.
+//! Scatter: spreads the replicas and leaders of a group of regions over the stores, at the request
+//! of a user or a client.
 //!
-//! A plan says for each region what is to change, and the regions are then changed one by one, like any
-//! that a user names ([`super::moves`]). The regions are spread as a group: replicas, and then leaders,
-//! go one by one from the store that has most of them to one that has fewest. Where that leaves a choice,
-//! all regions of the stores count. A move that does not help is not made.
+//! A plan lists the changes for each region. The regions are then changed one by one, like a user's
+//! manual changes ([`super::moves`]). The group is spread as a whole: replicas, and then leaders,
+//! move one at a time from the store that has the most of the group's to one that has the fewest.
+//! Ties are broken by the stores' total counts. A move that does not improve the spread is not
+//! made.
 //!
-//! No replica goes to where it lies worse, by the rules and the labels of the stores. One that lies badly goes to
-//! a better place first. A region for which that leaves nothing to do stays as it is.
+//! No replica moves to a worse store, as judged by the rules and the stores' labels. A badly placed
+//! replica first moves to a better store. A region with no useful move stays as it is.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,25 +23,26 @@ use super::moves::{self, MoveError};
 use super::{View, replicas};
 use crate::operator::OperatorKind;
 
-/// How often the plan is examined again for a move that helps. A few times are enough, as a rule.
+/// The maximum number of passes over the plan in search of a useful move. A few are usually enough.
 const MAX_ROUNDS: usize = 16;
-/// Ways for a replica to move that one plan compares at most, because look-ups wait for it. What it does not get to
-/// stays where it is.
+/// The maximum number of candidate moves that one plan evaluates, because region lookups are
+/// blocked meanwhile. Replicas that it does not reach stay in place.
 const MAX_CANDIDATE_MOVES: usize = 50_000;
 
-/// What is to change of each region, or what has to be waited for.
+/// The changes for each region, or the regions that must be waited for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScatterPlan {
-    /// Regions that do not change are left out.
+    /// Regions that do not change are omitted.
     pub changes: Vec<(RegionId, ReplicaChanges)>,
-    /// Regions that are to get or to lose a replica first. As long as there are any, nothing is planned.
+    /// Regions that must first gain or lose a replica. While there are any, nothing is planned.
     pub unsettled: Vec<RegionId>,
 }
 
-/// Replicas or leaders on a store: those of the group, and all.
+/// The number of replicas or leaders on a store: those of the group, and the total.
 type Load = (usize, usize);
 
-/// Loads by store, and in their order: there may be a thousand stores, and each region looks for one with least.
+/// Loads indexed by store, and also sorted by load. There may be a thousand stores, and each region
+/// looks for the least loaded one.
 #[derive(Default)]
 struct Loads {
     by_store: BTreeMap<StoreId, Load>,
@@ -59,12 +61,13 @@ impl Loads {
         self.in_order.insert((load, store));
     }
 
-    /// The stores, beginning with those that have least.
+    /// The stores, least loaded first.
     fn least(&self) -> impl Iterator<Item = StoreId> {
         self.in_order.iter().map(|(_, store)| *store)
     }
 
-    /// Whether it helps to move one from a store to another. Then it would not help to move it back.
+    /// Whether moving one replica or leader from `from` to `to` improves the spread. If it does,
+    /// moving it back would not.
     fn is_worth(&self, from: StoreId, to: StoreId) -> bool {
         let (ours, all) = self.of(from);
         let (theirs, all_there) = self.of(to);
@@ -79,15 +82,15 @@ impl Loads {
     }
 }
 
-/// One of the regions, as it is to be.
+/// The planned placement of one region of the group.
 struct Spread<'a> {
     report: &'a RegionReport,
-    /// The stores of its voters with data.
+    /// The stores of its full voters.
     voters: Vec<StoreId>,
     leader: StoreId,
 }
 
-/// Plans to spread some regions. Those that placement does not know are an error, by the first of them.
+/// Plans to spread a group of regions. Fails with the first region that placement does not know.
 pub fn plan(view: &View<'_>, regions: &[RegionId]) -> Result<ScatterPlan, RegionId> {
     let mut settled = Vec::new();
     let mut unsettled = Vec::new();
@@ -95,12 +98,12 @@ pub fn plan(view: &View<'_>, regions: &[RegionId]) -> Result<ScatterPlan, Region
         let report: &RegionReport = view.regions.get(*region).ok_or(*region)?;
         if view.is_whole(report) { settled.push(report) } else { unsettled.push(*region) }
     }
-    // The caller asks again, every moment until they are settled.
+    // The caller retries until all regions are settled.
     let changes = if unsettled.is_empty() { changes_of(view, settled) } else { Vec::new() };
     Ok(ScatterPlan { changes, unsettled })
 }
 
-/// Why a region is not spread that a client has named.
+/// Why a region that a client named is not scattered.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ScatterError {
     #[error("region {region} is not known")]
@@ -114,7 +117,7 @@ pub enum ScatterError {
 }
 
 impl ScatterError {
-    /// The region that is not spread.
+    /// The region that is not scattered.
     pub fn region(&self) -> RegionId {
         match self {
             Self::Unknown { region }
@@ -125,8 +128,8 @@ impl ScatterError {
     }
 }
 
-/// Plans to spread those of some regions that can be spread now, and says why the others cannot. One that is being
-/// spread already is neither.
+/// Plans to spread the regions that can be scattered now, and returns an error for each of the
+/// others. A region that is already being scattered gets neither.
 pub fn plan_each(
     view: &View<'_>,
     regions: &[RegionId],
@@ -144,7 +147,7 @@ pub fn plan_each(
     (changes_of(view, settled), refused)
 }
 
-/// What is to change of regions that are whole.
+/// The changes that spread these regions, none of which needs a repair.
 fn changes_of(view: &View<'_>, regions: Vec<&RegionReport>) -> Vec<(RegionId, ReplicaChanges)> {
     let spread = regions.into_iter().map(|report| {
         let peers = report.region.peers.iter();
@@ -159,8 +162,8 @@ fn changes_of(view: &View<'_>, regions: Vec<&RegionReport>) -> Vec<(RegionId, Re
     let mut planned = Vec::new();
     for spread in &spread {
         let Some(changes) = spread.changes() else { continue };
-        // One move may have made a better place for what was moved before. What is not examined now is
-        // examined when it is to be done.
+        // A later move may have opened a better store for a replica that moved earlier. Changes
+        // beyond the budget are checked when they are executed instead.
         if budget == 0 || moves::are_kept(view, spread.report, &changes) {
             planned.push((spread.report.region.id, changes));
         }
@@ -202,7 +205,8 @@ fn spread_replicas(view: &View<'_>, regions: &mut [Spread<'_>]) {
                 Reverse((loads.of(store), store != spread.leader, store))
             });
             let Some(most) = from.first().map(|at| spread.voters[*at]) else { continue };
-            // Where it does not help to go from the one with most, it helps from no other, and to none with more.
+            // Stop at the first target that does not help the most loaded source: it helps no other
+            // source, and no fuller target helps either.
             let to = loads.least().filter(is_free).take_while(|to| loads.is_worth(most, *to));
             let ways = to.flat_map(|to| from.iter().map(move |at| (*at, to)));
             let helpful = ways.filter(|(at, to)| loads.is_worth(spread.voters[*at], *to));
@@ -232,7 +236,7 @@ fn spread_leaders(view: &View<'_>, regions: &mut [Spread<'_>]) {
         let mut has_moved = false;
         for spread in &mut *regions {
             let rule = Fit::of(view, &spread.report.region.range);
-            // Placement would move the leader back.
+            // Placement would move a leader off such a store again.
             let is_unwanted = |store: StoreId| {
                 view.stores.get(store).is_some_and(|store| !rule.leads_well(store))
             };
@@ -264,8 +268,8 @@ fn spread_leaders(view: &View<'_>, regions: &mut [Spread<'_>]) {
 }
 
 impl Spread<'_> {
-    /// Has voters that lie badly go to where they lie better, if one of the targets is such a place. Placement would
-    /// do the same later. `searches` counts how often it may still look for a place.
+    /// Moves badly placed voters to better stores among `targets`, as placement would do later
+    /// anyway. `searches` is the remaining budget of searches for a store.
     fn improve_placement(
         &mut self,
         view: &View<'_>,
@@ -346,7 +350,7 @@ mod tests {
         scene
     }
 
-    /// The stores of a region's replicas, and that of its leader, when a plan was carried out.
+    /// The stores of a region's replicas, and of its leader, after a plan has been executed.
     fn after(scene: &Cluster, plan: &ScatterPlan, id: RegionId) -> (Vec<StoreId>, StoreId) {
         let region = scene.regions.get(id).unwrap();
         let changes = plan.changes.iter().find(|(changed, _)| *changed == id);
@@ -372,8 +376,8 @@ mod tests {
         assert_eq!(leaders, [1, 1, 1, 2, 2, 2]);
     }
 
-    /// How many replicas and leaders each store has when the plan for some of the regions was carried
-    /// out, and how many replicas moved.
+    /// Scatters the regions in `group`. Returns each store's numbers of replicas and leaders, and
+    /// how many replicas moved.
     fn scattered(
         store_count: u64,
         regions: impl IntoIterator<Item = ReportBuilder>,
@@ -439,7 +443,8 @@ mod tests {
 
     #[test]
     fn a_region_is_spread_only_to_where_placement_leaves_it() {
-        // All regions need the only store of zone a, and most are without it or have two replicas in one zone.
+        // Every region needs the only store of zone a. Most lack it, or have two replicas in one
+        // zone.
         let stores = labelled(&["zone=a", "zone=b", "zone=b", "zone=c", "zone=c"], NOW);
         let zone = |store: &StoreId| match store.0 {
             1 => 'a',

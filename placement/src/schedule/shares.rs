@@ -1,17 +1,18 @@
 //! Store shares: each store's amount of every balanced measure, and its fair share of that.
 //!
-//! A store's *level* is what it has divided by its share. At 1.1 it has a tenth too much. A usual store has
-//! the same share of the leaders as any other, and of the data a share that fits its disk. A user may give
-//! it another weight. Running operators count as if they had succeeded.
+//! A store's *level* in a measure is its amount divided by its share, so at 1.1 it has a tenth too
+//! much. By default all stores have equal shares of the leaders, and shares of the data in
+//! proportion to their disks. A user may give a store other weights. Running operators count as if
+//! they had succeeded.
 //!
-//! **A move has to be worth it** ([`Shares::worth`]). It evens out two stores in some measures, and may
-//! drive them apart in others. What it evens out must outweigh that. The sum of all differences, squared,
-//! falls with every move of every scheduler, so the moves come to an end, however the schedulers differ in
-//! what they want. And no move turns a difference around in what it is made for, unless much less of it is left
-//! ([`Goal::max_overshoot`]).
+//! **A move must be worthwhile** ([`Shares::worth`]). It evens out two stores in some measures, and
+//! may unbalance them in others. The gain must outweigh that loss. So every move of every scheduler
+//! lowers the sum of all squared differences, and the moves come to an end even though the
+//! schedulers have different goals. No move reverses the difference in its own goal's measure,
+//! unless the reversed difference is much smaller ([`Goal::max_overshoot`]).
 //!
-//! Where there is little of something, differences do not matter: each measure has a least share. What costs a
-//! copy is not moved for what clients do with a store that is not [`busy`].
+//! Differences between small amounts do not matter, so each measure has a minimum share. No replica
+//! is copied to balance the client load of a store that is not [`busy`].
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -22,32 +23,32 @@ use super::View;
 use crate::map::{BUSY_THRESHOLD, Flow, Flows, Store, StoreHealth, StoreState};
 use crate::operator::{Operator, StoreHeadroom};
 
-/// Something that is spread over the stores.
+/// A quantity that is balanced across the stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Measure {
-    /// Regions that a store leads.
+    /// The number of regions that a store leads.
     Leaders,
-    /// What clients ask of the regions that a store leads, in a second.
+    /// Client requests per second to the regions that a store leads.
     Requests,
     BytesRead,
     KeysRead,
-    /// Bytes of a store's replicas.
+    /// The total size of a store's replicas, in bytes.
     Data,
-    /// The number of its replicas.
+    /// The number of a store's replicas.
     Replicas,
-    /// What is written to its replicas in a second.
+    /// Bytes written per second to a store's replicas.
     BytesWritten,
     KeysWritten,
 }
 
 const MEASURE_COUNT: usize = 8;
 
-/// So much of each [`Measure`].
+/// One amount for each [`Measure`].
 pub type Amounts = [f64; MEASURE_COUNT];
 
-/// The least share of a store. A hundredth of it makes no difference to anybody. A store has time for many more
-/// requests than this. But a leader moves at next to no cost, and users see a store that has thrice as many as the
-/// others.
+/// The minimum share of a store in each measure, chosen so that 1 % of it is negligible. A store
+/// can serve many more requests than this minimum. But a leader transfer is nearly free, and users
+/// notice a store that has three times the requests of the others.
 const MIN_SHARES: Amounts = [
     25.0,
     1_500.0,
@@ -71,74 +72,75 @@ const BUSY_THRESHOLDS: Amounts = [
     BUSY_THRESHOLD.keys_written as f64,
 ];
 
-/// With how much of something a store is busy. Zero for what it only has.
+/// The load at which a store counts as busy. Zero for the measures that are not rates.
 pub fn busy(measure: Measure) -> f64 {
     BUSY_THRESHOLDS[measure as usize]
 }
 
-/// What a difference weighs. What is read shows in three measures, and what is written in two. A region more or
-/// less costs a store little, so the number of regions yields to their data. And where no store is busy, what
-/// clients do yields to the other measures.
+/// The weight of an imbalance in each measure. Reads appear in three measures and writes in two, so
+/// they divide their weight. One region more or less costs a store little, so replica count yields
+/// to data size. While no store is busy, client load also yields to the other measures: see
+/// `Shares::effects`.
 const MEASURE_WEIGHTS: Amounts = [1.0, 1.0 / 3.0, 1.0 / 3.0, 1.0 / 3.0, 1.0, 0.2, 0.5, 0.5];
 
-/// Differences that are smaller come from rounding.
+/// Smaller differences are rounding errors.
 pub(super) const ROUNDING_EPSILON: f64 = 1e-9;
 
 fn in_order(one: &(f64, usize), other: &(f64, usize)) -> Ordering {
     one.0.total_cmp(&other.0).then(one.1.cmp(&other.1))
 }
 
-/// What a region adds to the store that leads it.
+/// The load that a region puts on the store that leads it.
 pub fn of_leader(flow: Flow) -> Amounts {
     let (requests, bytes, keys) = (flow.requests, flow.bytes_read, flow.keys_read);
     [1.0, requests as f64, bytes as f64, keys as f64, 0.0, 0.0, 0.0, 0.0]
 }
 
-/// What a region adds to each store that has its data.
+/// The load that a region puts on each store that holds its data.
 pub fn of_replica(report: &RegionReport, flow: Flow) -> Amounts {
     let (bytes, keys) = (flow.bytes_written as f64, flow.keys_written as f64);
     [0.0, 0.0, 0.0, 0.0, report.approximate_size as f64, 1.0, bytes, keys]
 }
 
-/// Both.
+/// The sum of two loads.
 pub fn together(one: &Amounts, other: &Amounts) -> Amounts {
     std::array::from_fn(|at| one[at] + other[at])
 }
 
-/// What a move is made for.
+/// The purpose of a move, and the conditions that it must meet.
 #[derive(Clone, Copy, Debug)]
 pub struct Goal {
     pub measure: Measure,
     /// The levels of two stores must differ by more than this.
     pub gap: f64,
-    /// What the move evens out must be worth so many times what it upsets.
+    /// The move must remove this many times the imbalance that it adds.
     pub min_gain_ratio: f64,
-    /// Which part of the difference there may be afterwards the other way round. Always less than one: then the same
-    /// thing does not move back for what is left.
+    /// The largest reversed difference that the move may leave, as a fraction of the original one.
+    /// It is always below one, so that the same load is never moved back.
     pub max_overshoot: f64,
-    /// The highest level of a store that gets something.
+    /// The highest level that the receiving store may have.
     pub ceiling: Option<f64>,
 }
 
-/// What a move does to one measure.
+/// The effect of a move on one measure.
 struct Effect {
-    /// The measure's place in [`Amounts`].
+    /// The measure's index in [`Amounts`].
     at: usize,
-    /// By how much the giver's level is above the taker's.
+    /// How far the source's level is above the target's before the move.
     before: f64,
     after: f64,
-    /// By so much falls the sum of the squares.
+    /// The decrease in the sum of squared differences. Negative if the move adds imbalance.
     change: f64,
 }
 
-/// One store.
+/// One store's amounts and shares.
 #[derive(Clone, Debug)]
 struct Row {
     store: StoreId,
     has: Amounts,
-    /// Zero where the store is to have none.
+    /// Zero in a measure of which the store should have nothing.
     share: Amounts,
-    /// How much it leads, and how much data it has, beside other stores. Zero if it is to get none.
+    /// The store's relative weights for leaders and for data. Zero if it should receive none.
     weights: (f64, f64),
     is_live: bool,
     headroom: StoreHeadroom,
@@ -166,7 +168,8 @@ impl Row {
         };
         let data_weight = if is_good { f64::from(policy.data_weight) } else { 0.0 };
         let mut headroom = view.operators.headroom(id);
-        // A disk that does not keep up gets no more to do. A store of weight 0 would give the replica away again.
+        // A store with a full or slow disk gets no new replica. A store of weight 0 would only give
+        // it away again.
         if !view.has_free_disk(store) || view.is_slow(store) || view.has_no_data_weight(id) {
             headroom.incoming = 0;
         }
@@ -182,7 +185,7 @@ impl Row {
     }
 }
 
-/// All stores with what they have and what their shares are.
+/// The amounts and fair shares of all stores.
 #[derive(Clone, Debug)]
 pub struct Shares {
     rows: Vec<Row>,
@@ -198,7 +201,7 @@ impl Shares {
         let known: Vec<&Store> =
             known.filter(|store| store.descriptor.state != StoreState::Tombstone).collect();
         let mut rows: Vec<Row> = known.iter().map(|store| Row::new(view, flows, store)).collect();
-        // A disk twice as large gets twice as much. One of unknown size counts as an average one.
+        // Data weights scale with disk capacity. A disk of unknown size counts as an average one.
         let sizes = known.iter().map(|store| store.stats.capacity as f64);
         let sizes: Vec<f64> = sizes.filter(|size| *size > 0.0).collect();
         let average = sizes.iter().sum::<f64>() / sizes.len().max(1) as f64;
@@ -241,7 +244,8 @@ impl Shares {
         }
     }
 
-    /// Gives each store its share of what those have that are to have some.
+    /// Divides each measure's total among the stores by weight. Stores of weight zero do not
+    /// contribute to the total.
     fn assign_shares(&mut self) {
         for (at, least) in MIN_SHARES.iter().enumerate() {
             let of_leaders = at < Measure::Data as usize;
@@ -257,37 +261,38 @@ impl Shares {
         }
     }
 
-    /// How many stores there are. Each is named by its place among them.
+    /// The number of stores. The other methods identify a store by its index, from zero to this
+    /// count.
     pub fn count(&self) -> usize {
         self.rows.len()
     }
 
-    /// The place of a store.
+    /// The index of a store.
     pub fn place(&self, store: StoreId) -> Option<usize> {
         self.row_index.get(&store).copied()
     }
 
-    /// The store at a place.
+    /// The store at an index.
     pub fn store(&self, at: usize) -> StoreId {
         self.rows[at].store
     }
 
-    /// Whether the store at a place responds.
+    /// Whether the store at index `at` responds.
     pub fn is_live(&self, at: usize) -> bool {
         self.rows[at].is_live
     }
 
-    /// What a store has of something.
+    /// A store's amount of a measure.
     pub fn has(&self, at: usize, measure: Measure) -> f64 {
         self.rows[at].has[measure as usize]
     }
 
-    /// A store's share of something; zero if it is to have none.
+    /// A store's fair share of a measure. Zero if it should have none.
     pub fn share(&self, at: usize, measure: Measure) -> f64 {
         self.rows[at].share[measure as usize]
     }
 
-    /// What a store has of something, divided by its share. `None` if it is to have none.
+    /// A store's amount of a measure, divided by its share. `None` if its share is zero.
     pub fn level(&self, at: usize, measure: Measure) -> Option<f64> {
         let share = self.share(at, measure);
         (share > 0.0).then(|| self.has(at, measure) / share)
@@ -306,7 +311,7 @@ impl Shares {
         if count > 0.0 { sum / count } else { 0.0 }
     }
 
-    /// The levels of some of the stores that are to have something.
+    /// The level and index of each store that has a share and satisfies `is_meant`.
     fn levels(
         &self,
         measure: Measure,
@@ -316,14 +321,15 @@ impl Shares {
         meant.filter_map(move |at| Some((self.level(at, measure)?, at)))
     }
 
-    /// Of some stores, the one that has most for its share. Of equals it is the first.
+    /// The store with the highest level among those that satisfy `is_meant`. Ties go to the lowest
+    /// index.
     pub fn most(&self, measure: Measure, is_meant: impl Fn(usize) -> bool) -> Option<usize> {
         let levels = self.levels(measure, is_meant);
         let most = levels.max_by(|one, other| one.0.total_cmp(&other.0).then(other.1.cmp(&one.1)));
         most.map(|(_, at)| at)
     }
 
-    /// Of some stores, so many that have least for their shares. The one that has least comes first.
+    /// The `count` stores with the lowest levels among those that satisfy `is_meant`, lowest first.
     pub fn lowest(
         &self,
         measure: Measure,
@@ -331,7 +337,7 @@ impl Shares {
         is_meant: impl Fn(usize) -> bool,
     ) -> Vec<usize> {
         let mut levels: Vec<_> = self.levels(measure, is_meant).collect();
-        // There may be a thousand stores, and this is asked for each move.
+        // Avoid a full sort: there may be a thousand stores, and this runs for every move.
         if levels.len() > count {
             levels.select_nth_unstable_by(count, in_order);
             levels.truncate(count);
@@ -340,18 +346,19 @@ impl Shares {
         levels.into_iter().map(|(_, at)| at).collect()
     }
 
-    /// What the stores that are to have something have beyond their shares, all together.
+    /// The total amount that stores hold beyond their shares. Stores with a share of zero are not
+    /// counted.
     pub fn surplus(&self, measure: Measure) -> f64 {
         let meant = (0..self.count()).filter(|at| self.share(*at, measure) > 0.0);
         meant.map(|at| (self.has(at, measure) - self.share(at, measure)).max(0.0)).sum()
     }
 
-    /// Whether a store is to lead regions.
+    /// Whether a store should lead regions.
     pub fn may_lead(&self, at: usize) -> bool {
         self.rows[at].weights.0 > 0.0
     }
 
-    /// Whether a store may take part in one more transfer of a leader.
+    /// Whether a store may take part in one more leader transfer.
     pub fn may_transfer(&self, at: usize) -> bool {
         self.rows[at].headroom.leaders > 0
     }
@@ -366,12 +373,14 @@ impl Shares {
         self.rows[at].headroom.outgoing > 0
     }
 
-    /// What it is worth to move so much from one store to another. `None` if it is not worth it.
+    /// The net gain of moving `amounts` from one store to another, or `None` if the move is not
+    /// worthwhile.
     pub fn worth(&self, from: usize, to: usize, amounts: &Amounts, goal: &Goal) -> Option<f64> {
         self.worth_beside(from, to, amounts, goal, 0.0)
     }
 
-    /// The same for a move that upsets so much elsewhere: see [`Shares::upset`].
+    /// Like `worth`, for a move that also adds the imbalance `upset` elsewhere: see
+    /// [`Shares::upset`].
     pub fn worth_beside(
         &self,
         from: usize,
@@ -384,7 +393,8 @@ impl Shares {
         if amounts[goal.measure as usize] <= 0.0 || goal.ceiling.is_some_and(|most| level > most) {
             return None;
         }
-        // A store of weight 0 has no share of the replicas, so each that leaves it is worth the move.
+        // A store of weight 0 has no share of the replicas, so moving any replica off it is
+        // worthwhile.
         if goal.measure == Measure::Replicas && self.level(from, goal.measure).is_none() {
             return Some(1.0);
         }
@@ -405,12 +415,13 @@ impl Shares {
         is_worth.then_some(evened - upset)
     }
 
-    /// What it upsets to move so much from one store to another, whatever it evens out.
+    /// The imbalance that moving `amounts` from one store to another adds, ignoring any that it
+    /// removes.
     pub fn upset(&self, from: usize, to: usize, amounts: &Amounts) -> f64 {
         self.effects(from, to, amounts).map(|effect| (-effect.change).max(0.0)).sum()
     }
 
-    /// What a move does to each measure that it changes, and of which both stores are to have something.
+    /// The effect of a move on each measure that it changes and in which both stores have a share.
     fn effects(&self, from: usize, to: usize, amounts: &Amounts) -> impl Iterator<Item = Effect> {
         let (giver, taker) = (&self.rows[from], &self.rows[to]);
         amounts.iter().enumerate().filter_map(move |(at, amount)| {
@@ -425,7 +436,7 @@ impl Shares {
         })
     }
 
-    /// Counts a leader as moved.
+    /// Accounts for a proposed leader transfer.
     pub fn transfer(&mut self, from: usize, to: usize, amounts: &Amounts) {
         self.shift(from, to, amounts);
         for at in [from, to] {
@@ -434,10 +445,10 @@ impl Shares {
         }
     }
 
-    /// Counts a replica as moved, which is copied from the store that leads its region.
+    /// Accounts for a proposed replica move. The data is copied from the store `leader`.
     pub fn relocate(&mut self, from: usize, to: usize, leader: usize, amounts: &Amounts) {
         self.shift(from, to, amounts);
-        // Of large ones, only one begins at a time: the store has to have the time for it.
+        // A large copy uses up the rate limits of both stores, so only one starts per round.
         let is_large = amounts[Measure::Data as usize] > LARGE_REPLICA_BYTES;
         let headroom = &mut self.rows[to].headroom.incoming;
         *headroom = if is_large { 0 } else { headroom.saturating_sub(1) };
@@ -445,7 +456,7 @@ impl Shares {
         *headroom = if is_large { 0 } else { headroom.saturating_sub(1) };
     }
 
-    /// Counts so much as moved, which takes none of the stores' headroom for operators.
+    /// Moves `amounts` between two stores, without using their headroom for operators.
     pub fn shift(&mut self, from: usize, to: usize, amounts: &Amounts) {
         for (at, amount) in amounts.iter().enumerate() {
             let has = &mut self.rows[from].has[at];
@@ -455,5 +466,5 @@ impl Shares {
     }
 }
 
-/// Bytes of a replica that takes a while to copy.
+/// The size above which a replica takes a noticeable time to copy.
 const LARGE_REPLICA_BYTES: f64 = (1u64 << 20) as f64;

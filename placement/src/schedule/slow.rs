@@ -1,13 +1,14 @@
 //! Slow-store detection, by the latency of log writes.
 //!
-//! A store is slow when its writes take several times as long as those of the other stores, and long enough
-//! for anybody to notice, for a whole minute. So is one that sheds its leaders by itself for that long,
-//! because its disk does not keep up. It counts as slow until its writes have been nearly as fast as those
-//! of the others for ten minutes: so leaders do not go to and fro with every bad moment. That a store is
-//! slow is written down, and users see it. [`super::evict`] moves its leaders away.
+//! A store becomes slow when, for a whole minute, its writes take several times as long as those of
+//! the other stores, and long enough to be noticeable. It also becomes slow if it sheds leaders by
+//! itself for that long because its disk does not keep up. It stays marked until its writes have
+//! been nearly as fast as the others' for ten minutes, so leaders do not move back and forth with
+//! every hiccup. The mark is persisted, and shown to users. [`super::evict`] moves the store's
+//! leaders away.
 //!
-//! Where all stores are as slow, none is: nobody would do better. And of ten stores, one at most is,
-//! because the others have to lead what it led.
+//! If all stores are equally slow, none is marked, because no other store would do better. At most
+//! one store in ten is marked, because the others must take over its leaders.
 
 use std::collections::BTreeMap;
 
@@ -16,25 +17,26 @@ use esker_model::{StoreId, Time};
 use super::View;
 use crate::map::{Store, StoreHealth};
 
-/// A store is slow whose writes take so many times as long as those of the others, and this many
-/// microseconds.
+/// A store is slow if its write latency reaches both this multiple of the median store's, and this
+/// many microseconds.
 const SLOW_THRESHOLD: (u64, u64) = (5, 50_000);
-/// It is well again when they take less than this.
+/// A slow store has recovered if its latency is below this multiple of the median, or below this
+/// many microseconds.
 const RECOVERED_THRESHOLD: (u64, u64) = (2, 20_000);
-/// For how many milliseconds a store must have been slow, or well.
+/// How long a store must be slow before it is marked, and healthy before the mark is cleared.
 const SLOW_FOR_MS: u64 = 60_000;
 const RECOVERED_FOR_MS: u64 = 10 * 60_000;
-/// Of so many stores one may count as slow.
+/// At most one store in this many may be marked as slow. One is always allowed.
 const STORES_PER_SLOW_STORE: usize = 10;
 
-/// Since when stores have been otherwise than it is written down.
+/// For each store whose behaviour contradicts its persisted mark, the time at which that began.
 pub type Suspicions = BTreeMap<StoreId, Time>;
 
-/// The stores that count as slow from now on, or do not any more, and what is in doubt after that. `suspicions`
-/// is what was in doubt before.
+/// Returns the stores whose slow mark changes, each with its new value, and the updated suspicions.
+/// `suspicions` is the result of the previous call.
 pub fn judge(view: &View<'_>, suspicions: &Suspicions) -> (Vec<(StoreId, bool)>, Suspicions) {
     let is_slow = |store: &Store| view.config.tuning.store(store.descriptor.id).is_slow;
-    // A store that does not respond says nothing of its disk.
+    // A store that does not respond reports nothing about its disk.
     let is_heard = |store: &&Store| view.health(store.descriptor.id) == StoreHealth::Good;
     let heard: Vec<&Store> = view.stores.iter().filter(is_heard).collect();
     let mut latencies: Vec<u64> = heard.iter().map(|store| store.stats.log_write_us).collect();
@@ -44,7 +46,7 @@ pub fn judge(view: &View<'_>, suspicions: &Suspicions) -> (Vec<(StoreId, bool)>,
     let is_over = |latency: u64, (times, least): (u64, u64)| {
         latency >= least && latency >= usual.saturating_mul(times)
     };
-    // One that restarts comes back with its mark.
+    // A store that restarts keeps its mark, so it still counts against the limit.
     let may_return = |store: &&Store| !view.health(store.descriptor.id).must_be_left();
     let mut slow = view.stores.iter().filter(may_return).filter(|store| is_slow(store)).count();
     let (mut changed, mut after) = (Vec::new(), Suspicions::new());
@@ -95,8 +97,9 @@ mod tests {
             Self { stores: stores(count, now), config, suspicions: Suspicions::new(), now }
         }
 
-        /// For so many seconds each store writes with its latency, in milliseconds. A latency of 0 stands for
-        /// a store that sheds its leaders. Returns the stores that count as slow then.
+        /// Runs for `seconds`, with each store reporting its latency in milliseconds. A latency of
+        /// 0 stands for a store that sheds its leaders. Returns the stores that are then marked as
+        /// slow.
         fn pass(&mut self, seconds: u64, latencies: &[u64]) -> Vec<u64> {
             for _ in 0..seconds / 5 {
                 self.now = self.now.plus_millis(5_000);

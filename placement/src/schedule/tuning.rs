@@ -1,5 +1,5 @@
-//! Scheduler tuning: users' decisions about schedulers and stores, and the stores that were found to be slow. All
-//! of this is durable, and holds under every leader of placement.
+//! Scheduler tuning: users' decisions about schedulers and stores, and the stores that were found
+//! to be slow. All of it is durable, and survives changes of placement's leader.
 
 use std::collections::BTreeMap;
 
@@ -8,21 +8,21 @@ use esker_model::{StoreId, Time};
 use super::registry::Scheduler;
 use crate::operator::StoreLimits;
 
-/// The weight of a store for which nothing else was decided, in hundredths.
+/// The default weight of a store, in percent.
 pub const DEFAULT_WEIGHT: u32 = 100;
 
-/// What is wanted of one store.
+/// The scheduling policy for one store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StorePolicy {
-    /// How many regions it leads beside a usual store, in hundredths.
+    /// The store's share of leaders, in percent of a default store's.
     pub leader_weight: u32,
-    /// How much data it has beside a usual store with a disk of the same size, in hundredths.
+    /// The store's share of data, in percent of a default store's with the same disk size.
     pub data_weight: u32,
-    /// A user wants it to lead no region.
+    /// Whether a user has asked that the store lead no region.
     pub leads_nothing: bool,
-    /// It was found to be slow, and so leads no region.
+    /// Whether the store was found to be slow, and so leads no region.
     pub is_slow: bool,
-    /// What is copied to it and from it, where that differs from the other stores.
+    /// The store's own copy limits, if they differ from the cluster's.
     pub limits: Option<StoreLimits>,
 }
 
@@ -38,26 +38,27 @@ impl Default for StorePolicy {
     }
 }
 
-/// Everything that was decided.
+/// All tuning of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tuning {
-    /// The settings that were set, by their names. A later release may know some that this one does not.
+    /// The explicitly set settings, by name. This may include names that only a later release
+    /// knows.
     pub set: BTreeMap<String, u64>,
-    /// Values that take the place of those until a time.
+    /// Temporary values, each with its expiry time, that override those in `set`.
     pub overrides: BTreeMap<String, (u64, Time)>,
-    /// The schedulers that do nothing until then; without a time, until they are resumed.
+    /// The paused schedulers, each with the end of its pause. `None` means until it is resumed.
     pub paused: BTreeMap<Scheduler, Option<Time>>,
-    /// The stores of which something unusual is wanted.
+    /// The stores that have a non-default policy.
     stores: BTreeMap<StoreId, StorePolicy>,
 }
 
 impl Tuning {
-    /// Whether a scheduler is to do nothing now.
+    /// Whether a scheduler is paused at `now`.
     pub fn is_paused(&self, scheduler: Scheduler, now: Time) -> bool {
         self.paused.get(&scheduler).is_some_and(|until| until.is_none_or(|until| now < until))
     }
 
-    /// Forgets the pauses that are over. Returns the schedulers that go on.
+    /// Removes the pauses that have expired, and returns the schedulers that resume.
     pub fn end_pauses(&mut self, now: Time) -> Vec<Scheduler> {
         let mut over = Vec::new();
         self.paused.retain(|scheduler, until| {
@@ -70,12 +71,12 @@ impl Tuning {
         over
     }
 
-    /// What is wanted of a store.
+    /// The policy for a store.
     pub fn store(&self, store: StoreId) -> StorePolicy {
         self.stores.get(&store).copied().unwrap_or_default()
     }
 
-    /// Remembers what is wanted of a store.
+    /// Sets the policy for a store.
     pub fn decide(&mut self, store: StoreId, policy: StorePolicy) {
         if policy == StorePolicy::default() {
             self.stores.remove(&store);
@@ -84,7 +85,7 @@ impl Tuning {
         }
     }
 
-    /// The stores of which something unusual is wanted.
+    /// The stores that have a non-default policy.
     pub fn stores(&self) -> impl Iterator<Item = (StoreId, StorePolicy)> {
         self.stores.iter().map(|(store, policy)| (*store, *policy))
     }

@@ -1,9 +1,9 @@
-//! Advancing ids and timestamps past a given value, at a tool's request. The tool brings data from elsewhere, in
-//! which some are used already.
+//! Advances ids and timestamps past a given value. Tools request this when they import data in
+//! which those values are already used.
 //!
-//! Both sequences only move forward, and only into a window that is durable. So no crash and no other leader
-//! takes them back. The new window is written by the task that writes all of them, because two writers could
-//! overtake each other.
+//! Both sequences only move forward, and only within a durable window, so neither a crash nor a new
+//! leader can undo an advance. The new window is written by the one task that writes all windows,
+//! because two writers could overtake each other.
 
 use esker_model::Timestamp;
 use tokio::sync::watch;
@@ -13,7 +13,7 @@ use crate::leader::{LeaderError, LeaderState, REQUEST_TIMEOUT};
 use crate::tso::clock_guard::Reading;
 
 impl LeaderState {
-    /// Has all ids that are drawn from now on be higher than `last`.
+    /// Ensures that all ids allocated from now on are greater than `last`.
     pub async fn advance_ids_past(&self, last: u64) -> Result<(), LeaderError> {
         let (mut windows, deadline) = (self.windows.subscribe(), Instant::now() + REQUEST_TIMEOUT);
         loop {
@@ -25,8 +25,8 @@ impl LeaderState {
         }
     }
 
-    /// Has all timestamps that are drawn from now on be later than `last`. They may be ahead of the clock then,
-    /// and go on at half speed until it has caught up.
+    /// Ensures that all timestamps allocated from now on are later than `last`. They may then be
+    /// ahead of the clock, and advance at half speed until it has caught up.
     pub async fn advance_timestamps_past(&self, last: Timestamp) -> Result<(), LeaderError> {
         let (mut windows, deadline) = (self.windows.subscribe(), Instant::now() + REQUEST_TIMEOUT);
         let at = Reading::of(&*self.clock);

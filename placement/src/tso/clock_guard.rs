@@ -1,29 +1,31 @@
-//! The clock guard: it derives the physical time of timestamps from a member's clock, which is not to be trusted.
+//! The clock guard: derives the physical time of timestamps from a member's wall clock, which
+//! cannot be trusted.
 //!
-//! Timestamps never go back. So a clock that jumps ahead would take them along for ever, if they followed it
-//! at once. And if they stopped while they are ahead of the clock, whatever clients let run out by them,
-//! such as the lock of a client that is gone, would not run out. This stands between the clocks of the
-//! leader and the [oracle](crate::tso::oracle):
+//! Timestamps never go back. If they followed a forward jump of the clock at once, the error would
+//! be permanent. If they stood still while ahead of the clock, nothing that expires by timestamp
+//! would expire, such as the lock of a crashed client. So the guard sits between the leader's
+//! clocks and the [oracle](crate::tso::oracle):
 //!
-//! - **A jump ahead is not followed**, unless most members have a clock that is as late ([`is_shared`]).
-//!   Time goes on meanwhile at the rate of the monotonic clock, which nobody can set. A lone member asks the
-//!   clocks of the stores instead ([`is_time_of_stores`]).
-//! - **Time that is ahead of the clock** goes on at half speed, until the clock has caught up: after a
-//!   clock was set back, under a new leader, which begins behind the window of the one before, and where an
-//!   earlier leader did follow a jump.
+//! - **A forward jump is not followed**, unless the clocks of most members agree with it
+//!   ([`is_shared`]). Meanwhile time advances at the rate of the monotonic clock, which cannot be
+//!   set. A single member compares with the stores' clocks instead ([`is_time_of_stores`]).
+//! - **Time that is ahead of the clock** advances at half speed until the clock has caught up. This
+//!   happens after the clock is set back, under a new leader, which starts at the end of its
+//!   predecessor's window, and after an earlier leader followed a jump.
 //!
-//! Flows in: readings of the leader's clocks, and the command to follow a jump. Flows out: milliseconds
-//! since 1970, for [`TimestampOracle::allocate`](crate::tso::oracle::TimestampOracle::allocate). It has no
-//! I/O: [`office`](crate::leader::term) asks the other members.
+//! The inputs are readings of the leader's clocks, and the decision to follow a jump. The output is
+//! milliseconds since 1970, for
+//! [`TimestampOracle::allocate`](crate::tso::oracle::TimestampOracle::allocate). The guard does no
+//! I/O: [`term`](crate::leader::term) queries the other members.
 
 use esker_model::{Clock, Time};
 use esker_mutants::bug;
 
-/// How far the clock may be ahead of the timestamps and is followed at once, in milliseconds. Clocks that
-/// are kept right differ by far less, and a cluster may stall for so long without any question.
+/// The largest forward jump of the wall clock that is followed at once. Synchronised clocks differ
+/// by far less, and a cluster may stall for this long without triggering a check.
 pub const MAX_CLOCK_JUMP_MS: u64 = 60_000;
 
-/// What both clocks of a member show at one moment.
+/// A member's monotonic and wall clocks, read at the same moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reading {
     pub now: Time,
@@ -36,29 +38,31 @@ impl Reading {
     }
 }
 
-/// How time goes on in the timestamps of one leader.
+/// Tracks the physical time of one leader's timestamps.
 #[derive(Debug)]
 pub struct ClockGuard {
-    /// When the clock was right last, or the leader term began, and the time that it was then, in
-    /// milliseconds. The monotonic clock says from this what the wall clock should show.
+    /// The monotonic time and the physical time, in milliseconds, when the wall clock was last
+    /// trusted or the leader's term began. The expected wall time is extrapolated from this pair.
     right: (Time, u64),
-    /// The latest time that timestamps had, and when. Every other time goes on from this, so none is smaller.
+    /// The monotonic time and the physical time of the latest result. Every later result continues
+    /// from this pair, so none is smaller.
     latest: (Time, u64),
 }
 
 impl ClockGuard {
-    /// Goes on at `ms`: the end of the last durable window or, in a new cluster, what [`usual`] says.
+    /// Starts at `ms`: the end of the last durable window or, in a new cluster, the result of
+    /// [`usual`].
     pub fn resume(ms: u64, at: Reading) -> Self {
         Self { right: (at.now, ms), latest: (at.now, ms) }
     }
 
-    /// The time for timestamps that are given now, in milliseconds.
+    /// The physical time for timestamps allocated now, in milliseconds.
     pub fn time(&mut self, at: Reading) -> u64 {
         let has_jumped = self.jump(at).is_some();
         let (since, ms) = self.latest;
         let passed = at.now.millis_since(since);
-        // What is left of a step counts with the next one: this is called far more often than once in a
-        // millisecond.
+        // Carry the remainder of a step over to the next call, because this runs far more often
+        // than once per millisecond.
         let (step, lasted) =
             if has_jumped { (passed, passed) } else { (passed / 2, passed / 2 * 2) };
         let least = ms.saturating_add(step);
@@ -72,8 +76,8 @@ impl ClockGuard {
         at.wall_ms
     }
 
-    /// How far the clock is ahead of the timestamps, in milliseconds, if it has jumped and they do
-    /// not follow it.
+    /// How far the wall clock is ahead of the expected time, in milliseconds, if it has made a jump
+    /// that is not being followed.
     pub fn jump(&self, at: Reading) -> Option<u64> {
         let (since, ms) = self.right;
         let expected = ms.saturating_add(at.now.millis_since(since));
@@ -81,23 +85,23 @@ impl ClockGuard {
         (ahead > MAX_CLOCK_JUMP_MS).then_some(ahead)
     }
 
-    /// Time is as late as `ms` from now on, or later, whatever the clock shows.
+    /// Advances the time to at least `ms`, whatever the wall clock shows.
     pub fn reach(&mut self, ms: u64, at: Reading) {
         if self.time(at) < ms {
             self.follow(Reading { wall_ms: ms, ..at });
         }
     }
 
-    /// The clock was right at this moment.
+    /// Accepts this reading of the wall clock as correct.
     pub fn follow(&mut self, at: Reading) {
         *self = Self::resume(at.wall_ms, at);
     }
 }
 
-/// Whether a clock that shows `wall_ms` is right, as far as the other members know. `others` is what the clocks
-/// of those show that have responded: more must be as late than not, and at least half of all `members` with
-/// this one. A member of an earlier release responds without its clock. It counts as if it agreed, because that
-/// release follows every jump.
+/// Whether the other members confirm a clock that shows `wall_ms`. `others` holds the clocks of
+/// those that responded. Counting this member, the clocks that are at least about as late must
+/// outnumber the rest, and make up at least half of all `members`. A member of an earlier release
+/// responds without its clock. It counts as agreeing, because that release follows every jump.
 pub fn is_shared(wall_ms: u64, others: &[Option<u64>], members: usize) -> bool {
     let agree =
         1 + others.iter().filter(|other| other.is_none_or(|ms| is_as_late(ms, wall_ms))).count();
@@ -105,8 +109,9 @@ pub fn is_shared(wall_ms: u64, others: &[Option<u64>], members: usize) -> bool {
     agree > against && agree * 2 >= members
 }
 
-/// The same for a member that has no other to ask. `stores` is what the clocks of the stores show. One of them may
-/// be this member's own, so most have to agree. Without any, the clock is believed.
+/// Whether the stores' clocks confirm `wall_ms`, for a member that has no other member to ask. One
+/// store may share this member's clock, so a majority must agree. With no stores, the clock is
+/// trusted.
 pub fn is_time_of_stores(wall_ms: u64, stores: &[u64]) -> bool {
     let agree = stores.iter().filter(|store| is_as_late(**store, wall_ms)).count();
     stores.is_empty() || agree > stores.len() / 2
@@ -116,8 +121,9 @@ fn is_as_late(other_ms: u64, wall_ms: u64) -> bool {
     other_ms.saturating_add(MAX_CLOCK_JUMP_MS) >= wall_ms
 }
 
-/// The time with which a new cluster begins: that of the clock in the middle. So a single wild one does not
-/// count. Of two, the earlier is taken, because from there the other one can still be followed.
+/// The starting time of a new cluster: the median of the members' clocks, so that one wrong clock
+/// has no effect. Of two middle values the earlier is taken, because time can still advance from
+/// there to the later one.
 pub fn usual(wall_ms: u64, others: &[Option<u64>]) -> u64 {
     let mut known: Vec<u64> = others.iter().copied().flatten().chain([wall_ms]).collect();
     known.sort_unstable();
@@ -132,7 +138,7 @@ mod tests {
     const HOUR: u64 = 3_600_000;
     const YEAR: u64 = 365 * 24 * HOUR;
 
-    /// So many milliseconds after noon, by the monotonic clock, with the wall clock `ahead` of it.
+    /// A reading `passed` monotonic milliseconds after noon, with the wall clock off by `ahead`.
     fn at(passed: u64, ahead: i64) -> Reading {
         let wall_ms = (NOON + passed).saturating_add_signed(ahead);
         Reading { now: Time::from_millis(1_000 + passed), wall_ms }
@@ -147,7 +153,7 @@ mod tests {
             assert_eq!(clock_guard.time(at(5_000, ahead)), NOON + 5_000);
             assert_eq!(clock_guard.jump(at(7_000, ahead)), Some(jump));
         }
-        // The clock is set right.
+        // The clock is corrected.
         assert_eq!(clock_guard.time(at(9_000, 0)), NOON + 9_000);
         // A small correction is followed.
         assert_eq!(clock_guard.time(at(10_000, 30_000)), NOON + 40_000);
@@ -171,7 +177,7 @@ mod tests {
         let bound = NOON + 3_000;
         let mut clock_guard = ClockGuard::resume(bound, at(0, YEAR.cast_signed()));
         assert_eq!(clock_guard.time(at(500, YEAR.cast_signed())), bound + 500);
-        // The others have the same time: the cluster was switched off for a year.
+        // The other members confirm the time: the cluster was switched off for a year.
         clock_guard.follow(at(600, YEAR.cast_signed()));
         assert_eq!(clock_guard.time(at(700, YEAR.cast_signed())), NOON + YEAR + 700);
     }
@@ -183,7 +189,7 @@ mod tests {
         assert_eq!(clock_guard.time(at(HOUR, 0)), NOON + HOUR + HOUR / 2);
         assert_eq!(clock_guard.time(at(2 * HOUR, 0)), NOON + 2 * HOUR);
         assert_eq!(clock_guard.time(at(2 * HOUR + 40, 0)), NOON + 2 * HOUR + 40);
-        // The clock is set back, and then right again.
+        // The clock is set back, and then corrected.
         assert_eq!(
             clock_guard.time(at(3 * HOUR, -HOUR.cast_signed())),
             NOON + 2 * HOUR + 40 + (HOUR - 40) / 2
@@ -221,16 +227,16 @@ mod tests {
         for (others, members, expected) in [
             (&[right, early][..], 3, true),
             (&[early, early], 3, false),
-            // Of a member that does not respond nothing is known.
+            // A member that does not respond counts for neither side.
             (&[early], 3, false),
             (&[right], 3, true),
             (&[right, early, early], 5, false),
             (&[right, right, early], 5, true),
-            // Of four, one is a learner and another is away.
+            // Of four members, one is a learner and another is unreachable.
             (&[right], 4, true),
             (&[early], 4, false),
             (&[right, early, early], 4, false),
-            // It is of an earlier release.
+            // A member of an earlier release reports no clock.
             (&[None, early], 3, true),
         ] {
             assert_eq!(is_shared(NOON + HOUR, others, members), expected, "{others:?}");

@@ -1,37 +1,38 @@
-//! The timestamp oracle: 64 bits, physical milliseconds `<< 18 | logical`, that never go back.
+//! The timestamp oracle. It issues 64-bit timestamps, `physical milliseconds << 18 | logical`, that
+//! never go back.
 //!
-//! Flows in: the wall clock, requests, and confirmations that a window is durable. Flows out:
-//! timestamps, and the bound that should be made durable next.
+//! The inputs are the time, requests, and confirmations that a window is durable. The outputs are
+//! timestamps, and the next bound to persist.
 //!
-//! Why they are monotone:
+//! Timestamps are monotonic for three reasons:
 //!
-//! - Within one leader, by memory: a physical part is never smaller than the one given before,
-//!   whatever the wall clock does.
-//! - Across leaders and restarts, by the window: nothing is given at or above a bound that is
-//!   durable in the replicated state, and a new leader starts *at* that bound. So everything that
-//!   it gives is larger than everything before, also when its own clock is behind.
-//! - In real time (a later request gets a larger timestamp), by the lease: the caller hands nothing
-//!   out without one. So a deposed leader does not return a small timestamp after its successor
-//!   returned a large one.
+//! - Within one leader's term, the oracle remembers the last physical part and never issues a
+//!   smaller one, whatever the wall clock does.
+//! - Across leaders and restarts, no timestamp is issued at or above the bound that is durable in
+//!   the replicated state, and a new leader starts *at* that bound. So its timestamps exceed all
+//!   earlier ones, even if its own clock is behind.
+//! - In real time, a later request gets a larger timestamp, because the caller returns timestamps
+//!   only after it has confirmed its leadership, by a lease or a quorum. So a deposed leader cannot
+//!   return a small timestamp after its successor has returned a large one.
 //!
-//! When a millisecond's logical part overflows, the physical part advances ahead of the time, by
-//! [`MAX_USED_UP_MS`] at most. Then requests wait for the time, because whoever asks for very many would take the
-//! timestamps of everybody into the future otherwise, from where they never come back.
+//! When the logical part overflows, the physical part runs ahead of the time, by at most
+//! [`MAX_USED_UP_MS`]. Beyond that, requests wait for the time to catch up. Otherwise one client
+//! that asks for very many timestamps would push everyone's into the future, irreversibly.
 //!
-//! The time that it is given is not the wall clock's own, but what [`crate::tso::clock_guard`] makes of it.
+//! The oracle's time is not the raw wall clock, but the output of [`crate::tso::clock_guard`].
 
 pub use esker_model::timestamp::{LOGICAL_LIMIT, MAX_PHYSICAL, Timestamp};
 use esker_mutants::bug;
 use thiserror::Error;
 
-/// How far ahead of the clock a durable write reserves, in milliseconds.
+/// How far ahead of the clock each durable window reaches.
 pub const WINDOW_MS: u64 = 3_000;
-/// A new window is written when less than this is left, in milliseconds.
+/// A new window is written when less than this remains of the current one.
 pub const WINDOW_LOW_MS: u64 = 1_500;
-/// How far timestamps may get ahead of the time because all of their milliseconds are used up.
+/// How far timestamps may run ahead of the time because their logical parts are exhausted.
 pub const MAX_USED_UP_MS: u64 = 1_000;
 
-/// Why no timestamp was given.
+/// Why no timestamp was allocated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TimestampError {
     #[error("{count} timestamps in one request: at most {LOGICAL_LIMIT} are given")]
@@ -45,7 +46,7 @@ pub enum TimestampError {
 /// Hands out timestamps below a durable bound.
 #[derive(Debug)]
 pub struct TimestampOracle {
-    /// The smallest timestamp that may be given next.
+    /// With `logical`, the smallest timestamp that may be allocated next.
     physical: u64,
     logical: u64,
     /// Physical parts below this are reserved on disk.
@@ -60,19 +61,20 @@ impl TimestampOracle {
         Self { physical: bound, logical: 0, durable: bound }
     }
 
-    /// The bound (milliseconds) to write next, when little of the window is left at `wall_ms`.
+    /// The next bound to persist, in milliseconds, if the window is nearly used up at `wall_ms`.
     pub fn wanted_bound(&self, wall_ms: u64) -> Option<u64> {
         let from = self.physical.max(wall_ms.min(MAX_PHYSICAL));
         let bound = from.saturating_add(WINDOW_MS).min(MAX_PHYSICAL);
         (self.durable < from.saturating_add(WINDOW_LOW_MS) && bound > self.durable).then_some(bound)
     }
 
-    /// Notes that the replicated state holds `bound` now.
+    /// Records that `bound` is durable in the replicated state.
     pub fn bound_is_durable(&mut self, bound: u64) {
         self.durable = self.durable.max(bound);
     }
 
-    /// Draws `count` timestamps with one physical part (zero counts as one) and returns the last.
+    /// Allocates `count` timestamps with one physical part, and returns the last. A count of zero
+    /// counts as one.
     pub fn allocate(&mut self, count: u32, wall_ms: u64) -> Result<Timestamp, TimestampError> {
         let count_of = u64::from(count.max(1));
         if count_of > LOGICAL_LIMIT {
@@ -80,8 +82,8 @@ impl TimestampOracle {
         }
         let mut physical = self.physical;
         let mut logical = self.logical;
-        // If the clock stepped far ahead, time goes on inside the present window until the next one
-        // is durable.
+        // If the clock has stepped far ahead, stay inside the current window until the next one is
+        // durable.
         let now = wall_ms.min(self.durable.saturating_sub(1));
         if bug!(FollowClockBackwards) {
             (physical, logical) = (now, 0);
@@ -145,7 +147,7 @@ mod tests {
         let mut oracle = started(NOON);
         let mut all = |now: u64| {
             let given = std::iter::from_fn(|| {
-                // The next window is there in time.
+                // The next window is always durable in time.
                 oracle.bound_is_durable(now + WINDOW_MS);
                 oracle.allocate(LOGICAL_LIMIT as u32, now).ok()
             });

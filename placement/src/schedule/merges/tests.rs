@@ -20,7 +20,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// Five stores, and regions that were reported when placement's leader began to lead.
+    /// Five stores, and regions that were reported at the start of the placement leader's term.
     fn new(regions: impl IntoIterator<Item = ReportBuilder>) -> Self {
         let mut scene = Self {
             stores: stores(5, BEGIN),
@@ -36,7 +36,7 @@ impl Scene {
         scene
     }
 
-    /// Lets time pass in which the stores live.
+    /// Advances the time, keeping the stores alive.
     fn wait(&mut self, millis: u64) {
         self.now = self.now.plus_millis(millis);
         self.stores = stores(5, self.now);
@@ -224,7 +224,7 @@ fn stores_of(report: &RegionReport) -> Vec<u64> {
     at
 }
 
-/// Carries out a merge up to its last step, and returns where the region is then.
+/// Runs a merge up to its last step, and returns the source region's state at that point.
 fn moved(scene: &mut Scene, operator: Operator, layout: &str) -> RegionReport {
     let described = format!("{layout}: {operator}");
     scene.operators.admit(operator).unwrap();
@@ -290,7 +290,7 @@ fn a_merge_ends_when_the_neighbour_moves_away_or_needs_repair() {
         scene.regions.report(changed.build()).unwrap();
         assert_eq!(obstacle(&scene.view(), &operator).as_deref(), Some(expected));
     }
-    // The region has stopped, and the stores finish the merge.
+    // The source has stopped serving requests, so the stores finish the merge.
     scene.regions.report_merging(left().version(2).build()).unwrap();
     assert_eq!(obstacle(&scene.view(), &operator), None);
 }
@@ -320,7 +320,7 @@ fn small_regions_that_are_hardly_used_are_merged_after_an_hour() {
     scene.wait(hour / IDLE_PERIOD_DIVISOR);
     assert!(scene.proposed().is_some());
 
-    // A merge was abandoned, and another store leads the region since.
+    // A merge is abandoned, and afterwards the region's leader moves.
     scene.operators.admit(scene.proposal().unwrap()).unwrap();
     scene.operators.cancel(RegionId(1), "for the test", scene.now);
     let (region, why) = (on_three(1, "", "m").build(), "for the test".to_owned());

@@ -20,7 +20,7 @@ struct Scene {
     regions: RegionMap,
     operators: OperatorSet,
     config: ScheduleConfig,
-    /// The id that a new replica got last.
+    /// The last id given to a new replica.
     last_id: Cell<u64>,
 }
 
@@ -96,7 +96,7 @@ impl Scene {
         peers
     }
 
-    /// What the replica checker does with the region.
+    /// The operator that the replica checker proposes for the region.
     fn checked(&self) -> Option<String> {
         let region = self.regions.get(REGION).unwrap();
         let proposed = replicas::check(&self.view(), region, &mut || Some(PeerId(7_777)));
@@ -234,7 +234,7 @@ fn a_replica_that_placement_would_move_again_is_refused_with_a_better_store_or_t
     let near = "store 4 is nearer to its other replicas than store 5, to which placement would move it: choose \
                 that one";
     assert_eq!(scene.refused(&changes(&[(4, Voter)], &[])), near);
-    // Stores 2 and 3 are as far, but the region is to leave them.
+    // Stores 2 and 3 are equally well isolated, but the region is leaving them.
     let near = near.replace("store 5", "store 6");
     assert_eq!(scene.refused(&changes(&[(4, Voter), (5, Voter)], &[2, 3])), near);
     for fine in [
@@ -262,11 +262,11 @@ fn a_region_loses_most_of_its_voters_only_by_force() {
     let mut scene = Scene::new(three());
     scene.change(&forced, |_, _| {});
     assert_eq!((scene.peers(), scene.checked()), (vec![(3, Voter)], None));
-    // It has so few already. One more, or the same elsewhere, is no loss.
+    // The region already has too few voters. Adding or moving one loses nothing.
     for fine in [changes(&[(4, Voter)], &[]), changes(&[(4, Voter)], &[3])] {
         assert!(scene.plan(&fine, None).is_ok(), "{fine:?}");
     }
-    // Two of three can still decide.
+    // Two of three voters are still a majority.
     assert!(Scene::new(three()).plan(&changes(&[], &[1]), None).is_ok());
 }
 
@@ -358,8 +358,8 @@ fn what_a_user_asked_for_is_not_undone_and_can_be_taken_back() {
     assert_eq!(scene.config.chosen.iter().count(), 0, "it is as all others are");
 }
 
-/// A learner that is on its way to become a voter is one when somebody looks, and may be none any more when
-/// it is to move.
+/// The kind of a moved replica is read when the move is planned, because a learner that the user
+/// saw may have been promoted since.
 #[test]
 fn a_replica_that_moves_is_what_it_is_when_it_moves() {
     let moved = vec![(StoreId(3), StoreId(4))];
@@ -422,7 +422,7 @@ fn a_region_is_to_have_as_many_replicas_as_a_user_meant() {
         (three(), changes(&[(4, Learner)], &[]), counts(3, 1)),
         // One was missing, and would have been added anyway.
         (two(), changes(&[(4, Voter)], &[]), counts(3, 0)),
-        // One too many was there, and would have been removed anyway.
+        // One was surplus, and would have been removed anyway.
         (report(1, "", "").voters(&[1, 2, 3, 4]), changes(&[], &[4]), counts(3, 0)),
         (two().with(3, Role::Learner), changes(&[(3, Voter)], &[]), counts(3, 0)),
         (three().with(4, Role::Learner), changes(&[], &[4]), counts(3, 0)),
@@ -434,11 +434,12 @@ fn a_region_is_to_have_as_many_replicas_as_a_user_meant() {
             "{changes:?}"
         );
     }
-    // Of five that are wanted one is missing, and one is removed. The missing one still comes.
+    // Five voters are wanted, one is missing, and another is removed. The missing one is still
+    // added.
     let mut scene = Scene::new(report(1, "", "").voters(&[1, 2, 3, 4]));
     scene.config.choose(&KeyRange::all(), counts(5, 0));
     assert_eq!(scene.plan(&changes(&[], &[4]), None).unwrap().wanted, counts(4, 0));
-    // A replica that had to go is replaced.
+    // A replica that had to leave its store anyway is replaced.
     let scene = Scene::new(three()).with(3, StoreState::Offline);
     for added in [&[][..], &[(4, Voter)]] {
         assert_eq!(scene.plan(&changes(added, &[3]), None).unwrap().wanted, counts(3, 0));
@@ -461,7 +462,7 @@ fn what_another_leader_of_placement_has_begun_goes_on_from_where_it_is() {
     assert_eq!(left(demoted), "remove replica 101 on store 1");
     assert_eq!(left(report(1, "", "").voters(&[2, 3, 4])), "");
 
-    // It is not done before the data is there.
+    // The change is not done until the learner has caught up.
     let unfilled = Scene::new(three().with(4, Role::Learner).pending(4));
     let plan = unfilled.plan(&changes(&[(4, Learner)], &[]), Some(wanted)).unwrap();
     assert_eq!(

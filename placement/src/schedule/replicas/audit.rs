@@ -1,7 +1,7 @@
-//! The rule audit: it counts, on request, the regions that violate their rules, by what will become of them.
+//! The rule audit: counts, on request, the regions that violate their rules, by their outlook.
 //!
-//! Heartbeats wait while the map is read. So the regions are examined in parts, each of which takes a moment
-//! however many stores there are.
+//! Heartbeats are blocked while the map is read. So the regions are examined in batches, each of
+//! which is brief however many stores there are.
 
 use bytes::Bytes;
 use esker_model::{KeyRange, RegionReport, ReplicaKind};
@@ -11,25 +11,26 @@ use super::{Replica, Replicas};
 use crate::map::StoreHealth;
 use crate::schedule::View;
 
-/// Regions of one part, at most.
+/// The maximum number of regions in one batch.
 const MAX_BATCH_REGIONS: usize = 64;
-/// A part ends with the region for which so many stores have been compared.
+/// A batch ends early once it has compared this many stores in total.
 const MAX_COMPARED_STORES: usize = 2_048;
 
-/// Whether a region has the replicas that it is to have, and what becomes of it otherwise.
+/// Whether a region has the wanted replicas, and its outlook if it does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It has them, all of them respond, and none could lie better on one of the stores that there are.
+    /// It has them, all of them respond, and no existing store would improve their placement.
     AsWanted,
-    /// Placement changes it, now or in its turn.
+    /// Placement is changing the region, or will when its turn comes.
     Changing,
     /// It needs a new replica, or one on another store, and no store can take it.
     Stranded,
-    /// One of its replicas does not respond, and is waited for before it is replaced.
+    /// One of its replicas does not respond, and placement is waiting before it replaces that
+    /// replica.
     Silent,
 }
 
-/// How many of the regions that were examined have each [`Verdict`] but the first.
+/// The number of examined regions with each [`Verdict`] other than `AsWanted`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RuleAudit {
     pub changing: u64,
@@ -38,7 +39,8 @@ pub struct RuleAudit {
 }
 
 impl RuleAudit {
-    /// Examines the next part of the regions, from a key on. Returns where the part after it begins, if there is one.
+    /// Examines one batch of regions, starting at `from`. Returns the start of the next batch, if
+    /// there is one.
     pub fn audit_batch(&mut self, view: &View<'_>, from: Bytes) -> Option<Bytes> {
         let (stores, mut searches, mut next) = (view.stores.iter().count(), 0, None);
         for report in view.regions.scan(&KeyRange::from(from), MAX_BATCH_REGIONS) {
@@ -57,7 +59,7 @@ impl RuleAudit {
     }
 }
 
-/// Judges one region. Adds to `searches` how often it has compared all stores for that.
+/// Judges one region. Increments `searches` for each scan of all stores that this takes.
 pub fn verdict(view: &View<'_>, report: &RegionReport, searches: &mut usize) -> Verdict {
     let replicas = Replicas::of(view, report);
     if report.region.in_joint() || replicas.needs_split() {
@@ -78,7 +80,7 @@ pub fn verdict(view: &View<'_>, report: &RegionReport, searches: &mut usize) -> 
     if let Some((kind, replaced_replica)) = replicas.needed() {
         *searches += 1;
         let gone: Vec<_> = replaced_replica.map(|replica| replica.peer.id).into_iter().collect();
-        // A learner or a voter too many may take the place, and then no store is needed.
+        // An existing learner or a surplus voter may fill the gap, and then no new store is needed.
         let goes_on = !replicas.candidates(kind, &replicas.beside(&gone)).is_empty()
             || replicas.surplus().or_else(|| replicas.learner()).is_some();
         return if goes_on { Verdict::Changing } else { Verdict::Stranded };
@@ -105,7 +107,7 @@ pub fn verdict(view: &View<'_>, report: &RegionReport, searches: &mut usize) -> 
 }
 
 impl Replicas<'_> {
-    /// The kind of replica that the region is to get next, and the one whose place that takes.
+    /// The kind of replica that the region needs next, and the replica that it would replace.
     fn needed(&self) -> Option<(ReplicaKind, Option<&Replica>)> {
         let bad = self.bad_voter();
         if let Some(kind) = self.missing_kind() {
@@ -195,7 +197,7 @@ mod tests {
         let key =
             |id: u64| if id == 0 || id == REGIONS { String::new() } else { format!("{id:03}") };
         let parts = |count: usize| {
-            // All three replicas are in one zone, and one would lie better in the other.
+            // All three replicas are in one zone, and one would be better placed in the other.
             let zones: Vec<_> = (0..count).map(|at| ["zone=a", "zone=b"][at % 2]).collect();
             let region = |id: u64| report(id + 1, &key(id), &key(id + 1)).voters(&[1, 3, 5]);
             let cluster = cluster(labelled(&zones, NOW), (0..REGIONS).map(region));

@@ -1,15 +1,17 @@
-//! Target placement: the steps that bring a region to meet its rule, whenever the stores allow that.
+//! Target placement: the steps that make a region meet its rule, whenever the stores allow that.
 //!
-//! The checker's remedies examine one replica each. That is not enough where the parts of a rule compete for stores:
-//! the only store that may hold the learner may hold a voter now. So for a region that violates its rule, a
-//! [`matching`] finds the nearest placement that meets it, the *target*. A remedy is used only if it shortens the
-//! distance to the nearest target. Otherwise the next step towards the target is taken. The distance cannot fall for
-//! ever, so the region arrives.
+//! Each of the checker's remedies considers one replica. That is not enough where the parts of a
+//! rule compete for stores: the only store that may hold the learner may hold a voter now. So for a
+//! region that violates its rule, a [`matching`] finds the nearest placement that meets it, the
+//! *target*. A remedy is used only if it shortens the distance to the nearest target. Otherwise the
+//! next step towards the target is taken. The distance cannot fall forever, so the region reaches a
+//! target.
 //!
-//! No operator leaves fewer live voters than there were, unless as many remain as the rule wants. A witness counts
-//! as a voter. A voter and a learner change roles in place. A store changes between a witness and a replica with
-//! data only by losing the one first, so a spare store may have to hold a vote meanwhile. Where the rule allows no
-//! spare store, that change is not made.
+//! No operator reduces the number of live voters, unless as many remain as the rule asks for. A
+//! witness counts as a voter. Voters and learners change roles in place. But to change between a
+//! witness and a replica with data, a store must be *rebuilt*: it loses the old replica before it
+//! gets the new one. A spare store may have to hold a vote meanwhile, and if the rule allows no
+//! spare store, the change is not made.
 
 use std::collections::BTreeMap;
 
@@ -26,14 +28,15 @@ use crate::schedule::{matching, moves};
 /// The distance of one store's change between a witness and a replica with data. It exceeds that of any placement
 /// without such a change.
 const REBUILD_DISTANCE: i64 = 1_000;
-/// What one unit of distance costs in the matching. Preferences among stores only break ties.
+/// The matching's cost per unit of distance. It is large so that preferences among stores only
+/// break ties.
 const COST_PER_DISTANCE: i64 = 1 << 32;
 
 /// The kind of replica on each store that has one.
 type Placement = BTreeMap<StoreId, ReplicaKind>;
 type FreshPeer<'a> = &'a mut dyn FnMut() -> Option<PeerId>;
 
-/// How much work it is to change what one store holds.
+/// The cost of changing the kind of replica that one store holds.
 fn distance(from: Option<ReplicaKind>, to: Option<ReplicaKind>) -> i64 {
     match (from, to) {
         _ if from == to => 0,
@@ -94,23 +97,26 @@ impl Replicas<'_> {
         self.all().map(|replica| (replica.peer.store, ReplicaKind::from(&replica.peer))).collect()
     }
 
-    /// Whether the region has the wanted number of each kind of replica, and none of them has to be replaced.
+    /// Whether the region has the wanted number of each kind of replica, and none of them must be
+    /// replaced.
     pub(super) fn is_complete(&self) -> bool {
         let counts: ReplicaCounts = self.all().map(|one| ReplicaKind::from(&one.peer)).collect();
         counts == self.fit.counts() && !self.all().any(|replica| replica.health.must_be_left())
     }
 
-    /// Whether a replica is on a store where the rule has no place for it.
+    /// Whether any replica is on a store that the rule does not allow.
     pub(super) fn has_misfit(&self) -> bool {
         self.fit.has_misfit(&self.beside(&[]))
     }
 }
 
 impl<'a> Target<'a> {
-    /// Returns `None` if the region has no rule, meets it, or cannot meet it on the stores that there are.
+    /// Returns `None` if the region has no rule, meets it, or cannot meet it on the existing
+    /// stores.
     pub fn of(replicas: &'a Replicas<'a>) -> Option<Self> {
         let parts = replicas.fit.parts()?;
-        // Where an operator has chosen the numbers, placement neither adds nor removes a witness for a voter.
+        // If a user has overridden the counts, placement does not convert between witnesses and
+        // full voters.
         let decides_kinds = replicas.fit.rule_of_kinds().is_some()
             || replicas.witnesses() == replicas.wanted_witnesses;
         if !decides_kinds || replicas.is_complete() && !replicas.has_misfit() {
@@ -122,8 +128,8 @@ impl<'a> Target<'a> {
         Some(target)
     }
 
-    /// The stores whose replicas may stay, and for each part enough of the best free ones. So the matching is small
-    /// however many stores there are.
+    /// The stores whose replicas may stay, plus enough of the best free stores for each part. This
+    /// keeps the matching small however many stores there are.
     fn usable_stores(replicas: &Replicas<'a>, parts: &[Part]) -> Vec<&'a Store> {
         let (view, others) = (replicas.view, replicas.beside(&[]));
         let mut staying: Vec<_> = replicas.all().filter(|one| !one.health.must_be_left()).collect();
@@ -177,7 +183,7 @@ impl<'a> Target<'a> {
         let changes =
             stores.map(|store| distance(from.get(store).copied(), to.get(store).copied()));
         let sum = changes.sum();
-        // A store without free disk keeps what it has, and gets nothing new.
+        // A store without free disk space keeps its replica, but cannot be rebuilt.
         let view = self.replicas.view;
         let cannot_be_rebuilt = |store: &&Store| {
             let [from, to] = [from, &to].map(|of| of.get(&store.descriptor.id).copied());
@@ -192,7 +198,8 @@ impl<'a> Target<'a> {
         self.distance >= REBUILD_DISTANCE
     }
 
-    /// Proposes what `remedy` does if that brings the region nearer to its rule, and else the next step to the target.
+    /// Proposes the operator from `remedy` if it brings the region closer to its rule, and
+    /// otherwise the next step towards the target.
     pub fn approach(
         &self,
         kind: OperatorKind,
@@ -200,7 +207,7 @@ impl<'a> Target<'a> {
         fresh_peer: FreshPeer<'_>,
     ) -> Option<Operator> {
         let Replicas { view, report, .. } = *self.replicas;
-        // Each proposal is tried with a placeholder first, so that no id is drawn in vain.
+        // Each proposal is first tried with a placeholder id, so that no real id is wasted.
         let is_nearer = |proposed: Operator| {
             let reached = self.nearest(&after(self.replicas.placement(), proposed.steps().0));
             reached.is_some_and(|(_, distance)| distance < self.distance)
@@ -220,7 +227,7 @@ impl<'a> Target<'a> {
         Some(Operator::plan(report, kind, reason, self.next_steps(fresh_peer)?, view.now))
     }
 
-    /// Whether a safe step to the target exists now, whatever the limits of the stores allow.
+    /// Whether a safe step towards the target exists now, ignoring the stores' operator limits.
     pub fn has_next_step(&self) -> bool {
         self.next_steps(&mut placeholder_peer).is_some()
     }
@@ -241,12 +248,12 @@ impl<'a> Target<'a> {
             .or_else(|| learners().find(|learner| self.goal(learner).is_none()).map(remove))
     }
 
-    /// What the store of a replica holds in the target.
+    /// The kind of replica that the target puts on this replica's store.
     fn goal(&self, replica: &Replica) -> Option<ReplicaKind> {
         self.placement.get(&replica.peer.store).copied()
     }
 
-    /// The stores that get a replica of a kind.
+    /// The stores on which the target puts a replica of this kind.
     fn stores_for(&self, kind: ReplicaKind) -> impl Iterator<Item = StoreId> {
         self.placement.iter().filter(move |(_, goal)| **goal == kind).map(|(store, _)| *store)
     }
@@ -255,7 +262,8 @@ impl<'a> Target<'a> {
         self.replicas.on(*store).is_none()
     }
 
-    /// Whether a store can get a vote with data: it is free, or has a learner that responds.
+    /// Whether a store can get a full voter: it has no replica of the region, or a responsive
+    /// learner.
     fn can_gain_vote(&self, store: &StoreId) -> bool {
         self.replicas.on(*store).is_none_or(|replica| {
             ReplicaKind::from(&replica.peer) == Learner && replica.health == StoreHealth::Good
@@ -270,8 +278,8 @@ impl<'a> Target<'a> {
         self.replicas.voters.iter().all(|voter| voter.health.is_live() && voter.is_caught_up)
     }
 
-    /// The voters and witnesses that the target does not have, in the order in which they go: lost ones, those whose
-    /// stores are needed, those on stores that are being emptied, followers, the leader.
+    /// The voters and witnesses that are not in the target, in order of removal: lost ones, those
+    /// whose stores must be rebuilt, those on draining stores, other followers, and the leader.
     fn outgoing(&self) -> Vec<&'a Replica> {
         let voters = self.replicas.voters.iter();
         let mut outgoing: Vec<_> = voters
@@ -307,7 +315,8 @@ impl<'a> Target<'a> {
             replicas.voters.len() - replicas.witnesses() >= replicas.fit.counts().voters;
         let (is_healthy, outgoing) = (self.are_votes_healthy(), self.outgoing());
         let replaced = outgoing.iter().filter(|voter| !voter.peer.witness).find(|voter| {
-            // A store that is to be rebuilt is freed first: this may be the last vote that can be added.
+            // First free a store that must be rebuilt, because this may be the last vote that can
+            // be added.
             (is_healthy && self.needs_rebuild_of(voter))
                 || (has_enough && (is_healthy || voter.health.must_be_left()))
         });
@@ -323,7 +332,7 @@ impl<'a> Target<'a> {
             return Some(steps);
         }
         steps.push(Step::Promote(promoted));
-        // The same holds for a witness that no other witness replaces.
+        // Likewise, free the store of a witness that no other witness will replace.
         if is_healthy && replicas.wanted_witnesses == 0 {
             let witness = outgoing.iter().find(|voter| self.needs_rebuild_of(voter));
             steps.extend(witness.map(|witness| Step::Remove(location(&witness.peer))));
@@ -353,14 +362,15 @@ impl<'a> Target<'a> {
     fn remove_vote(&self) -> Option<Vec<Step>> {
         let replicas = self.replicas;
         let is_surplus = |gone: &&Replica| {
-            // A live voter is only removed for others that could decide now.
+            // A live voter is removed only if enough of the others are responsive and caught up.
             let counts = |other: &&Replica| {
                 let is_able = other.health.is_live() && other.is_caught_up;
                 other.peer != gone.peer && (is_able || !gone.health.is_live())
             };
             let others = replicas.voters.iter().filter(counts);
             let with_data = others.clone().filter(|other| !other.peer.witness).count();
-            // A lost voter whose place a witness takes goes first, or the witness would have no majority beside it.
+            // A lost voter that a witness will replace is removed first. Otherwise the others could
+            // not form a quorum while the witness is added.
             let is_lost = gone.health.must_be_left() && !gone.health.is_live();
             (others.count() >= replicas.wanted || is_lost && !gone.peer.witness)
                 && (gone.peer.witness || with_data >= replicas.fit.counts().voters)
@@ -382,8 +392,8 @@ impl<'a> Target<'a> {
         Some(vec![Step::AddLearner(location), Step::CatchUp(location)])
     }
 
-    /// Adds a voter for a while, so that a store which is to be rebuilt can give up its vote. The voter goes to a
-    /// store on which the rule allows the region's data.
+    /// Adds a temporary voter, so that a store which must be rebuilt can give up its vote. The
+    /// voter goes to a store on which the rule allows the region's data.
     fn add_spare_vote(&self, fresh_peer: FreshPeer<'_>) -> Option<Vec<Step>> {
         let voters = &self.replicas.voters;
         let live = voters.iter().filter(|voter| voter.health.is_live()).count();

@@ -14,7 +14,7 @@ use proptest::prelude::*;
 const NOW: Time = Time::from_millis(10_000_000);
 const NEW_PEER: PeerId = PeerId(7_777);
 
-/// Five stores. Each is up and alive if `marks` does not name it.
+/// Five stores, each up and alive unless `marks` gives it another state.
 fn five_stores(marks: &[(u64, StoreState)]) -> StoreMap {
     let mut map = stores(5, NOW);
     for (id, state) in marks {
@@ -74,7 +74,7 @@ fn a_learner_that_is_behind_on_a_full_disk_is_not_waited_for() {
     assert_eq!(checked(&stores, region().pending(3)), promoted, "no other store has space");
 }
 
-/// What is wrong with a region, and what the checker does about it.
+/// Each case is a defect of a region, and the checker's remedy for it.
 #[test]
 fn every_defect_of_a_region_has_its_remedy() {
     use StoreState::{Offline, Tombstone};
@@ -147,14 +147,14 @@ fn every_defect_of_a_region_has_its_remedy() {
         ),
         // One of four is silent. No other may be removed before it is back or down.
         (&[], region().voters(&[1, 2, 3, 4]).down(2, 60), "nothing"),
-        // One of four is yet to be filled.
+        // One of four has not caught up yet.
         (&[], region().voters(&[1, 2, 3, 4]).pending(2), "nothing"),
         (
             &[],
             region().voters(&[1, 2]).with(3, Role::DemotingVoter).with(4, Role::IncomingVoter),
             "region 1: its configuration is still joint: leave the joint configuration",
         ),
-        // A witness is a voter, and makes place for another one.
+        // A witness counts as a voter, and is replaced by another witness.
         (&[], region().voters(&[1, 2, 3]).witness(3), "nothing"),
         (
             &[(3, Tombstone)],
@@ -169,7 +169,7 @@ fn every_defect_of_a_region_has_its_remedy() {
              promote replica 7777 on store 4 and demote replica 102 on store 2, \
              leave the joint configuration, remove replica 102 on store 2",
         ),
-        // It does not lead, and a learner is no successor of it.
+        // A witness never gets the leadership, and a learner does not replace it.
         (
             &[(1, Offline)],
             region().voters(&[1, 3, 2]).witness(2),
@@ -183,9 +183,9 @@ fn every_defect_of_a_region_has_its_remedy() {
             region().voters(&[1, 2, 3]).witness(3).with(4, Role::Learner),
             "region 1: a learner that nobody needs: remove replica 104 on store 4",
         ),
-        // The region could not decide before the new witness responds.
+        // The region would have no quorum until the new witness responded.
         (&[(3, Offline)], region().voters(&[1, 2, 3]).witness(3).down(2, 60), "nothing"),
-        // Nobody has asked for the witness, or somebody has taken that back.
+        // No user asked for the witness, or the request was withdrawn.
         (
             &[],
             region().voters(&[1, 3, 4]).witness(2),
@@ -299,7 +299,8 @@ fn a_new_replica_comes_as_far_from_the_others_as_it_can() {
         let described = checked(&stores, report(1, "", "").voters(voters));
         assert!(described.contains(expected), "{voters:?}: {described}");
     }
-    // Of four, the one that is nearest to another goes, though its store has no more than others.
+    // Of four voters, the least isolated one is removed, although its store is no fuller than the
+    // others.
     let described = checked(&stores, report(1, "", "").voters(&[1, 2, 3, 4]));
     assert!(described.ends_with("remove replica 102 on store 2"), "{described}");
 }
@@ -323,9 +324,9 @@ fn a_rule_says_where_which_replicas_are() {
             region().voters(&[1, 2]),
             "add learner 7777 on store 3, promote replica 7777 on store 3",
         ),
-        // Too many in the one zone, and too few in the other: the first is done without.
+        // One zone has too many voters and the other too few. A voter in the first zone is removed.
         (&apart, region().voters(&[1, 2, 3, 4]), "remove replica 104 on store 4"),
-        // The learner has no place as a voter.
+        // The rule allows no voter on the learner's store.
         (
             &apart,
             region().voters(&[1, 2]).with(5, Role::Learner),
@@ -388,7 +389,7 @@ fn a_store_that_takes_the_place_of_another_gets_what_that_has() {
     assert!(checked(&stores, region()).contains("add learner 7777 on store 5"));
 }
 
-/// Places of stores in the property below.
+/// Store labels for the property test below.
 const PLACES: [&str; 7] = [
     "zone=a,host=x",
     "zone=a,host=x,disk=ssd",
@@ -399,7 +400,7 @@ const PLACES: [&str; 7] = [
     "",
 ];
 
-/// What a region may be wanted to have there.
+/// One of several replica requirements for the property test.
 fn wanted(number: usize) -> ScheduleConfig {
     let ssd = || constraints("disk=ssd");
     let parts = match number {
@@ -416,13 +417,14 @@ fn wanted(number: usize) -> ScheduleConfig {
     ruled(rule)
 }
 
-/// What becomes of a region whose leader does all that is proposed. `Err` if that never ends, or does not go on.
+/// The region's final state after every proposed operator has been executed. `Err` if the checker
+/// never finishes, or an operator gets stuck.
 fn converged(
     config: &ScheduleConfig,
     stores: &StoreMap,
     mut region: RegionReport,
 ) -> Result<RegionReport, String> {
-    /// Far more than it takes.
+    /// Far more than convergence needs.
     const MAX_OPERATORS: usize = 50;
     let mut next = 1_000;
     let mut described = Vec::new();
@@ -467,7 +469,8 @@ fn converged(
 }
 
 proptest! {
-    /// From any state, on any stores. A region that has lost its majority has no leader, and is not checked.
+    /// The property holds from any state, on any stores. A region that has lost its majority has no
+    /// leader, and is not checked.
     #[test]
     fn a_checked_region_converges_and_never_has_fewer_live_voters_than_before(
         at in prop::collection::vec((0..PLACES.len(), 0u8..8, 0u8..8), 1..9),
@@ -506,7 +509,7 @@ proptest! {
         }
     }
 
-    /// Whatever zones there are, three replicas are in as many of them as there can be.
+    /// For any layout of zones, the three replicas end up in as many zones as possible.
     #[test]
     fn converged_replicas_share_no_zone_if_another_zone_has_a_store(
         at in prop::collection::vec(0usize..4, 3..8),
