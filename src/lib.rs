@@ -45,17 +45,8 @@
 #[cfg(feature = "cli")]
 pub mod cli;
 #[cfg(feature = "cli")]
-mod compat;
-#[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use esker_ycsb as ycsb;
-
-/// What `esker playground` does, as a function. Its successor is [`Cluster`].
-#[cfg(feature = "cli")]
-pub mod playground {
-    #[allow(deprecated)]
-    pub use crate::compat::playground::{PlaygroundOptions, run};
-}
 
 /// One node: a store, a placement member, or both, behind one port.
 pub mod node {
@@ -63,10 +54,6 @@ pub mod node {
         Address, AddressError, AddressesError, ConfigError, Node, NodeBuilder, NodeConfig,
         NodeSettings, Roles, SETTINGS, Setting, SettingError,
     };
-
-    #[cfg(feature = "cli")]
-    #[allow(deprecated)]
-    pub use crate::compat::node::{NodeOptions, run};
 }
 
 /// Keys and values, cheap to clone. `String`, `Vec<u8>` and `&'static str` turn into it.

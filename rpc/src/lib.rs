@@ -45,10 +45,3 @@ pub mod service;
 pub mod tls;
 pub mod transport;
 pub mod version;
-
-/// The former path of a type that callers of a [`service::StoreService`] could reach.
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `admission::responses`")]
-pub mod room {
-    pub type ConnectionRoom = crate::admission::responses::ConnectionQuota;
-}

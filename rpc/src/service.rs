@@ -128,11 +128,3 @@ pub fn unimplemented(procedure: &str) -> ResponseFuture {
     let status = Status::unimplemented(format!("{procedure} is not served by this store"));
     Box::pin(std::future::ready(Err(status)))
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `ResponseFuture`")]
-pub type Answer = ResponseFuture;
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `ScanQuirk`")]
-pub type ScanHabit = ScanQuirk;

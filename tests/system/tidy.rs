@@ -21,10 +21,10 @@ const DIALECT: &str = "
 
 /// Names that a release made public, that are on the wire, or that another crate defines. They stay.
 const RELEASED: &str = "
-    Absorb absorbed Beat ConnectionRoom esker_absorbed esker_rests founders Founding founding_client
+    Absorb absorbed Beat esker_absorbed esker_rests founders Founding founding_client
     founding_server FoundingClient FoundingServer Halve hand_over HandOverRequest idle_regions_rest
-    NoAnswer PlacementAnswer remembered RememberedEntry RESTING_CLAIM_MS resting_count rests
-    retire_store RetireStoreRequest RetireStoreResponse Seat stands_by unread_answers_mib
+    NoAnswer PlacementAnswer remembered RememberedEntry resting_count rests
+    retire_store RetireStoreRequest RetireStoreResponse stands_by unread_answers_mib
 ";
 
 /// Every Rust source with its text.
@@ -71,18 +71,6 @@ fn tokens(mut text: &str) -> Vec<(usize, &str)> {
     found
 }
 
-/// Drops the head of each `#[deprecated]` item, whose name is an old one on purpose.
-fn without_aliases(mut tokens: Vec<(usize, &str)>) -> Vec<(usize, &str)> {
-    let (mut previous, mut is_alias) = ("", false);
-    tokens.retain(|&(_, token)| {
-        is_alias |= (previous, token) == ("[", "deprecated");
-        is_alias &= !matches!(token, ";" | "{");
-        previous = token;
-        !is_alias
-    });
-    tokens
-}
-
 /// The retired word in a name, unless the name must stay.
 fn dialect_word(name: &str) -> Option<&'static str> {
     let (mut snake, mut previous) = (String::from("_"), '_');
@@ -105,7 +93,7 @@ fn no_name_has_a_dialect_word() {
     for (path, text) in sources() {
         let path = path.display().to_string();
         let file_names = path.split(['/', '.']).map(|part| (1, part));
-        for (line, name) in file_names.chain(without_aliases(tokens(&text))) {
+        for (line, name) in file_names.chain(tokens(&text)) {
             let verdict = verdicts.entry(name.to_owned()).or_insert_with(|| dialect_word(name));
             problems.extend(verdict.map(|word| format!("{path}:{line}: `{name}` has `{word}`")));
         }
@@ -136,11 +124,11 @@ fn every_module_opens_with_a_comment() {
 }
 
 #[test]
-fn dialect_words_are_found_in_code_and_not_in_comments_strings_or_aliases() {
+fn dialect_words_are_found_in_code_and_not_in_comments_or_strings() {
     let text = "// door\nf(\"a \\\" door\n\", r#\"\" door\"#, '\"');\n\
                 let (BackDoor, UNDER_WAY, heartbeat, NoAnswer);\n\
-                #[deprecated] type Room = Quota; type Hall = Room;";
-    let mut found = without_aliases(tokens(text));
+                type Hall = Room;";
+    let mut found = tokens(text);
     found.retain(|(_, name)| dialect_word(name).is_some());
     assert_eq!(found, [(4, "BackDoor"), (4, "UNDER_WAY"), (5, "Room")]);
 }

@@ -40,10 +40,6 @@ pub use replicas::Scattered;
 pub use store::StoreAdmin;
 pub use unsafe_recovery::{LostMajority, Recovered, UnsafeRecoveryPlan};
 
-/// The former name of [`UnsafeRecoveryPlan`].
-#[deprecated(since = "0.2.0", note = "use `UnsafeRecoveryPlan`")]
-pub type Losses = UnsafeRecoveryPlan;
-
 /// Regions asked for in one request.
 const MAX_REGIONS_PER_PAGE: u32 = 1_024;
 

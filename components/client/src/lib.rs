@@ -46,7 +46,6 @@
 
 pub mod admin;
 pub mod bulk;
-mod deprecated;
 pub mod error;
 pub mod kv;
 pub mod placement;

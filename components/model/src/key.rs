@@ -5,8 +5,6 @@ use std::fmt;
 use bytes::Bytes;
 use esker_raft::prefetch::Prefetch;
 
-use crate::compat::RegionFields;
-
 /// The keys from `start` (included) to `end` (excluded), in the order of their bytes. Without an
 /// end, every key from `start` on. Never empty.
 ///
@@ -19,10 +17,11 @@ use crate::compat::RegionFields;
 /// # Ok::<(), esker_model::EmptyRange>(())
 /// ```
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
-pub struct KeyRange(
-    /// The end is greater than the start, or empty if there is none.
-    pub(crate) RegionFields,
-);
+pub struct KeyRange {
+    start: Bytes,
+    /// Greater than the start, or empty if the range has no end.
+    end: Bytes,
+}
 
 impl Prefetch for KeyRange {
     #[inline(always)]
@@ -59,13 +58,13 @@ impl KeyRange {
 
     /// The keys from `start` on.
     pub const fn from(start: Bytes) -> KeyRange {
-        KeyRange(RegionFields::new(start, Bytes::new()))
+        KeyRange { start, end: Bytes::new() }
     }
 
     /// As [`new`](Self::new), for an end that is known to be above the start.
     fn between(start: Bytes, end: Option<Bytes>) -> KeyRange {
         debug_assert!(end.as_ref().is_none_or(|end| *end > start), "a range is never empty");
-        KeyRange(RegionFields::new(start, end.unwrap_or_default()))
+        KeyRange { start, end: end.unwrap_or_default() }
     }
 
     /// The same range with copies of its bounds. A bound may be a slice of a message, and holds all of
@@ -78,12 +77,12 @@ impl KeyRange {
 
     /// The first key that may be in the range. Empty where the range begins at the lowest key.
     pub fn start(&self) -> &Bytes {
-        self.0.start()
+        &self.start
     }
 
     /// The first key above the range; `None` where every higher key is in it.
     pub fn end(&self) -> Option<&Bytes> {
-        self.0.end()
+        (!self.end.is_empty()).then_some(&self.end)
     }
 
     /// Whether `key` is neither below the start, nor at or above the end.

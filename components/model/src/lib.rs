@@ -25,14 +25,11 @@
 #![warn(missing_docs)]
 
 pub mod clock;
-mod compat;
 pub mod id;
 pub mod key;
 pub mod labels;
 pub mod limits;
 pub mod memcomparable;
-#[deprecated(since = "0.2.0", note = "use `scheduling`")]
-pub mod order;
 pub mod region;
 pub mod replicas;
 pub mod report;
@@ -41,7 +38,6 @@ pub mod timestamp;
 pub mod version;
 
 pub use clock::{Clock, SystemClock};
-pub use compat::{PeerFields, RegionFields};
 #[doc(hidden)]
 pub use esker_raft::mix;
 pub use esker_raft::{LogIndex, PeerId, Term, Time};
@@ -53,5 +49,3 @@ pub use report::{DownPeer, QUIESCENT_REPORT_TTL_MS, RegionReport, Traffic};
 pub use scheduling::{Action, PeerChange, PeerLocation, SchedulingCommand};
 pub use timestamp::Timestamp;
 pub use version::{ClusterVersion, Feature, FeatureGate};
-#[allow(deprecated)]
-pub use {order::Order, order::Seat, report::RESTING_CLAIM_MS};

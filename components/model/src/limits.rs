@@ -49,9 +49,6 @@ pub const MAX_EPOCH: u64 = 1 << 48;
 /// How far another store's epoch of a region may be ahead of the known one. No region has so many
 /// splits or changes of members while one of its stores is away.
 pub const MAX_EPOCH_JUMP: u64 = 1 << 32;
-/// The former name of [`MAX_EPOCH_JUMP`].
-#[deprecated(since = "0.2.0", note = "use `MAX_EPOCH_JUMP`")]
-pub const MAX_EPOCH_LEAP: u64 = MAX_EPOCH_JUMP;
 
 #[cfg(test)]
 mod tests {

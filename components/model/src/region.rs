@@ -70,7 +70,6 @@ impl Role {
 
 /// One replica and the store that holds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[repr(C)] // `PeerFields` has the same layout.
 pub struct Peer {
     /// Not zero. Never used again after the peer was removed.
     pub id: PeerId,

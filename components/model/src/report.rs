@@ -10,10 +10,6 @@ use crate::region::{Peer, Region};
 /// the same keys, if nobody repeats it. Leaders repeat it every five minutes.
 pub const QUIESCENT_REPORT_TTL_MS: u64 = 900_000;
 
-/// The former name of [`QUIESCENT_REPORT_TTL_MS`].
-#[deprecated(since = "0.2.0", note = "use `QUIESCENT_REPORT_TTL_MS`")]
-pub const RESTING_CLAIM_MS: u64 = QUIESCENT_REPORT_TTL_MS;
-
 /// The reads and writes of a region since its last report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {

@@ -70,12 +70,6 @@ impl PeerChange {
             | PeerChange::Remove(location) => location,
         }
     }
-
-    /// The former name of [`PeerChange::location`].
-    #[deprecated(since = "0.2.0", note = "use `location`")]
-    pub fn seat(self) -> PeerLocation {
-        self.location()
-    }
 }
 
 /// What is to be done to a region.

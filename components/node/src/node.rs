@@ -111,10 +111,6 @@ pub struct NodeBuilder {
     local_transport: LocalTransport,
 }
 
-// Release 1db0ae6 had these. Nothing that a builder shares is changed before it is consumed.
-impl std::panic::UnwindSafe for NodeBuilder {}
-impl std::panic::RefUnwindSafe for NodeBuilder {}
-
 /// A node that runs in this process. Stop it with [`Node::stop`]. A node that is dropped without
 /// that stops, too, but without waiting for the last flush. That loses no write that was
 /// acknowledged, and makes the next start slower.
