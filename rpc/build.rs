@@ -50,20 +50,6 @@ const RARE: [&str; 22] = [
     ".kvrpcpb.TxnHeartBeatResponse.error",
 ];
 
-/// Messages that were added to a public package after its first release. Callers cannot write
-/// literals of them, so they can get more fields.
-const NON_EXHAUSTIVE: &[&str] = &[
-    ".esker.GcStatusRequest",
-    ".esker.GcStatusResponse",
-    ".esker.HoldSnapshotsRequest",
-    ".esker.HoldSnapshotsResponse",
-    ".esker.LogTermRequest",
-    ".esker.LogTermResponse",
-    ".esker.SettingOverride",
-    ".esker.StoredStoreSettings",
-    ".esker.StoredTuning",
-];
-
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
     let schemas = protox::compile(SCHEMAS, ["proto"])?;
@@ -74,9 +60,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut build = tonic_prost_build::configure();
     for field in RARE {
         build = build.boxed(field);
-    }
-    for message in NON_EXHAUSTIVE {
-        build = build.message_attribute(message, "#[non_exhaustive]");
     }
     build
         // Keys and values are slices of the message that they came in, not copies.

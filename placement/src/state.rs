@@ -230,7 +230,7 @@ pub struct DurableState {
     pub timestamp_bound: Option<u64>,
     pub max_replicas: Option<u64>,
     pub chosen_replicas: wire::ChosenReplicas,
-    pub tuning: wire::StoredTuning,
+    pub tuning: wire::Tuning,
     pub gc_safe_point: u64,
     pub gc_requested: u64,
     pub gc_history_start: Option<u64>,
@@ -238,7 +238,7 @@ pub struct DurableState {
     pub services: Vec<(Vec<u8>, ServiceSafePoint)>,
     pub stores: Vec<metapb::Store>,
     /// By the stores' ids.
-    pub store_settings: Vec<(u64, wire::StoredStoreSettings)>,
+    pub store_settings: Vec<(u64, wire::StoreSettings)>,
     pub rules: wire::PlacementRules,
     pub external_timestamp: u64,
     pub keyspaces: Vec<keyspacepb::KeyspaceMeta>,
@@ -262,7 +262,7 @@ pub enum Fact {
     TimestampBound(u64),
     MaxReplicas(u64),
     ChosenReplicas(wire::ChosenReplicas),
-    Tuning(wire::StoredTuning),
+    Tuning(wire::Tuning),
     GcSafePoint(u64),
     GcRequested(u64),
     GcHistoryStart(u64),
@@ -271,7 +271,7 @@ pub enum Fact {
     Service(Vec<u8>, ServiceSafePoint),
     ServiceGone(Vec<u8>),
     Store(Box<metapb::Store>),
-    StoreSettings(u64, wire::StoredStoreSettings),
+    StoreSettings(u64, wire::StoreSettings),
     Rules(wire::PlacementRules),
     ExternalTimestamp(u64),
     Keyspace(keyspacepb::KeyspaceMeta),
@@ -312,7 +312,7 @@ impl Fact {
             }
             Self::StoreSettings(store, settings) => {
                 let key = [STORE_SETTINGS, &store.to_be_bytes()].concat();
-                if settings == wire::StoredStoreSettings::default() {
+                if settings == wire::StoreSettings::default() {
                     StateWrite::Delete { key }
                 } else {
                     put(&key, &settings.encode_to_vec())
@@ -380,7 +380,7 @@ impl DurableState {
                         .map_err(|error| error.to_string())?;
             }
             TUNING => {
-                self.tuning = wire::StoredTuning::decode(Bytes::copy_from_slice(payload))
+                self.tuning = wire::Tuning::decode(Bytes::copy_from_slice(payload))
                     .map_err(|error| error.to_string())?;
             }
             GC_SAFE_POINT => self.gc_safe_point = number(payload)?,
@@ -411,9 +411,8 @@ impl DurableState {
                     };
                     self.services.push((id.to_vec(), point));
                 } else if let Some(id) = key.strip_prefix(STORE_SETTINGS) {
-                    let settings =
-                        wire::StoredStoreSettings::decode(Bytes::copy_from_slice(payload))
-                            .map_err(|error| error.to_string())?;
+                    let settings = wire::StoreSettings::decode(Bytes::copy_from_slice(payload))
+                        .map_err(|error| error.to_string())?;
                     self.store_settings.push((number(id)?, settings));
                 } else if key.starts_with(STORE) {
                     let store = metapb::Store::decode(Bytes::copy_from_slice(payload))
@@ -496,8 +495,8 @@ mod tests {
         let ranges = vec![wire::ChosenRange { keys: Some(Default::default()), counts }];
         let chosen_replicas = wire::ChosenReplicas { ranges };
         let set = wire::SettingValue { name: "merge-below-mib".to_owned(), value: 0 };
-        let tuning = esker_rpc::message!(wire::StoredTuning { settings: vec![set] });
-        let settings = esker_rpc::message!(wire::StoredStoreSettings { successor_store_id: 5 });
+        let tuning = wire::Tuning { settings: vec![set], ..Default::default() };
+        let settings = wire::StoreSettings { successor_store_id: 5, ..Default::default() };
         let rules = wire::PlacementRules { site: Some(Default::default()), ..Default::default() };
         let keyspace = keyspacepb::KeyspaceMeta { id: Some(3), ..Default::default() };
         let (setting, value) = ("/global/config/a".to_owned(), Bytes::from_static(b"1"));

@@ -5,15 +5,4 @@
 
 #![allow(missing_docs, clippy::all)]
 
-/// A message with these fields set and the others at their defaults. It takes the place of a struct
-/// literal for the messages that are `#[non_exhaustive]`.
-#[macro_export]
-macro_rules! message {
-    ($type:path { $($field:ident: $value:expr),* $(,)? }) => {{
-        let mut message = <$type>::default();
-        $(message.$field = $value;)*
-        message
-    }};
-}
-
 include!(concat!(env!("OUT_DIR"), "/schemas.rs"));

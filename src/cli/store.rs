@@ -378,6 +378,7 @@ mod tests {
         state.settings = Some(wire::StoreSettings {
             labels: vec![label("zone", "a"), label("rack", "")],
             successor_store_id: 5,
+            is_pruned: false,
         });
         let limits = CopyLimits { incoming: 2, bytes_out: 20 << 20, ..Default::default() };
         state.policy = Some(wire::StorePolicy {

@@ -255,8 +255,7 @@ async fn a_store_tells_the_terms_of_the_entries_that_it_has() {
     let address = format!("http://{}", nodes[0].address);
     let admin = AdminClient::connect(address).await.expect("a connection");
     let term_at = async |region, index| {
-        let mut request = LogTermRequest::default();
-        (request.region_id, request.index) = (region, index);
+        let request = LogTermRequest { region_id: region, index };
         admin.clone().log_term(request).await.expect("a response").into_inner().term
     };
     let truncated = term_at(region, before.first_index - 1).await;

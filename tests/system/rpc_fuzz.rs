@@ -351,11 +351,7 @@ fn operator_calls(region: &RegionInfo) -> Vec<Call> {
         one("/esker.Admin/CheckRegion", CheckRegionRequest { region_id: id }),
         one("/esker.Admin/StoreDetail", StoreDetailRequest {}),
         one("/esker.Admin/Replicas", ReplicasRequest { after_region: 0 }),
-        one("/esker.Admin/LogTerm", {
-            let mut request = LogTermRequest::default();
-            (request.region_id, request.index) = (id, 6);
-            request
-        }),
+        one("/esker.Admin/LogTerm", LogTermRequest { region_id: id, index: 6 }),
         one(
             "/esker.Admin/RecoverRegion",
             RecoverRegionRequest { region_id: id, survivors: vec![1], living_stores: vec![1] },

@@ -27,7 +27,7 @@ pub async fn tombstone_drained_stores(leader_state: &LeaderState) -> Result<(), 
     let mut facts = Vec::new();
     for store in &gone {
         facts.push(Fact::Store(Box::new(convert::descriptor_message(store))));
-        let nothing = convert::rules::stored_settings(&StoreSettings::default());
+        let nothing = convert::rules::settings_message(&StoreSettings::default());
         facts.push(Fact::StoreSettings(store.id.0, nothing));
     }
     guard

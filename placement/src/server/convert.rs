@@ -231,7 +231,7 @@ pub fn chosen_replicas(message: wire::ChosenReplicas) -> Result<ChosenReplicas, 
 
 /// What users have decided, as it is stored. The time of this process means nothing to the next, so the ends
 /// of pauses are stored by the wall clock.
-pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::StoredTuning {
+pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::Tuning {
     let settings = tuning.set.iter();
     let settings =
         settings.map(|(name, value)| wire::SettingValue { name: name.clone(), value: *value });
@@ -240,28 +240,26 @@ pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::StoredT
         until_ms: until.map_or(0, |until| wall_ms.saturating_add(until.millis_since(now)).max(1)),
     });
     let stores = tuning.stores().map(|(store, policy)| policy_message(store, &policy));
-    let overrides = tuning.overrides.iter().map(|(name, (value, until))| {
-        esker_rpc::message!(wire::SettingOverride {
-            name: name.clone(),
-            value: *value,
-            until_ms: wall_ms.saturating_add(until.millis_since(now)),
-        })
+    let overrides = tuning.overrides.iter().map(|(name, (value, until))| wire::SettingOverride {
+        name: name.clone(),
+        value: *value,
+        until_ms: wall_ms.saturating_add(until.millis_since(now)),
     });
-    esker_rpc::message!(wire::StoredTuning {
+    wire::Tuning {
         overrides: overrides.collect(),
         settings: settings.collect(),
         paused: paused.collect(),
         stores: stores.collect(),
-    })
+    }
 }
 
 /// What was stored of that. Schedulers that this release does not know are not paused.
-pub fn tuning(message: wire::StoredTuning, now: Time, wall_ms: u64) -> Tuning {
+pub fn tuning(message: wire::Tuning, now: Time, wall_ms: u64) -> Tuning {
     let mut tuning = Tuning::default();
     for wire::SettingValue { name, value } in message.settings {
         tuning.set.insert(name, value);
     }
-    for wire::SettingOverride { name, value, until_ms, .. } in message.overrides {
+    for wire::SettingOverride { name, value, until_ms } in message.overrides {
         tuning.overrides.insert(name, (value, now.plus_millis(until_ms.saturating_sub(wall_ms))));
     }
     for wire::PausedScheduler { name, until_ms } in message.paused {

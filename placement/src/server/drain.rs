@@ -138,7 +138,7 @@ fn unknown(id: StoreId) -> Refusal {
 }
 
 fn settings_fact(id: StoreId, settings: &StoreSettings) -> Fact {
-    Fact::StoreSettings(id.0, convert::rules::stored_settings(settings))
+    Fact::StoreSettings(id.0, convert::rules::settings_message(settings))
 }
 
 /// Sets labels of a store.

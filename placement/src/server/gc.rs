@@ -141,7 +141,7 @@ pub async fn hold_snapshots(
     // Under the lock, so that no point is published between this response and the hold.
     let facts = leader_state.facts.lock().await;
     leader_state.gc.automatic.lock().hold(request.client_id, request.oldest_ts.map(Timestamp));
-    Ok(esker_rpc::message!(wire::HoldSnapshotsResponse { safe_point: facts.gc_safe_point }))
+    Ok(wire::HoldSnapshotsResponse { header: None, safe_point: facts.gc_safe_point })
 }
 
 /// Where collection stands, for operators.
@@ -150,11 +150,12 @@ pub async fn gc_status(
     _: wire::GcStatusRequest,
 ) -> Result<wire::GcStatusResponse, Refusal> {
     let report = gc_report(&leader_state).await;
-    Ok(esker_rpc::message!(wire::GcStatusResponse {
+    Ok(wire::GcStatusResponse {
+        header: None,
         life_time_ms: report.life_time_ms,
         safe_point: report.safe_point.0,
         held_by: report.held_by.unwrap_or_default(),
-    }))
+    })
 }
 
 /// Where garbage collection stands.

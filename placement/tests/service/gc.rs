@@ -65,11 +65,7 @@ async fn published(pd: &mut Served) -> u64 {
 }
 
 async fn status(pd: &mut Served) -> wire::GcStatusResponse {
-    pd.admin
-        .gc_status(esker_rpc::message!(wire::GcStatusRequest { header: pd.header() }))
-        .await
-        .unwrap()
-        .into_inner()
+    pd.admin.gc_status(wire::GcStatusRequest { header: pd.header() }).await.unwrap().into_inner()
 }
 
 async fn state(pd: &mut Served) -> pdpb::GcState {

@@ -27,17 +27,10 @@ fn placement(cluster_id: u64, region: &RegionInfo) -> Vec<Call> {
         ..Default::default()
     };
     vec![
-        one(
-            "/esker.PlacementAdmin/GcStatus",
-            esker_rpc::message!(wire::GcStatusRequest { header: header() }),
-        ),
+        one("/esker.PlacementAdmin/GcStatus", wire::GcStatusRequest { header: header() }),
         one(
             "/esker.PlacementAdmin/HoldSnapshots",
-            esker_rpc::message!(wire::HoldSnapshotsRequest {
-                header: header(),
-                client_id: 1,
-                oldest_ts: Some(7)
-            }),
+            wire::HoldSnapshotsRequest { header: header(), client_id: 1, oldest_ts: Some(7) },
         ),
         one("/esker.PlacementAdmin/MapFaults", wire::MapFaultsRequest { header: header() }),
         one(

@@ -120,8 +120,7 @@ impl StoreAdmin {
         region: RegionId,
         index: LogIndex,
     ) -> Result<Option<Term>, ClientError> {
-        let mut request = wire::LogTermRequest::default();
-        (request.region_id, request.index) = (region.0, index.0);
+        let request = wire::LogTermRequest { region_id: region.0, index: index.0 };
         match self.client.log_term(request).await {
             Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
             response => {

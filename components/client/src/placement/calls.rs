@@ -93,7 +93,9 @@ impl_has_header!(
 macro_rules! call {
     ($client:expr, $service:ident :: $method:ident, $request:ident { $($field:ident : $value:expr),* $(,)? }) => {
         $client.shared.call(stringify!($method), |route, header| {
-            let request = esker_rpc::message!($request { header: Some(header), $($field: $value.clone(),)* });
+            #[allow(clippy::needless_update, reason = "only some requests have further fields")]
+            let request =
+                $request { header: Some(header), $($field: $value.clone(),)* ..Default::default() };
             let request = route.request(request);
             async move {
                 $service::new(route.channel)

@@ -195,15 +195,13 @@ impl Admin for AdminService {
         &self,
         request: Request<LogTermRequest>,
     ) -> Result<Response<LogTermResponse>, Status> {
-        let LogTermRequest { region_id, index, .. } = request.into_inner();
+        let LogTermRequest { region_id, index } = request.into_inner();
         let service = self.open()?;
         let store = service.store().clone();
         let read = service.read_disk(move || store.log_term(RegionId(region_id), LogIndex(index)));
         let found = read.await.map_err(|error| Status::internal(error.to_string()))?;
         let found = found.map_err(|error| Status::internal(error.to_string()))?;
-        let mut response = LogTermResponse::default();
-        response.term = found.unwrap_or_default().0;
-        Ok(Response::new(response))
+        Ok(Response::new(LogTermResponse { term: found.unwrap_or_default().0 }))
     }
 
     async fn recover_region(

@@ -163,7 +163,7 @@ pub fn restore(
     Ok(layers)
 }
 
-pub fn settings(message: wire::StoredStoreSettings) -> StoreSettings {
+pub fn settings(message: wire::StoreSettings) -> StoreSettings {
     let label = |label: metapb::StoreLabel| Label { key: label.key, value: label.value };
     StoreSettings {
         labels: message.labels.into_iter().map(label).collect(),
@@ -176,16 +176,8 @@ pub fn settings_message(settings: &StoreSettings) -> wire::StoreSettings {
     wire::StoreSettings {
         labels: label_messages(&settings.labels),
         successor_store_id: settings.successor.map_or(0, |store| store.0),
+        is_pruned: settings.is_pruned,
     }
-}
-
-pub fn stored_settings(settings: &StoreSettings) -> wire::StoredStoreSettings {
-    let wire::StoreSettings { labels, successor_store_id } = settings_message(settings);
-    esker_rpc::message!(wire::StoredStoreSettings {
-        labels: labels,
-        successor_store_id: successor_store_id,
-        is_pruned: settings.is_pruned
-    })
 }
 
 pub fn label_messages(labels: &[Label]) -> Vec<metapb::StoreLabel> {
@@ -260,7 +252,7 @@ mod tests {
                 is_pruned: true,
             },
         ] {
-            assert_eq!(settings(stored_settings(&set)), set);
+            assert_eq!(settings(settings_message(&set)), set);
         }
     }
 }
