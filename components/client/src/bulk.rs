@@ -36,8 +36,6 @@ mod raw;
 mod regions;
 mod state;
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -267,8 +265,6 @@ pub struct BulkClient {
     chunk_bytes: u32,
     /// The keyspace that ingests write to.
     keyspace: Option<u32>,
-    /// The cluster version was found to allow these operations.
-    is_supported: Arc<AtomicBool>,
 }
 
 impl BulkClient {
@@ -276,12 +272,7 @@ impl BulkClient {
     /// restores, and writes plain keys.
     pub fn new(txn: TxnClient) -> Self {
         let txn = txn.on_behalf_of(Requester::Maintenance);
-        BulkClient {
-            txn,
-            chunk_bytes: DEFAULT_CHUNK_BYTES,
-            keyspace: None,
-            is_supported: Arc::default(),
-        }
+        BulkClient { txn, chunk_bytes: DEFAULT_CHUNK_BYTES, keyspace: None }
     }
 
     /// The same client with exports in chunks of about this size: 1 MiB by default, and 4 MiB at most. A chunk has
@@ -335,15 +326,6 @@ impl BulkClient {
             return Ok(None);
         };
         client.first_raw_key(family, range).await
-    }
-
-    /// Checks that every node of the cluster serves bulk operations, and records deleted ranges.
-    async fn check_supported(&self) -> Result<(), BulkError> {
-        if !self.is_supported.load(Relaxed) {
-            self.await_feature(Feature::BulkTransfer).await?;
-            self.is_supported.store(true, Relaxed);
-        }
-        Ok(())
     }
 
     /// Waits a little for the cluster version to allow a feature.

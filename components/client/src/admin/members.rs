@@ -196,15 +196,8 @@ impl AdminClient {
             let address = leader?.client_urls.first()?;
             let with_timeout = |endpoint: Endpoint| endpoint.timeout(STATUS_TIMEOUT);
             let channel = connect(self.placement.dialer(), address, with_timeout).await.ok()?;
-            let (mut client, request) =
-                (FoundingClient::new(channel), wire::MemberStageRequest::default);
-            let stage = match client.group(request()).await {
-                // Release 0.1.0 has only the method that is now for nodes.
-                Err(status) if status.code() == tonic::Code::Unimplemented => {
-                    client.stage(request()).await
-                }
-                stage => stage,
-            };
+            let request = wire::MemberStageRequest::default();
+            let stage = FoundingClient::new(channel).group(request).await;
             stage.ok()?.into_inner().group
         };
         let group = timeout(STATUS_TIMEOUT, asked).await.ok().flatten().unwrap_or_default();

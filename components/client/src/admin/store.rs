@@ -113,21 +113,16 @@ impl StoreAdmin {
         self.unwrap_response(response)
     }
 
-    /// The term of an entry in the log of the store's replica, if it is there and the store's
-    /// release can tell.
+    /// The term of an entry in the log of the store's replica, if the log still has it.
     pub(super) async fn log_term(
         mut self,
         region: RegionId,
         index: LogIndex,
     ) -> Result<Option<Term>, ClientError> {
         let request = wire::LogTermRequest { region_id: region.0, index: index.0 };
-        match self.client.log_term(request).await {
-            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
-            response => {
-                let term = self.unwrap_response(response)?.term;
-                Ok((term > 0).then_some(Term(term)))
-            }
-        }
+        let response = self.client.log_term(request).await;
+        let term = self.unwrap_response(response)?.term;
+        Ok((term > 0).then_some(Term(term)))
     }
 
     /// Removes from a region without a leader all permanently lost replicas.

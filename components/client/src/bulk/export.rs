@@ -106,7 +106,6 @@ impl TxnExport {
     }
 
     async fn begin(&mut self) -> Result<(), BulkError> {
-        self.client.check_supported().await?;
         // A commit's own timestamp may be the one that placement hands out next, and another transaction could
         // still commit at it.
         let now = self.client.txn.timestamp().await?;

@@ -53,7 +53,6 @@ impl BulkClient {
         entries: Vec<Entry>,
         modes: KeyModes,
     ) -> Result<(), BulkError> {
-        self.check_supported().await?;
         let mut entries: Vec<_> = entries.into_iter().rev().map(Entry::into_wire).collect();
         entries.sort_by(|a, b| a.key.cmp(&b.key));
         entries.dedup_by(|earlier, last| earlier.key == last.key);

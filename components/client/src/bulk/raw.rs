@@ -154,7 +154,6 @@ impl BulkClient {
     }
 
     async fn view_from(&self, family: Family, range: KeyRange) -> Result<RawView, BulkError> {
-        self.check_supported().await?;
         // Each attempt has a pin of its own, so that a late one cannot be taken for the one that is read.
         let request = |_: &Route| RawExportRequest {
             range: Some(bounds(&range)),
@@ -208,7 +207,6 @@ impl BulkClient {
     /// Raw writes to the range wait meanwhile: for some milliseconds as a rule, and never for more than 800. Reads
     /// and transactions go on. Stores that lead none of the range may be down.
     pub async fn raw_cut(&self, range: KeyRange) -> Result<RawCut, BulkError> {
-        self.check_supported().await?;
         let (started, mut backoff) = (Instant::now(), Backoff::new(CUT_BACKOFF.0, CUT_BACKOFF.1));
         loop {
             let gap = match self.try_cut(&range).await? {

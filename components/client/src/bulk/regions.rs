@@ -124,7 +124,6 @@ impl BulkClient {
         &self,
         ranges: Vec<(Space, KeyRange)>,
     ) -> Result<MergeHold, BulkError> {
-        self.check_supported().await?;
         let stored = |(space, range): (Space, KeyRange)| bounds(&space.stored_range(&range));
         let ranges: Vec<_> = ranges.into_iter().map(stored).collect();
         let (placement, id) = (self.placement().clone(), rand::random());

@@ -126,7 +126,6 @@ impl BulkClient {
     /// # Errors
     /// [`BulkError::TooOld`] below the safe point, where records are dropped.
     pub async fn bypasses(&self, since: Timestamp) -> Result<Vec<Bypass>, BulkError> {
-        self.check_supported().await?;
         let found = self.placement().bypasses(since.0).await?;
         if since.0 < found.safe_point {
             return Err(BulkError::TooOld { at: since, safe_point: Timestamp(found.safe_point) });
@@ -146,7 +145,6 @@ impl BulkClient {
 
     /// The cluster's metadata as it is now.
     pub async fn metadata(&self) -> Result<Metadata, BulkError> {
-        self.check_supported().await?;
         Ok(Metadata(self.placement().metadata().await?))
     }
 
@@ -155,7 +153,6 @@ impl BulkClient {
     /// # Errors
     /// [`BulkError::Declined`] if another keyspace has one of the names or ids. None was created then.
     pub async fn restore_keyspaces(&self, metadata: &Metadata) -> Result<(), BulkError> {
-        self.check_supported().await?;
         let part =
             bulkpb::Metadata { keyspaces: metadata.0.keyspaces.clone(), ..Default::default() };
         self.placement().restore_metadata(part).await.map(drop).map_err(declined)
@@ -164,7 +161,6 @@ impl BulkClient {
     /// Sets the rules and settings of a backup. Returns a line for each that this cluster does not take: a rule that
     /// its stores cannot meet, or another number of replicas. It may be repeated.
     pub async fn restore_settings(&self, metadata: &Metadata) -> Result<Vec<String>, BulkError> {
-        self.check_supported().await?;
         let bulkpb::Metadata { rules, settings, shared_settings, .. } = metadata.0.clone();
         let mut parts = Vec::new();
         if let Some(mut rules) = rules {
@@ -195,7 +191,6 @@ impl BulkClient {
     /// # Errors
     /// [`BulkError::Declined`] for a timestamp that is more than a year ahead.
     pub async fn advance_clock(&self, past: Timestamp) -> Result<(), BulkError> {
-        self.check_supported().await?;
         self.placement().advance_clock(past.0).await.map(drop).map_err(declined)
     }
 
@@ -246,7 +241,6 @@ impl BulkClient {
     }
 
     async fn mark(&self, id: &str, step: MarkRestoreRequest) -> Result<(), BulkError> {
-        self.check_supported().await?;
         let marked =
             self.placement().mark_restore(MarkRestoreRequest { id: id.to_owned(), ..step });
         marked.await.map(drop).map_err(declined)
@@ -255,7 +249,6 @@ impl BulkClient {
     /// Reports a complete backup of the snapshot at a timestamp. Monitoring shows `location`, so it must hold no
     /// credentials.
     pub async fn record_backup(&self, at: Timestamp, location: &str) -> Result<(), BulkError> {
-        self.check_supported().await?;
         let backup = bulkpb::LastBackup { ts: at.0, location: location.to_owned() };
         self.placement().record_backup(backup).await.map(drop).map_err(declined)
     }

@@ -379,7 +379,7 @@ impl KvClient {
             return again(wait, "it was split, merged or moved".into());
         }
         if let Some(mismatch) = error.store_not_match {
-            // A store of release 0.1.0 accepts a connection that is meant for another. The route may be right.
+            // Another store has taken over the address. The route may still be right, so only the connection is dropped.
             let (store, actual) = (route.leader.store, mismatch.actual_store_id);
             let reason = format!("store {actual} is at the address of store {store}");
             self.shared.remote.disconnect(store, reason.clone());

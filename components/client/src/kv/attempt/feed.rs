@@ -52,13 +52,10 @@ fn feed_error(store: StoreId, status: &Status) -> FeedError {
         Cause::new(kind, format!("store {store} cannot serve the watch: {why}")).into()
     };
     match status.code() {
-        Code::Unimplemented => FeedError::Final(refused(
-            ErrorKind::IncompatibleVersion,
-            "its release has no change feed; upgrade all stores",
-        )),
-        Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
-            FeedError::Final(refused(ErrorKind::Refused, status.message()))
-        }
+        Code::InvalidArgument
+        | Code::PermissionDenied
+        | Code::Unauthenticated
+        | Code::Unimplemented => FeedError::Final(refused(ErrorKind::Refused, status.message())),
         Code::DataLoss => FeedError::Final(refused(ErrorKind::Corruption, status.message())),
         Code::ResourceExhausted => FeedError::Full(refused(ErrorKind::Refused, status.message())),
         _ => FeedError::Session(format!("store {store}: {}", describe(status))),

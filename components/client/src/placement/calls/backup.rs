@@ -5,7 +5,6 @@ use esker_rpc::proto::bulkpb::*;
 use esker_rpc::proto::esker::KeyBounds;
 use esker_rpc::proto::pdpb::ResponseHeader;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
-use tonic::{Code, Response};
 
 use crate::error::ClientError;
 use crate::placement::{HasHeader, PlacementClient};
@@ -19,38 +18,16 @@ impl_has_header!(
 );
 
 impl PlacementClient {
-    /// For stores. Reports that versions of a range are about to be deleted, or have been. A leader of release
-    /// 0.1.0 takes no report, and needs none: no backup is made before all nodes are upgraded.
+    /// Reports that a store is about to delete the versions of a range, or has deleted them.
     #[doc(hidden)]
     pub async fn record_bypass(&self, bypass: Bypass) -> Result<(), ClientError> {
-        let recorded = self.shared.call("record_bypass", |route, header| {
-            let request =
-                RecordBypassRequest { header: Some(header), bypass: Some(bypass.clone()) };
-            async move {
-                match BackupClient::new(route.channel).record_bypass(request).await {
-                    Err(status) if status.code() == Code::Unimplemented => {
-                        Ok(Response::new(Done { header: Some(ResponseHeader::default()) }))
-                    }
-                    outcome => outcome,
-                }
-            }
-        });
-        recorded.await.map(drop)
+        let bypass = Some(bypass);
+        call!(self, BackupClient::record_bypass, RecordBypassRequest { bypass: bypass }).await?;
+        Ok(())
     }
 
-    /// A leader of release 0.1.0 knows of no backup and no restore.
     pub(crate) async fn backup_status(&self) -> Result<GetStatusResponse, ClientError> {
-        let status = self.shared.call("get_status", |route, header| async move {
-            let request = GetStatusRequest { header: Some(header) };
-            match BackupClient::new(route.channel).get_status(request).await {
-                Err(status) if status.code() == Code::Unimplemented => {
-                    let header = Some(ResponseHeader::default());
-                    Ok(Response::new(GetStatusResponse { header, ..Default::default() }))
-                }
-                outcome => outcome,
-            }
-        });
-        status.await
+        call!(self, BackupClient::get_status, GetStatusRequest {}).await
     }
 
     pub(crate) async fn record_backup(&self, backup: LastBackup) -> Result<Done, ClientError> {

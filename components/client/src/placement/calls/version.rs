@@ -1,4 +1,4 @@
-//! The calls about the cluster version. All of them work with a placement leader of release 0.1.0, too.
+//! The calls about the cluster version.
 
 use esker_model::{ClusterVersion, StoreId};
 use esker_rpc::proto::pdpb::pd_client::PdClient;
@@ -9,8 +9,8 @@ use esker_rpc::proto::upgradepb::upgrade_client::UpgradeClient;
 use esker_rpc::proto::upgradepb::{
     GetClusterVersionRequest, GetClusterVersionResponse, SyncStoreRequest, SyncStoreResponse,
 };
+use esker_rpc::server::MAX_MESSAGE_BYTES;
 use esker_rpc::version::{HOLD_NAME, HOLD_PATH};
-use tonic::{Code, Response, Status};
 
 use crate::error::ClientError;
 use crate::placement::{HasHeader, PlacementClient};
@@ -43,31 +43,10 @@ impl<T> HasHeader for Headerless<T> {
     }
 }
 
-/// Puts `of_old_leader` in the place of the refusal by a leader that lacks the call.
-fn or_old<T>(
-    outcome: Result<Response<T>, Status>,
-    of_old_leader: T,
-) -> Result<Response<T>, Status> {
-    match outcome {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(of_old_leader)),
-        outcome => outcome,
-    }
-}
-
 impl PlacementClient {
     /// The cluster version, and what keeps it from advancing.
     pub async fn cluster_version(&self) -> Result<ClusterVersionStatus, ClientError> {
-        let status = self.shared.call("get_cluster_version", |route, header| async move {
-            let request = GetClusterVersionRequest { header: Some(header) };
-            let outcome = UpgradeClient::new(route.channel).get_cluster_version(request).await;
-            let leader = self.leader_address();
-            let old = GetClusterVersionResponse {
-                header: Some(ResponseHeader::default()),
-                waiting_for: vec![format!("placement's leader at {leader} runs 0.1.0: upgrade it")],
-                ..Default::default()
-            };
-            or_old(outcome, old)
-        });
+        let status = call!(self, UpgradeClient::get_cluster_version, GetClusterVersionRequest {});
         let status = status.await?;
         let hold = self.shared.call("load_global_config", |route, _| async move {
             let (names, config_path) = (vec![HOLD_NAME.to_owned()], HOLD_PATH.to_owned());
@@ -112,13 +91,11 @@ impl PlacementClient {
         store: StoreId,
         sealed: ClusterVersion,
     ) -> Result<(ClusterVersion, ClusterVersion), ClientError> {
-        let synced = self.shared.call("sync_store", |route, header| async move {
-            let (store_id, sealed) = (store.0, sealed.to_bits());
-            let request = SyncStoreRequest { header: Some(header), store_id, sealed };
-            let header = Some(ResponseHeader::default());
-            let old = SyncStoreResponse { header, ..Default::default() };
-            or_old(UpgradeClient::new(route.channel).sync_store(request).await, old)
-        });
+        let synced = call!(
+            self,
+            UpgradeClient::sync_store,
+            SyncStoreRequest { store_id: store.0, sealed: sealed.to_bits() }
+        );
         let synced = synced.await?;
         Ok((ClusterVersion::from_bits(synced.version), ClusterVersion::from_bits(synced.floor)))
     }

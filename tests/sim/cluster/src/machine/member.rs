@@ -97,15 +97,13 @@ impl Machine {
         config.schedule.stores.down_after_ms = 6_000;
         let state: Arc<dyn ReplicatedState> = member_slot.clone();
         let server = PlacementServer::new(config, state, self.clock.clone());
-        let mut routes = Routes::new(server.pd_service())
+        let routes = Routes::new(server.pd_service())
             .add_service(server.members_service())
             .add_service(server.upgrade_service())
+            .add_service(server.backup_service())
             .add_service(server.keyspace_service())
             .add_service(server.admin_service())
             .add_service(FoundingServer::new(MembershipService(Some(member_slot.clone()))));
-        if env.observers {
-            routes = routes.add_service(server.backup_service());
-        }
         self.serve(env, routes);
         self.tasks.spawn(server.collect_garbage(link));
         let (running, journal, host) = (server.run(), env.journal.clone(), self.host);
