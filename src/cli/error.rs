@@ -222,15 +222,10 @@ fn advice(error: &ClientError) -> String {
         }
         ClientError::LockWaitTimeout { .. } => "; check `esker txn locks`".into(),
         ClientError::NoSuchRegion { .. } => ": `esker region list` shows those that exist".into(),
-        ClientError::NotTransferred { region, .. } => {
-            format!(": check `esker region show {region}` and try again")
-        }
         ClientError::RegionRefused { region, .. } => {
             format!("; check `esker region show {region}` and try again")
         }
-        ClientError::NoAnswer { .. } | ClientError::ReplicaDown { .. } => {
-            "; check `esker store list`".into()
-        }
+        ClientError::StoreUnreachable { .. } => "; check `esker store list`".into(),
         _ => String::new(),
     }
 }
@@ -259,17 +254,11 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_a_missing_region_store_or_replica() {
+    fn errors_name_a_missing_region_or_store() {
         let text = shown(ClientError::NoSuchRegion { region: RegionId(9) });
         assert!(text.starts_with("there is no region 9: "), "{text}");
         let text = shown(ClientError::NoStore { store: StoreId(9) });
         assert!(text.starts_with("there is no store 9: "), "{text}");
-        let text = shown(ClientError::NoReplica {
-            region: RegionId(2),
-            store: StoreId(4),
-            replicas: [1, 2, 3].map(StoreId).to_vec(),
-        });
-        assert!(text.ends_with("choose one of 1, 2, 3"), "{text}");
     }
 
     #[test]

@@ -23,7 +23,7 @@ const DIALECT: &str = "
 const RELEASED: &str = "
     Absorb absorbed Beat esker_absorbed esker_rests founders Founding founding_client
     founding_server FoundingClient FoundingServer Halve hand_over HandOverRequest idle_regions_rest
-    NoAnswer PlacementAnswer remembered RememberedEntry resting_count rests
+    remembered RememberedEntry resting_count rests
     retire_store RetireStoreRequest RetireStoreResponse stands_by unread_answers_mib
 ";
 
@@ -126,7 +126,7 @@ fn every_module_opens_with_a_comment() {
 #[test]
 fn dialect_words_are_found_in_code_and_not_in_comments_or_strings() {
     let text = "// door\nf(\"a \\\" door\n\", r#\"\" door\"#, '\"');\n\
-                let (BackDoor, UNDER_WAY, heartbeat, NoAnswer);\n\
+                let (BackDoor, UNDER_WAY, heartbeat, HandOverRequest);\n\
                 type Hall = Room;";
     let mut found = tokens(text);
     found.retain(|(_, name)| dialect_word(name).is_some());

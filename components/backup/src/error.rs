@@ -4,7 +4,6 @@ use std::fmt::Display;
 use std::io;
 
 use esker_client::bulk::BulkError;
-use esker_client::error::Cause;
 use esker_client::{ClientError, ErrorKind};
 
 /// The result of an operation of this crate.
@@ -18,11 +17,13 @@ pub enum Error {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The cluster cannot export or ingest as it was asked to.
+    #[doc(hidden)]
     #[error(transparent)]
     Bulk(BulkError),
     /// Anything else. The message names the file or line.
-    #[error(transparent)]
-    Other(#[from] Cause),
+    #[doc(hidden)]
+    #[error("{message}")]
+    Other { kind: ErrorKind, message: String },
 }
 
 impl Error {
@@ -33,13 +34,13 @@ impl Error {
             Error::Bulk(BulkError::ViewLost { .. }) => ErrorKind::Unavailable,
             Error::Bulk(BulkError::Unsupported { .. }) => ErrorKind::IncompatibleVersion,
             Error::Bulk(_) => ErrorKind::Refused,
-            Error::Other(cause) => cause.kind,
+            Error::Other { kind, .. } => *kind,
         }
     }
 
     /// An error of this kind, whose message says what failed and what to do.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Error::Other(Cause::new(kind, message))
+        Error::Other { kind, message: message.into() }
     }
 
     /// A failure of the operating system. `action` completes "cannot …", as in `read data.csv`.

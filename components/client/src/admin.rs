@@ -120,7 +120,7 @@ impl AdminClient {
     /// One region as placement knows it.
     ///
     /// # Errors
-    /// [`ClientError::NoSuchRegion`] if placement knows no region with this id.
+    /// `NotFound` if placement knows no region with this id.
     pub async fn region(&self, region: RegionId) -> Result<RegionInfo, ClientError> {
         let found = self.placement.region_by_id(region).await?;
         found.ok_or(ClientError::NoSuchRegion { region })
@@ -129,7 +129,7 @@ impl AdminClient {
     /// Where a store listens, as `host:port`.
     ///
     /// # Errors
-    /// [`ClientError::NoStore`] if placement knows no store with this id.
+    /// `NotFound` if placement knows no store with this id.
     pub async fn address(&self, store: StoreId) -> Result<String, ClientError> {
         match self.placement.get_store(store).await {
             Ok((known, _)) => Ok(known.address),
@@ -143,7 +143,7 @@ impl AdminClient {
     /// Connects to the admin service of a store.
     ///
     /// # Errors
-    /// [`ClientError::NoStore`] if placement knows no store with this id, [`ClientError::NoAnswer`]
+    /// `NotFound` if placement knows no store with this id, `OutcomeUnknown`
     /// if no connection is made within 3 s.
     pub async fn store(&self, store: StoreId) -> Result<StoreAdmin, ClientError> {
         self.store_with_timeout(store, store::RESPONSE_TIMEOUT).await
@@ -163,8 +163,8 @@ impl AdminClient {
     /// For a checksum the store reads all that the region holds.
     ///
     /// # Errors
-    /// Those of [`AdminClient::store`], [`ClientError::NoAnswer`] if the response takes longer than
-    /// 10 s, and [`ClientError::RegionRefused`] if the store has no such replica.
+    /// Those of [`AdminClient::store`], `OutcomeUnknown` if the response takes longer than
+    /// 10 s, and `Refused` if the store has no such replica.
     pub async fn replica(
         &self,
         region: RegionId,

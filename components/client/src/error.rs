@@ -1,7 +1,6 @@
-//! The errors of a client of a cluster.
+//! The client's errors, and the kinds that classify every error of Esker.
 
-mod kind;
-
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,132 +12,103 @@ use esker_rpc::channel::AddressError;
 use esker_rpc::proto::pdpb::ErrorType;
 use tokio::time::Instant;
 
-pub use kind::{Cause, ErrorKind};
+/// The class of an error, for a program that decides how to handle it.
+///
+/// Later releases add kinds, and may give an error a more specific kind than it has now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// An address, a setting, an option or an argument is wrong. Correct it.
+    InvalidInput,
+    /// The store, region, replica or keyspace does not exist.
+    NotFound,
+    /// The key or object to be created exists already.
+    AlreadyExists,
+    /// The cluster refuses the request, for the reason in the message.
+    Refused,
+    /// No leader or quorum responded in time. Try again later.
+    Unavailable,
+    /// The transaction conflicted with another one. Run it again.
+    Conflict,
+    /// The write or the change may have happened, or may still happen.
+    OutcomeUnknown,
+    /// The client's runtime has shut down.
+    Closed,
+    /// Another process is using the port or the data directory.
+    InUse,
+    /// The directory or the address belongs to another cluster, node or playground.
+    IdentityMismatch,
+    /// The store or the placement member was removed from its cluster.
+    Removed,
+    /// A directory, or a part of it, is missing or is an older copy.
+    DataLoss,
+    /// Stored data is corrupt.
+    Corruption,
+    /// A later release wrote the data. Use that release.
+    NewerFormat,
+    /// The migration of a directory from an earlier format failed.
+    Migration,
+    /// The node's release cannot run at the cluster's version.
+    IncompatibleVersion,
+    /// The disk is full.
+    NoSpace,
+    /// The operating system refuses a file, a socket or a thread.
+    Io,
+    /// A bug in Esker, or a server that is not Esker's.
+    Internal,
+}
 
-/// Why a request did not succeed. Each message is one line that names what to check.
+impl fmt::Display for ErrorKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::InvalidInput => "invalid input",
+            Self::NotFound => "not found",
+            Self::AlreadyExists => "already exists",
+            Self::Refused => "refused",
+            Self::Unavailable => "unavailable",
+            Self::Conflict => "transaction conflict",
+            Self::OutcomeUnknown => "outcome unknown",
+            Self::Closed => "closed",
+            Self::InUse => "in use",
+            Self::IdentityMismatch => "identity mismatch",
+            Self::Removed => "removed from the cluster",
+            Self::DataLoss => "data loss",
+            Self::Corruption => "corruption",
+            Self::NewerFormat => "newer format",
+            Self::Migration => "migration failed",
+            Self::IncompatibleVersion => "incompatible version",
+            Self::NoSpace => "no space",
+            Self::Io => "system error",
+            Self::Internal => "internal error",
+        })
+    }
+}
+
+/// Why a request failed. Each message is one line that names what to check.
 ///
-/// A write of keys that ends with any variant but [`OutcomeUnknown`](ClientError::OutcomeUnknown)
-/// has not happened and never will. So a caller may repeat it whenever it likes. The clients have
-/// repeated by themselves what can be repeated, until the deadline of the call.
+/// A write of keys that fails with any variant but [`OutcomeUnknown`](Self::OutcomeUnknown) has not
+/// happened and never will, so it is safe to repeat. The client has already retried whatever it
+/// could, until the call's deadline.
 ///
-/// [`kind`](Self::kind) classifies an error, and also tells apart causes that have no variant.
+/// Only errors whose details matter to a program have a variant. Classify the others with
+/// [`kind`](Self::kind):
 ///
-/// | what to do | variants |
+/// | kind | what to do |
 /// |---|---|
-/// | correct the addresses | [`Address`](Self::Address), [`NoEndpoints`](Self::NoEndpoints), [`NoPlacement`](Self::NoPlacement), [`ClusterMismatch`](Self::ClusterMismatch) |
-/// | correct the request | [`Refused`](Self::Refused), [`TooLarge`](Self::TooLarge), [`AlreadyExists`](Self::AlreadyExists), [`TxnRefused`](Self::TxnRefused), [`NoStore`](Self::NoStore), [`NoSuchRegion`](Self::NoSuchRegion), [`NoReplica`](Self::NoReplica), [`KeyOutside`](Self::KeyOutside), [`TopRegion`](Self::TopRegion), [`StoreLives`](Self::StoreLives), and, as the reason in it says, [`RegionRefused`](Self::RegionRefused), [`NotMerged`](Self::NotMerged), [`NotChanged`](Self::NotChanged), [`Misplaced`](Self::Misplaced), [`Declined`](Self::Declined), [`MemberNotChanged`](Self::MemberNotChanged), [`NotRecovered`](Self::NotRecovered) and [`PlacementRefused`](Self::PlacementRefused) |
-/// | try again later, and check the cluster if that does not help | [`PlacementUnreachable`](Self::PlacementUnreachable), [`ReplicaDown`](Self::ReplicaDown), [`Deadline`](Self::Deadline), [`NoRegion`](Self::NoRegion), [`NoLeader`](Self::NoLeader) |
-/// | run the whole transaction again: see [`is_retryable`](Self::is_retryable) | [`Conflict`](Self::Conflict), [`Deadlock`](Self::Deadlock), [`LockWaitTimeout`](Self::LockWaitTimeout), [`RolledBack`](Self::RolledBack) |
-/// | find out what happened, then decide | [`OutcomeUnknown`](Self::OutcomeUnknown), and after a change by an operator [`NoAnswer`](Self::NoAnswer), [`ChangeUnknown`](Self::ChangeUnknown), [`NotTransferred`](Self::NotTransferred), [`MemberUnknown`](Self::MemberUnknown) |
-/// | report a bug, or look for a server that is not Esker's | [`PlacementAnswer`](Self::PlacementAnswer) |
-///
-/// An error that concerns a key has all of it, as bytes: see [`key`](Self::key).
+/// | `Conflict` | run the whole transaction again: see [`is_retryable`](Self::is_retryable) |
+/// | `OutcomeUnknown` | find out what happened, then decide |
+/// | `Unavailable` | try again later, and check the cluster if that does not help |
+/// | `InvalidInput`, `NotFound`, `AlreadyExists`, `Refused` | correct the request, as the message says |
 #[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ClientError {
-    /// Something that was given as an address is not one. Nothing was asked.
-    #[error(transparent)]
-    Address(#[from] AddressError),
-
-    /// The list of placement addresses is empty. Nothing was asked.
-    #[error("no placement address was given; write HOST:PORT[,HOST:PORT...]")]
-    NoEndpoints,
-
-    /// No leading member was found, or no leader that was found responded to the call in time. To
-    /// be expected while a majority of the members is down or partitioned.
-    #[error("no placement leader found at {endpoints} within {waited:?}: {reason}")]
-    PlacementUnreachable {
-        /// The addresses that were asked, with commas between them.
-        endpoints: String,
-        /// For how long the client tried.
-        waited: Duration,
-        /// What the members returned.
-        reason: String,
-    },
-
-    /// There is a response from every address, and none from a placement member. Only
-    /// [`PlacementClient::connect`](crate::PlacementClient::connect) and its variants return this.
-    #[error(
-        "no placement driver at {endpoints}: the server there is a node that runs no placement \
-         member, or another program; give the addresses of the placement members"
-    )]
-    NoPlacement {
-        /// The addresses that were asked, with commas between them.
-        endpoints: String,
-    },
-
-    /// The placement leader refuses the request, and would refuse it again. The methods of
-    /// [`PlacementClient`](crate::PlacementClient) name the kinds that their callers should expect.
-    #[error("placement refused {call}: {message} ({kind:?})")]
-    PlacementRefused {
-        /// The method of the protocol that was called.
-        call: &'static str,
-        /// The reason, for programs.
-        kind: ErrorType,
-        /// The reason, as text.
-        message: String,
-    },
-
-    /// The placement leader's response is malformed.
-    #[error("placement responded to {call} with {problem}")]
-    PlacementAnswer {
-        /// The method of the protocol that was called.
-        call: &'static str,
-        /// What is wrong with the response.
-        problem: String,
-    },
-
-    /// The addresses belong to members of different clusters: one member named a leader which
-    /// responds that it belongs to another cluster. A client that is connected never turns to
-    /// another cluster, and reports [`PlacementUnreachable`](Self::PlacementUnreachable) instead.
-    #[error(
-        "{address} belongs to cluster {actual}, not to {expected}: check the placement addresses"
-    )]
-    ClusterMismatch {
-        /// The member's address.
-        address: String,
-        /// The id of the cluster of the member that was asked first.
-        expected: u64,
-        /// The id of the member's cluster.
-        actual: u64,
-    },
-
-    /// The cluster has no regions yet, because no store has started in it. Esker's own placement
-    /// driver responds with [`PlacementRefused`](Self::PlacementRefused) and
-    /// [`ErrorType::NotBootstrapped`] instead.
-    #[error("no region holds key {shown}: the cluster is not bootstrapped yet", shown = show(.key))]
-    NoRegion {
-        /// The key that was looked up.
-        key: Bytes,
-    },
-
-    /// Placement knows no store with this id. A store that has left the cluster is still known.
-    #[error("store {store} is not known to placement")]
-    NoStore {
-        /// The id that was looked up.
-        store: StoreId,
-    },
-
-    /// The deadline of an operation on keys has passed, and nothing was written. To be expected
-    /// while a region has no majority, or while the cluster is overloaded.
-    #[error("{call} of key {shown} gave up after {waited:?}: {reason}", shown = show(.key))]
-    Deadline {
-        /// The operation, such as `put`.
-        call: &'static str,
-        /// Its first key.
-        key: Bytes,
-        /// For how long the client tried.
-        waited: Duration,
-        /// Why the last attempt failed.
-        reason: String,
-    },
-
-    /// A write may have happened, in part or as a whole, or may happen yet. To be expected when a
-    /// store dies, or stops responding, while it has the request.
+    /// A write may have happened, in part or as a whole, or may still happen. Expect this when a
+    /// store dies or hangs while it has the request.
     ///
-    /// A read of the key does not settle it, because the write may come after the read.
-    /// [`TxnClient::resolve_outcome`](crate::TxnClient::resolve_outcome) settles the commit of a
-    /// transaction. What settles a raw write is a write that is right in either case, or a
-    /// compare-and-swap between values that are written only once:
+    /// Reading the key does not settle the outcome, because the write may land after the read.
+    /// [`TxnClient::resolve_outcome`](crate::TxnClient::resolve_outcome) settles a commit. To settle
+    /// a raw write, write a value that is right in either case, or use compare-and-swap between
+    /// values that are each written only once:
     /// [`KvClient::compare_and_swap`](crate::KvClient::compare_and_swap) has an example.
     #[error(
         "{call} of key {shown} may or may not have happened ({reason}): it can still happen after \
@@ -146,38 +116,10 @@ pub enum ClientError {
     OutcomeUnknown {
         /// The operation, such as `put`.
         call: &'static str,
-        /// Its first key.
+        /// The operation's first key.
         key: Bytes,
         /// Why the outcome is not known.
         reason: String,
-    },
-
-    /// A store refuses the request, and would refuse it again: for an empty key, a key of more than
-    /// 8 KiB, or a response that exceeds the store's memory quota for responses.
-    #[error("store {store} refused {call} of key {shown} in region {region}: {message}", shown = show(.key))]
-    Refused {
-        /// The operation, such as `put`.
-        call: &'static str,
-        /// Its first key.
-        key: Bytes,
-        /// The id of the region that the key is in.
-        region: RegionId,
-        /// The id of the store that was asked.
-        store: StoreId,
-        /// The store's reason.
-        message: String,
-    },
-
-    /// A request is larger than a store takes. A write has to fit in one entry of a log, which
-    /// holds up to 8 MiB of keys and values, with 32 bytes for each pair. Send smaller values.
-    #[error("{call} is too large for region {region} ({size} bytes): send less at once")]
-    TooLarge {
-        /// The operation, such as `put`.
-        call: &'static str,
-        /// The id of the region that the keys are in.
-        region: RegionId,
-        /// The size of the request, or of its entry, in bytes.
-        size: u64,
     },
 
     /// Another transaction has written or locked the key since this one began.
@@ -186,284 +128,224 @@ pub enum ClientError {
          transaction again",
         other.0, shown = show(.key))]
     Conflict {
-        /// The key that both want.
+        /// The contended key.
         key: Bytes,
         /// The start timestamp of the other transaction.
         other: Timestamp,
     },
 
-    /// Transactions wait for each other's locks in a circle. This one was rolled back, so that the
-    /// others go on.
+    /// Transactions wait for each other's locks in a cycle. This one was rolled back, so that the
+    /// others can proceed.
     #[error(
         "deadlock: key {shown} is locked by transaction {}, which waits for this one: run the \
          transaction again",
         other.0, shown = show(.key))]
     Deadlock {
-        /// The key that this transaction asked for.
-        key: Bytes,
-        /// The start timestamp of the transaction that holds its lock.
-        other: Timestamp,
-    },
-
-    /// A transaction that is still alive held a lock for longer than the caller would wait.
-    #[error("key {shown} is still locked by transaction {} after {waited:?}: try again", other.0, shown = show(.key))]
-    LockWaitTimeout {
-        /// The key that is locked.
+        /// The key that this transaction tried to lock.
         key: Bytes,
         /// The start timestamp of the transaction that holds the lock.
         other: Timestamp,
-        /// For how long the client waited.
+    },
+
+    /// A live transaction held a lock for longer than the caller would wait.
+    #[error("key {shown} is still locked by transaction {} after {waited:?}: try again", other.0, shown = show(.key))]
+    LockWaitTimeout {
+        /// The locked key.
+        key: Bytes,
+        /// The start timestamp of the transaction that holds the lock.
+        other: Timestamp,
+        /// How long the client waited.
         waited: Duration,
     },
 
-    /// The transaction cannot commit any more. Most often its locks had expired, and another client
-    /// has removed them.
+    /// The transaction can no longer commit. Usually its locks expired, and another client removed
+    /// them.
     #[error("the transaction was rolled back at key {shown} ({reason}): run it again", shown = show(.key))]
     RolledBack {
-        /// The key at which that was found.
+        /// The key at which the client noticed the rollback.
         key: Bytes,
         /// What happened.
         reason: String,
     },
 
-    /// A key that a transaction inserts has a value.
+    /// A key that a transaction inserts already has a value.
     #[error("key {shown} exists already: put it to replace its value", shown = show(.key))]
     AlreadyExists {
         /// The key.
         key: Bytes,
     },
 
-    /// A store refuses a request of a transaction, and would refuse it again: for a timestamp below
-    /// the safe point, say, or for a key that holds a raw value.
+    /// A store refuses a transaction's request, and would refuse it again. For example, the
+    /// timestamp is below the safe point, or the key holds a raw value.
     #[error("{call} of key {shown} was refused: {reason}", shown = show(.key))]
     TxnRefused {
         /// The request, such as `prewrite`.
         call: &'static str,
-        /// Its first key.
+        /// The request's first key.
         key: Bytes,
         /// The store's reason.
         reason: String,
     },
 
-    /// The client's task has ended, because the runtime in which the client was made has ended.
-    #[error("the client has been shut down")]
-    Closed,
-
-    /// Placement knows no region with this id. A region that a split has just made is known when
-    /// its leader has reported it.
-    #[error("there is no region {region}")]
-    NoSuchRegion {
-        /// The id that was looked up.
+    /// A request is too large for a store. A write must fit in one log entry, which holds up to
+    /// 8 MiB of keys and values, counting 32 more bytes for each pair.
+    #[error("{call} is too large for region {region} ({size} bytes): send less at once")]
+    TooLarge {
+        /// The operation, such as `put`.
+        call: &'static str,
+        /// The region that holds the keys.
         region: RegionId,
+        /// The size of the request, or of its log entry, in bytes.
+        size: u64,
     },
 
-    /// Placement never named a leader of a region that took a change, in all attempts.
-    #[error(
-        "region {region} has no leader that the placement driver knows of: wait for an election, \
-         or start more stores"
-    )]
-    NoLeader {
-        /// The id of the region.
-        region: RegionId,
-    },
-
-    /// A region cannot be led by a store that has no replica of it, and none can move from there.
-    #[error("store {store} has no replica of region {region}: choose one of {}", list(.replicas))]
-    NoReplica {
-        /// The id of the region.
-        region: RegionId,
-        /// The id of the store that was named.
-        store: StoreId,
-        /// The ids of the stores that have replicas, in ascending order.
-        replicas: Vec<StoreId>,
-    },
-
-    /// A leader agreed to transfer its leadership, or could not be asked, and the other replica did
-    /// not lead in time. It may still become the leader.
-    #[error("leadership of region {region} did not come to store {store} within {waited:?}")]
-    NotTransferred {
-        /// The id of the region.
-        region: RegionId,
-        /// The id of the store that was to lead it.
-        store: StoreId,
-        /// For how long the client waited.
+    /// The deadline of an operation on keys has passed, and nothing was written. Expect this while
+    /// a region has no quorum, or while the cluster is overloaded.
+    #[error("{call} of key {shown} gave up after {waited:?}: {reason}", shown = show(.key))]
+    Deadline {
+        /// The operation, such as `put`.
+        call: &'static str,
+        /// The operation's first key.
+        key: Bytes,
+        /// How long the client tried.
         waited: Duration,
+        /// Why the last attempt failed.
+        reason: String,
     },
 
-    /// A replica that its region's leader does not hear of cannot become the leader. Nothing was
-    /// asked.
-    #[error(
-        "the leader of region {region} has not heard of the replica on store {store} for {silent:?}: \
-         it cannot lead"
-    )]
-    ReplicaDown {
-        /// The id of the region.
-        region: RegionId,
-        /// The id of the store that was to lead it.
-        store: StoreId,
-        /// For how long the leader has not heard of the replica.
-        silent: Duration,
+    /// No placement leader was found, or none responded in time. Expect this while a majority of
+    /// the members is down or partitioned.
+    #[error("no placement leader found at {endpoints} within {waited:?}: {reason}")]
+    PlacementUnreachable {
+        /// The addresses that were tried, separated by commas.
+        endpoints: String,
+        /// How long the client tried.
+        waited: Duration,
+        /// What the members returned.
+        reason: String,
     },
 
-    /// A store that was declared permanently lost was heard of a moment ago. Nothing was changed.
-    #[error(
-        "store {store} is not lost: it was heard of {silent:?} ago; stop it if it runs, and try again \
-         when it has been silent for 10 s"
-    )]
-    StoreLives {
-        /// The id of the store.
-        store: StoreId,
-        /// For how long placement has not heard of it.
-        silent: Duration,
-    },
+    // Esker's own crates match on the hidden variants. Programs use `kind()`.
+    /// The placement leader refuses the request, and would refuse it again.
+    #[doc(hidden)]
+    #[error("placement refused {call}: {message} ({kind:?})")]
+    PlacementRefused { call: &'static str, kind: ErrorType, message: String },
 
-    /// The region above all keys is not split.
-    #[error("region {region} lies above all keys and stays empty: it cannot be split")]
-    TopRegion {
-        /// The id of the region.
-        region: RegionId,
-    },
+    /// Placement knows no store with this id. It still knows the stores that have left the cluster.
+    #[doc(hidden)]
+    #[error("store {store} is not known to placement")]
+    NoStore { store: StoreId },
 
-    /// A region is not split by a key at or before its start, or at or behind its end.
+    /// Placement knows no region with this id. It learns of a new region from that region's leader.
+    #[doc(hidden)]
+    #[error("there is no region {region}")]
+    NoSuchRegion { region: RegionId },
+
+    /// A split key is not strictly inside its region. `end` is empty for the last region.
+    #[doc(hidden)]
     #[error(
         "key {} does not split region {region}, which goes from {} to {}",
         show(key),
         display_key(start),
         display_key(end)
     )]
-    KeyOutside {
-        /// The id of the region.
-        region: RegionId,
-        /// The first of the given keys that does not split the region.
-        key: Bytes,
-        /// The region's first key.
-        start: Bytes,
-        /// The first key behind the region; empty if there is none.
-        end: Bytes,
-    },
+    KeyOutside { region: RegionId, key: Bytes, start: Bytes, end: Bytes },
 
-    /// A store could not be reached, or did not respond in time. If it was to change something, the
-    /// change may have been made.
+    /// A store did not respond to an admin request. A requested change may have been made.
+    #[doc(hidden)]
     #[error("store {store} at {address} did not answer: {reason}")]
-    NoAnswer {
-        /// The id of the store.
-        store: StoreId,
-        /// Where the store listens, as placement knows it.
-        address: String,
-        /// What happened instead of a response.
-        reason: String,
-    },
+    StoreUnreachable { store: StoreId, address: String, reason: String },
 
-    /// A region's replica refuses the request of an operator. The reason says whether the request
-    /// is impossible, or came at a bad moment. A leader that is busy was asked several times.
+    /// A replica refuses an admin request. The reason says whether trying again can help.
+    #[doc(hidden)]
     #[error("region {region} refused: {reason}")]
-    RegionRefused {
-        /// The id of the region.
-        region: RegionId,
-        /// The reason that the store gave.
-        reason: String,
-    },
+    RegionRefused { region: RegionId, reason: String },
 
-    /// A change of a region may have been made, or may be made yet.
-    #[error(
-        "{change} of region {region} may or may not have happened ({reason}): check the region \
-         before trying again"
-    )]
-    ChangeUnknown {
-        /// The change: "the split", "the merge", "the change of the replicas" or "the transfer of
-        /// leadership".
-        change: &'static str,
-        /// The region, as it was called before the change.
-        region: RegionId,
-        /// Why the outcome is not known.
-        reason: String,
-    },
-
-    /// A region was not merged into another: that is not possible, or something came in between, as the
-    /// reason says. The regions are as they were, but the replicas of the first may have moved.
-    #[error("region {region} was not merged into region {into}: {reason}")]
-    NotMerged {
-        /// The id of the region that was to go.
-        region: RegionId,
-        /// The id of the region that was to take it over.
-        into: RegionId,
-        /// Placement's reason.
-        reason: String,
-    },
-
-    /// The replicas of a region were not changed as they were to be: that is not possible, or something
-    /// came in between, as the reason says. What was done until then stays, unless placement has no use
-    /// for it.
-    #[error("the replicas of region {region} were not changed: {reason}")]
-    NotChanged {
-        /// The id of the region.
-        region: RegionId,
-        /// Placement's reason.
-        reason: String,
-    },
-
-    /// The replicas of a region were not changed, because placement would move one of them again: rules or the labels
-    /// of the stores want it elsewhere. Nothing has changed.
-    #[error("the replicas of region {region} were not changed: {reason}")]
-    Misplaced {
-        /// The id of the region.
-        region: RegionId,
-        /// Placement's reason, which names a better store or the rule.
-        reason: String,
-    },
-
-    /// Placement does not do what an operator asks, for a reason that names what to do. Nothing has changed.
-    #[error("{what}: {reason}")]
-    Declined {
-        /// What does not happen, such as "the rule `eu` was not set".
-        what: String,
-        /// Placement's reason.
-        reason: String,
-    },
-
-    /// A placement member was not added, removed, replaced or made the leader. If the leader's reason is that
-    /// something is not finished, the call may be repeated, and goes on from there.
-    #[error("the member was not {change}: {reason}")]
-    MemberNotChanged {
-        /// What was to become of it: "added", "removed", "replaced" or "made the leader".
-        change: &'static str,
-        /// The leader's reason, or why it could not be asked.
-        reason: String,
-    },
-
-    /// The placement driver does not go on with the member that was asked. The call may be
-    /// repeated.
-    #[error("the placement driver was not recovered: {reason}")]
-    NotRecovered {
-        /// The member's reason, or why it could not be asked.
-        reason: String,
-    },
-
-    /// It is not known whether a placement member was added, removed or replaced: a leader was
-    /// asked, and no response arrived.
-    #[error(
-        "{name} may or may not have been {change} ({reason}): check the members before trying \
-         again"
-    )]
-    MemberUnknown {
-        /// The member's name.
-        name: String,
-        /// What was to become of it: "added", "removed" or "replaced".
-        change: &'static str,
-        /// What was said last.
-        reason: String,
-    },
+    /// Any other failure.
+    #[doc(hidden)]
+    #[error("{message}")]
+    Other { kind: ErrorKind, message: String, key: Option<Bytes> },
 }
 
 impl ClientError {
-    /// The key that the error concerns, if there is one. For a conflict or a failed insert it is the
-    /// key at fault, and otherwise the first key of the request.
+    /// An error without a variant of its own. The message says what failed, and what to do.
+    #[doc(hidden)]
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self::Other { kind, message: message.into(), key: None }
+    }
+
+    /// Like [`new`](Self::new), with a message that names the kind, as in "invalid input: …".
+    #[doc(hidden)]
+    pub fn labelled(kind: ErrorKind, reason: impl fmt::Display) -> Self {
+        Self::new(kind, format!("{kind}: {reason}"))
+    }
+
+    /// A refusal that has changed nothing. `outcome` is, for example, "the rule was not set".
+    pub(crate) fn refused(outcome: impl fmt::Display, reason: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Refused, format!("{outcome}: {reason}"))
+    }
+
+    /// The error of a request that the client can no longer send, because its runtime has shut down.
+    pub(crate) fn closed() -> Self {
+        Self::new(ErrorKind::Closed, "the client has been shut down")
+    }
+
+    /// The error for an empty list of placement addresses.
+    pub(crate) fn no_endpoints() -> Self {
+        let message = "no placement address was given; write HOST:PORT[,HOST:PORT...]";
+        Self::new(ErrorKind::InvalidInput, message)
+    }
+
+    /// The error for a malformed response from placement.
+    pub(crate) fn malformed(call: &str, problem: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Internal, format!("placement responded to {call} with {problem}"))
+    }
+
+    /// The error for an admin change, such as "the split", that may or may not have been made.
+    pub(crate) fn change_unknown(change: &str, region: RegionId, reason: &str) -> Self {
+        let message = format!(
+            "{change} of region {region} may or may not have happened ({reason}): check the region \
+             before trying again"
+        );
+        Self::new(ErrorKind::OutcomeUnknown, message)
+    }
+
+    /// The class of this error.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::OutcomeUnknown { .. } | Self::StoreUnreachable { .. } => {
+                ErrorKind::OutcomeUnknown
+            }
+            Self::Conflict { .. }
+            | Self::Deadlock { .. }
+            | Self::LockWaitTimeout { .. }
+            | Self::RolledBack { .. } => ErrorKind::Conflict,
+            Self::AlreadyExists { .. } => ErrorKind::AlreadyExists,
+            Self::TxnRefused { .. } | Self::RegionRefused { .. } => ErrorKind::Refused,
+            Self::TooLarge { .. } | Self::KeyOutside { .. } => ErrorKind::InvalidInput,
+            Self::Deadline { .. } | Self::PlacementUnreachable { .. } => ErrorKind::Unavailable,
+            Self::NoStore { .. } | Self::NoSuchRegion { .. } => ErrorKind::NotFound,
+            Self::PlacementRefused { kind, .. } => match kind {
+                ErrorType::InvalidValue => ErrorKind::InvalidInput,
+                ErrorType::RegionNotFound
+                | ErrorType::EntryNotFound
+                | ErrorType::GlobalConfigNotFound => ErrorKind::NotFound,
+                ErrorType::AlreadyBootstrapped => ErrorKind::AlreadyExists,
+                ErrorType::NotBootstrapped => ErrorKind::Unavailable,
+                ErrorType::StoreTombstone => ErrorKind::Removed,
+                ErrorType::IncompatibleVersion => ErrorKind::IncompatibleVersion,
+                _ => ErrorKind::Refused,
+            },
+            Self::Other { kind, .. } => *kind,
+        }
+    }
+
+    /// The whole key that the error concerns, if there is one. For a conflict or a failed insert it
+    /// is the key at fault, and otherwise the first key of the request.
     pub fn key(&self) -> Option<&Bytes> {
         match self {
-            Self::NoRegion { key }
-            | Self::Deadline { key, .. }
+            Self::Deadline { key, .. }
             | Self::OutcomeUnknown { key, .. }
-            | Self::Refused { key, .. }
             | Self::Conflict { key, .. }
             | Self::Deadlock { key, .. }
             | Self::LockWaitTimeout { key, .. }
@@ -471,12 +353,13 @@ impl ClientError {
             | Self::AlreadyExists { key }
             | Self::TxnRefused { key, .. }
             | Self::KeyOutside { key, .. } => Some(key),
+            Self::Other { key, .. } => key.as_ref(),
             _ => None,
         }
     }
 
     /// Whether a transaction failed because of other transactions. It has not committed and never
-    /// will. A new transaction that does everything again, the reads too, may succeed.
+    /// will. A new transaction that repeats all its work, including the reads, may succeed.
     pub fn is_retryable(&self) -> bool {
         matches!(
             self,
@@ -488,20 +371,20 @@ impl ClientError {
     }
 }
 
-/// A key as text. It is shortened only if it is too long to be stored, because keys that share a long
-/// prefix differ at their ends.
-fn show(key: &[u8]) -> String {
+impl From<AddressError> for ClientError {
+    fn from(error: AddressError) -> Self {
+        Self::new(ErrorKind::InvalidInput, error.to_string())
+    }
+}
+
+/// A key as text. Keys with a long common prefix differ only at their ends, so a key is shortened
+/// only if it is too long to be stored.
+pub(crate) fn show(key: &[u8]) -> String {
     if (1..=MAX_KEY_BYTES).contains(&key.len()) {
         Printable(key).to_string()
     } else {
         display_key(key)
     }
-}
-
-/// Ids as a human-readable list.
-fn list(ids: &[StoreId]) -> String {
-    let names: Vec<_> = ids.iter().map(StoreId::to_string).collect();
-    names.join(", ")
 }
 
 /// The time since `started`, in whole milliseconds.

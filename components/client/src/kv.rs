@@ -136,11 +136,11 @@ const MAX_CONCURRENT_REGIONS: usize = 16;
 /// [`with_deadline`](Self::with_deadline) sets. It fails
 ///
 /// - with [`ClientError::Deadline`] if there was no response by then;
-/// - with [`ClientError::Refused`] or [`ClientError::TooLarge`] if a store refuses it, for an empty
+/// - with `Refused` or [`ClientError::TooLarge`] if a store refuses it, for an empty
 ///   key, say, or for a key of more than 8 KiB. The request is to be corrected;
 /// - with [`ClientError::TooLarge`] before anything is sent, if one request would have more than 8
 ///   MiB of keys and values. Operations on many keys are split into smaller requests;
-/// - with [`ClientError::NoRegion`], or [`ClientError::PlacementRefused`] with
+/// - with `Unavailable`, or [`ClientError::PlacementRefused`] with
 ///   [`ErrorType::NotBootstrapped`], in a cluster in which no store has started yet;
 /// - with an error of placement's if placement cannot be asked;
 /// - with [`ClientError::OutcomeUnknown`] if a write may have happened. Each other error of a write

@@ -54,7 +54,7 @@ pub mod watch;
 
 pub use admin::AdminClient;
 pub use error::{ClientError, ErrorKind};
-/// What [`ClientError::Address`] says of a text.
+/// What `InvalidInput` says of a text.
 pub use esker_rpc::channel::AddressError;
 /// How a client opens its connections: over TCP by default, and in a simulation in another way.
 pub use esker_rpc::channel::Dialer;

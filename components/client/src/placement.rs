@@ -76,7 +76,7 @@ pub const NOT_LEADER: &str = "not leader";
 ///
 /// Every call ends within [`CALL_DEADLINE`]. It fails with [`ClientError::PlacementUnreachable`] if
 /// no leading member has responded until then, and with [`ClientError::PlacementRefused`] or
-/// [`ClientError::PlacementAnswer`] if a member returned an error that a retry would not change.
+/// `Internal` if a member returned an error that a retry would not change.
 /// Other errors are named at the methods that return them.
 #[derive(Clone)]
 pub struct PlacementClient {
@@ -97,9 +97,9 @@ impl PlacementClient {
     /// address of a member that runs is enough, because it names the others.
     ///
     /// # Errors
-    /// [`ClientError::Address`] or [`ClientError::NoEndpoints`] for endpoints that cannot be asked,
-    /// [`ClientError::NoPlacement`] if no address is that of a member,
-    /// [`ClientError::ClusterMismatch`] if the endpoints belong to different clusters, and
+    /// `InvalidInput` or `InvalidInput` for endpoints that cannot be asked,
+    /// `InvalidInput` if no address is that of a member,
+    /// `IdentityMismatch` if the endpoints belong to different clusters, and
     /// [`ClientError::PlacementUnreachable`] if no leader is found in time.
     pub async fn connect(endpoints: Vec<String>) -> Result<Self, ClientError> {
         Self::connect_within(endpoints, CONNECT_DEADLINE).await
@@ -306,10 +306,8 @@ impl Shared {
         header: Option<&pdpb::ResponseHeader>,
     ) -> Result<(), AttemptError> {
         let problem = "no header: it is not a placement driver";
-        let header = header.ok_or(AttemptError::Final(ClientError::PlacementAnswer {
-            call,
-            problem: problem.into(),
-        }))?;
+        let header =
+            header.ok_or_else(|| AttemptError::Final(ClientError::malformed(call, problem)))?;
         match &header.error {
             None => Ok(()),
             Some(error) if error.message.starts_with(NOT_LEADER) => {

@@ -40,7 +40,7 @@ use esker_model::{KeyRange, Timestamp};
 use futures_util::Stream;
 
 use self::driver::Driver;
-use crate::error::{Cause, ClientError, ErrorKind};
+use crate::error::{ClientError, ErrorKind};
 use crate::kv::{KvClient, after};
 use crate::txn::{Snapshot, TxnClient};
 
@@ -220,7 +220,7 @@ impl Watch {
             let why = format!(
                 "a bound of the range has {longest} bytes, and keys have {MAX_KEY_BYTES} at most"
             );
-            return Err(Cause::new(ErrorKind::InvalidInput, why).into());
+            return Err(ClientError::labelled(ErrorKind::InvalidInput, why));
         }
         let mut driver = Box::new(Driver::new(kv, txn, range, options));
         driver.establish().await?;
@@ -278,7 +278,7 @@ impl KvClient {
         if options.since.is_some() || options.previous || options.commit_order {
             let why = "raw keys have no history: a start timestamp, previous values and commit order \
                        are for transactional keys";
-            return Err(Cause::new(ErrorKind::InvalidInput, why).into());
+            return Err(ClientError::labelled(ErrorKind::InvalidInput, why));
         }
         Watch::open(self.clone(), None, range, options).await
     }

@@ -265,7 +265,7 @@ mod tests {
 
     fn silent() -> Result<wire::RegionDetailResponse, CliError> {
         let (address, reason) = ("a:1".to_owned(), "refused".to_owned());
-        Err(ClientError::NoAnswer { store: StoreId(3), address, reason }.into())
+        Err(ClientError::StoreUnreachable { store: StoreId(3), address, reason }.into())
     }
 
     #[test]

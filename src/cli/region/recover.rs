@@ -133,7 +133,7 @@ impl RecoverArguments {
 /// Every store that is left must respond, or else it is to be named among the lost ones.
 fn unreachable_store(error: ClientError, lost: &[StoreId]) -> CliError {
     match error {
-        ClientError::NoAnswer { .. } => CliError::StoreUnreachable { error },
+        ClientError::StoreUnreachable { .. } => CliError::StoreUnreachable { error },
         ClientError::NoStore { store } if !lost.contains(&store) => {
             CliError::StoreUnreachable { error }
         }

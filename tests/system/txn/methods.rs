@@ -310,7 +310,7 @@ async fn gc_finishes_old_transactions_first_and_stops_at_a_barrier() -> Outcome 
 
     let (placement, now) = (world.cluster.placement(), client.timestamp().await?);
     let future = client.gc(Timestamp::new(now.physical() + 60_000, 0)).await;
-    assert!(matches!(future, Err(ClientError::Declined { .. })), "{future:?}");
+    assert_eq!(future.expect_err("it is in the future").kind(), esker::ErrorKind::Refused);
     placement.set_gc_barrier("backup", oldest, Duration::from_secs(600)).await?;
     let held = client.gc(now).await?;
     assert!(held.safe_point <= oldest && held.held_by.is_some_and(|by| by.contains("backup")));

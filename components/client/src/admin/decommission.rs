@@ -1,5 +1,5 @@
 //! Store decommissioning. Requests flow to placement, which drains a store while it serves. A
-//! refusal changes nothing, and returns [`ClientError::Declined`].
+//! refusal changes nothing, and returns `Refused`.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ impl AdminClient {
     /// its replicas are elsewhere. [`store_state`](Self::store_state) shows how far it is.
     ///
     /// # Errors
-    /// [`ClientError::Declined`] with the reason, if nothing was changed.
+    /// `Refused` with the reason, if nothing was changed.
     pub async fn decommission_store(
         &self,
         store: StoreId,
@@ -37,7 +37,7 @@ impl AdminClient {
             }
             if !response.is_passing || began.elapsed() >= TRANSIENT_REFUSAL_TIMEOUT {
                 let what = format!("store {store} stays as it is");
-                return Err(ClientError::Declined { what, reason: response.refusal });
+                return Err(ClientError::refused(what, response.refusal));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -46,7 +46,7 @@ impl AdminClient {
     /// A store as placement knows it, with what is left on it.
     ///
     /// # Errors
-    /// [`ClientError::NoStore`] if placement knows no store with this id.
+    /// `NotFound` if placement knows no store with this id.
     pub async fn store_state(&self, store: StoreId) -> Result<StoreState, ClientError> {
         let states = self.placement.store_states().await?;
         let is_target =

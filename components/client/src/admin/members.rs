@@ -1,6 +1,6 @@
 //! Placement membership: the members' states, membership changes, leader transfer and unsafe
 //! recovery. Changes go to the leader. One whose response is lost returns
-//! [`ClientError::MemberUnknown`].
+//! `OutcomeUnknown`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 
 use super::AdminClient;
 use super::store::connect;
-use crate::error::ClientError;
+use crate::error::{ClientError, ErrorKind};
 use crate::placement::NOT_LEADER;
 
 /// For how long, and how often, the client asks again to change the members, when the leader has changed.
@@ -91,7 +91,7 @@ pub struct SurvivingMember {
 /// member only lists them. The member leads a moment later. The call may be repeated.
 ///
 /// # Errors
-/// [`ClientError::NotRecovered`] with the reason: a majority responds, or other members than `lost`
+/// `Refused` with the reason: a majority responds, or other members than `lost`
 /// are silent, or no member can be asked.
 pub async fn recover_placement(
     endpoints: &[String],
@@ -121,8 +121,8 @@ pub async fn recover_placement_with(
             Err(reason) => silence = Some(reason),
         }
     }
-    let reason = refusal.or(silence).ok_or(ClientError::NoEndpoints)?;
-    Err(ClientError::NotRecovered { reason })
+    let reason = refusal.or(silence).ok_or_else(ClientError::no_endpoints)?;
+    Err(ClientError::refused("the placement driver was not recovered", reason))
 }
 
 async fn request_recovery(
@@ -165,11 +165,15 @@ impl Change<'_> {
     /// `unknown`: a leader was asked whose response did not arrive, or that was deposed before it
     /// was done.
     fn failed(&self, unknown: bool, reason: String) -> ClientError {
-        let (name, change) = (self.name.to_owned(), self.what);
+        let (name, change) = (self.name, self.what);
         if unknown {
-            ClientError::MemberUnknown { name, change, reason }
+            let message = format!(
+                "{name} may or may not have been {change} ({reason}): check the members before \
+                 trying again"
+            );
+            ClientError::new(ErrorKind::OutcomeUnknown, message)
         } else {
-            ClientError::MemberNotChanged { change, reason }
+            ClientError::refused(format!("the member was not {change}"), reason)
         }
     }
 }
@@ -211,8 +215,8 @@ impl AdminClient {
     /// 10 s. The call may be repeated.
     ///
     /// # Errors
-    /// [`ClientError::MemberNotChanged`] if the leader refuses, or cannot be asked;
-    /// [`ClientError::MemberUnknown`] if a leader was asked whose response did not arrive.
+    /// `Refused` if the leader refuses, or cannot be asked;
+    /// `OutcomeUnknown` if a leader was asked whose response did not arrive.
     pub async fn add_member(
         &self,
         name: &str,
@@ -285,11 +289,12 @@ impl AdminClient {
     /// Transfers placement's leadership to the named member, and returns when that member leads.
     ///
     /// # Errors
-    /// [`ClientError::MemberNotChanged`] if the leader refuses, because the member has no vote or
+    /// `Refused` if the leader refuses, because the member has no vote or
     /// does not respond, or if another member leads after 10 s.
     pub async fn transfer_placement_leader(&self, name: &str) -> Result<(), ClientError> {
         let began = Instant::now();
-        let failed = |reason| ClientError::MemberNotChanged { change: "made the leader", reason };
+        let failed =
+            |reason: String| ClientError::refused("the member was not made the leader", reason);
         loop {
             let leader = self.placement.get_members().await?.leader.unwrap_or_default();
             if leader.name == name {

@@ -1,6 +1,6 @@
 //! Region merges. Placement plans them, because the replicas of both regions must first be on the
 //! same stores, and the stores carry them out. A merge whose end is not known returns
-//! [`ClientError::ChangeUnknown`].
+//! `OutcomeUnknown`.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ impl AdminClient {
     /// [`CHANGE_ATTEMPTS`] times.
     ///
     /// # Errors
-    /// [`ClientError::NotMerged`] with the reason, if nothing was done or the merge was aborted,
-    /// [`ClientError::NoSuchRegion`], and [`ClientError::ChangeUnknown`] when `max_wait` has ended,
+    /// `Refused` with the reason, if nothing was done or the merge was aborted,
+    /// `NotFound`, and `OutcomeUnknown` when `max_wait` has ended,
     /// or when it cannot be learnt what became of the merge. Then it may happen yet.
     pub async fn merge_region(
         &self,
@@ -30,8 +30,7 @@ impl AdminClient {
         max_wait: Duration,
     ) -> Result<RegionInfo, ClientError> {
         if region == into {
-            let reason = "that is the same region; name a neighbour".to_owned();
-            return Err(ClientError::NotMerged { region, into, reason });
+            return Err(not_merged(region, into, "that is the same region; name a neighbour"));
         }
         let range = self.region(region).await?.region.range;
         self.region(into).await?;
@@ -62,8 +61,7 @@ impl AdminClient {
                 // The call is repeated where its response is lost, and the region may be gone by
                 // then.
                 let found = self.placement.region_by_id(into).await?.filter(covers_source);
-                let reason = response.refusal;
-                return found.ok_or(ClientError::NotMerged { region, into, reason });
+                return found.ok_or_else(|| not_merged(region, into, &response.refusal));
             }
             attempts += 1;
             sleep(POLL_INTERVAL).await;
@@ -76,7 +74,7 @@ impl AdminClient {
                 (MergeState::Done, Some(found)) => return Ok(found),
                 (_, Some(found)) if covers_source(&found) => return Ok(found),
                 (MergeState::GivenUp, _) => {
-                    return Err(ClientError::NotMerged { region, into, reason: progress.reason });
+                    return Err(not_merged(region, into, &progress.reason));
                 }
                 (MergeState::Unknown, Some(_)) => {
                     let reason = "placement's leader has changed since it was requested".to_owned();
@@ -89,5 +87,9 @@ impl AdminClient {
 }
 
 fn unknown(region: RegionId, reason: String) -> ClientError {
-    ClientError::ChangeUnknown { change: "the merge", region, reason }
+    ClientError::change_unknown("the merge", region, &reason)
+}
+
+fn not_merged(region: RegionId, into: RegionId, reason: &str) -> ClientError {
+    ClientError::refused(format!("region {region} was not merged into region {into}"), reason)
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::AdminClient;
 use super::store::CHECK_TIMEOUT;
-use crate::error::ClientError;
+use crate::error::{ClientError, ErrorKind};
 use crate::placement::RegionInfo;
 
 /// How often a change is sent to the leader that the placement driver names, when the store
@@ -41,11 +41,11 @@ impl AdminClient {
     /// knows the parts, so that it finds them for whoever asks next, but for 5 s at most.
     ///
     /// # Errors
-    /// [`ClientError::KeyOutside`] for a key that leaves nothing on one side,
-    /// [`ClientError::TopRegion`], [`ClientError::NoSuchRegion`], [`ClientError::NoLeader`] after the last attempt,
-    /// [`ClientError::RegionRefused`] with the leader's reason, also if it was busy in the last
-    /// attempt, and those of [`AdminClient::store`]. After [`ClientError::ChangeUnknown`] and
-    /// [`ClientError::NoAnswer`] the region may be split, or may be split later.
+    /// `InvalidInput` for a key that leaves nothing on one side,
+    /// `InvalidInput`, `NotFound`, `Unavailable` after the last attempt,
+    /// `Refused` with the leader's reason, also if it was busy in the last
+    /// attempt, and those of [`AdminClient::store`]. After `OutcomeUnknown` and
+    /// `OutcomeUnknown` the region may be split, or may be split later.
     pub async fn split_region(
         &self,
         region: RegionId,
@@ -59,7 +59,10 @@ impl AdminClient {
         for _ in 0..CHANGE_ATTEMPTS {
             let found = self.region(region).await?;
             if *found.region.range.start() >= KEYS_TOP[..] {
-                return Err(ClientError::TopRegion { region });
+                let message = format!(
+                    "region {region} lies above all keys and stays empty: it cannot be split"
+                );
+                return Err(ClientError::new(ErrorKind::InvalidInput, message));
             }
             check_split_keys(&found.region, keys)?;
             let Some(leader) = found.leader else {
@@ -97,8 +100,8 @@ impl AdminClient {
     /// not busy. A replica that leaves the region between two attempts is reported as missing.
     ///
     /// # Errors
-    /// [`ClientError::NoSuchRegion`], [`ClientError::NoLeader`] after the last attempt,
-    /// [`ClientError::RegionRefused`] with the leader's reason, and those of [`AdminClient::store`].
+    /// `NotFound`, `Unavailable` after the last attempt,
+    /// `Refused` with the leader's reason, and those of [`AdminClient::store`].
     pub async fn check_region(
         &self,
         region: RegionId,
@@ -144,12 +147,12 @@ impl AdminClient {
     /// replica leads already.
     ///
     /// # Errors
-    /// [`ClientError::NotTransferred`] when the time is over, [`ClientError::NoReplica`] if store
-    /// `to` has no replica, [`ClientError::ReplicaDown`] if its replica is known to be silent,
-    /// [`ClientError::Declined`] if it is a witness,
-    /// [`ClientError::NoSuchRegion`], [`ClientError::RegionRefused`] with the leader's reason, and
-    /// those of [`AdminClient::store`]. After [`ClientError::ChangeUnknown`] and
-    /// [`ClientError::NoAnswer`] the replica may become the leader.
+    /// `OutcomeUnknown` when the time is over, `NotFound` if store
+    /// `to` has no replica, `Unavailable` if its replica is known to be silent,
+    /// `Refused` if it is a witness,
+    /// `NotFound`, `Refused` with the leader's reason, and
+    /// those of [`AdminClient::store`]. After `OutcomeUnknown` and
+    /// `OutcomeUnknown` the replica may become the leader.
     pub async fn transfer_leader(
         &self,
         region: RegionId,
@@ -163,25 +166,31 @@ impl AdminClient {
             let found = self.region(region).await?;
             self.check_replica(&found.region, to).await?;
             if found.region.peer_on(to).is_some_and(|peer| peer.witness) {
-                return Err(ClientError::Declined {
-                    what: format!("store {to} cannot lead region {region}"),
-                    reason:
-                        "its replica is a witness, which holds no data: choose a store with a voter"
-                            .to_owned(),
-                });
+                return Err(ClientError::refused(
+                    format!("store {to} cannot lead region {region}"),
+                    "its replica is a witness, which holds no data: choose a store with a voter",
+                ));
             }
             if found.leader.is_some_and(|leader| leader.store == to) {
                 return Ok(());
             }
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                return Err(ClientError::NotTransferred { region, store: to, waited: max_wait });
+                let message = format!(
+                    "leadership of region {region} did not come to store {to} within {max_wait:?}: \
+                     check `esker region show {region}` and try again"
+                );
+                return Err(ClientError::new(ErrorKind::OutcomeUnknown, message));
             }
             let Some(leader) = found.leader else {
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
             if let Some(silent) = down_time(&found, to).filter(|_| !is_requested) {
-                return Err(ClientError::ReplicaDown { region, store: to, silent });
+                let message = format!(
+                    "the leader of region {region} has not heard of the replica on store {to} for \
+                     {silent:?}: it cannot lead; check `esker store list`"
+                );
+                return Err(ClientError::new(ErrorKind::Unavailable, message));
             }
             let request = wire::TransferLeaderRequest {
                 region_id: region.0,
@@ -221,7 +230,11 @@ impl AdminClient {
         }
         self.address(store).await?;
         replicas.sort_unstable();
-        Err(ClientError::NoReplica { region: region.id, store, replicas })
+        let replicas: Vec<_> = replicas.iter().map(StoreId::to_string).collect();
+        let (region, replicas) = (region.id, replicas.join(", "));
+        let message =
+            format!("store {store} has no replica of region {region}: choose one of {replicas}");
+        Err(ClientError::new(ErrorKind::NotFound, message))
     }
 }
 
@@ -229,7 +242,13 @@ impl AdminClient {
 fn attempts_exhausted(region: RegionId, busy: Option<String>) -> ClientError {
     match busy {
         Some(reason) => ClientError::RegionRefused { region, reason },
-        None => ClientError::NoLeader { region },
+        None => ClientError::new(
+            ErrorKind::Unavailable,
+            format!(
+                "region {region} has no leader that the placement driver knows of: wait for an \
+                 election, or start more stores"
+            ),
+        ),
     }
 }
 
@@ -260,7 +279,7 @@ fn is_split_by(region: &Region, key: &Bytes) -> bool {
 
 /// Waits if the placement driver's view was only outdated, or if the store is busy, and returns what
 /// a busy store said. Any other error of a change is returned, one that leaves open whether the
-/// change was made as [`ClientError::ChangeUnknown`].
+/// change was made as `OutcomeUnknown`.
 async fn wait_to_retry(
     change: &'static str,
     region: RegionId,
@@ -269,7 +288,7 @@ async fn wait_to_retry(
     // Asked first, because such an error promises nothing, whatever else is in it.
     if let Some(undetermined) = &error.undetermined_result {
         let reason = first_non_empty([&error.message, &undetermined.message]);
-        return Err(ClientError::ChangeUnknown { change, region, reason });
+        return Err(ClientError::change_unknown(change, region, &reason));
     }
     let outdated = is_outdated_view(&error);
     let busy = error.server_is_busy.as_ref();

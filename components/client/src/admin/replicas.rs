@@ -4,7 +4,6 @@
 //! Placement does not remember its plans when it changes its leader. The client does: it has the next leader
 //! go on from where the region is.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use esker_model::{Region, RegionId, ReplicaChanges, ReplicaKind, StoreId};
@@ -14,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::AdminClient;
 use super::region::{CHANGE_ATTEMPTS, POLL_INTERVAL};
-use crate::error::ClientError;
+use crate::error::{ClientError, ErrorKind};
 use crate::placement::RegionInfo;
 
 /// How often a new leader of placement is asked to go on with a change. It has yet to hear of the stores,
@@ -36,6 +35,17 @@ pub struct Scattered {
     /// Why others were not changed that were to be. All that are left are where they should be, could not lie
     /// better, or were moved by placement meanwhile.
     pub failures: Vec<ClientError>,
+}
+
+/// How far a change of replicas got. A scatter uses this to tell an outdated plan from a failure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Placement has not accepted the change.
+    Requested,
+    /// Placement has refused it, because rules or labels would move a replica again.
+    Misplaced,
+    /// Placement has accepted it.
+    Begun,
 }
 
 impl AdminClient {
@@ -62,9 +72,9 @@ impl AdminClient {
     /// ```
     ///
     /// # Errors
-    /// [`ClientError::NotChanged`] with the reason, if nothing was done or the change was aborted,
-    /// [`ClientError::Misplaced`] if placement would move a replica again,
-    /// [`ClientError::NoSuchRegion`], and [`ClientError::ChangeUnknown`] when `max_wait` has ended,
+    /// `Refused` with the reason, if nothing was done or the change was aborted,
+    /// `Refused` if placement would move a replica again,
+    /// `NotFound`, and `OutcomeUnknown` when `max_wait` has ended,
     /// or when placement cannot be asked what became of the change. Then placement may go on with
     /// it.
     pub async fn change_replicas(
@@ -73,19 +83,19 @@ impl AdminClient {
         changes: &ReplicaChanges,
         max_wait: Duration,
     ) -> Result<RegionInfo, ClientError> {
-        self.change_with_timeout(region, changes, max_wait, &AtomicBool::new(false)).await
+        self.change_with_timeout(region, changes, max_wait, &mut Stage::Requested).await
     }
 
-    /// The same. Sets `has_begun` when placement has taken the change.
+    /// Carries out a change, and records in `stage` how far it got.
     async fn change_with_timeout(
         &self,
         region: RegionId,
         changes: &ReplicaChanges,
         max_wait: Duration,
-        has_begun: &AtomicBool,
+        stage: &mut Stage,
     ) -> Result<RegionInfo, ClientError> {
         self.region(region).await?;
-        match timeout(max_wait, self.change(region, changes, has_begun)).await {
+        match timeout(max_wait, self.change(region, changes, stage)).await {
             // The change may have begun.
             Ok(Err(lost @ ClientError::PlacementUnreachable { .. })) => {
                 Err(unknown(region, lost.to_string()))
@@ -99,8 +109,8 @@ impl AdminClient {
     /// second. Each stays what it is.
     ///
     /// # Errors
-    /// [`ClientError::NoReplica`] and [`ClientError::NoStore`] for a store from which nothing can move,
-    /// and [`ClientError::NoSuchRegion`].
+    /// `NotFound` and `NotFound` for a store from which nothing can move,
+    /// and `NotFound`.
     pub async fn plan_moves(
         &self,
         region: RegionId,
@@ -118,7 +128,7 @@ impl AdminClient {
     /// that lacks a replica gets it first. No replica goes to where rules and labels want it less than where it is.
     ///
     /// # Errors
-    /// [`ClientError::NoSuchRegion`], and [`ClientError::NotChanged`] if nothing could be planned. Why a single region
+    /// `NotFound`, and `Refused` if nothing could be planned. Why a single region
     /// was not changed is in [`Scattered::failures`]. The others are spread all the same.
     pub async fn scatter_regions(
         &self,
@@ -157,14 +167,14 @@ impl AdminClient {
         planned: &ReplicaChanges,
         max_wait: Duration,
     ) -> Result<bool, ClientError> {
-        let has_begun = AtomicBool::new(false);
-        match self.change_with_timeout(region, planned, max_wait, &has_begun).await {
+        let mut stage = Stage::Requested;
+        match self.change_with_timeout(region, planned, max_wait, &mut stage).await {
             Ok(_) => Ok(true),
             // The stores or the rules are others by now.
-            Err(ClientError::Misplaced { .. }) => Ok(false),
+            Err(_) if stage == Stage::Misplaced => Ok(false),
             // Placement may have moved a replica. A change that was aborted halfway would look the
             // same.
-            Err(refused @ ClientError::NotChanged { .. }) if !has_begun.load(Ordering::Relaxed) => {
+            Err(refused) if stage == Stage::Requested && refused.kind() == ErrorKind::Refused => {
                 match self.region(region).await {
                     Ok(found) if is_outdated(planned, &found.region) => Ok(false),
                     Ok(_) | Err(_) => Err(refused),
@@ -192,10 +202,7 @@ impl AdminClient {
                 let region = waits_for.or(regions.first().copied()).unwrap_or(RegionId(0));
                 let waits = || "it must gain or lose a replica first; try again".to_owned();
                 let reason = Some(plan.refusal).filter(|refusal| !refusal.is_empty());
-                return Err(ClientError::NotChanged {
-                    region,
-                    reason: reason.unwrap_or_else(waits),
-                });
+                return Err(not_changed(region, &reason.unwrap_or_else(waits)));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -205,13 +212,12 @@ impl AdminClient {
         &self,
         region: RegionId,
         changes: &ReplicaChanges,
-        has_begun: &AtomicBool,
+        stage: &mut Stage,
     ) -> Result<RegionInfo, ClientError> {
         let ticket = rand::random::<u64>().max(1);
         let mut wanted = None;
         loop {
-            let begun = self.begin(region, changes, ticket, wanted).await?;
-            has_begun.store(true, Ordering::Relaxed);
+            let begun = self.begin(region, changes, ticket, wanted, stage).await?;
             if begun.is_done || self.wait_for_operator(region, ticket).await? {
                 return self.region(region).await;
             }
@@ -227,19 +233,21 @@ impl AdminClient {
         changes: &ReplicaChanges,
         ticket: u64,
         wanted: Option<ReplicaCounts>,
+        stage: &mut Stage,
     ) -> Result<ChangeReplicasResponse, ClientError> {
         let most = if wanted.is_some() { MAX_RESUME_ATTEMPTS } else { CHANGE_ATTEMPTS };
         let mut attempts = 1;
         loop {
             let response = self.placement.change_replicas(region, changes, ticket, wanted).await?;
             if response.refusal.is_empty() {
+                *stage = Stage::Begun;
                 return Ok(response);
             }
             if response.is_misplaced {
-                return Err(ClientError::Misplaced { region, reason: response.refusal });
+                *stage = Stage::Misplaced;
             }
-            if !response.is_passing || attempts == most {
-                return Err(ClientError::NotChanged { region, reason: response.refusal });
+            if response.is_misplaced || !response.is_passing || attempts == most {
+                return Err(not_changed(region, &response.refusal));
             }
             attempts += 1;
             sleep(POLL_INTERVAL).await;
@@ -254,7 +262,7 @@ impl AdminClient {
             match operator.state() {
                 OperatorState::Done => return Ok(true),
                 OperatorState::GivenUp => {
-                    return Err(ClientError::NotChanged { region, reason: operator.given_up });
+                    return Err(not_changed(region, &operator.given_up));
                 }
                 OperatorState::Running | OperatorState::Unknown => sleep(POLL_INTERVAL).await,
             }
@@ -279,13 +287,14 @@ fn read(change: RegionChange) -> Result<(RegionId, ReplicaChanges), ClientError>
     let region = RegionId(change.region_id);
     match ReplicaChanges::try_from(change.changes.unwrap_or_default()) {
         Ok(changes) => Ok((region, changes)),
-        Err(malformed) => {
-            let (call, problem) = ("plan_scatter", malformed.to_string());
-            Err(ClientError::PlacementAnswer { call, problem })
-        }
+        Err(malformed) => Err(ClientError::malformed("plan_scatter", malformed)),
     }
 }
 
 fn unknown(region: RegionId, reason: String) -> ClientError {
-    ClientError::ChangeUnknown { change: "the change of the replicas", region, reason }
+    ClientError::change_unknown("the change of the replicas", region, &reason)
+}
+
+fn not_changed(region: RegionId, reason: &str) -> ClientError {
+    ClientError::refused(format!("the replicas of region {region} were not changed"), reason)
 }

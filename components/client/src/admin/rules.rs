@@ -1,5 +1,5 @@
 //! Placement rules, and the store labels that they refer to. A refusal changes nothing, and returns
-//! [`ClientError::Declined`].
+//! `Refused`.
 
 use esker_model::StoreId;
 use esker_rpc::proto::esker::PlacementRule;
@@ -13,7 +13,7 @@ impl AdminClient {
     /// [`PlacementClient::set_store_labels`](crate::PlacementClient::set_store_labels).
     ///
     /// # Errors
-    /// [`ClientError::Declined`] with the reason, if nothing was changed.
+    /// `Refused` with the reason, if nothing was changed.
     pub async fn set_store_labels(
         &self,
         store: StoreId,
@@ -28,7 +28,7 @@ impl AdminClient {
     /// [`PlacementClient::set_rule`](crate::PlacementClient::set_rule).
     ///
     /// # Errors
-    /// [`ClientError::Declined`] with the reason, if the rule makes no sense or cannot be met.
+    /// `Refused` with the reason, if the rule makes no sense or cannot be met.
     pub async fn set_rule(
         &self,
         rule: PlacementRule,
@@ -41,7 +41,7 @@ impl AdminClient {
     /// Removes a rule for replicas.
     ///
     /// # Errors
-    /// [`ClientError::Declined`] if there is none of this name.
+    /// `Refused` if there is none of this name.
     pub async fn remove_rule(&self, name: &str) -> Result<(), ClientError> {
         let what = format!("the rule `{name}` was not removed");
         accepted(what, self.placement.remove_rule(name).await?.refusal)
@@ -49,5 +49,5 @@ impl AdminClient {
 }
 
 fn accepted(what: String, reason: String) -> Result<(), ClientError> {
-    if reason.is_empty() { Ok(()) } else { Err(ClientError::Declined { what, reason }) }
+    if reason.is_empty() { Ok(()) } else { Err(ClientError::refused(what, reason)) }
 }

@@ -30,7 +30,7 @@ pub(super) async fn connect(
 /// A connection to the admin service of one store, for one request. A request ends within 10 s, and
 /// the check of a region within 310 s. An error that concerns a region (the store does not lead it,
 /// say) is a `region_error` in the response. If the store does not respond in time, or responds
-/// with a status, the call fails with [`ClientError::NoAnswer`].
+/// with a status, the call fails with `OutcomeUnknown`.
 pub struct StoreAdmin {
     store: StoreId,
     address: String,
@@ -50,7 +50,7 @@ impl StoreAdmin {
                 let client = AdminClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
                 Ok(StoreAdmin { store, address, client })
             }
-            Err(reason) => Err(ClientError::NoAnswer { store, address, reason }),
+            Err(reason) => Err(ClientError::StoreUnreachable { store, address, reason }),
         }
     }
 
@@ -64,7 +64,7 @@ impl StoreAdmin {
             },
             Err(status) => status.message().to_owned(),
         };
-        Err(ClientError::NoAnswer { store: self.store, address: self.address, reason })
+        Err(ClientError::StoreUnreachable { store: self.store, address: self.address, reason })
     }
 
     /// Splits a region that the store leads, once.
@@ -158,7 +158,7 @@ impl StoreAdmin {
     ) -> Result<T, ClientError> {
         match response {
             Ok(response) => Ok(response.into_inner()),
-            Err(status) => Err(ClientError::NoAnswer {
+            Err(status) => Err(ClientError::StoreUnreachable {
                 store: self.store,
                 address: self.address,
                 reason: status.message().to_owned(),

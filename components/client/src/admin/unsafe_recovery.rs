@@ -121,9 +121,9 @@ impl AdminClient {
     /// earlier count as lost, too. All others are asked, and must respond. Changes nothing.
     ///
     /// # Errors
-    /// [`ClientError::StoreLives`] for a lost store that was heard of within the last 10 s,
-    /// [`ClientError::NoStore`] for one that does not exist, or for another store that has peers and that placement
-    /// does not know, and [`ClientError::NoAnswer`] if one of the other stores does not respond.
+    /// `Refused` for a lost store that was heard of within the last 10 s,
+    /// `NotFound` for one that does not exist, or for another store that has peers and that placement
+    /// does not know, and `OutcomeUnknown` if one of the other stores does not respond.
     pub async fn plan_unsafe_recovery(
         &self,
         lost: &[StoreId],
@@ -145,7 +145,11 @@ impl AdminClient {
                 (true, _) => {}
                 (false, false) => left.push(store),
                 (false, true) if state.is_heard && silent < MIN_FAILED_STORE_SILENCE => {
-                    return Err(ClientError::StoreLives { store: id, silent });
+                    let reason = format!(
+                        "it was heard of {silent:?} ago; stop it if it runs, and try again when it \
+                         has been silent for 10 s"
+                    );
+                    return Err(ClientError::refused(format!("store {id} is not lost"), reason));
                 }
                 (false, true) => {}
             }
@@ -220,12 +224,13 @@ impl AdminClient {
             let asked = asked.check_identity(self.placement.cluster_id()).await?;
             let page = asked.replicas(wire::ReplicasRequest { after_region }).await?;
             for replica in page.replicas {
-                let region =
-                    convert::region(replica.region).map_err(|error| ClientError::NoAnswer {
+                let region = convert::region(replica.region).map_err(|error| {
+                    ClientError::StoreUnreachable {
                         store: id,
                         address: address.clone(),
                         reason: format!("it has an impossible region: {error}"),
-                    })?;
+                    }
+                })?;
                 replicas.push(Replica {
                     store: id,
                     region,
@@ -268,7 +273,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// Those of [`AdminClient::remove_failed_stores`] and [`AdminClient::plan_unsafe_recovery`].
-    /// [`ClientError::RegionRefused`] while a replica that is behind may hold keys that look lost.
+    /// `Refused` while a replica that is behind may hold keys that look lost.
     pub async fn recover_regions(
         &self,
         lost: &[StoreId],
@@ -323,7 +328,7 @@ impl AdminClient {
     /// few election timeouts later, and placement gives it new replicas. The call may be repeated.
     ///
     /// # Errors
-    /// [`ClientError::RegionRefused`] with the store's reason, and those of [`AdminClient::store`].
+    /// `Refused` with the store's reason, and those of [`AdminClient::store`].
     pub async fn recover_region(
         &self,
         lost: &LostMajority,
@@ -370,7 +375,7 @@ impl AdminClient {
     /// `stores` that accepts it. Returns the region's id. Placement gives it more replicas.
     ///
     /// # Errors
-    /// [`ClientError::RegionRefused`] with the reason of the last store, and those of
+    /// `Refused` with the reason of the last store, and those of
     /// [`AdminClient::store`].
     pub async fn create_region(
         &self,

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{BulkClient, BulkError, Renewal, Space, bounds, inner_bound};
 use crate::AdminClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, ErrorKind};
 
 /// Regions that one call lists.
 const MAX_PARTS: u32 = 4_096;
@@ -83,7 +83,10 @@ impl BulkClient {
                         attempts += 1;
                     }
                     Err(
-                        error @ (ClientError::Refused { .. } | ClientError::OutcomeUnknown { .. }),
+                        error @ (ClientError::Other {
+                            kind: ErrorKind::Refused, key: Some(_), ..
+                        }
+                        | ClientError::OutcomeUnknown { .. }),
                     ) => {
                         tracing::warn!(%error, "regions were not split before a load");
                         break Vec::new();

@@ -27,7 +27,7 @@ use super::lookup::At;
 use super::request::{Effect, RegionRequest};
 use super::send_error::SendError;
 use super::{Attempts, Failure, KvClient, Retry, Wait, local};
-use crate::error::ClientError;
+use crate::error::{ClientError, ErrorKind, show};
 
 impl KvClient {
     /// Sends the request to the region that holds `key`, until it gets a response.
@@ -154,8 +154,12 @@ impl KvClient {
             return Err(Failure::Again(Retry { wait: Wait::Backoff, reason }));
         }
         let refused = |message: String| {
-            let key = Bytes::copy_from_slice(key);
-            Failure::Final(ClientError::Refused { call: R::CALL, key, region, store, message })
+            let (call, shown) = (R::CALL, show(key));
+            let message = format!(
+                "store {store} refused {call} of key {shown} in region {region}: {message}"
+            );
+            let key = Some(Bytes::copy_from_slice(key));
+            Failure::Final(ClientError::Other { kind: ErrorKind::Refused, message, key })
         };
         let opened = match self.open_transport(store) {
             Some(transport) => Ok(Ok(transport)),

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::cache::Route;
 use super::{Failure, KvClient, Retry, Wait};
-use crate::error::ClientError;
+use crate::error::{ClientError, ErrorKind, show};
 use crate::placement::RegionInfo;
 
 /// Shared by a client and its clones. Enough for the lookups of different regions to overlap.
@@ -85,8 +85,10 @@ impl KvClient {
 
     fn cache_route(&self, found: Option<RegionInfo>, key: &[u8]) -> Result<Arc<Route>, Failure> {
         let Some(found) = found else {
-            let key = Bytes::copy_from_slice(key);
-            return Err(Failure::Final(ClientError::NoRegion { key }));
+            let message =
+                format!("no region holds key {}: the cluster is not bootstrapped yet", show(key));
+            let (kind, key) = (ErrorKind::Unavailable, Some(Bytes::copy_from_slice(key)));
+            return Err(Failure::Final(ClientError::Other { kind, message, key }));
         };
         // Without a known leader any peer will do, because each peer knows better than placement.
         let Some(leader) = found.leader.or_else(|| found.region.peers.first().cloned()) else {

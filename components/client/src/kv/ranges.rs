@@ -9,7 +9,7 @@ use esker_rpc::convert::end_key;
 use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, ScanRequest, SplitRegionRequest};
 
 use super::{At, KvClient, Route};
-use crate::error::{Cause, ClientError, ErrorKind};
+use crate::error::{ClientError, ErrorKind};
 use crate::placement::RegionInfo;
 
 /// A key and its encoded form begin with so many equal bytes.
@@ -25,7 +25,7 @@ pub(crate) fn check_range(lower: &Bytes, upper: &Bytes) -> Result<(), ClientErro
         display_key(lower),
         display_key(upper)
     );
-    Err(Cause::new(ErrorKind::InvalidInput, why).into())
+    Err(ClientError::labelled(ErrorKind::InvalidInput, why))
 }
 
 impl KvClient {
@@ -67,7 +67,7 @@ impl KvClient {
             display_key(key),
             display_key(&other)
         );
-        Err(Cause::new(ErrorKind::InvalidInput, why).into())
+        Err(ClientError::labelled(ErrorKind::InvalidInput, why))
     }
 
     /// Checks the sorted keys of a split. Each store refuses raw keys among transactional ones, but earlier regions
@@ -112,7 +112,7 @@ impl KvClient {
              such keys in a transaction, or name a range without them",
             display_key(&key)
         );
-        Err(Cause::new(ErrorKind::Refused, why).into())
+        Err(ClientError::labelled(ErrorKind::Refused, why))
     }
 
     /// The first transactional key of a range that has a value. Unlike a scan, this takes no timestamp, and starts
@@ -133,7 +133,7 @@ impl KvClient {
             };
             let (route, response) = self.call_region_at(At::Key, &start, probe).await?;
             if let Some(error) = response.error {
-                return Err(Cause::new(ErrorKind::Refused, error.abort).into());
+                return Err(ClientError::labelled(ErrorKind::Refused, error.abort));
             }
             if let Some(pair) = response.pairs.into_iter().next() {
                 return Ok(Some(pair.key));

@@ -165,7 +165,7 @@ impl PlacementClient {
         let end = response.id + 1;
         let first = end.checked_sub(u64::from(count)).filter(|first| *first > 0);
         let problem = "ids from before the first";
-        let start = first.ok_or(malformed("alloc_id", problem))?;
+        let start = first.ok_or_else(|| ClientError::malformed("alloc_id", problem))?;
         Ok(start..end)
     }
 
@@ -190,9 +190,10 @@ impl PlacementClient {
     /// A timestamp that is no newer than any that will be handed out.
     pub async fn min_ts(&self) -> Result<Timestamp, ClientError> {
         let response = call!(self, PdClient::get_min_ts, GetMinTsRequest {}).await?;
-        let timestamp =
-            response.timestamp.ok_or_else(|| malformed("get_min_ts", "no timestamp"))?;
-        Timestamp::try_from(timestamp).map_err(|error| malformed("get_min_ts", error))
+        let timestamp = response
+            .timestamp
+            .ok_or_else(|| ClientError::malformed("get_min_ts", "no timestamp"))?;
+        Timestamp::try_from(timestamp).map_err(|error| ClientError::malformed("get_min_ts", error))
     }
 
     /// For stores. Adds a store or updates what is known of it: its address, labels and version.
@@ -219,7 +220,7 @@ impl PlacementClient {
     ///
     /// # Errors
     /// For a store that does not exist, [`ClientError::PlacementRefused`] with `EntryNotFound` from
-    /// Esker's placement driver, and [`ClientError::NoStore`] where the response has no store in
+    /// Esker's placement driver, and `NotFound` where the response has no store in
     /// it.
     pub async fn get_store(&self, id: StoreId) -> Result<(Store, StoreStats), ClientError> {
         let response = call!(self, PdClient::get_store, GetStoreRequest { store_id: id.0 }).await?;
@@ -475,10 +476,11 @@ impl PlacementClient {
         .await?;
         if response.ids.len() != count as usize {
             let problem = "another number of ids than was asked for";
-            return Err(malformed("ask_batch_split", problem));
+            return Err(ClientError::malformed("ask_batch_split", problem));
         }
         let ids = response.ids.into_iter().map(NewRegion::try_from);
-        ids.collect::<Result<_, _>>().map_err(|error| malformed("ask_batch_split", error))
+        ids.collect::<Result<_, _>>()
+            .map_err(|error| ClientError::malformed("ask_batch_split", error))
     }
 
     /// For stores. Reports the regions that a split has left and made, in the order of their keys.
@@ -556,11 +558,6 @@ impl PlacementClient {
     }
 }
 
-/// The error for a malformed response.
-pub(super) fn malformed(call: &'static str, problem: impl ToString) -> ClientError {
-    ClientError::PlacementAnswer { call, problem: problem.to_string() }
-}
-
 impl RegionInfo {
     fn from_response(
         call: &'static str,
@@ -580,8 +577,8 @@ impl RegionInfo {
         pending: &[metapb::Peer],
     ) -> Result<Self, ClientError> {
         Ok(RegionInfo {
-            region: region.try_into().map_err(|error| malformed(call, error))?,
-            leader: optional_peer(leader).map_err(|error| malformed(call, error))?,
+            region: region.try_into().map_err(|error| ClientError::malformed(call, error))?,
+            leader: optional_peer(leader).map_err(|error| ClientError::malformed(call, error))?,
             down: down_peers(down),
             pending: pending.iter().map(|peer| PeerId(peer.id)).collect(),
         })

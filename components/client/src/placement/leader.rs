@@ -31,7 +31,7 @@ use tonic::transport::Channel;
 
 use super::route::{Route, may_forward};
 use super::{MAX_RETRY_DELAY, MIN_RETRY_DELAY};
-use crate::error::{ClientError, waited_since};
+use crate::error::{ClientError, ErrorKind, waited_since};
 
 /// How long one member may take to name the leader. A member that knows no leader waits for an
 /// election, and its response must not time out. So this is a little longer than the longest such
@@ -177,7 +177,7 @@ impl Leader {
         deadline: Duration,
     ) -> Result<Self, ClientError> {
         if endpoints.is_empty() {
-            return Err(ClientError::NoEndpoints);
+            return Err(ClientError::no_endpoints());
         }
         for address in &endpoints {
             dialer.endpoint(address)?;
@@ -461,8 +461,12 @@ async fn discover_leader(
             asked.push(probe_endpoint(dialer, address, filter));
         } else if asked.is_empty() {
             if non_members == endpoints.len() {
-                let endpoints = endpoints.join(",");
-                return Err(SearchError::Fatal(ClientError::NoPlacement { endpoints }));
+                let message = format!(
+                    "no placement driver at {}: the server there is a node that runs no placement \
+                     member, or another program; give the addresses of the placement members",
+                    endpoints.join(",")
+                );
+                return Err(SearchError::Fatal(ClientError::new(ErrorKind::InvalidInput, message)));
             }
             return Err(SearchError::Again { forwarder });
         }
@@ -530,8 +534,7 @@ async fn probe_endpoint(
     if let ClusterFilter::Only(expected) = filter
         && expected != cluster_id
     {
-        let address = address.to_owned();
-        let error = ClientError::ClusterMismatch { address, expected, actual: cluster_id };
+        let error = cluster_mismatch(address, expected, cluster_id);
         warn_rate_limited("a placement member was replaced", &error);
         // Another endpoint may still belong to this cluster.
         return Err(ProbeError::Failed(error.to_string()));
@@ -557,11 +560,7 @@ async fn probe_endpoint(
         };
         let actual = response.header.as_ref().map_or(0, |header| header.cluster_id);
         if actual != cluster_id {
-            return Err(ProbeError::Fatal(ClientError::ClusterMismatch {
-                address: url.clone(),
-                expected: cluster_id,
-                actual,
-            }));
+            return Err(ProbeError::Fatal(cluster_mismatch(url, cluster_id, actual)));
         }
         if response.leader.is_none_or(|named| named.member_id != leader.member_id) {
             error = ProbeError::Failed(format!("{url} does not lead, though {address} says so"));
@@ -627,4 +626,11 @@ fn merge(found: Vec<String>, given: Vec<String>) -> Vec<String> {
         }
     }
     merged
+}
+
+fn cluster_mismatch(address: &str, expected: u64, actual: u64) -> ClientError {
+    let message = format!(
+        "{address} belongs to cluster {actual}, not to {expected}: check the placement addresses"
+    );
+    ClientError::new(ErrorKind::IdentityMismatch, message)
 }

@@ -55,8 +55,8 @@ impl Oracle {
         self.wanted
             .send(TsoWaiter { count, response_tx })
             .await
-            .map_err(|_| ClientError::Closed)?;
-        response_rx.await.map_err(|_| ClientError::Closed)?
+            .map_err(|_| ClientError::closed())?;
+        response_rx.await.map_err(|_| ClientError::closed())?
     }
 }
 
@@ -183,11 +183,14 @@ async fn round_trip(
         None => return Err(ended()),
     };
     shared.check_header("tso", response.header.as_ref())?;
-    let malformed = |problem: String| AttemptError::Final(malformed("tso", problem));
-    let last = response.timestamp.ok_or_else(|| malformed("no timestamp".into()))?;
-    let last = Timestamp::try_from(last).map_err(|error| malformed(error.to_string()))?;
+    let malformed = |problem: String| AttemptError::Final(ClientError::malformed("tso", problem));
+    let last = response.timestamp.ok_or_else(|| ClientError::malformed("no timestamp".into()))?;
+    let last =
+        Timestamp::try_from(last).map_err(|error| ClientError::malformed(error.to_string()))?;
     if response.count != count || last.logical() + 1 < u64::from(count) {
-        return Err(malformed("another number of timestamps than was asked for".into()));
+        return Err(ClientError::malformed(
+            "another number of timestamps than was asked for".into(),
+        ));
     }
     Ok(last)
 }

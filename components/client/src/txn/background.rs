@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::TxnClient;
-use crate::error::{Cause, ClientError, ErrorKind};
+use crate::error::{ClientError, ErrorKind};
 
 /// Transactions of one client that are finished in the background without backpressure. Further
 /// commits wait for their second phase.
@@ -119,13 +119,13 @@ impl TxnClient {
     pub(super) async fn join(&self, task: Task) -> Result<(), ClientError> {
         let why = match task.0 {
             Some(task) => match self.kv.within_deadline(task).await {
-                Some(ended) => return ended.unwrap_or(Err(ClientError::Closed)),
+                Some(ended) => return ended.unwrap_or_else(|_| Err(ClientError::closed())),
                 None => "the deadline has passed, and their release goes on in the background",
             },
             None => "too many transactions are being finished, so they are left to expire",
         };
         let message = format!("the transaction's locks are not released yet: {why}");
-        Err(Cause::new(ErrorKind::Unavailable, message).into())
+        Err(ClientError::labelled(ErrorKind::Unavailable, message))
     }
 }
 

@@ -42,14 +42,14 @@ impl TxnClient {
     /// have committed. The call may be repeated after any error.
     ///
     /// # Errors
-    /// [`ClientError::Declined`] for a point in the future, at which nothing could be read any more.
+    /// `Refused` for a point in the future, at which nothing could be read any more.
     pub async fn gc(&self, safe_point: Timestamp) -> Result<Collected, ClientError> {
         let (placement, now) = (self.kv.placement(), self.timestamp().await?);
         if safe_point > now {
-            return Err(ClientError::Declined {
-                what: format!("the safe point was not moved to {}", safe_point.0),
-                reason: format!("that is in the future; choose one up to {}", now.0),
-            });
+            return Err(ClientError::refused(
+                format!("the safe point was not moved to {}", safe_point.0),
+                format!("that is in the future; choose one up to {}", now.0),
+            ));
         }
         let state = placement.gc_state().await?;
         let (mut point, mut held_by) = (safe_point, None);

@@ -6,7 +6,7 @@ use esker_rpc::proto::kvrpcpb::LockInfo;
 
 use super::TxnClient;
 use super::resolve::Purpose;
-use crate::error::{Cause, ClientError, ErrorKind};
+use crate::error::{ClientError, ErrorKind};
 use crate::watch::{Watch, WatchOptions};
 
 impl TxnClient {
@@ -40,7 +40,7 @@ impl TxnClient {
                      that it has issued",
                     now.0
                 );
-                return Err(Cause::new(ErrorKind::InvalidInput, why).into());
+                return Err(ClientError::labelled(ErrorKind::InvalidInput, why));
             }
             let safe_point = self.gc_safe_point().await?.0;
             if since < safe_point {
@@ -48,7 +48,7 @@ impl TxnClient {
                     "timestamp {since} is below the GC safe point {safe_point}, so changes after it \
                      may be gone: watch again with a snapshot"
                 );
-                return Err(Cause::new(ErrorKind::Refused, why).into());
+                return Err(ClientError::labelled(ErrorKind::Refused, why));
             }
         }
         Watch::open(self.kv.clone(), Some((self.clone(), start)), range, options).await

@@ -31,7 +31,7 @@ use self::delivery::Delivery;
 use super::session::Session;
 use super::span::{Span, Stage};
 use super::{Event, WatchOptions};
-use crate::error::{Cause, ClientError, ErrorKind, waited_since};
+use crate::error::{ClientError, ErrorKind, waited_since};
 use crate::kv::{FeedError, KvClient, Route};
 use crate::txn::{Page, Snapshot, TxnClient};
 
@@ -205,7 +205,7 @@ impl Driver {
                 Poll::Ready(Some(Err(_aborted))) => {}
                 // Some task is in flight or has left an outcome, unless the runtime has ended.
                 Poll::Ready(None) if self.polled.1.is_empty() => {
-                    return Poll::Ready(Err(ClientError::Closed));
+                    return Poll::Ready(Err(ClientError::closed()));
                 }
                 Poll::Ready(None) | Poll::Pending => {
                     let done = ready!(self.polled.1.poll_recv(context));
@@ -267,9 +267,10 @@ impl Driver {
         if (Denied::is_in(&reason) || reason.contains("the server refused the certificate"))
             && self.refused_since.get_or_insert_with(Instant::now).elapsed() >= REFUSAL_TIMEOUT
         {
-            return Err(
-                Cause::new(ErrorKind::Refused, format!("the watch has ended: {reason}")).into()
-            );
+            return Err(ClientError::labelled(
+                ErrorKind::Refused,
+                format!("the watch has ended: {reason}"),
+            ));
         }
         tracing::debug!(key = display_key(&key), reason, "a watch subscribes again");
         self.last_failure = Some((key, reason));

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use esker_model::{KeyRange, Timestamp};
 
 use super::{Change, Commit};
-use crate::error::{Cause, ClientError, ErrorKind};
+use crate::error::{ClientError, ErrorKind};
 
 pub(super) struct CommitOrder {
     /// By commit timestamp, start timestamp and key.
@@ -70,7 +70,7 @@ impl CommitOrder {
              larger one, or do without commit order",
             oldest.0, self.max_bytes
         );
-        Err(Cause::new(ErrorKind::InvalidInput, why).into())
+        Err(ClientError::labelled(ErrorKind::InvalidInput, why))
     }
 
     /// Drops the changes of keys whose range was deleted. They would follow the deletion.

@@ -122,7 +122,8 @@ async fn a_change_that_may_have_been_made_is_not_reported_as_refused_and_not_sen
          trying again"
     );
     let error = admin.transfer_leader(RegionId(2), StoreId(3), TIMEOUT).await.expect_err("unknown");
-    assert!(matches!(error, ClientError::ChangeUnknown { region: RegionId(2), .. }), "{error}");
+    assert_eq!(error.kind(), esker_client::ErrorKind::OutcomeUnknown, "{error}");
+    assert!(error.to_string().starts_with("the transfer of leadership of region 2 "), "{error}");
     assert!(error.to_string().contains("(lost track)"), "{error}");
     assert_eq!(script.lock().changes, 2);
 }
@@ -373,7 +374,8 @@ async fn leadership_is_not_asked_for_where_the_replica_is_silent() {
         admin.transfer_leader(RegionId(2), StoreId(3), TIMEOUT).await.expect_err("it is down");
     assert_eq!(
         error.to_string(),
-        "the leader of region 2 has not heard of the replica on store 3 for 12s: it cannot lead"
+        "the leader of region 2 has not heard of the replica on store 3 for 12s: it cannot lead; \
+         check `esker store list`"
     );
     assert_eq!(script.lock().changes, 0);
     admin.transfer_leader(RegionId(2), StoreId(2), TIMEOUT).await.expect("store 2 is up");

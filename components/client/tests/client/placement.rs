@@ -516,7 +516,8 @@ async fn no_placement_is_an_error_of_one_line_that_names_the_addresses() {
         "`nonsense` is not an address: the port is missing; write HOST:PORT"
     );
     let error = PlacementClient::connect(Vec::new()).await.err().expect("none");
-    assert!(matches!(error, ClientError::NoEndpoints));
+    assert_eq!(error.kind(), esker_client::ErrorKind::InvalidInput);
+    assert!(error.to_string().starts_with("no placement address was given"), "{error}");
 }
 
 #[tokio::test]

@@ -4,7 +4,6 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_client::error::Cause;
 use esker_client::kv::DEFAULT_DEADLINE;
 use esker_client::{ClientError, ErrorKind, PlacementClient};
 use futures_util::{StreamExt as _, stream};
@@ -25,8 +24,8 @@ pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long one attempt may take before the leader is looked up again.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub fn failure(kind: ErrorKind, message: impl Into<String>) -> ClientError {
-    Cause::new(kind, message).into()
+pub fn failure(kind: ErrorKind, message: impl std::fmt::Display) -> ClientError {
+    ClientError::labelled(kind, message)
 }
 
 #[derive(Clone)]

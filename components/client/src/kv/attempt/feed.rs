@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status, Streaming};
 
 use super::Transport;
-use crate::error::{Cause, ClientError, ErrorKind};
+use crate::error::{ClientError, ErrorKind};
 use crate::kv::deadline::Timeout;
 use crate::kv::{Failure, KvClient, Route};
 
@@ -49,7 +49,7 @@ impl From<Failure> for FeedError {
 
 fn feed_error(store: StoreId, status: &Status) -> FeedError {
     let refused = |kind: ErrorKind, why: &str| -> ClientError {
-        Cause::new(kind, format!("store {store} cannot serve the watch: {why}")).into()
+        ClientError::labelled(kind, format!("store {store} cannot serve the watch: {why}"))
     };
     match status.code() {
         Code::InvalidArgument

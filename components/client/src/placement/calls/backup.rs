@@ -63,7 +63,7 @@ impl PlacementClient {
 
     pub(crate) async fn metadata(&self) -> Result<Metadata, ClientError> {
         let response = call!(self, BackupClient::get_metadata, GetMetadataRequest {}).await?;
-        response.metadata.ok_or_else(|| super::malformed("get_metadata", "no metadata"))
+        response.metadata.ok_or_else(|| ClientError::malformed("get_metadata", "no metadata"))
     }
 
     /// Returns a line for each part that was not taken.

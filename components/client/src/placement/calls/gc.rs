@@ -12,7 +12,6 @@ use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::*;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 
-use super::malformed;
 use crate::error::ClientError;
 use crate::placement::{HasHeader, PlacementClient};
 
@@ -68,7 +67,7 @@ impl PlacementClient {
     /// The two safe points, and the barriers that hold them back.
     pub async fn gc_state(&self) -> Result<GcState, ClientError> {
         let response = call!(self, PdClient::get_gc_state, GetGcStateRequest {}).await?;
-        response.gc_state.ok_or_else(|| malformed("get_gc_state", "no state"))
+        response.gc_state.ok_or_else(|| ClientError::malformed("get_gc_state", "no state"))
     }
 
     /// Keeps the versions that a snapshot at `at` sees, for a time of at least a second. A barrier of

@@ -8,7 +8,7 @@ use esker_rpc::proto::pdpb::{GetClusterConfigRequest, GetClusterConfigResponse, 
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 use tokio::time::{Instant, sleep};
 
-use crate::error::{Cause, ClientError, ErrorKind};
+use crate::error::{ClientError, ErrorKind};
 use crate::placement::{HasHeader, PlacementClient};
 
 impl_has_header!(GetClusterConfigResponse,);
@@ -51,6 +51,6 @@ impl PlacementClient {
             }
         }
         let why = "placement has not chosen the cluster's time yet: try again";
-        Err(Cause::new(ErrorKind::Unavailable, why).into())
+        Err(ClientError::labelled(ErrorKind::Unavailable, why))
     }
 }
