@@ -70,7 +70,7 @@ impl ConsoleArguments {
             }
         }
         let address = format!("{}:{}", Ipv4Addr::LOCALHOST, self.port);
-        let failed = |source| server(Error::Listen { address: address.clone(), source });
+        let failed = |source| server(Error::listen(&address, source));
         let listener = TcpListener::bind(&address).await.map_err(failed)?;
         let token = format!("{:032x}", rand::random::<u128>());
         let url = format!("http://{}/{token}/", listener.local_addr().map_err(failed)?);

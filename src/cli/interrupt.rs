@@ -12,7 +12,7 @@ pub struct Interrupt {
 
 impl Interrupt {
     pub fn listen() -> Result<Self, Error> {
-        let on = |kind| signal(kind).map_err(Error::Runtime);
+        let on = |kind| signal(kind).map_err(Error::runtime);
         Ok(Interrupt {
             interrupt: on(SignalKind::interrupt())?,
             terminate: on(SignalKind::terminate())?,

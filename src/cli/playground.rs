@@ -35,7 +35,7 @@ pub(super) fn secure(options: &mut PlaygroundOptions) -> Result<Option<TempDir>,
         None => {
             let (what, path) = ("cannot make a temporary directory in", std::env::temp_dir());
             let made = tempfile::Builder::new().prefix("esker-certs-").tempdir();
-            let made = made.map_err(|source| server(Error::File { what, path, source }))?;
+            let made = made.map_err(|source| server(Error::file(what, path, source)))?;
             (made.path().to_owned(), Some(made))
         }
     };

@@ -7,10 +7,10 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use esker_common::repeat::Repeated;
-use esker_node::Error;
 use esker_node::node::descriptors::{self, MAX_DESCRIPTORS, MIN_DESCRIPTORS, Share};
 use esker_node::node::{Node, NodeSettings, Roles};
 use esker_node::store::http;
+use esker_node::{Error, ErrorKind};
 use futures_util::FutureExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -135,7 +135,7 @@ pub fn block_on<T>(body: impl Future<Output = Result<T, Error>>) -> Result<T, Er
     /// The look-up of a name may take minutes.
     const BACKGROUND_GRACE: Duration = Duration::from_secs(1);
     let runtime =
-        tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::Runtime)?;
+        tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::runtime)?;
     let outcome = runtime.block_on(body);
     runtime.shutdown_timeout(BACKGROUND_GRACE);
     outcome
@@ -167,7 +167,11 @@ pub fn raise_descriptors(nodes: u64) -> Result<(), Error> {
     );
     let needed = MIN_DESCRIPTORS * nodes.max(1);
     if limit < MIN_DESCRIPTORS_PER_NODE * nodes.max(1) {
-        return Err(Error::FewDescriptors { limit, needed });
+        let message = format!(
+            "this process may have {limit} open files, but needs {needed}; raise its limit (`ulimit \
+             -n`, or `LimitNOFILE=` in systemd)"
+        );
+        return Err(Error::new(ErrorKind::Io, message));
     }
     if limit < needed {
         tracing::warn!(

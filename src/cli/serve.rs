@@ -201,7 +201,7 @@ impl From<StartArguments> for NodeOptions {
 /// The name and the value of a setting that a node accepts.
 fn setting(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("write NAME=VALUE, such as workers=4")?;
-    NodeSettings::default().set(name, value).map_err(|cause| cause.message)?;
+    NodeSettings::default().set(name, value).map_err(|error| error.to_string())?;
     Ok((name.to_owned(), value.to_owned()))
 }
 

@@ -6,7 +6,7 @@ mod size;
 use std::path::{Path, PathBuf};
 
 use esker_client::placement::CONNECT_DEADLINE;
-use esker_client::{ClientError, ErrorKind, KvClient, PlacementClient, TxnClient};
+use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
 use esker_engine::DirError;
 use esker_model::StoreId;
 use esker_model::limits::MAX_PEERS;
@@ -21,7 +21,6 @@ use tokio::net::TcpListener;
 use self::readiness::Goal;
 pub(crate) use self::size::FILE as SIZE_FILE;
 use self::size::Size;
-use crate::Error;
 use crate::node::migration::{self, Folder};
 use crate::node::security::make_private_if_dedicated;
 use crate::node::{
@@ -29,6 +28,7 @@ use crate::node::{
 };
 use crate::placement_member::members::Members;
 use crate::store::local_transport::LocalTransport;
+use crate::{Error, ErrorKind};
 
 /// The most stores of `esker playground`. With more, the cluster only gets slower.
 pub const MAX_STORES: u32 = 32;
@@ -76,7 +76,10 @@ impl ClusterOptions {
         let stores = self.stores.max(1);
         let placements = self.placements.clamp(1, stores);
         if placements as usize > MAX_PEERS {
-            return Err(Error::Placements { placements, stores });
+            let message = format!(
+                "{placements} placement members on {stores} stores are too many: choose 1, 3 or 5"
+            );
+            return Err(Error::new(ErrorKind::InvalidInput, message));
         }
         if (stores, placements) != (self.stores, self.placements) {
             tracing::warn!(
@@ -130,9 +133,8 @@ impl Cluster {
     /// ready when its regions are served, and a node whose store was removed stays out.
     ///
     /// # Errors
-    /// [`Error::Placements`] for a size that cannot be, [`Error::OtherSize`],
-    /// [`Error::SingleNode`] or [`Error::PlaygroundPart`] for a directory with something else in
-    /// it, [`Error::Slow`] if the cluster does not get ready, and those of
+    /// `InvalidInput` for an impossible size, `IdentityMismatch` or `DataLoss` if the directory holds
+    /// another or an incomplete cluster, `Unavailable` if the cluster does not get ready, and those of
     /// [`NodeBuilder::start`](crate::NodeBuilder::start). After an error nothing keeps running.
     pub async fn start(options: ClusterOptions) -> Result<Cluster, Error> {
         Cluster::start_with(options, |_, node| node).await
@@ -182,10 +184,12 @@ impl Cluster {
         let (directory, temporary) = match &options.data_dir {
             Some(directory) => (directory.clone(), None),
             None => {
-                let failed = |source| Error::File {
-                    what: "cannot make a temporary directory in",
-                    path: std::env::temp_dir(),
-                    source,
+                let failed = |source| {
+                    Error::file(
+                        "cannot make a temporary directory in",
+                        std::env::temp_dir(),
+                        source,
+                    )
                 };
                 let temporary =
                     tempfile::Builder::new().prefix("esker-").tempdir().map_err(failed)?;
@@ -273,7 +277,7 @@ impl Cluster {
             let path = folder.join(PORT_FILE);
             let port = node.address().rsplit(':').next().unwrap_or_default();
             esker_engine::replace_file(&folder, PORT_FILE, port.as_bytes())
-                .map_err(|source| Error::File { what: "cannot write", path, source })?;
+                .map_err(|source| Error::file("cannot write", path, source))?;
         }
         let is_own =
             |name: &str| [SIZE_FILE, CERTS_FOLDER].contains(&name) || name.starts_with("node-");
@@ -365,7 +369,7 @@ impl Cluster {
     /// stores. Where an operator has set rules or chosen replicas, any number of replicas will do.
     ///
     /// # Errors
-    /// [`Error::Slow`] when that takes more than 60 s.
+    /// `Unavailable` when that takes more than 60 s.
     pub async fn ready(&self) -> Result<(), Error> {
         self.wait_for(Goal::Replicated).await
     }
@@ -399,17 +403,16 @@ async fn connect(dialer: Dialer, members: Vec<String>) -> Result<PlacementClient
 
 /// Whether a store that did not start has left the cluster anyway. `join` lists placement's members.
 async fn is_removed_store(error: &Error, dialer: Dialer, join: &[String]) -> bool {
-    match error {
-        Error::Client(error) => error.kind() == ErrorKind::Removed,
+    match error.source_as::<DirError>() {
         // A corrupt store is refused before it has asked placement, and may have been declared
         // lost.
-        Error::Directory(DirError::NotWhole { owner, .. }) => {
+        Some(DirError::NotWhole { owner, .. }) => {
             let Ok(placement) = connect(dialer, join.to_vec()).await else { return false };
             let is_left_out = |stores: Vec<Store>| stores.iter().all(|it| it.id != owner.store_id);
             placement.cluster_id() == owner.cluster_id
                 && placement.get_stores(true).await.is_ok_and(is_left_out)
         }
-        _ => false,
+        _ => error.source_as::<ClientError>().is_some_and(|it| it.kind() == ErrorKind::Removed),
     }
 }
 
@@ -431,7 +434,7 @@ async fn listen_again(folder: &Path) -> Result<(TcpListener, String), Error> {
 
 async fn listen(port: u16) -> Result<(TcpListener, String), Error> {
     let wanted = format!("127.0.0.1:{port}");
-    let failed = |source| Error::Listen { address: wanted.clone(), source };
+    let failed = |source| Error::listen(&wanted, source);
     let listener = esker_rpc::server::listen(&wanted).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?.to_string();
     Ok((listener, address))

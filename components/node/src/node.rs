@@ -490,16 +490,15 @@ impl NodeBuilder {
     /// which stops what was started.
     ///
     /// # Errors
-    /// [`Error::NoDataDir`], [`Error::NoRole`], [`Error::Setting`] and [`Error::Addresses`] for a builder
-    /// that cannot be right, before anything is made on disk.
-    /// [`Error::Listen`] if the port is taken. The others are about the directory, or come from
-    /// placement: see [`Error`]. After an error nothing keeps running.
+    /// `InvalidInput` for a wrong address, role or setting, before anything is written to disk, and
+    /// `InUse` if the port or the directory is taken. The other kinds concern the directory, or come
+    /// from placement. After an error nothing keeps running.
     pub async fn start(self) -> Result<Node, Error> {
         start::start(self).await
     }
 
     async fn bind(&mut self) -> Result<TcpListener, Error> {
-        let failed = |source| Error::Listen { address: self.listen.clone(), source };
+        let failed = |source| Error::listen(&self.listen, source);
         match self.listener.take() {
             Some(bound) => Ok(bound),
             None => esker_rpc::server::listen(&self.listen).await.map_err(failed),
@@ -507,7 +506,7 @@ impl NodeBuilder {
     }
 
     fn bound(&self, listener: &TcpListener) -> Result<std::net::SocketAddr, Error> {
-        let failed = |source| Error::Listen { address: self.listen.clone(), source };
+        let failed = |source| Error::listen(&self.listen, source);
         listener.local_addr().map_err(failed)
     }
 

@@ -8,7 +8,7 @@ use esker_model::limits::KEYS_TOP;
 use esker_model::{Peer, Role, StoreId};
 use esker_rpc::proto::esker::{ReplicaKind, RulePart, RulesResponse};
 
-use crate::Error;
+use crate::{Error, ErrorKind};
 
 /// How many replicas placement gives every region, if there are that many stores.
 pub(super) const REPLICAS: usize = 3;
@@ -42,7 +42,9 @@ pub(super) async fn wait(
             Err(error) => error.to_string(),
         };
         if began.elapsed() > READY_TIMEOUT {
-            return Err(Error::Slow { seconds: READY_TIMEOUT.as_secs(), reason });
+            let message =
+                format!("the cluster was not ready within {} s: {reason}", READY_TIMEOUT.as_secs());
+            return Err(Error::new(ErrorKind::Unavailable, message));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

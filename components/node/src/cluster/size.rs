@@ -6,7 +6,7 @@
 //! join the cluster.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use esker_engine::{IDENT, replace_file};
@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::node_folder;
 use super::readiness::REPLICAS;
-use crate::Error;
 use crate::node::{PLACEMENT_FOLDER, STORE_FOLDER};
+use crate::{Error, ErrorKind};
 
 pub(crate) const FILE: &str = "CLUSTER";
 
@@ -29,16 +29,25 @@ impl Size {
     /// Refuses a directory that holds a cluster with more stores or other placement members, or a single node.
     pub(super) fn check(self, directory: &Path) -> Result<(), Error> {
         if [STORE_FOLDER, PLACEMENT_FOLDER].iter().any(|part| directory.join(part).is_dir()) {
-            return Err(Error::SingleNode { path: directory.to_owned() });
+            let message = format!(
+                "{0} is the data directory of a single node: start it with `esker start --data-dir \
+                 {0}`, or choose another directory",
+                directory.display()
+            );
+            return Err(Error::new(ErrorKind::IdentityMismatch, message));
         }
         let (found, is_exact) = match Size::written(directory)? {
             Some(found) => (found, true),
             None => (Size::counted(directory), false),
         };
         let differs = |found, wanted| found > wanted || is_exact && found != wanted;
-        let other = |what, option, found, wanted| {
-            let path = directory.to_owned();
-            Err(Error::OtherSize { path, what, option, found, wanted })
+        let other = |what: &str, option: &str, found: u32, wanted: u32| {
+            let message = format!(
+                "{} holds a cluster of {found} {what}, not of {wanted}: give {option} {found}, or \
+                 another data directory",
+                directory.display()
+            );
+            Err(Error::new(ErrorKind::IdentityMismatch, message))
         };
         // A start that added stores may have been killed before it recorded them.
         let stores = found.stores.max(Size::counted(directory).stores);
@@ -64,7 +73,12 @@ impl Size {
             if let Some(path) =
                 missing(found.stores, STORE_FOLDER).into_iter().chain(members).next()
             {
-                return Err(Error::PlaygroundPart { path });
+                let message = format!(
+                    "{} is lost, although this playground was complete: put it back (is a disk not \
+                     mounted?), or start with an empty --data-dir",
+                    path.display()
+                );
+                return Err(Error::new(ErrorKind::DataLoss, message));
             }
         }
         Ok(())
@@ -78,27 +92,23 @@ impl Size {
 
     /// Writes the size to a file, for the next start.
     pub(super) fn persist(self, directory: &Path) -> Result<(), Error> {
-        let text = toml::to_string(&self)
-            .map_err(|error| Error::Internal { reason: error.to_string() })?;
-        replace_file(directory, FILE, text.as_bytes()).map_err(|source| Error::File {
-            what: "cannot write",
-            path: directory.join(FILE),
-            source,
-        })
+        let text = toml::to_string(&self).map_err(Error::internal)?;
+        replace_file(directory, FILE, text.as_bytes())
+            .map_err(|source| Error::file("cannot write", directory.join(FILE), source))
     }
 
     fn written(directory: &Path) -> Result<Option<Size>, Error> {
         let path = directory.join(FILE);
         let text = match fs::read(&path) {
             Ok(text) => text,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             // It is not a directory at all. The first node reports that.
-            Err(error) if error.kind() == ErrorKind::NotADirectory => return Ok(None),
-            Err(source) => return Err(Error::File { what: "cannot read", path, source }),
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => return Ok(None),
+            Err(source) => return Err(Error::file("cannot read", path, source)),
         };
         match toml::from_slice(&text) {
             Ok(size) => Ok(Some(size)),
-            Err(error) => Err(Error::Damaged { path, reason: error.message().to_owned() }),
+            Err(error) => Err(Error::corrupt(path, error.message())),
         }
     }
 
@@ -154,14 +164,16 @@ mod tests {
         let refused = THREE.check(root.path()).expect_err("a store was added").to_string();
         assert!(refused.contains("--stores 4"), "{refused}");
         fs::write(root.path().join(FILE), "stores = three\n").expect("it can be written");
-        assert!(matches!(THREE.check(root.path()), Err(Error::Damaged { .. })));
+        assert_eq!(THREE.check(root.path()).expect_err("no size").kind(), ErrorKind::Corruption);
     }
 
     #[test]
     fn the_directory_of_a_single_node_is_none_of_a_playground() {
         let root = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(root.path().join(STORE_FOLDER)).expect("it can be made");
-        assert!(matches!(THREE.check(root.path()), Err(Error::SingleNode { .. })));
+        let refused = THREE.check(root.path()).expect_err("a single node");
+        assert_eq!(refused.kind(), ErrorKind::IdentityMismatch);
+        assert!(refused.to_string().contains("of a single node"), "{refused}");
     }
 
     #[test]

@@ -11,7 +11,6 @@
 mod top_region;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -24,7 +23,7 @@ use tokio::sync::oneshot;
 pub(super) use self::top_region::split_off as split_off_top_region;
 use super::{Address, tag_of};
 use crate::Error;
-use crate::error::{Cause, ErrorKind};
+use crate::error::ErrorKind;
 use crate::placement_member::bootstrap;
 use crate::placement_member::ids::store_of;
 use crate::placement_member::members::Members;
@@ -76,7 +75,7 @@ pub(crate) async fn run(folders: Vec<Folder>) -> Result<(), Error> {
             tracing::warn!("{error}");
         }
     });
-    outcome.await.map_err(|_| Error::Internal { reason: "the migration has panicked".into() })?
+    outcome.await.map_err(|_| Error::internal("the migration has panicked"))?
 }
 
 fn migrate(folders: &[Folder], should_continue: &dyn Fn() -> bool) -> Result<(), Error> {
@@ -156,12 +155,8 @@ fn stage(
     let store = StoreId(migration.owner().store_id);
     let converted = convert(store, &old_log, &engines, &migration.snap(), &mut report);
     let total = converted.map_err(|error| match error {
-        ConversionError::Store(error) => Error::Store(error),
-        other => Error::File {
-            what: "cannot convert",
-            path: migration.path().to_owned(),
-            source: io::Error::new(io::ErrorKind::Interrupted, other),
-        },
+        ConversionError::Store(error) => error.into(),
+        interrupted => Error::wrap(ErrorKind::Migration, interrupted),
     })?;
     if let Some((name, content)) = record {
         migration.stage_record(name, content)?;
@@ -172,22 +167,19 @@ fn stage(
 
 /// The error for a migration that ended before its commit.
 fn not_migrated(migration: &Migration, error: &Error, needed_mib: u64) -> Error {
-    let (io_kind, kind, advice) = match error {
-        _ if error.is_no_space() => (
-            io::ErrorKind::StorageFull,
+    let (kind, advice) = match error.kind() {
+        ErrorKind::NoSpace => (
             ErrorKind::NoSpace,
             format!(
                 "the disk is full; no data was changed: free about {needed_mib} MiB, plus the \
                  size of any raw keys in the column families lock and write, and start again"
             ),
         ),
-        Error::File { source, .. } if source.kind() == io::ErrorKind::Interrupted => (
-            io::ErrorKind::Interrupted,
-            ErrorKind::Migration,
-            format!("{source}; no data was changed: start again"),
-        ),
+        // The conversion was interrupted, so there is no cause to remove.
+        ErrorKind::Migration => {
+            (ErrorKind::Migration, format!("{error}; no data was changed: start again"))
+        }
         _ => (
-            io::ErrorKind::Other,
             ErrorKind::Migration,
             format!(
                 "{error}; no data was changed: remove the cause and start again, or go back to the \
@@ -195,8 +187,7 @@ fn not_migrated(migration: &Migration, error: &Error, needed_mib: u64) -> Error 
             ),
         ),
     };
-    let source = io::Error::new(io_kind, Cause::new(kind, advice));
-    Error::File { what: "cannot migrate", path: migration.path().to_owned(), source }
+    Error::new(kind, format!("cannot migrate {}: {advice}", migration.path().display()))
 }
 
 /// `BOOTSTRAP` of a store whose first start did not end. Format 1 had one region in it, without a length.
@@ -218,12 +209,11 @@ fn members_record(migration: &Migration, now: &Members, join: &[String]) -> Resu
         |list: &Members| list.tag == owner.cluster_id && store_of(list.me).0 == owner.store_id;
     let Some(initial_members) = [now.clone(), as_typed(now, join)].into_iter().find(is_owner)
     else {
-        return Err(Error::OtherMembers { path: migration.path().to_owned() });
+        return Err(Error::other_members(migration.path()));
     };
     let mut record = bootstrap::initial_group(&initial_members, &BTreeMap::new());
     (record.group, record.join) = (owner.cluster_id, now.tag);
-    let text =
-        toml::to_string(&record).map_err(|error| Error::Internal { reason: error.to_string() })?;
+    let text = toml::to_string(&record).map_err(Error::internal)?;
     Ok(("MEMBERS", text.into_bytes()))
 }
 

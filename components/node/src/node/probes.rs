@@ -15,8 +15,8 @@ use tonic::service::Routes;
 
 use super::{Address, NodeBuilder};
 use crate::Error;
-use crate::error::AddressesError;
 use crate::monitoring::Monitor;
+use crate::node::AddressesError;
 use crate::store::http;
 
 /// Connections that are open at once. One more closes the one that has been idle longest.
@@ -42,7 +42,7 @@ impl ProbePort {
             source,
         })?;
         let address = address.to_string();
-        let failed = |source| Error::Listen { address: address.clone(), source };
+        let failed = |source| Error::listen(&address, source);
         let listener = server::listen(&address).await.map_err(failed)?;
         let bound = listener.local_addr().map_err(failed)?;
         node.check_exposure(bound)?;

@@ -16,7 +16,7 @@ use esker_rpc::tls::{Credentials, Tls, TlsError, TlsMode};
 use super::{NodeBuilder, NodeSettings, PLACEMENT_FOLDER, STORE_FOLDER};
 use crate::Error;
 use crate::cluster::PORT_FILE;
-use crate::error::{Cause, ErrorKind};
+use crate::error::ErrorKind;
 
 /// The stem of the files that cert-manager and Kubernetes write: `tls.crt` and `tls.key`.
 pub const MANAGED_STEM: &str = "tls";
@@ -154,7 +154,7 @@ impl NodeBuilder {
     pub(super) fn open_audit_log(&self, directory: &Path) -> Result<AuditLog, Error> {
         let Some(path) = self.audit_path(directory) else { return Ok(AuditLog::default()) };
         let what = "cannot open the audit log";
-        AuditLog::open(&path).map_err(|source| Error::File { what, path, source })
+        AuditLog::open(&path).map_err(|source| Error::file(what, path, source))
     }
 
     fn audit_path(&self, directory: &Path) -> Option<PathBuf> {
@@ -215,5 +215,5 @@ pub(crate) fn make_private_if_dedicated(folder: &Path, is_own: impl Fn(&str) -> 
 }
 
 fn invalid(message: String) -> Error {
-    Cause::new(ErrorKind::InvalidInput, message).into()
+    Error::new(ErrorKind::InvalidInput, format!("invalid input: {message}"))
 }

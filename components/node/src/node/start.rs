@@ -45,7 +45,7 @@ use super::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption
 use crate::Error;
 use crate::cluster;
 use crate::console::{self, Console};
-use crate::error::{Cause, ErrorKind};
+use crate::error::ErrorKind;
 use crate::monitoring::Monitor;
 use crate::node::health::{Health, Part};
 use crate::placement_member::bootstrap::{self as member_bootstrap, MemberIdentity, PendingMember};
@@ -144,14 +144,20 @@ pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Error> {
 }
 
 async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<Node, Error> {
-    let directory = builder.data_dir.clone().ok_or(Error::NoDataDir)?;
+    let directory = builder.data_dir.clone().ok_or_else(|| {
+        Error::new(ErrorKind::InvalidInput, "no data directory given; a node needs one of its own")
+    })?;
     builder.config.check()?;
     for warning in builder.config.warnings() {
         tracing::warn!("{warning}");
     }
     builder.config = builder.config.sized_for(Machine::shared_by(builder.nodes_in_process));
     if directory.join(cluster::SIZE_FILE).is_file() {
-        return Err(Error::Playground { path: directory });
+        let message = format!(
+            "{0} holds a playground of several nodes: start it with `esker playground --data-dir {0}`",
+            directory.display()
+        );
+        return Err(Error::new(ErrorKind::IdentityMismatch, message));
     }
     let addresses = address::check(&builder.listen, builder.advertise.as_deref(), &builder.join)?;
     builder.listen = addresses.listen.to_string();
@@ -175,7 +181,9 @@ async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<
     let is_member = members.is_some();
     let runs_store = builder.roles.is_none_or(|roles: Roles| roles.store);
     if members.is_none() && !runs_store {
-        return Err(Error::NoRole);
+        let message =
+            "a node that runs neither a store nor placement has nothing to do; give it a role";
+        return Err(Error::new(ErrorKind::InvalidInput, message));
     }
     log_start(&builder, &directory, &address, Roles { placement: is_member, store: runs_store });
     let store_folder = runs_store.then(|| Folder::Store(directory.join(STORE_FOLDER)));
@@ -493,7 +501,7 @@ fn serve(
                 // timestamps twice.
                 critical_task::fail(
                     "placement",
-                    Cause::new(ErrorKind::Corruption, error.to_string()),
+                    Error::new(ErrorKind::Corruption, error.to_string()),
                 );
             }
         }));

@@ -145,7 +145,7 @@ impl GroupRecord {
 }
 
 fn to_text<T: Serialize>(value: &T) -> Result<String, Error> {
-    toml::to_string(value).map_err(|error| Error::Internal { reason: error.to_string() })
+    toml::to_string(value).map_err(Error::internal)
 }
 
 fn parse<T: for<'a> Deserialize<'a>>(
@@ -154,7 +154,7 @@ fn parse<T: for<'a> Deserialize<'a>>(
     record: &[u8],
     format: impl Fn(&T) -> u32,
 ) -> Result<T, Error> {
-    let corrupt = |reason: String| Error::Record { path: data.path().join(name), reason };
+    let corrupt = |reason: String| Error::unusable_record(data.path().join(name), reason);
     let value: T = toml::from_slice(record).map_err(|error| corrupt(error.message().to_owned()))?;
     match format(&value) {
         FORMAT => Ok(value),
@@ -177,11 +177,8 @@ pub fn nonce(data: &DataDir) -> Result<(u64, Option<u64>), Error> {
 /// Records for later starts that a cluster was asked for.
 pub fn record_lost_cluster(folder: &Path, nonce: u64, lost: u64) -> Result<(), Error> {
     let text = to_text(&Waiting { format: FORMAT, nonce, lost })?;
-    replace_file(folder, NONCE_FILE, text.as_bytes()).map_err(|source| Error::File {
-        what: "cannot write",
-        path: folder.join(NONCE_FILE),
-        source,
-    })
+    replace_file(folder, NONCE_FILE, text.as_bytes())
+        .map_err(|source| Error::file("cannot write", folder.join(NONCE_FILE), source))
 }
 
 /// Removes the nonce, before the member sends messages. From now on an empty directory is another
@@ -362,8 +359,8 @@ impl PendingMember<'_> {
             if let Verdict::Bootstrap(_) | Verdict::Wait { all_are_empty: true, .. } = &verdict
                 && let Some(error) = reason
             {
-                if let Error::ClusterLost { cluster, .. } = &error {
-                    record_lost_cluster(self.directory, self.nonce, *cluster)?;
+                if let Some(lost) = error.source_as::<super::join::ClusterLost>() {
+                    record_lost_cluster(self.directory, self.nonce, lost.cluster)?;
                 }
                 return Err(error);
             }

@@ -23,7 +23,22 @@ use super::members::Members;
 use super::registry::{is_newer_member, newest_member};
 use super::stale_dir::SeenStamps;
 use super::state::MemberState;
-use crate::Error;
+use crate::{Error, ErrorKind};
+
+/// The member's directory is empty, but stores or clients ask for a cluster at its address.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the directory {directory} of this node's placement member is empty, although cluster {cluster} \
+     is asked for at its address; put the directory back (is a disk not mounted?); if other members \
+     run, list them in --join; if that cluster is abandoned, stop its stores and clients, remove \
+     {directory}, and start again",
+    directory = .path.display()
+)]
+pub(super) struct ClusterLost {
+    path: std::path::PathBuf,
+    /// The id of the cluster, or of its placement group if another member asks.
+    pub(super) cluster: u64,
+}
 
 /// The state of this node's member, which may not be open yet.
 pub struct MemberSlot {
@@ -168,12 +183,18 @@ impl MemberSlot {
 
     /// Why the empty directory does not belong to a new group; `None` if it may.
     pub fn lost(&self, directory: &Path) -> Option<Error> {
-        let path = directory.to_owned();
-        match self.requested_cluster.load(Ordering::Acquire) {
-            _ if self.is_used.load(Ordering::Acquire) => Some(Error::MemberLost { path }),
-            0 => None,
-            cluster => Some(Error::ClusterLost { path, cluster }),
+        if self.is_used.load(Ordering::Acquire) {
+            let message = format!(
+                "the directory {} of this node's placement member is empty, although the node's \
+                 store is in use; put the directory back (is a disk not mounted?): no other member \
+                 has the state",
+                directory.display()
+            );
+            return Some(Error::new(ErrorKind::DataLoss, message));
         }
+        let cluster = self.requested_cluster.load(Ordering::Acquire);
+        let lost = ClusterLost { path: directory.to_owned(), cluster };
+        (cluster != 0).then(|| Error::wrap(ErrorKind::DataLoss, lost))
     }
 
     /// Notes that the member belongs to a group now, and is open.

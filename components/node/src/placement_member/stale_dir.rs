@@ -13,7 +13,7 @@
 //! records that in the file `LOST`, and never starts again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use super::bootstrap::{PROBE_BACKOFF, probe};
 use super::join::MemberSlot;
 use super::registry::MemberRegistry;
-use crate::Error;
+use crate::{Error, ErrorKind};
 
 const FILE: &str = "PEERS";
 const FORMAT: u32 = 1;
@@ -88,11 +88,11 @@ impl SeenStamps {
                 Ok(peers) if peers.format == FORMAT => peers,
                 Ok(Peers { format, .. }) => {
                     let reason = format!("it has format {format}, this version reads {FORMAT}");
-                    return Err(Error::Record { path: directory.join(FILE), reason });
+                    return Err(Error::unusable_record(directory.join(FILE), reason));
                 }
                 Err(error) => {
                     let (path, reason) = (directory.join(FILE), error.message().to_owned());
-                    return Err(Error::Damaged { path, reason });
+                    return Err(Error::corrupt(path, reason));
                 }
             },
         };
@@ -195,16 +195,20 @@ pub async fn check(
     needed: usize,
 ) -> Result<(), Error> {
     let (dialer, name) = (&member.dialer, &member.name());
-    let given_up = |told_by: &str| Error::MemberGivenUp {
-        path: directory.to_owned(),
-        name: name.to_owned(),
-        told_by: told_by.to_owned(),
+    let given_up = |told_by: &str| {
+        let message = format!(
+            "the directory {} is that of placement member {name}, which was declared lost: {told_by} \
+             has gone on without it; empty the directory, start again, and run `esker placement \
+             replace {name}`",
+            directory.display()
+        );
+        Error::new(ErrorKind::Removed, message)
     };
     let marker = directory.join(LOST_FILE);
     match std::fs::read(&marker) {
         Ok(told_by) => return Err(given_up(&Printable(&told_by).to_string())),
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(source) => return Err(Error::File { what: "cannot read", path: marker, source }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(source) => return Err(Error::file("cannot read", marker, source)),
     }
     let mut waiting = Repeated::new();
     let mut backoff = PROBE_BACKOFF;
@@ -218,11 +222,13 @@ pub async fn check(
                 return Err(given_up(told_by));
             }
             if !response.known.as_ref().is_none_or(|known| may_advance_to(known, durable_state)) {
-                return Err(Error::OlderMember {
-                    path: directory.to_owned(),
-                    name: name.to_owned(),
-                    told_by: told_by.clone(),
-                });
+                let message = format!(
+                    "the directory {} of placement member {name} is an older copy: {told_by} has \
+                     seen it later; put the newest back; if it is permanently lost, empty the \
+                     directory, start again, and run `esker placement replace {name}`",
+                    directory.display()
+                );
+                return Err(Error::new(ErrorKind::DataLoss, message));
             }
         }
         // A former member that still runs has seen nothing lately.

@@ -35,7 +35,6 @@ use super::registry::{
     MemberRegistry, Sources, declared_lost, info, log_fault, newest_member, with_prefix,
 };
 use super::stale_dir;
-use crate::Error;
 use crate::node::descriptors::Share;
 use crate::store::addresses::MemberAddresses;
 use crate::store::assembly::{OpenStore, StoreOptions};
@@ -43,6 +42,7 @@ use crate::store::divergence;
 use crate::store::local_transport::LocalTransport;
 use crate::store::outbox::{RegionLeader, ReportSink};
 use crate::store::raft_ingress::RaftIngress;
+use crate::{Error, ErrorKind};
 
 /// Half of a data store's, because no region can be found while the placement driver has no leader.
 /// Its one group has so little traffic that this is possible.
@@ -102,16 +102,18 @@ impl MemberDirectory {
             Some(ident) => {
                 let mut record = GroupRecord::read(&data)?
                     .filter(|record| record.group == ident.cluster_id)
-                    .ok_or_else(|| Error::Record {
-                        path: directory.join(MEMBERS),
-                        reason: "it is missing, or of another group; put it back".to_owned(),
+                    .ok_or_else(|| {
+                        Error::unusable_record(
+                            directory.join(MEMBERS),
+                            "it is missing, or of another group; put it back",
+                        )
                     })?;
                 let me = member_of(StoreId(ident.store_id));
                 // An earlier release has not recorded where the initial members are, and members
                 // that may move are not recorded. Then this node's list is needed.
                 if record.needs_list(me) {
                     if record.join != members.tag {
-                        return Err(Error::OtherMembers { path: directory.to_owned() });
+                        return Err(Error::other_members(directory));
                     }
                     if !members.may_move {
                         record.locate(members);
@@ -137,11 +139,16 @@ impl MemberDirectory {
         if found.address == members.own_address() || self.group(members)?.len() == 1 {
             return Ok(());
         }
-        Err(Error::OtherMember {
-            path: self.data.path().to_owned(),
-            found: format!("{} at {}", found.name, found.address),
-            wanted: members.own_address().to_owned(),
-        })
+        let message = format!(
+            "{} is the directory of member {} at {}, and this node is {}: give each member its own \
+             directory and address back; one that is to move is added at its new address by `esker \
+             placement add`, and removed",
+            self.data.path().display(),
+            found.name,
+            found.address,
+            members.own_address()
+        );
+        Err(Error::new(ErrorKind::IdentityMismatch, message))
     }
 
     /// The members of the group, as far as this directory knows them. Those of the configuration while it

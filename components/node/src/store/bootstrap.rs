@@ -25,7 +25,7 @@ use esker_rpc::proto::metapb::{self, Store};
 use esker_rpc::proto::pdpb::ErrorType;
 use prost::Message as _;
 
-use crate::Error;
+use crate::{Error, ErrorKind};
 
 const FILE: &str = "BOOTSTRAP";
 
@@ -128,12 +128,14 @@ async fn identify(
     let cluster_id = placement.cluster_id();
     if let Some(ident) = data.ident() {
         if ident.cluster_id != cluster_id {
-            return Err(Error::OtherCluster {
-                path: data.path().to_owned(),
-                found: ident.cluster_id,
-                wanted: cluster_id,
-                placement: placement.leader_address(),
-            });
+            let message = format!(
+                "data directory {} belongs to cluster {}, but placement at {} is cluster \
+                 {cluster_id}; use another data directory, or join the right cluster",
+                data.path().display(),
+                ident.cluster_id,
+                placement.leader_address()
+            );
+            return Err(Error::new(ErrorKind::IdentityMismatch, message));
         }
         return Ok(Identity { ident, is_new: false, replaces: None });
     }
@@ -142,8 +144,12 @@ async fn identify(
     if let Some(store) = replaces
         && !replace
     {
-        let (path, address) = (data.path().to_owned(), address.to_owned());
-        return Err(Error::AddressTaken { path, address, store: StoreId(store) });
+        let message = format!(
+            "data directory {} is empty, but {address} is the address of store {store}: use its \
+             directory (is a disk not mounted?), or, if that is permanently lost, start with --replace",
+            data.path().display()
+        );
+        return Err(Error::new(ErrorKind::DataLoss, message));
     }
     let store_id = placement.alloc_id(1).await?.start;
     let ident = Ident { cluster_id, store_id };
@@ -192,7 +198,13 @@ async fn check_durable_state(
     if is_complete {
         Ok(())
     } else {
-        Err(Error::OlderCopy { path: data.path().to_owned(), store: StoreId(ident.store_id) })
+        let message = format!(
+            "data directory {} is an older copy of store {}: the cluster has seen more of it; put the \
+             newest back; if it is permanently lost, empty the directory and start with --replace",
+            data.path().display(),
+            ident.store_id
+        );
+        Err(Error::new(ErrorKind::DataLoss, message))
     }
 }
 
@@ -238,7 +250,7 @@ fn recorded_first_regions(data: &DataDir) -> Result<Vec<Region>, Error> {
     let mut remaining = Bytes::from(data.read_record(FILE)?.unwrap_or_default());
     let mut regions = Vec::new();
     while !remaining.is_empty() {
-        let corrupt = |reason: String| Error::Damaged { path: data.path().join(FILE), reason };
+        let corrupt = |reason: String| Error::corrupt(data.path().join(FILE), reason);
         let region = metapb::Region::decode_length_delimited(&mut remaining)
             .map_err(|error| corrupt(error.to_string()))?;
         regions.push(region.try_into().map_err(|error: Malformed| corrupt(error.to_string()))?);

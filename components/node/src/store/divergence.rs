@@ -3,13 +3,12 @@
 //! Then acknowledged writes are missing elsewhere, and this directory may have their only copy. If
 //! the store started again, that leader's next snapshot would replace them. So it waits for an operator.
 
-use std::io;
 use std::path::Path;
 
 use esker_common::text::Printable;
 use esker_engine::{DataDir, replace_file};
 
-use crate::error::{Cause, Error, ErrorKind};
+use crate::error::{Error, ErrorKind};
 
 const FILE: &str = "DIVERGED";
 
@@ -35,6 +34,6 @@ pub fn check(data: DataDir) -> Result<DataDir, Error> {
         Printable(&finding),
         data.path().join(FILE).display()
     );
-    let source = io::Error::other(Cause::new(ErrorKind::DataLoss, message));
-    Err(Error::File { what: "cannot start from", path: data.path().to_owned(), source })
+    let message = format!("cannot start from {}: {message}", data.path().display());
+    Err(Error::new(ErrorKind::DataLoss, message))
 }

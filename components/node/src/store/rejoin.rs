@@ -53,7 +53,11 @@ pub async fn register_or_rejoin(
     )
     .await
     {
-        Err(refusal @ Error::Directory(esker_engine::DirError::NotWhole { .. })) => refusal,
+        Err(refusal)
+            if matches!(refusal.source_as(), Some(esker_engine::DirError::NotWhole { .. })) =>
+        {
+            refusal
+        }
         outcome => return outcome,
     };
     let ident = data.ident().filter(|ident| ident.cluster_id == placement.cluster_id());
@@ -72,7 +76,7 @@ pub async fn register_or_rejoin(
                 "the log {loss}; store {store} is the only one of its cluster, so no replica can \
                  repair it: put an intact copy of the log back, or restore the node from a backup"
             );
-            return Err(Error::Damaged { path: log, reason });
+            return Err(Error::corrupt(log, reason));
         }
         Err(Refusal::NoQuorum(region)) => {
             let reason = format!(

@@ -100,7 +100,7 @@ struct Refusal {
 impl Refusal {
     fn of(error: &esker_node::Error) -> Refusal {
         // What placement says, or does not say, to a store that asks.
-        let may_pass = matches!(error, esker_node::Error::Client(_));
+        let may_pass = error.source_as::<esker_client::ClientError>().is_some();
         Refusal { reason: error.to_string(), may_pass }
     }
 }

@@ -10,7 +10,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use super::{ConfigError, NodeConfig, SPECS, accept, file, find, value};
-use crate::error::{Cause, ErrorKind};
+use crate::error::ErrorKind;
 use crate::node::{Address, descriptors, security};
 
 /// All settings of a node: those of [`NodeConfig`], and those that came later. `None` stands for
@@ -213,7 +213,7 @@ impl NodeSettings {
     ///
     /// # Errors
     /// When there is no such setting, or the value is refused. Nothing has changed then.
-    pub fn set(&mut self, name: &str, value: &str) -> Result<(), Cause> {
+    pub fn set(&mut self, name: &str, value: &str) -> Result<(), crate::Error> {
         let (name, value) = (canonical_name(name), value.trim());
         let name = name.as_str();
         let parsed = DeValue::parse(value)
@@ -232,7 +232,7 @@ impl NodeSettings {
             (None, Some(set)) => set(self, &parsed, value),
             (None, None) => Err(format!("there is no setting `{name}`; there are {}", names())),
         };
-        outcome.map_err(|reason| Cause::new(ErrorKind::InvalidInput, reason))
+        outcome.map_err(|reason| crate::Error::new(ErrorKind::InvalidInput, reason))
     }
 }
 
