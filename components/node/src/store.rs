@@ -6,13 +6,13 @@
 
 pub(crate) mod addresses;
 pub mod admin;
-pub(crate) mod assembly;
+pub mod assembly;
 pub mod bootstrap;
 pub(crate) mod divergence;
 pub mod heartbeats;
 pub mod http;
 pub mod known_stores;
-pub mod link;
+mod link;
 pub(crate) mod local_transport;
 pub mod outbox;
 pub(crate) mod raft_ingress;

@@ -13,7 +13,8 @@ use tokio::sync::{OnceCell, SetOnce, watch};
 use tokio::task::JoinHandle;
 
 use super::health::Health;
-use super::start::{RunningMember, SharedMember, SharedStore};
+use super::start::member::{RunningMember, SharedMember};
+use super::start::store::SharedStore;
 use crate::Error;
 use crate::store::raft_ingress::RaftIngress;
 use crate::store::store_slot::StoreSlot;

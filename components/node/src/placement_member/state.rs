@@ -219,17 +219,7 @@ impl MemberDirectory {
     ) -> Result<(MemberStore, Arc<MemberState>), Error> {
         let record = &identity.record;
         let me = store_of(identity.me);
-        if self.identity.is_none() {
-            record.write(&self.data)?;
-            let ident = Ident { cluster_id: record.group, store_id: me.0 };
-            self.data.bootstrap(ident, rand::random(), &self.engines)?;
-        }
-        // An initial member that was never started has promised nothing, and may begin anew.
-        if record.is_initial_member(identity.me) && !self.data.was_started() {
-            let Engines { kv, log } = &self.engines;
-            bootstrap_region(kv, log, me, &first_region(record))?;
-        }
-        let stamp = self.data.begin(&self.engines)?;
+        let stamp = begin_member(&mut self.data, &self.engines, identity)?;
         super::bootstrap::remove_nonce(&self.data)?;
         let registry = Arc::new(MemberRegistry::new(members.clone(), record.clone()));
         let (leaders, leader) = watch::channel(RegionLeader::default());
@@ -263,6 +253,29 @@ impl MemberDirectory {
         let store = MemberStore { store, _directory: self.data, registry, _tasks: tasks };
         Ok((store, Arc::new(state)))
     }
+}
+
+/// Records a start in a member's directory. The first start also writes the member's identity and,
+/// for an initial member, the group's region.
+///
+/// # Errors
+/// When the disk fails.
+pub fn begin_member(
+    data: &mut DataDir,
+    engines: &Engines,
+    identity: &MemberIdentity,
+) -> Result<Stamp, Error> {
+    let (record, store) = (&identity.record, store_of(identity.me));
+    if data.ident().is_none() {
+        record.write(data)?;
+        let ident = Ident { cluster_id: record.group, store_id: store.0 };
+        data.bootstrap(ident, rand::random(), engines)?;
+    }
+    // An initial member that was never started has promised nothing, and may begin anew.
+    if record.is_initial_member(identity.me) && !data.was_started() {
+        bootstrap_region(&engines.kv, &engines.log, store, &first_region(record))?;
+    }
+    Ok(data.begin(engines)?)
 }
 
 impl MemberStore {

@@ -3,18 +3,21 @@
 
 use std::sync::Arc;
 
+use esker_client::PlacementClient;
 use esker_engine::{DataDir, Engines};
-use esker_model::{RegionId, StoreId, SystemClock};
-use esker_raftstore::{Parts, RunningStore, Store, StoreConfig, StoreHandle, home_worker};
+use esker_model::{Clock, RegionId, StoreId, SystemClock};
+use esker_raftstore::{Outbox, Parts, RunningStore, Store, StoreConfig, StoreHandle, home_worker};
 use esker_rpc::transport::{AddressResolver, MAX_LANES, RaftTransport, StreamOptions};
+use esker_storage::{ReadLimits, Storage};
 
+use super::link::ClusterLink;
 use super::local_transport::{Attachment, LocalTransport};
 use super::outbox::{Events, NodeOutbox, ReportSink};
 use super::raft_ingress::RaftIngress;
 use crate::Error;
 
 /// What differs between the two stores of a node.
-pub struct StoreOptions {
+pub(crate) struct StoreOptions {
     pub store: StoreId,
     /// The id of the data's cluster, or of the placement driver's group. Stores exchange messages
     /// only within it.
@@ -33,7 +36,7 @@ pub struct StoreOptions {
 }
 
 /// A store that runs, and receives messages of other stores.
-pub struct OpenStore {
+pub(crate) struct OpenStore {
     /// First, so that the local transport never holds a store that is gone.
     attachment: Attachment,
     events: Arc<Events>,
@@ -82,18 +85,9 @@ impl OpenStore {
             directory: data.path().to_owned(),
             failure: config.failure.clone(),
         };
-        let opened = Store::open(Parts {
-            store,
-            kv: engines.kv,
-            log: engines.log,
-            snapshots: data.snap(),
-            config,
-            outbox: Arc::new(outbox),
-            clock: Arc::new(SystemClock::new()),
-        })?;
-        // The files of an interrupted installation have been used by now.
-        data.empty_snapshots()?;
-        let running = opened.start()?;
+        let clock = Arc::new(SystemClock::new());
+        let running =
+            restore_store(store, data, engines, config, Arc::new(outbox), clock)?.start()?;
         let handle = running.handle().clone();
         events.connect(handle.clone());
         ingress.add(cluster, &running, transport, data.snap());
@@ -113,4 +107,30 @@ impl OpenStore {
         drop(self.attachment);
         self.running.stop();
     }
+}
+
+/// Restores a store's regions from its engines. No thread runs yet.
+///
+/// # Errors
+/// When the disk fails, or its contents are inconsistent.
+pub fn restore_store(
+    store: StoreId,
+    data: &DataDir,
+    engines: Engines,
+    config: StoreConfig,
+    outbox: Arc<dyn Outbox>,
+    clock: Arc<dyn Clock>,
+) -> Result<Store, Error> {
+    let Engines { kv, log } = engines;
+    let restored =
+        Store::open(Parts { store, kv, log, snapshots: data.snap(), config, outbox, clock })?;
+    // Recovery has finished any interrupted snapshot installation, so the files are no longer needed.
+    data.empty_snapshots()?;
+    Ok(restored)
+}
+
+/// Creates the layer that serves clients' requests on a data store.
+pub fn open_storage(store: StoreHandle, placement: PlacementClient, limits: ReadLimits) -> Storage {
+    let cluster = placement.cluster_id();
+    Storage::new(store, cluster, Arc::new(ClusterLink::new(placement)), limits)
 }

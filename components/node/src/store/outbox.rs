@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
+use esker_client::PlacementClient;
 use esker_model::{Peer, PeerId, Region, RegionId, RegionReport, StoreId, Term};
 use esker_raftstore::{
     Envelope, FailureLatch, HotRegion, Outbox, RegionSnapshotSource, StoreHandle,
@@ -50,6 +51,12 @@ pub enum ReportSink {
 }
 
 impl ReportSink {
+    /// The sink of a data store, and the queue from which its heartbeat task takes the reports.
+    pub fn for_placement(placement: &PlacementClient) -> (ReportSink, mpsc::Receiver<Report>) {
+        let (reports, waiting) = mpsc::channel(MAX_WAITING_REPORTS);
+        (ReportSink::Placement(reports, KnownStores::of(placement.clone())), waiting)
+    }
+
     pub fn report_region(&self, report: RegionReport) {
         if let ReportSink::Placement(reports, _) = self {
             let _ = reports.try_send(Report::Region(Box::new(report)));

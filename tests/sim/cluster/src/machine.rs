@@ -10,24 +10,23 @@ use esker_client::PlacementClient;
 use esker_engine::{DataDir, EngineOptions, Engines, Kind};
 use esker_model::{RegionId, StoreId};
 use esker_node::store::admin::AdminService;
+use esker_node::store::assembly::{open_storage, restore_store};
 use esker_node::store::bootstrap::{RegisteredStore, Registration};
 use esker_node::store::heartbeats;
-use esker_node::store::known_stores::KnownStores;
-use esker_node::store::link::ClusterLink;
-use esker_node::store::outbox::{MAX_WAITING_REPORTS, ReportSink};
+use esker_node::store::outbox::ReportSink;
 use esker_node::store::rejoin::register_or_rejoin;
 use esker_node::store::split_checker::SplitChecker;
 use esker_node::store::store_slot::StoreSlot;
 use esker_node::store::upgrade::VersionFollower;
-use esker_raftstore::{Parts, Store, StoreConfig, StoreError};
+use esker_raftstore::{StoreConfig, StoreError};
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::admin_server::AdminServer;
 use esker_rpc::server::{FeedService, TikvService};
-use esker_storage::{ReadLimits, Storage};
+use esker_storage::ReadLimits;
 use futures_util::StreamExt as _;
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -394,12 +393,11 @@ impl Machine {
         self.node = Node::Starting(started);
     }
 
-    fn open(&mut self, env: &Environment, started: Started) -> Result<(), StoreError> {
+    fn open(&mut self, env: &Environment, started: Started) -> Result<(), esker_node::Error> {
         let Started { data, introduced, placement, versions } = started;
         let RegisteredStore { ident, engines, descriptor } = introduced;
         self.replaces = false;
-        let (reports, waiting) = mpsc::channel(MAX_WAITING_REPORTS);
-        let report_sink = ReportSink::Placement(reports, KnownStores::of(placement.clone()));
+        let (report_sink, waiting) = ReportSink::for_placement(&placement);
         let id = StoreId(ident.store_id);
         let config = StoreConfig {
             features: versions.gate(),
@@ -433,9 +431,7 @@ impl Machine {
         let on = self.open_parts(env, id, data, engines, report_sink, config)?;
         self.tasks.spawn(versions.run());
         let handle = on.store.handle.clone();
-        let link = Arc::new(ClusterLink::new(placement.clone()));
-        let limits = ReadLimits::default();
-        let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
+        let storage = open_storage(handle.clone(), placement.clone(), ReadLimits::default());
         // Some stores keep pessimistic locks in memory, and lose them.
         let storage = storage.on_one_thread().with_volatile_locks(id.0.is_multiple_of(2));
         self.tasks.spawn(storage.clone().run_background_tasks());
@@ -464,7 +460,7 @@ impl Machine {
         engines: Engines,
         report_sink: ReportSink,
         config: StoreConfig,
-    ) -> Result<Box<On>, StoreError> {
+    ) -> Result<Box<On>, esker_node::Error> {
         // What happens after the power has gone has not happened.
         if !self.disk.is_powered_off() {
             match self.audit.admit(id, data.stamp().map_or(0, |mark| mark.log_sequence)) {
@@ -492,20 +488,9 @@ impl Machine {
             log: engines.log.clone(),
             journal: env.journal.clone(),
         };
-        let store = Store::open(Parts {
-            store: id,
-            kv: engines.kv,
-            log: engines.log.clone(),
-            snapshots: data.snap(),
-            config,
-            outbox: Arc::new(outbox),
-            clock: self.clock.clone(),
-        })?;
-        data.empty_snapshots().map_err(|error| StoreError::Corrupt {
-            what: "the snapshots' directory".into(),
-            why: error.to_string(),
-        })?;
-        Ok(Box::new(On::new(id, store, engines.log, data)))
+        let (log, clock) = (engines.log.clone(), self.clock.clone());
+        let store = restore_store(id, &data, engines, config, Arc::new(outbox), clock)?;
+        Ok(Box::new(On::new(id, store, log, data)))
     }
 
     /// Something arrives from another store.

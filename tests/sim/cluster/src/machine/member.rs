@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_engine::{DataDir, Ident, Kind};
+use esker_engine::{DataDir, Kind};
 use esker_model::StoreId;
 use esker_node::placement_member::bootstrap::{
     self, GroupRecord, MemberIdentity, PendingMember, initial_group,
@@ -14,12 +14,11 @@ use esker_node::placement_member::join::MemberSlot;
 use esker_node::placement_member::members::Members;
 use esker_node::placement_member::registry::MemberRegistry;
 use esker_node::placement_member::service::MembershipService;
-use esker_node::placement_member::state::{MemberState, first_region, store_config};
+use esker_node::placement_member::state::{MemberState, begin_member, store_config};
 use esker_node::placement_member::store_link::ClientLink;
 use esker_node::store::outbox::{RegionLeader, ReportSink};
 use esker_placement::{MemberId, MemberInfo, PlacementConfig, PlacementServer, ReplicatedState};
 use esker_raftstore::StoreConfig;
-use esker_raftstore::state::bootstrap_region;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::founding_server::FoundingServer;
 use tokio::sync::{oneshot, watch};
@@ -155,20 +154,10 @@ impl Machine {
     }
 
     fn open_member(&mut self, env: &Environment, joined: Joined) -> Result<(), String> {
-        let Joined { mut data, identity: MemberIdentity { me, record }, members, member_slot } =
-            joined;
-        let store = store_of(me);
+        let Joined { mut data, identity, members, member_slot } = joined;
         let engines = data.open_engines(&options()).map_err(|error| said(&error))?;
-        if data.ident().is_none() {
-            record.write(&data).map_err(|error| said(&error))?;
-            let ident = Ident { cluster_id: record.group, store_id: store.0 };
-            data.bootstrap(ident, rand::random(), &engines).map_err(|error| said(&error))?;
-        }
-        if record.is_initial_member(me) && !data.was_started() {
-            bootstrap_region(&engines.kv, &engines.log, store, &first_region(&record))
-                .map_err(|error| said(&error))?;
-        }
-        data.begin(&engines).map_err(|error| said(&error))?;
+        begin_member(&mut data, &engines, &identity).map_err(|error| said(&error))?;
+        let MemberIdentity { me, record } = identity;
         let registry = Arc::new(MemberRegistry::new(members, record));
         let (leaders, leader) = watch::channel(RegionLeader::default());
         let config = StoreConfig {
@@ -179,7 +168,7 @@ impl Machine {
         };
         let report_sink = ReportSink::Member(leaders);
         let on = self
-            .open_parts(env, store, data, engines, report_sink, config)
+            .open_parts(env, store_of(me), data, engines, report_sink, config)
             .map_err(|error| said(&error))?;
         registry.open(on.store.handle.clone());
         let state = MemberState::new(on.store.handle.clone(), registry, leader).on_one_thread();
