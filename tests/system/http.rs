@@ -307,8 +307,8 @@ async fn bodies_are_read_as_meant_or_refused_by_their_field(api: &Api) {
     let path = "/pd/api/v1/config/rule";
     // It overrides the default rule, so that one store is enough.
     let mut rule = json!({
-        "groupId": "pd", "id": "orders", "startKey": "6f", "end_key_hex": "70", "role": "Voter",
-        "count": "1", "index": "1", "override": "true", "version": 3,
+        "group_id": "pd", "id": "orders", "start_key": "6f", "end_key": "70", "role": "voter",
+        "count": 1, "index": 1, "override": true, "version": 3,
     });
     api.change("POST", path, rule.clone()).await;
     let stored = api.get(&format!("{path}/pd/orders")).await;
@@ -323,6 +323,7 @@ async fn bodies_are_read_as_meant_or_refused_by_their_field(api: &Api) {
     let split = json!({ "name": "split-region", "region_id": 1, "policy": "scan", "keys": ["61"] });
     for (path, sent, named) in [
         ("config/rule", rule, "`label_constraint`"),
+        ("config/rule", json!({ "id": "orders", "startKey": "6f" }), "`startKey`"),
         ("config?ttl=60", json!({ "merge-schedule-limit": 0 }), "`ttl`"),
         ("stores/limit", json!({ "rate": 1, "label": { "zone": "a" } }), "`label`"),
         ("stores/limit?ttlSecond=60", json!({ "rate": 1 }), "`ttlSecond`"),

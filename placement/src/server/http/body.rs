@@ -1,323 +1,234 @@
-//! JSON bodies as people write them: their encodings, the spellings of their fields, and the forms of
-//! their values.
+//! JSON request bodies, and the types of the fields that several endpoints share.
 //!
-//! In: bytes, and the [`Field`]s that an endpoint knows. Out: JSON with one spelling and one type for
-//! each field, or an error that names the line or the field. No field that could change a request's
-//! meaning is dropped.
+//! Each endpoint declares a serde struct that denies unknown fields, so a misspelt field is refused
+//! instead of being ignored. An error names the field, or the line and column.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
-use esker_common::setting::{Unit, parse_bool};
+use axum::extract::{FromRequest, Request};
+use bytes::Bytes;
+use esker_model::limits::MAX_ID;
+use esker_model::{RegionId, StoreId};
+use esker_common::setting::Unit;
 use esker_common::text::display_key;
-use esker_common::text::{is_odd_space, to_utf8};
-use esker_model::labels::canonical_key;
-use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
-use serde_json::{Map, Value};
+use serde::de::{DeserializeOwned, Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 
 use super::error::ApiError;
+use super::input::hex_key;
 
-/// A field's name, as PD spells it, and its kind.
-pub type Field = (&'static str, Kind);
+/// The most ids or keys in one list.
+const MAX_LIST_ITEMS: usize = 16_384;
 
-/// What a field holds, and so which other forms of a value are converted.
-#[derive(Clone, Copy)]
-pub enum Kind {
-    /// The endpoint reads it as it is, or has no use for it.
-    Any,
-    Text,
-    /// One of a few words or the name of a label, in any case.
-    Word,
-    /// A list of texts, or one text with commas.
-    Texts,
-    /// A whole number, also in quotes.
-    Whole(Unit),
-    /// A list of whole numbers.
-    Ids,
-    /// A number that may be negative or have a fraction.
-    Real,
-    Bool,
-    /// A list of objects with these fields.
-    Objects(&'static [Field]),
-}
+/// A JSON body. The content type is not checked, because `curl -d` labels everything as a form.
+pub struct JsonBody<T>(pub T);
 
-/// A whole number without a unit.
-pub const NUMBER: Kind = Kind::Whole(Unit::Count);
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
+    type Rejection = ApiError;
 
-/// Parses a body in UTF-8 or UTF-16.
-pub fn parse(sent: &[u8]) -> Result<Value, ApiError> {
-    let bytes = to_utf8(sent);
-    let invalid = |why: String| ApiError::invalid(format!("the body cannot be read: {why}"));
-    let text = std::str::from_utf8(&bytes).map_err(|error| {
-        let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-        invalid(format!("line {line} is not UTF-8: save the file in that encoding"))
-    })?;
-    let text = with_plain_spaces(text);
-    if text.trim().is_empty() {
-        return Err(invalid("it is empty".to_owned()));
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        let sent = Bytes::from_request(request, state).await;
+        let sent = sent.map_err(|error| ApiError::unread(error.status(), error.body_text()))?;
+        parse(&sent).map(Self)
     }
-    serde_json::from_str(&text).map(|Unambiguous(json)| json).map_err(|error| {
-        let line = text.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
-        let tail = &line[line.floor_char_boundary(error.column().saturating_sub(1))..];
-        let hint = match tail.chars().next() {
-            _ if !error.is_syntax() => "",
-            Some('\'' | '‘' | '’' | '“' | '”' | '„') => {
-                "; JSON has only straight double quotes"
-            }
-            Some('/' | '#') => "; JSON has no comments",
-            _ => "",
-        };
-        invalid(format!("{error}{hint}"))
-    })
 }
 
-/// The text with ASCII spaces for the others that stand outside its strings.
-fn with_plain_spaces(text: &str) -> String {
-    let (mut is_quoted, mut is_escaped) = (false, false);
-    let plain = |character: char| {
-        is_quoted ^= character == '"' && !is_escaped;
-        is_escaped = character == '\\' && !is_escaped;
-        if !is_quoted && is_odd_space(character) { ' ' } else { character }
-    };
-    text.chars().map(plain).collect()
+fn parse<T: DeserializeOwned>(sent: &[u8]) -> Result<T, ApiError> {
+    let sent = sent.strip_prefix("\u{FEFF}".as_bytes()).unwrap_or(sent);
+    let mut json = serde_json::Deserializer::from_slice(sent);
+    let body = serde_path_to_error::deserialize(&mut json).map_err(field_error)?;
+    json.end().map_err(|error| syntax_error(&error))?;
+    Ok(body)
 }
 
-/// JSON in which no object gives one name two values. `Value` alone would keep the last.
-struct Unambiguous(Value);
+/// Converts a parsed body, for an endpoint whose fields depend on one of the body's values.
+pub fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
+    serde_path_to_error::deserialize(value).map_err(field_error)
+}
 
-impl<'de> Deserialize<'de> for Unambiguous {
+fn field_error(error: serde_path_to_error::Error<serde_json::Error>) -> ApiError {
+    if error.inner().is_data() {
+        ApiError::invalid(format!("the body cannot be read: {error}"))
+    } else {
+        syntax_error(error.inner())
+    }
+}
+
+fn syntax_error(error: &serde_json::Error) -> ApiError {
+    ApiError::invalid(format!(
+        "the body cannot be read: {error}; send standard JSON in UTF-8, with straight double quotes \
+         and no comments"
+    ))
+}
+
+/// An object whose names the caller chooses, such as labels. It refuses a name that appears twice,
+/// where a plain map would silently keep the last value.
+#[derive(Debug, Serialize)]
+pub struct Object<T>(pub BTreeMap<String, T>);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(UnambiguousVisitor).map(Unambiguous)
+        deserializer.deserialize_map(Self(BTreeMap::new()))
     }
 }
 
-struct UnambiguousVisitor;
-
-macro_rules! visit_scalars {
-    ($($method:ident($scalar:ty)),*) => {
-        $(fn $method<E>(self, value: $scalar) -> Result<Value, E> {
-            Ok(value.into())
-        })*
-    };
-}
-
-impl<'de> Visitor<'de> for UnambiguousVisitor {
-    type Value = Value;
-
-    visit_scalars!(
-        visit_bool(bool),
-        visit_i64(i64),
-        visit_u64(u64),
-        visit_f64(f64),
-        visit_str(&str)
-    );
+impl<'de, T: Deserialize<'de>> Visitor<'de> for Object<T> {
+    type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JSON")
+        f.write_str("an object")
     }
 
-    fn visit_unit<E>(self) -> Result<Value, E> {
-        Ok(Value::Null)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let mut list = Vec::new();
-        while let Some(Unambiguous(item)) = items.next_element()? {
-            list.push(item);
+    fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = entries.next_entry::<String, T>()? {
+            if self.0.insert(name.clone(), value).is_some() {
+                return Err(A::Error::custom(format_args!("duplicate field `{name}`")));
+            }
         }
-        Ok(list.into())
+        Ok(self)
     }
+}
 
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
-        let mut object = Map::new();
-        while let Some((name, Unambiguous(value))) = entries.next_entry::<String, _>()? {
-            if !is_remark(&name) && object.get(&name).is_some_and(|known| *known != value) {
-                return Err(A::Error::custom(given_twice(&name)));
-            }
-            object.insert(name, value);
+/// A list of at most [`MAX_LIST_ITEMS`].
+#[derive(Debug, Deserialize)]
+#[serde(try_from = "Vec<T>", bound(deserialize = "T: Deserialize<'de>"))]
+pub struct List<T>(pub Vec<T>);
+
+impl<T> TryFrom<Vec<T>> for List<T> {
+    type Error = String;
+
+    fn try_from(items: Vec<T>) -> Result<Self, String> {
+        if items.len() > MAX_LIST_ITEMS {
+            return Err(format!("{} items are too many: send at most {MAX_LIST_ITEMS}", items.len()));
         }
-        Ok(object.into())
+        Ok(Self(items))
     }
 }
 
-fn given_twice(name: &str) -> String {
-    format!("`{}` is given two values", display_key(name.as_bytes()))
-}
+/// The id of a region or a store.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(try_from = "u64")]
+pub struct Id(u64);
 
-/// Whether `sent` is `name` in any case, with or without its dashes and underscores. PD's own structs
-/// call a key `StartKeyHex`. A leading underscore comments a name out.
-pub fn is_spelling(sent: &str, name: &str) -> bool {
-    if sent.trim_start().starts_with('_') {
-        return false;
+impl Id {
+    pub fn region(self) -> RegionId {
+        RegionId(self.0)
     }
-    let letters = |text: &str| text.trim().replace(['-', '_'], "").to_ascii_lowercase();
-    let (sent, name) = (letters(sent), letters(name));
-    sent == name || name.ends_with("key") && sent.strip_suffix("hex") == Some(name.as_str())
-}
 
-/// Whether a name is one that people give to a comment, for which JSON has no syntax.
-pub fn is_remark(name: &str) -> bool {
-    name.starts_with(['_', '$', '/', '#'])
-        || matches!(name, "comment" | "description" | "note" | "remarks")
-}
-
-/// Whether a value says nothing, whatever its field. `false` and 0 do say something.
-fn is_blank(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::String(text) => text.is_empty(),
-        Value::Array(list) => list.is_empty(),
-        Value::Object(object) => object.is_empty(),
-        Value::Bool(_) | Value::Number(_) => false,
+    pub fn store(self) -> StoreId {
+        StoreId(self.0)
     }
 }
 
-/// The error for a field or a parameter that is none of `names`.
-pub fn unknown(what: &str, sent: &str, names: &[&str]) -> ApiError {
-    let sent = display_key(sent.as_bytes());
-    let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-    ApiError::invalid(format!("there is no {what} `{sent}` here; there are {names}"))
-}
+impl TryFrom<u64> for Id {
+    type Error = String;
 
-/// Gives an object's fields their own spellings and types, and refuses unknown ones.
-pub fn conform(object: &mut Map<String, Value>, fields: &[Field]) -> Result<(), ApiError> {
-    for (sent, mut value) in std::mem::take(object) {
-        let Some((name, kind)) = fields.iter().find(|(name, _)| is_spelling(&sent, name)) else {
-            if is_blank(&value) || is_remark(&sent) {
-                continue;
-            }
-            let names: Vec<_> = fields.iter().map(|(name, _)| *name).collect();
-            return Err(unknown("field", &sent, &names));
-        };
-        if let Kind::Objects(fields) = kind {
-            conform_all(&mut value, fields)?;
+    fn try_from(id: u64) -> Result<Self, String> {
+        match id {
+            1..=MAX_ID => Ok(Self(id)),
+            _ => Err(format!("{id} is not an id: ids range from 1 to {MAX_ID}")),
         }
-        // Go writes an empty list as `null`.
-        if !value.is_null() || !matches!(kind, Kind::Texts | Kind::Objects(_)) {
-            let wrong = |what| ApiError::invalid(format!("`{name}` is no {what}"));
-            value = kind.convert(value).map_err(wrong)?;
+    }
+}
+
+/// A key, sent in hexadecimal.
+#[derive(Debug, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Key(pub Bytes);
+
+impl TryFrom<String> for Key {
+    type Error = ApiError;
+
+    fn try_from(digits: String) -> Result<Self, ApiError> {
+        hex_key(digits.as_bytes()).map(Self)
+    }
+}
+
+/// The keys of a list, as bytes.
+pub fn keys(list: List<Key>) -> Vec<Bytes> {
+    list.0.into_iter().map(|key| key.0).collect()
+}
+
+/// A whole number that may also be sent as a string. PD's tools quote 64-bit numbers, and a
+/// duration may have a unit.
+#[derive(Debug, Deserialize)]
+#[serde(untagged, expecting = "expected a whole number, or a string")]
+pub enum Amount {
+    Number(u64),
+    Text(String),
+}
+
+impl Amount {
+    /// The amount in `unit`. `field` is its name, for the error.
+    pub fn in_unit(&self, field: &str, unit: Unit) -> Result<u64, ApiError> {
+        match self {
+            Self::Number(number) => Ok(*number),
+            Self::Text(text) => unit.parse(text).ok_or_else(|| {
+                let (text, forms) = (display_key(text.as_bytes()), unit.other_forms());
+                ApiError::invalid(format!("`{field}` is {text}: send a number such as 60{forms}"))
+            }),
         }
-        if object.get(*name).is_some_and(|known| *known != value) {
-            return Err(ApiError::invalid(given_twice(name)));
+    }
+}
+
+/// A weight or a rate: a number from 0 to [`MAX_REAL`].
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(try_from = "f64")]
+pub struct Real(pub f64);
+
+/// Large enough for any weight or rate, and small enough that no conversion overflows.
+const MAX_REAL: f64 = 1e9;
+
+impl TryFrom<f64> for Real {
+    type Error = String;
+
+    fn try_from(number: f64) -> Result<Self, String> {
+        if (0.0..=MAX_REAL).contains(&number) {
+            Ok(Self(number))
+        } else {
+            Err(format!("{number:?} is out of range: it is a number from 0 to {MAX_REAL}"))
         }
-        object.insert((*name).to_owned(), value);
-    }
-    Ok(())
-}
-
-/// The same for an object, or for each object of a list.
-pub fn conform_all(json: &mut Value, fields: &[Field]) -> Result<(), ApiError> {
-    match json {
-        Value::Object(object) => conform(object, fields),
-        Value::Array(list) => list.iter_mut().try_for_each(|item| conform_all(item, fields)),
-        _ => Ok(()),
-    }
-}
-
-/// A text, a number or a boolean as it would be typed in a flag.
-pub fn scalar(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.trim().to_owned()),
-        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
-        _ => None,
-    }
-}
-
-impl Kind {
-    /// The value in this kind's own form, or what it should have been.
-    fn convert(self, value: Value) -> Result<Value, &'static str> {
-        let whole = |unit: Unit, value: &Value| unit.parse(&scalar(value)?);
-        let (converted, what): (Option<Value>, _) = match self {
-            Kind::Any => return Ok(value),
-            Kind::Objects(_) => (value.is_array().then_some(value), "list"),
-            Kind::Text => (value.is_string().then_some(value), "text in quotes"),
-            Kind::Word => (value.as_str().map(|word| canonical_key(word).into()), "text in quotes"),
-            Kind::Texts => {
-                let texts: Option<Vec<String>> = match &value {
-                    Value::Array(list) => list.iter().map(scalar).collect(),
-                    other => scalar(other).map(|text| {
-                        text.split_terminator(',').map(|it| it.trim().to_owned()).collect()
-                    }),
-                };
-                (texts.map(Value::from), "list of texts")
-            }
-            Kind::Whole(Unit::Seconds) => {
-                (whole(Unit::Seconds, &value).map(Value::from), "duration in whole seconds")
-            }
-            Kind::Whole(unit) => (whole(unit, &value).map(Value::from), "whole number"),
-            Kind::Ids => {
-                let ids = value.as_array().and_then(|list| {
-                    list.iter().map(|id| whole(Unit::Count, id)).collect::<Option<Vec<_>>>()
-                });
-                (ids.map(Value::from), "list of ids")
-            }
-            Kind::Real => {
-                let number = scalar(&value).and_then(|text| {
-                    text.strip_suffix(".0").unwrap_or(&text).parse::<serde_json::Number>().ok()
-                });
-                (number.map(Value::Number), "number")
-            }
-            Kind::Bool => {
-                (scalar(&value).and_then(|text| parse_bool(&text)).map(Value::from), "boolean")
-            }
-        };
-        converted.ok_or(what)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
-    const FIELDS: &[Field] = &[
-        ("start_key", Kind::Text),
-        ("count", NUMBER),
-        ("delay", Kind::Whole(Unit::Seconds)),
-        ("parts", Kind::Objects(&[("on", Kind::Bool), ("values", Kind::Texts)])),
-    ];
-
-    fn read(sent: impl AsRef<[u8]>) -> Result<Value, String> {
-        let conformed = |mut json| conform_all(&mut json, FIELDS).map(|()| json);
-        parse(sent.as_ref()).and_then(conformed).map_err(|error| format!("{error:?}"))
+    #[derive(Debug, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Sample {
+        ids: Option<List<Id>>,
+        key: Option<Key>,
+        labels: Option<Object<String>>,
     }
 
     #[test]
-    fn fields_are_read_in_any_spelling_and_values_in_any_form() {
-        let sent = "\u{FEFF}{\"StartKeyHex\":\u{A0}\"6\u{A0}\", \"count\": \"3\", \"delay\": \"1m\", \
-                    \"_why\": 1, \"parts\": [{\"ON\": \"yes\", \"values\": \"a, b\"}]}";
-        let parts = json!([{ "on": true, "values": ["a", "b"] }]);
-        let meant = json!({ "start_key": "6\u{A0}", "count": 3, "delay": 60, "parts": parts });
-        assert_eq!(read(sent), Ok(meant));
+    fn a_body_may_begin_with_a_byte_order_mark() {
+        let sent = "\u{FEFF}{\"ids\": [7], \"key\": \"6D\", \"labels\": {\"zone\": \"a\"}}\r\n";
+        let Sample { ids, key, labels } = parse(sent.as_bytes()).unwrap();
+        assert_eq!(ids.unwrap().0[0].region(), RegionId(7));
+        assert_eq!(key.unwrap().0, "m");
+        assert_eq!(labels.unwrap().0["zone"], "a");
     }
 
     #[test]
-    fn a_field_that_is_commented_out_has_no_effect() {
-        assert_eq!(read(r#"{"_count": 5}"#), Ok(json!({})));
-        assert_eq!(read(r#"{"count": 3, "_count": 5}"#), Ok(json!({ "count": 3 })));
-    }
-
-    #[test]
-    fn an_unknown_field_is_ignored_if_it_is_empty() {
-        let sent = r#"{"count": 3, "ranges": [], "labels": {}, "group": "", "roles": null}"#;
-        assert_eq!(read(sent), Ok(json!({ "count": 3 })));
-        assert!(read(r#"{"count": 3, "enabled": false}"#).is_err());
-    }
-
-    #[test]
-    fn what_is_not_understood_is_refused_by_its_field_or_its_line() {
+    fn an_error_names_the_field_or_the_line() {
         for (sent, why) in [
-            (&br#"{"cuont": 3}"#[..], "no field `cuont`"),
-            (br#"{"parts": [{"value": ["a"]}]}"#, "no field `value`"),
-            (br#"{"start_key": null}"#, "`start_key` is no text"),
-            (br#"{"count": 2.5}"#, "`count` is no whole number"),
-            (br#"{"count": 1, "count": 2}"#, "`count` is given two values"),
-            (br#"{"start_key": "61", "startKey": "62"}"#, "`start_key` is given two values"),
-            (b"{\n\"start_key\": \"\xE9\"}", "line 2 is not UTF-8"),
-            (b"{\n// why\n}", "line 2 column 1; JSON has no comments"),
-            ("{“count”: 3}".as_bytes(), "straight double quotes"),
+            (&br#"{"idz": [3]}"#[..], "unknown field `idz`, expected one of `ids`"),
+            (br#"{"ids": [1, 2.5]}"#, "ids[1]: invalid type"),
+            (br#"{"ids": [0]}"#, "ids[0]: 0 is not an id"),
+            (br#"{"key": "61", "key": "62"}"#, "duplicate field `key`"),
+            (br#"{"labels": {"a": "1", "a": "2"}}"#, "duplicate field `a`"),
+            (b"{\n\"key\": \"\xE9\"}", "line 2"),
+            (b"{\n// why\n}", "line 2 column 1; send standard JSON"),
+            (b"\xFF\xFE{\0}\0", "in UTF-8"),
+            ("{“ids”: []}".as_bytes(), "straight double quotes"),
+            (b"{} {}", "trailing characters"),
         ] {
-            let refused = read(sent).unwrap_err();
+            let refused = parse::<Sample>(sent).unwrap_err().to_string();
             assert!(refused.contains(why), "{refused}");
         }
     }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use esker_common::setting::Unit;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Number, Value, json};
 
-use super::body::is_remark;
-use super::input::{JsonObject, Query};
+use super::body::{JsonBody, Object};
+use super::input::Query;
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::server::{Shared, control};
 
@@ -50,20 +51,31 @@ async fn all(Extension(leader_state): LeaderExtension) -> Json<Value> {
     }))
 }
 
+/// The value of a setting, or a group of settings such as `schedule`.
+#[derive(Deserialize, Serialize)]
+#[serde(untagged, expecting = "expected a setting's value, or a group that names each setting once")]
+enum SettingJson {
+    Group(Object<Value>),
+    Text(String),
+    Number(Number),
+    Bool(bool),
+    List(Vec<String>),
+}
+
 /// Changes the settings that the body names: permanently, or for as long as the request says.
 async fn change(
     Extension(leader_state): LeaderExtension,
     query: Query,
-    mut sent: JsonObject,
+    JsonBody(Object(sent)): JsonBody<Object<SettingJson>>,
 ) -> JsonResult {
     query.only(&["ttlSecond"])?;
-    sent.0.retain(|name, _| !is_remark(name));
+    let mut sent: Map<_, _> = sent.into_iter().map(|(name, value)| (name, json!(value))).collect();
     // It comes back with a configuration that was fetched and edited.
     let version = leader_state.features.version().to_string();
-    sent.0.retain(|name, value| name != "cluster-version" || *value != version);
+    sent.retain(|name, value| name != "cluster-version" || *value != version);
     match query.amount("ttlSecond", Unit::Seconds, 0..=MAX_CHANGED_S)? {
-        Some(seconds) => control::change_settings_for(&leader_state, &sent.0, seconds).await?,
-        None => control::change_settings(&leader_state, &sent.0).await?,
+        Some(seconds) => control::change_settings_for(&leader_state, &sent, seconds).await?,
+        None => control::change_settings(&leader_state, &sent).await?,
     }
     Ok(DONE)
 }

@@ -14,7 +14,8 @@ use tonic::Code;
 use crate::server::Refusal;
 
 /// Why a request failed. Tools print it as it is.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct ApiError {
     status: StatusCode,
     /// The name of a `pdpb.ErrorType`, or one of those below.

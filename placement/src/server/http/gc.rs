@@ -5,11 +5,13 @@ use std::sync::Arc;
 use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
 use esker_rpc::proto::pdpb;
+use esker_common::setting::Unit;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::body::{Kind, NUMBER};
+use super::body::{Amount, JsonBody};
 use super::error::ApiError;
-use super::input::{InPath, JsonObject, NoQuery};
+use super::input::{InPath, NoQuery};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::server::{Shared, control, stores};
 
@@ -65,15 +67,28 @@ async fn resolved() -> Json<Value> {
     Json(json!({ "min_resolved_ts": 0, "is_real_time": false, "persist_interval": "0s" }))
 }
 
-/// Tools know the status of a refusal here as 403.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+struct ResetTsBody {
+    tso: Amount,
+    #[serde(default)]
+    force_use_larger: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct BaseIdBody {
+    id: Amount,
+}
+
+/// Tools expect status 403 when this is refused.
 async fn raise_timestamps(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    sent: JsonObject,
+    JsonBody(sent): JsonBody<ResetTsBody>,
 ) -> JsonResult {
-    let sent = sent.only(&[("tso", NUMBER), ("force-use-larger", Kind::Bool)])?;
-    let is_forced = sent.0.get("force-use-larger") == Some(&Value::Bool(true));
-    let raised = control::raise_timestamps(&leader_state, sent.number("tso")?, is_forced).await;
+    let tso = sent.tso.in_unit("tso", Unit::Count)?;
+    let raised = control::raise_timestamps(&leader_state, tso, sent.force_use_larger).await;
     raised.map_err(|refused| ApiError::from(refused).forbidden())?;
     Ok(DONE)
 }
@@ -81,10 +96,9 @@ async fn raise_timestamps(
 async fn raise_ids(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    sent: JsonObject,
+    JsonBody(sent): JsonBody<BaseIdBody>,
 ) -> JsonResult {
-    let sent = sent.only(&[("id", NUMBER)])?;
-    let raised = control::raise_ids(&leader_state, sent.number("id")?).await;
+    let raised = control::raise_ids(&leader_state, sent.id.in_unit("id", Unit::Count)?).await;
     raised.map_err(|refused| ApiError::from(refused).forbidden())?;
     Ok(DONE)
 }

@@ -1,4 +1,4 @@
-//! HTTP request parsing: the path, the query and the body. All of it is checked and bounded here.
+//! HTTP request parsing: the path and the query. Both are checked and bounded here.
 //!
 //! Keys are bytes, and not always text. In a path and behind the `?` they are percent-encoded, or in
 //! hexadecimal with `format=hex`. In a body they are always in hexadecimal.
@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
 
-use axum::extract::{FromRequest, FromRequestParts, Path, Request};
+use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;
 use bytes::Bytes;
 use esker_common::setting::{Unit, parse_bool};
@@ -15,9 +15,7 @@ use esker_model::{KeyRange, MemberId, RegionId, StoreId};
 use esker_rpc::convert;
 use percent_encoding::percent_decode;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
 
-use super::body::{self, Field};
 use super::error::ApiError;
 use crate::keyspaces::MAX_KEYSPACE_ID;
 
@@ -25,14 +23,23 @@ use crate::keyspaces::MAX_KEYSPACE_ID;
 pub const MAX_LIMIT: u64 = 10_240;
 /// How many it lists if the request does not say.
 const DEFAULT_LIMIT: u64 = 16;
-/// Numbers or keys in one list of a body.
-const MAX_LIST: usize = 16_384;
 /// Parameters that scripts add to any URL, and that do not change what is asked.
-const NEUTRAL_PARAMETERS: &[&str] = &["pretty", "t", "nocache", "cachebust", "request_id"];
+const NEUTRAL_PARAMETERS: &[&str] = &["_", "pretty", "t", "nocache", "cachebust", "request_id"];
 
 /// Percent-encoded bytes, in which a plus sign stands for a space.
 fn decoded(text: &str) -> Vec<u8> {
     percent_decode(text.replace('+', " ").as_bytes()).collect()
+}
+
+/// Whether `sent` is the parameter `name`. Case, dashes and underscores are ignored, because PD has
+/// `startKey` on some routes and `start_key` on others. A key's name may end in `hex`.
+fn is_spelling(sent: &str, name: &str) -> bool {
+    let letters = |text: &str| text.replace(['-', '_'], "").to_ascii_lowercase();
+    // Users disable a parameter by a leading underscore, so that spelling must never take effect.
+    let is_disabled = sent.starts_with('_');
+    let (sent, name) = (letters(sent), letters(name));
+    let is_hex_key = name.ends_with("key") && sent.strip_suffix("hex") == Some(name.as_str());
+    !is_disabled && (sent == name || is_hex_key)
 }
 
 fn checked_key(key: Vec<u8>) -> Result<Bytes, ApiError> {
@@ -139,10 +146,16 @@ impl Query {
     /// Refuses a parameter that the endpoint does not know, and would otherwise ignore.
     pub fn only(&self, names: &[&str]) -> Result<(), ApiError> {
         let is_known = |sent: &str| {
-            names.iter().chain(NEUTRAL_PARAMETERS).any(|name| body::is_spelling(sent, name))
+            NEUTRAL_PARAMETERS.contains(&sent) || names.iter().any(|name| is_spelling(sent, name))
         };
-        match self.0.iter().find(|(sent, _)| !is_known(sent) && !body::is_remark(sent)) {
-            Some((sent, _)) => Err(body::unknown("parameter", sent, names)),
+        match self.0.iter().find(|(sent, _)| !is_known(sent)) {
+            Some((sent, _)) => {
+                let sent = esker_common::text::display_key(sent.as_bytes());
+                let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+                Err(ApiError::invalid(format!(
+                    "there is no parameter `{sent}` here; there are {names}"
+                )))
+            }
             None => Ok(()),
         }
     }
@@ -150,7 +163,7 @@ impl Query {
     fn get(&self, name: &str) -> Option<&[u8]> {
         self.0
             .iter()
-            .find(|(sent, _)| body::is_spelling(sent, name))
+            .find(|(sent, _)| is_spelling(sent, name))
             .map(|(_, value)| value.as_slice())
     }
 
@@ -168,7 +181,7 @@ impl Query {
 
     /// All values under a name.
     pub fn texts(&self, name: &str) -> Vec<String> {
-        let values = self.0.iter().filter(|(sent, _)| body::is_spelling(sent, name));
+        let values = self.0.iter().filter(|(sent, _)| is_spelling(sent, name));
         values.map(|(_, value)| String::from_utf8_lossy(value).into_owned()).collect()
     }
 
@@ -235,124 +248,6 @@ impl Query {
                 let other = String::from_utf8_lossy(other);
                 Err(ApiError::invalid(format!("`{other}` is no format of a key: it is raw or hex")))
             }
-        }
-    }
-}
-
-/// A body of JSON, whatever content type it claims to have.
-#[derive(Debug, Default)]
-pub struct JsonBody(pub Value);
-
-impl JsonBody {
-    /// The body as an object with these fields, or as a list of such.
-    pub fn read<T: DeserializeOwned>(mut self, fields: &[Field]) -> Result<T, ApiError> {
-        body::conform_all(&mut self.0, fields)?;
-        serde_json::from_value(self.0)
-            .map_err(|error| ApiError::invalid(format!("the body cannot be read: {error}")))
-    }
-}
-
-impl<S: Send + Sync> FromRequest<S> for JsonBody {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        let sent = Bytes::from_request(request, state).await;
-        let sent = sent.map_err(|error| ApiError::unread(error.status(), error.body_text()))?;
-        body::parse(&sent).map(Self)
-    }
-}
-
-/// A body with named parts: a JSON object.
-#[derive(Debug, Default)]
-pub struct JsonObject(pub Map<String, Value>);
-
-impl<S: Send + Sync> FromRequest<S> for JsonObject {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        match JsonBody::from_request(request, state).await?.0 {
-            Value::Object(object) => Ok(Self(object)),
-            _ => Err(ApiError::invalid("the body is JSON, and no object")),
-        }
-    }
-}
-
-fn wrong(name: &str, what: &str) -> ApiError {
-    ApiError::invalid(format!("`{name}` is missing in the body, or is no {what}"))
-}
-
-fn id(value: &Value) -> Option<u64> {
-    value.as_u64().filter(|id| (1..=MAX_ID).contains(id))
-}
-
-impl JsonObject {
-    /// The object with these fields in their own spellings and types. Any other field is refused.
-    pub fn only(mut self, fields: &[Field]) -> Result<Self, ApiError> {
-        self.0.retain(|_, value| !value.is_null());
-        body::conform(&mut self.0, fields)?;
-        Ok(self)
-    }
-
-    /// Whether the field is there with a list that is not empty.
-    pub fn lists(&self, name: &str) -> bool {
-        self.0.get(name).and_then(Value::as_array).is_some_and(|list| !list.is_empty())
-    }
-
-    pub fn text(&self, name: &str) -> Result<&str, ApiError> {
-        self.0.get(name).and_then(Value::as_str).ok_or_else(|| wrong(name, "text"))
-    }
-
-    pub fn number(&self, name: &str) -> Result<u64, ApiError> {
-        self.0.get(name).and_then(Value::as_u64).ok_or_else(|| wrong(name, "whole number"))
-    }
-
-    /// A number that is not negative, and not infinite.
-    pub fn real(&self, name: &str) -> Result<f64, ApiError> {
-        let number = self.0.get(name).and_then(Value::as_f64);
-        number.filter(|number| (0.0..=1e9).contains(number)).ok_or_else(|| wrong(name, "number"))
-    }
-
-    pub fn region(&self, name: &str) -> Result<RegionId, ApiError> {
-        self.0.get(name).and_then(id).map(RegionId).ok_or_else(|| wrong(name, "id of a region"))
-    }
-
-    pub fn store(&self, name: &str) -> Result<StoreId, ApiError> {
-        self.0.get(name).and_then(id).map(StoreId).ok_or_else(|| wrong(name, "id of a store"))
-    }
-
-    fn list(&self, name: &str) -> Result<&[Value], ApiError> {
-        match self.0.get(name) {
-            Some(Value::Array(list)) if list.len() <= MAX_LIST => Ok(list),
-            Some(Value::Array(list)) => Err(ApiError::invalid(format!(
-                "`{name}` has {} parts: at most {MAX_LIST} are taken",
-                list.len()
-            ))),
-            _ => Err(wrong(name, "list")),
-        }
-    }
-
-    pub fn ids(&self, name: &str) -> Result<Vec<u64>, ApiError> {
-        let ids = self.list(name)?.iter().map(id);
-        ids.collect::<Option<_>>().ok_or_else(|| wrong(name, "list of ids"))
-    }
-
-    pub fn keys(&self, name: &str) -> Result<Vec<Bytes>, ApiError> {
-        let keys = self.list(name)?.iter().map(|key| match key.as_str() {
-            Some(key) => hex_key(key.as_bytes()),
-            None => Err(wrong(name, "list of keys")),
-        });
-        keys.collect()
-    }
-
-    /// The keys between `start_key` and `end_key`, if the body has them.
-    pub fn range(&self) -> Result<Option<KeyRange>, ApiError> {
-        let key = |name: &str| Some(hex_key(self.0.get(name)?.as_str()?.as_bytes()));
-        match (key("start_key"), key("end_key")) {
-            (Some(start), Some(end)) => range(start?, end?).map(Some),
-            (None, None) => Ok(None),
-            _ => Err(ApiError::invalid(
-                "a range has both `start_key` and `end_key`, which may be empty",
-            )),
         }
     }
 }

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use axum::routing::{get, patch, put};
 use axum::{Extension, Json, Router};
 use esker_rpc::proto::keyspacepb::KeyspaceState;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 
-use super::body::{Kind, NUMBER, scalar};
+use super::body::{JsonBody, Object};
 use super::error::ApiError;
-use super::input::{InPath, JsonObject, MAX_LIMIT, NoQuery, Query};
+use super::input::{InPath, MAX_LIMIT, NoQuery, Query};
 use super::json::keyspace_json;
 use super::{JsonResult, LeaderExtension};
 use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACE_ID, Settings};
@@ -29,32 +30,42 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v2/keyspaces/{name}/state", put(set_state))
 }
 
-/// An object of the body with texts, or `null` where a setting is not to be there. Empty if it is missing.
-fn settings(sent: &JsonObject, name: &str) -> Result<Settings, ApiError> {
-    let wrong = || ApiError::invalid(format!("`{name}` is no object with texts"));
-    let settings = match sent.0.get(name) {
-        None | Some(Value::Null) => return Ok(Settings::new()),
-        Some(Value::Object(settings)) => settings,
-        Some(_) => return Err(wrong()),
-    };
-    let settings = settings.iter().map(|(name, value)| match value {
-        Value::Null => Ok((name.clone(), None)),
-        Value::String(text) => Ok((name.clone(), Some(text.clone()))),
-        other => Ok((name.clone(), Some(scalar(other).ok_or_else(wrong)?))),
-    });
-    settings.collect()
+/// A keyspace's settings by name. `null` stands for a setting that is absent.
+type SettingsJson = Option<Object<Option<String>>>;
+
+fn settings(sent: SettingsJson) -> Settings {
+    sent.into_iter().flat_map(|object| object.0).collect()
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CreateBody {
+    name: String,
+    id: Option<u64>,
+    config: SettingsJson,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ConfigBody {
+    config: SettingsJson,
+    preconditions: SettingsJson,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StateBody {
+    state: String,
 }
 
 async fn create(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    sent: JsonObject,
+    JsonBody(sent): JsonBody<CreateBody>,
 ) -> JsonResult {
-    let sent = sent.only(&[("name", Kind::Text), ("id", NUMBER), ("config", Kind::Any)])?;
-    let id = sent.0.contains_key("id").then(|| sent.number("id")).transpose()?;
-    let config = settings(&sent, "config")?.into_iter();
+    let config = settings(sent.config).into_iter();
     let config: HashMap<_, _> = config.filter_map(|(name, value)| Some((name, value?))).collect();
-    let keyspace = keyspace::create(&leader_state, sent.text("name")?, id, config).await?;
+    let keyspace = keyspace::create(&leader_state, &sent.name, sent.id, config).await?;
     Ok(Json(keyspace_json(&keyspace)))
 }
 
@@ -85,10 +96,9 @@ async fn configure(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
-    sent: JsonObject,
+    JsonBody(sent): JsonBody<ConfigBody>,
 ) -> JsonResult {
-    let sent = sent.only(&[("config", Kind::Any), ("preconditions", Kind::Any)])?;
-    let (changes, expected) = (settings(&sent, "config")?, settings(&sent, "preconditions")?);
+    let (changes, expected) = (settings(sent.config), settings(sent.preconditions));
     if changes.is_empty() {
         return Err(ApiError::invalid("`config` names no setting"));
     }
@@ -100,10 +110,8 @@ async fn set_state(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
-    sent: JsonObject,
+    JsonBody(StateBody { state: text }): JsonBody<StateBody>,
 ) -> JsonResult {
-    let sent = sent.only(&[("state", Kind::Text)])?;
-    let text = sent.text("state")?;
     let state = KeyspaceState::from_str_name(&text.to_ascii_uppercase())
         .ok_or_else(|| ApiError::invalid(format!("`{text}` is no state of a key space")))?;
     let id = leader_state.facts.lock().await.keyspaces.find_named(&name)?.id;

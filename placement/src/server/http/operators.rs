@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use axum::routing::get;
 use axum::{Extension, Json, Router};
-use esker_common::setting::canonical_name;
 use esker_model::{NewReplica, Region, ReplicaChanges, ReplicaKind, StoreId};
 use esker_rpc::proto::pdpb;
-use serde_json::Value;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
 
-use super::body::{Field, Kind, NUMBER, is_spelling};
+use super::body::{self, Id, JsonBody, Key, List, Object};
 use super::error::ApiError;
-use super::input::{InPath, JsonObject, NoQuery, Query};
+use super::input::{InPath, NoQuery, Query};
 use super::json::time;
-use super::regions::spread;
+use super::regions::{ScatterBody, spread};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::leader::LeaderState;
 use crate::operator::{Finished, Operator, OperatorKind, Status};
@@ -122,110 +123,114 @@ fn onto(region: &Region, stores: &[StoreId]) -> ReplicaChanges {
     changes
 }
 
-/// What a body asks to change of a region's replicas. `None` for an operator of another name.
-fn changes(
-    leader_state: &LeaderState,
-    name: &str,
-    sent: &JsonObject,
-) -> Result<Option<ReplicaChanges>, ApiError> {
-    let mut changes = ReplicaChanges::default();
-    let new = |kind| Ok::<_, ApiError>(vec![NewReplica { store: sent.store("store_id")?, kind }]);
-    match name {
-        "transfer-leader" => changes.leader = Some(sent.store("to_store_id")?),
-        "transfer-peer" => {
-            changes.moved = vec![(sent.store("from_store_id")?, sent.store("to_store_id")?)];
+/// A request for an operator. The body's field `name` selects the variant.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+enum OperatorBody {
+    TransferLeader { region_id: Id, to_store_id: Id },
+    TransferPeer { region_id: Id, from_store_id: Id, to_store_id: Id },
+    TransferRegion { region_id: Id, to_store_ids: List<Id> },
+    AddPeer { region_id: Id, store_id: Id },
+    AddLearner { region_id: Id, store_id: Id },
+    RemovePeer { region_id: Id, store_id: Id },
+    MergeRegion { source_region_id: Id, target_region_id: Id },
+    SplitRegion {
+        region_id: Id,
+        policy: SplitPolicy,
+        keys: Option<List<Key>>,
+        // Some builds of pd-ctl always send these two. Only the policy `ratio`, which is refused, uses them.
+        #[serde(rename = "dim_id")]
+        _dim_id: Option<IgnoredAny>,
+        #[serde(rename = "ratio")]
+        _ratio: Option<IgnoredAny>,
+    },
+    ScatterRegion {
+        region_id: Id,
+        #[serde(rename = "group")]
+        _group: Option<IgnoredAny>,
+    },
+    ScatterRegions(ScatterBody),
+}
+
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+enum SplitPolicy {
+    Scan,
+    Approximate,
+    UseKey,
+}
+
+impl OperatorBody {
+    /// With serde's `tag = "name"`, an error would not name the field that caused it.
+    fn read(Object(mut fields): Object<Value>) -> Result<Self, ApiError> {
+        match fields.remove("name") {
+            Some(Value::String(name)) => body::from_value(json!({ name: fields })),
+            _ => Err(ApiError::invalid("the body needs the operator's `name`, as a string")),
         }
-        "transfer-region" => {
-            let id = sent.region("region_id")?;
-            let stores: Vec<_> = sent.ids("to_store_ids")?.into_iter().map(StoreId).collect();
-            if stores.is_empty() || sent.0.contains_key("peer_roles") {
-                let why = "`to_store_ids` names where the replicas go, and no roles are taken";
-                return Err(ApiError::invalid(why));
-            }
-            let cluster = leader_state.cluster.read();
-            let known = cluster.regions.get(id);
-            let known =
-                known.ok_or_else(|| ApiError::unknown(format!("region {id} is not known")))?;
-            changes = onto(&known.region, &stores);
-        }
-        "add-peer" => changes.added = new(ReplicaKind::Voter)?,
-        "add-learner" => changes.added = new(ReplicaKind::Learner)?,
-        "remove-peer" => changes.removed = vec![sent.store("store_id")?],
-        _ => return Ok(None),
     }
-    Ok(Some(changes))
 }
 
-/// The fields of a request for an operator, besides its name.
-fn fields(name: &str) -> Option<&'static [Field]> {
-    const REGION: Field = ("region_id", NUMBER);
-    let fields: &[Field] = match name {
-        "transfer-leader" => &[REGION, ("to_store_id", NUMBER)],
-        "transfer-peer" => &[REGION, ("from_store_id", NUMBER), ("to_store_id", NUMBER)],
-        "transfer-region" => &[REGION, ("to_store_ids", Kind::Ids), ("peer_roles", Kind::Any)],
-        "add-peer" | "add-learner" | "remove-peer" => &[REGION, ("store_id", NUMBER)],
-        "merge-region" => &[("source_region_id", NUMBER), ("target_region_id", NUMBER)],
-        "split-region" => &[
-            REGION,
-            ("policy", Kind::Word),
-            ("keys", Kind::Any),
-            // Some builds of pd-ctl always send these. Only the policy `ratio`, which is refused, uses them.
-            ("dim_id", Kind::Any),
-            ("ratio", Kind::Any),
-        ],
-        "scatter-region" => &[REGION, ("group", Kind::Any)],
-        _ => return None,
-    };
-    Some(fields)
-}
-
-/// Begins the operator that the body names.
+/// Starts the operator that the body names.
 async fn begin(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    mut sent: JsonObject,
+    JsonBody(sent): JsonBody<Object<Value>>,
 ) -> JsonResult {
-    let field = sent.0.keys().find(|field| is_spelling(field, "name")).cloned();
-    let field = field.as_deref().unwrap_or("name");
-    let name = canonical_name(sent.text(field)?);
-    sent.0.remove(field);
-    if name == "scatter-regions" {
-        return spread(&leader_state, sent, "region_ids").await;
-    }
-    let unknown = || ApiError::invalid(format!("there is no operator `{name}`"));
-    let sent = sent.only(fields(&name).ok_or_else(unknown)?)?;
-    if let Some(changes) = changes(&leader_state, &name, &sent)? {
-        control::change_replicas(&leader_state, sent.region("region_id")?, changes).await?;
-        return Ok(DONE);
-    }
-    match name.as_str() {
-        "merge-region" => {
-            let (from, into) = ("source_region_id", "target_region_id");
-            control::merge(&leader_state, sent.region(from)?, sent.region(into)?)?;
+    let mut changes = ReplicaChanges::default();
+    let region = match OperatorBody::read(sent)? {
+        OperatorBody::TransferLeader { region_id, to_store_id } => {
+            changes.leader = Some(to_store_id.store());
+            region_id
         }
-        "split-region" => {
-            let keys = match sent.text("policy")? {
-                "scan" | "approximate" if sent.lists("keys") => {
-                    return Err(ApiError::invalid("`keys` needs the policy usekey"));
-                }
-                "scan" | "approximate" => Vec::new(),
-                "usekey" => sent.keys("keys")?,
-                other => {
-                    let known = "it is scan, approximate or usekey";
-                    return Err(ApiError::invalid(format!("`{other}` is no policy: {known}")));
-                }
-            };
-            control::split(&leader_state, sent.region("region_id")?, keys)?;
+        OperatorBody::TransferPeer { region_id, from_store_id, to_store_id } => {
+            changes.moved.push((from_store_id.store(), to_store_id.store()));
+            region_id
         }
-        "scatter-region" => {
-            regions::bootstrapped(&leader_state)?;
-            let region = sent.region("region_id")?;
-            if let Some((_, why)) = regions::scatter(&leader_state, &[region]).failed.first() {
-                return Err(ApiError::invalid(why.as_str()));
+        OperatorBody::TransferRegion { region_id, to_store_ids } => {
+            let stores: Vec<_> = to_store_ids.0.into_iter().map(Id::store).collect();
+            if stores.is_empty() {
+                return Err(ApiError::invalid("`to_store_ids` is empty: list the replicas' stores"));
             }
+            let (id, cluster) = (region_id.region(), leader_state.cluster.read());
+            let unknown = || ApiError::unknown(format!("region {id} is not known"));
+            changes = onto(&cluster.regions.get(id).ok_or_else(unknown)?.region, &stores);
+            region_id
         }
-        _ => return Err(unknown()),
-    }
+        OperatorBody::AddPeer { region_id, store_id } => {
+            changes.added.push(NewReplica { store: store_id.store(), kind: ReplicaKind::Voter });
+            region_id
+        }
+        OperatorBody::AddLearner { region_id, store_id } => {
+            changes.added.push(NewReplica { store: store_id.store(), kind: ReplicaKind::Learner });
+            region_id
+        }
+        OperatorBody::RemovePeer { region_id, store_id } => {
+            changes.removed.push(store_id.store());
+            region_id
+        }
+        OperatorBody::MergeRegion { source_region_id, target_region_id } => {
+            control::merge(&leader_state, source_region_id.region(), target_region_id.region())?;
+            return Ok(DONE);
+        }
+        OperatorBody::SplitRegion { region_id, policy, keys, .. } => {
+            let keys = keys.map(body::keys).unwrap_or_default();
+            if keys.is_empty() == (policy == SplitPolicy::UseKey) {
+                return Err(ApiError::invalid("the policy usekey needs `keys`, and no other takes any"));
+            }
+            control::split(&leader_state, region_id.region(), keys)?;
+            return Ok(DONE);
+        }
+        OperatorBody::ScatterRegion { region_id, .. } => {
+            regions::bootstrapped(&leader_state)?;
+            let outcome = regions::scatter(&leader_state, &[region_id.region()]);
+            return match outcome.failed.first() {
+                Some((_, why)) => Err(ApiError::invalid(why.as_str())),
+                None => Ok(DONE),
+            };
+        }
+        OperatorBody::ScatterRegions(sent) => return spread(&leader_state, sent).await,
+    };
+    control::change_replicas(&leader_state, region.region(), changes).await?;
     Ok(DONE)
 }
 
@@ -233,6 +238,28 @@ async fn begin(
 mod tests {
     use super::*;
     use crate::testing::report;
+
+    #[test]
+    fn every_request_of_pd_ctl_is_read() {
+        let read = |sent: Value| OperatorBody::read(serde_json::from_value(sent).unwrap());
+        for sent in [
+            json!({ "name": "transfer-leader", "region_id": 1, "to_store_id": 2 }),
+            json!({ "name": "transfer-region", "region_id": 1, "to_store_ids": [2, 3] }),
+            json!({ "name": "transfer-peer", "region_id": 1, "from_store_id": 2, "to_store_id": 3 }),
+            json!({ "name": "add-peer", "region_id": 1, "store_id": 2 }),
+            json!({ "name": "add-learner", "region_id": 1, "store_id": 2 }),
+            json!({ "name": "remove-peer", "region_id": 1, "store_id": 2 }),
+            json!({ "name": "merge-region", "source_region_id": 1, "target_region_id": 2 }),
+            json!({ "name": "split-region", "region_id": 1, "policy": "scan", "dim_id": 0, "ratio": 0 }),
+            json!({ "name": "split-region", "region_id": 1, "policy": "usekey", "keys": ["61"] }),
+            json!({ "name": "scatter-region", "region_id": 1 }),
+            json!({ "name": "scatter-regions", "region_ids": [1], "group": "", "retry_limit": 5 }),
+        ] {
+            assert_eq!(read(sent.clone()).err().map(|error| error.to_string()), None, "{sent}");
+        }
+        let misspelt = json!({ "name": "add-peer", "region_id": 1, "store_id": 2, "role": "a" });
+        assert!(read(misspelt).is_err_and(|error| error.to_string().contains("`role`")));
+    }
 
     #[test]
     fn replicas_move_to_the_stores_that_are_named() {

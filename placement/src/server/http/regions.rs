@@ -6,12 +6,14 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
-use esker_model::RegionReport;
+use esker_model::{KeyRange, RegionReport};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::body::Kind;
+use super::body::{self, Id, JsonBody, Key, List};
 use super::error::ApiError;
-use super::input::{InPath, JsonObject, NoQuery, Query, range};
+use super::input::{InPath, NoQuery, Query, range};
 use super::json::{region_json, regions_json};
 use super::region_scan::{RegionScan, listed};
 use super::{JsonResult, LeaderExtension};
@@ -74,27 +76,43 @@ async fn siblings(Extension(leader_state): LeaderExtension, id: InPath) -> JsonR
     Ok(Json(regions_json(&siblings)))
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SplitBody {
+    split_keys: List<Key>,
+    #[serde(rename = "retry_limit")]
+    _retry_limit: Option<IgnoredAny>,
+}
+
 async fn split(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    sent: JsonObject,
+    JsonBody(sent): JsonBody<SplitBody>,
 ) -> JsonResult {
-    let sent = sent.only(&[("split_keys", Kind::Any), ("retry_limit", Kind::Any)])?;
-    let outcome = splits::split_at_keys(&leader_state, sent.keys("split_keys")?).await?;
+    let outcome = splits::split_at_keys(&leader_state, body::keys(sent.split_keys)).await?;
     let regions: Vec<_> = outcome.regions.iter().map(|region| region.0).collect();
     Ok(Json(json!({ "processed-percentage": outcome.percentage, "regions-id": regions })))
 }
 
-/// The ids of the regions that a body is about: those that it names, or those of a range.
-async fn named(
-    leader_state: &Arc<LeaderState>,
-    sent: &JsonObject,
-    list: &str,
-) -> Result<Vec<u64>, ApiError> {
-    let Some(range) = sent.range()? else { return sent.ids(list) };
-    if sent.lists(list) {
-        return Err(ApiError::invalid(format!("give either `{list}` or a range, and not both")));
-    }
+/// The regions to scatter: a list of ids, or a key range.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ScatterBody {
+    /// PD has one spelling on `regions/scatter`, and the other on `operators`.
+    #[serde(alias = "region_ids")]
+    regions_id: Option<List<Id>>,
+    start_key: Option<Key>,
+    end_key: Option<Key>,
+    /// Ignored: the regions of one request form a group.
+    #[serde(rename = "group")]
+    _group: Option<IgnoredAny>,
+    /// Ignored: nothing is retried.
+    #[serde(rename = "retry_limit")]
+    _retry_limit: Option<IgnoredAny>,
+}
+
+/// The ids of the regions that overlap a range.
+async fn ids_in(leader_state: &Arc<LeaderState>, range: KeyRange) -> Vec<u64> {
     let mut ids = Vec::new();
     let mut walk = RegionScan::new(leader_state, range);
     // More are refused by the caller.
@@ -103,25 +121,24 @@ async fn named(
     {
         ids.extend(part.iter().map(|report| report.region.id.0));
     }
-    Ok(ids)
+    ids
 }
 
-/// Begins to spread the regions that a body names, or those of its range.
-pub async fn spread(
-    leader_state: &Arc<LeaderState>,
-    sent: JsonObject,
-    list: &'static str,
-) -> JsonResult {
-    let sent = &sent.only(&[
-        (list, Kind::Ids),
-        ("start_key", Kind::Text),
-        ("end_key", Kind::Text),
-        // The regions of one request are a group, and nothing is tried twice.
-        ("group", Kind::Any),
-        ("retry_limit", Kind::Any),
-    ])?;
+/// Starts to scatter the regions that a body lists, or those of its range.
+pub async fn spread(leader_state: &Arc<LeaderState>, sent: ScatterBody) -> JsonResult {
     regions::bootstrapped(leader_state)?;
-    let regions = regions::to_scatter(named(leader_state, sent, list).await?)?;
+    let ids = match (sent.regions_id, sent.start_key, sent.end_key) {
+        (Some(ids), None, None) => ids.0.into_iter().map(|id| id.region().0).collect(),
+        (ids, Some(start), Some(end)) if ids.as_ref().is_none_or(|ids| ids.0.is_empty()) => {
+            ids_in(leader_state, range(start.0, end.0)?).await
+        }
+        _ => {
+            return Err(ApiError::invalid(
+                "give either `regions_id`, or both `start_key` and `end_key`, which may be empty",
+            ));
+        }
+    };
+    let regions = regions::to_scatter(ids)?;
     let percentage = regions::scatter(leader_state, &regions).percentage;
     Ok(Json(json!({ "processed-percentage": percentage })))
 }
@@ -129,7 +146,7 @@ pub async fn spread(
 async fn scatter(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    sent: JsonObject,
+    JsonBody(sent): JsonBody<ScatterBody>,
 ) -> JsonResult {
-    spread(&leader_state, sent, "regions_id").await
+    spread(&leader_state, sent).await
 }

@@ -8,11 +8,12 @@ use esker_model::KeyRange;
 use esker_model::labels::{Constraint, Test, canonical_key};
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::esker as wire;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::body::{self, Field, Kind, NUMBER};
+use super::body::JsonBody;
 use super::error::ApiError;
-use super::input::{self, InPath, JsonBody, NoQuery, Query};
+use super::input::{self, InPath, NoQuery, Query};
 use super::json::hex;
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::rules::layers::{Layer, LayerError, LayerRole, Layers, Rank};
@@ -35,41 +36,9 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/config/placement-rule/{group}", bundle)
 }
 
-/// The fields of a [`ChangeJson`]: two of its own, and those of a [`RuleJson`].
-const CHANGE_FIELDS: &[Field] = &[
-    ("action", Kind::Word),
-    ("delete_by_id_prefix", Kind::Bool),
-    ("group_id", Kind::Text),
-    ("id", Kind::Text),
-    ("index", Kind::Real),
-    ("override", Kind::Bool),
-    ("start_key", Kind::Text),
-    ("end_key", Kind::Text),
-    ("role", Kind::Word),
-    ("is_witness", Kind::Bool),
-    ("count", NUMBER),
-    ("label_constraints", Kind::Objects(CONSTRAINT_FIELDS)),
-    ("location_labels", Kind::Texts),
-    ("isolation_level", Kind::Word),
-    ("leader_constraints", Kind::Objects(CONSTRAINT_FIELDS)),
-    // PD adds these to the rules that it exports.
-    ("version", Kind::Any),
-    ("create_timestamp", Kind::Any),
-];
-const RULE_FIELDS: &[Field] = CHANGE_FIELDS.split_at(2).1;
-const CONSTRAINT_FIELDS: &[Field] =
-    &[("key", Kind::Word), ("op", Kind::Text), ("values", Kind::Texts)];
-const GROUP_FIELDS: &[Field] =
-    &[("id", Kind::Text), ("index", Kind::Real), ("override", Kind::Bool)];
-const BUNDLE_FIELDS: &[Field] = &[
-    ("group_id", Kind::Text),
-    ("group_index", Kind::Real),
-    ("group_override", Kind::Bool),
-    ("rules", Kind::Objects(RULE_FIELDS)),
-];
-
 /// A rule. What its value usually is may be left out.
 #[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
 struct RuleJson {
     #[serde(default)]
     group_id: String,
@@ -98,9 +67,15 @@ struct RuleJson {
     /// What the leader's store is to be like. Other placement drivers do not have this.
     #[serde(skip_serializing_if = "Option::is_none")]
     leader_constraints: Option<Vec<ConstraintJson>>,
+    // PD adds these two to the rules that it exports.
+    #[serde(rename = "version", skip_serializing)]
+    _version: Option<IgnoredAny>,
+    #[serde(rename = "create_timestamp", skip_serializing)]
+    _create_timestamp: Option<IgnoredAny>,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
 struct ConstraintJson {
     key: String,
     op: String,
@@ -109,6 +84,7 @@ struct ConstraintJson {
 
 /// A change among others.
 #[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct ChangeJson {
     action: String,
     #[serde(default)]
@@ -118,6 +94,7 @@ struct ChangeJson {
 }
 
 #[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
 struct GroupJson {
     id: String,
     #[serde(default, skip_serializing_if = "is_usual")]
@@ -128,6 +105,7 @@ struct GroupJson {
 
 /// A group with its rules.
 #[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
 struct BundleJson {
     #[serde(default)]
     group_id: String,
@@ -177,6 +155,8 @@ impl From<&Layer> for RuleJson {
             location_labels: Some(layer.location.clone()).filter(|labels| !labels.is_empty()),
             isolation_level: layer.isolation.clone().unwrap_or_default(),
             leader_constraints: constraints_json(&layer.leaders),
+            _version: None,
+            _create_timestamp: None,
         }
     }
 }
@@ -187,13 +167,12 @@ impl TryFrom<ConstraintJson> for Constraint {
     fn try_from(json: ConstraintJson) -> Result<Constraint, ApiError> {
         let ConstraintJson { key, op, values } = json;
         let mut values = values.unwrap_or_default();
-        let mut ops = ["in", "notIn", "exists", "notExists"].into_iter();
-        let known = ops.find(|known| body::is_spelling(&op.replace(' ', ""), known));
-        if !values.is_empty() && matches!(known, Some("exists" | "notExists")) {
+        let key = canonical_key(&key);
+        if !values.is_empty() && matches!(op.as_str(), "exists" | "notExists") {
             let why = format!("`{op}` takes no `values`: test the label `{key}` by in or notIn");
             return Err(ApiError::invalid(why));
         }
-        let test = match known.unwrap_or(&op) {
+        let test = match op.as_str() {
             "notExists" => {
                 values = wire::LabelConstraint::from(&Constraint::absent(&key)).values;
                 wire::LabelTest::In
@@ -248,7 +227,7 @@ impl TryFrom<RuleJson> for Layer {
             on: constraints(json.label_constraints)?,
             leaders: constraints(json.leader_constraints)?,
             location: json.location_labels.iter().flatten().map(|key| canonical_key(key)).collect(),
-            isolation: Some(json.isolation_level).filter(|label| !label.is_empty()),
+            isolation: Some(canonical_key(&json.isolation_level)).filter(|label| !label.is_empty()),
             group,
             id,
         })
@@ -298,8 +277,7 @@ async fn one(
     known.ok_or_else(|| ApiError::unknown(format!("there is no rule {group}/{id}")))
 }
 
-async fn set(_: NoQuery, Extension(leader_state): LeaderExtension, sent: JsonBody) -> JsonResult {
-    let rule: RuleJson = sent.read(RULE_FIELDS)?;
+async fn set(_: NoQuery, Extension(leader_state): LeaderExtension, JsonBody(rule): JsonBody<RuleJson>) -> JsonResult {
     let layer = Layer::try_from(rule)?;
     rules::change_layers(&leader_state, |layers| layers.set(layer)).await?;
     Ok(DONE)
@@ -308,9 +286,8 @@ async fn set(_: NoQuery, Extension(leader_state): LeaderExtension, sent: JsonBod
 async fn set_several(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    sent: JsonBody,
+    JsonBody(sent): JsonBody<Vec<RuleJson>>,
 ) -> JsonResult {
-    let sent: Vec<RuleJson> = sent.read(RULE_FIELDS)?;
     let new = sent.into_iter().map(Layer::try_from).collect::<Result<Vec<_>, _>>()?;
     let set = |layers: &mut Layers| new.into_iter().try_for_each(|layer| layers.set(layer));
     rules::change_layers(&leader_state, set).await?;
@@ -369,9 +346,8 @@ impl Change {
 async fn change_several(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    sent: JsonBody,
+    JsonBody(sent): JsonBody<Vec<ChangeJson>>,
 ) -> JsonResult {
-    let sent: Vec<ChangeJson> = sent.read(CHANGE_FIELDS)?;
     let changes = sent.into_iter().map(Change::try_from).collect::<Result<Vec<_>, _>>()?;
     let make = |layers: &mut Layers| changes.into_iter().try_for_each(|change| change.make(layers));
     rules::change_layers(&leader_state, make).await?;
@@ -399,9 +375,8 @@ async fn group(
 async fn set_group(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    sent: JsonBody,
+    JsonBody(sent): JsonBody<GroupJson>,
 ) -> JsonResult {
-    let sent: GroupJson = sent.read(GROUP_FIELDS)?;
     let rank = Rank { index: sent.index, overrides: sent.overrides };
     rules::change_layers(&leader_state, |layers| layers.set_rank(&sent.id, rank)).await?;
     Ok(DONE)
@@ -486,10 +461,9 @@ async fn bundle(
 async fn set_bundles(
     Extension(leader_state): LeaderExtension,
     query: Query,
-    sent: JsonBody,
+    JsonBody(sent): JsonBody<Vec<BundleJson>>,
 ) -> JsonResult {
     query.only(&["partial"])?;
-    let sent: Vec<BundleJson> = sent.read(BUNDLE_FIELDS)?;
     let bundles = sent.into_iter().map(Bundle::try_from).collect::<Result<Vec<_>, _>>()?;
     let others_stay = query.has("partial");
     rules::change_layers(&leader_state, |layers| {
@@ -506,9 +480,8 @@ async fn set_bundle(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(group): InPath,
-    sent: JsonBody,
+    JsonBody(mut sent): JsonBody<BundleJson>,
 ) -> JsonResult {
-    let mut sent: BundleJson = sent.read(BUNDLE_FIELDS)?;
     if sent.group_id.is_empty() {
         sent.group_id.clone_from(&group);
     }
@@ -542,6 +515,18 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn a_change_has_the_fields_of_an_exported_rule_and_no_others() {
+        let mut sent = json!({
+            "action": "add", "delete_by_id_prefix": false, "group_id": "pd", "id": "a",
+            "role": "voter", "count": 3, "version": 2, "create_timestamp": 1_700_000_000,
+        });
+        assert_eq!(serde_json::from_value::<ChangeJson>(sent.clone()).unwrap().rule.count, 3);
+        sent["label_constraint"] = json!([]);
+        let refused = serde_json::from_value::<ChangeJson>(sent).unwrap_err().to_string();
+        assert!(refused.contains("unknown field `label_constraint`"), "{refused}");
+    }
 
     #[test]
     fn a_rule_reads_back_as_it_was_written_and_what_makes_no_sense_is_refused() {

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
 use esker_common::setting::Unit;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
 
-use super::body::{Field, Kind, NUMBER, is_spelling};
+use super::body::{self, Amount, Id, JsonBody, Object};
 use super::error::ApiError;
-use super::input::{InPath, JsonObject, NoQuery, Query};
+use super::input::{InPath, NoQuery, Query};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::leader::LeaderState;
 use crate::schedule::registry::{SUFFIX, Scheduler};
@@ -23,7 +24,27 @@ use crate::server::control::{self, Activity};
 /// The longest time for which schedulers are held back, in seconds: a day.
 const MAX_PAUSE_S: u64 = 24 * 60 * 60;
 
-const ADD_FIELDS: &[Field] = &[("name", Kind::Text), ("store_id", NUMBER)];
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AddBody {
+    name: String,
+    store_id: Option<Id>,
+}
+
+/// A further store for `evict-leader-scheduler`. `pd-ctl` repeats the scheduler's name here.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct EvictBody {
+    #[serde(rename = "name")]
+    _name: Option<String>,
+    store_id: Id,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PauseBody {
+    delay: Amount,
+}
 
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()
@@ -51,12 +72,18 @@ async fn schedulers(Extension(leader_state): LeaderExtension, query: Query) -> J
     Ok(Json(schedulers.map(|(known, _)| format!("{known}{SUFFIX}")).collect()))
 }
 
-async fn add(_: NoQuery, Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
-    // Of a scheduler that does not exist, that is said, whatever its fields are.
-    let is_unknown = sent.text("name").is_ok_and(|name| Scheduler::named(name).is_none());
-    let sent = if is_unknown { sent } else { sent.only(ADD_FIELDS)? };
-    let store = if sent.0.contains_key("store_id") { Some(sent.store("store_id")?) } else { None };
-    control::add_scheduler(&leader_state, sent.text("name")?, store).await?;
+async fn add(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    JsonBody(Object(mut sent)): JsonBody<Object<Value>>,
+) -> JsonResult {
+    // An unknown scheduler is reported as such, not by the fields that only PD's version of it has.
+    let name = sent.get("name").and_then(Value::as_str);
+    if name.is_some_and(|name| Scheduler::named(name).is_none()) {
+        sent.retain(|field, _| field == "name");
+    }
+    let sent: AddBody = body::from_value(json!(sent))?;
+    control::add_scheduler(&leader_state, &sent.name, sent.store_id.map(Id::store)).await?;
     Ok(DONE)
 }
 
@@ -74,9 +101,9 @@ async fn pause(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
-    sent: JsonObject,
+    JsonBody(sent): JsonBody<PauseBody>,
 ) -> JsonResult {
-    let seconds = sent.only(&[("delay", Kind::Whole(Unit::Seconds))])?.number("delay")?;
+    let seconds = sent.delay.in_unit("delay", Unit::Seconds)?;
     if seconds > MAX_PAUSE_S {
         return Err(ApiError::invalid(format!(
             "schedulers are held back for at most {MAX_PAUSE_S} seconds, and not for {seconds}"
@@ -134,19 +161,18 @@ async fn configure(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
-    mut sent: JsonObject,
+    JsonBody(Object(sent)): JsonBody<Object<Value>>,
 ) -> JsonResult {
-    let has_store = sent.0.keys().any(|field| is_spelling(field, "store_id"));
-    if Scheduler::named(&name) == Some(Scheduler::EvictLeader) && has_store {
-        let sent = sent.only(ADD_FIELDS)?;
-        control::lead_nothing(&leader_state, sent.store("store_id")?).await?;
+    if Scheduler::named(&name) == Some(Scheduler::EvictLeader) && sent.contains_key("store_id") {
+        let sent: EvictBody = body::from_value(json!(sent))?;
+        control::lead_nothing(&leader_state, sent.store_id.store()).await?;
         return Ok(DONE);
     }
     let scheduler = named(&leader_state, &name)?;
     // What was listed may come back with the change.
     let listed = shown(&leader_state, scheduler);
-    sent.0.retain(|name, value| listed.get(name) != Some(&*value));
-    control::change_scheduler_settings(&leader_state, scheduler, &sent.0).await?;
+    let changed: Map<_, _> = sent.into_iter().filter(|(name, value)| listed.get(name) != Some(value)).collect();
+    control::change_scheduler_settings(&leader_state, scheduler, &changed).await?;
     Ok(DONE)
 }
 

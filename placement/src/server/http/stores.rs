@@ -6,11 +6,12 @@ use std::sync::Arc;
 use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
 use esker_model::labels::is_same;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::body::{Kind, scalar};
+use super::body::{JsonBody, Object, Real};
 use super::error::ApiError;
-use super::input::{InPath, JsonBody, JsonObject, NoQuery, Query};
+use super::input::{InPath, NoQuery, Query};
 use super::json::{store_json, store_state};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::leader::LeaderState;
@@ -118,15 +119,11 @@ async fn label(
     Extension(leader_state): LeaderExtension,
     id: InPath,
     query: Query,
-    sent: JsonObject,
+    JsonBody(Object(sent)): JsonBody<Object<String>>,
 ) -> JsonResult {
     let id = id.store()?;
     query.only(&["force"])?;
-    let labels = sent.0.iter().map(|(name, value)| {
-        let wrong = || ApiError::invalid(format!("the value of the label `{name}` is no text"));
-        Ok(Label { key: name.clone(), value: scalar(value).ok_or_else(wrong)? })
-    });
-    let labels = labels.collect::<Result<Vec<_>, ApiError>>()?;
+    let labels = sent.into_iter().map(|(key, value)| Label { key, value }).collect();
     control::label_store(&leader_state, id, labels, query.flag("force")?).await?;
     Ok(DONE)
 }
@@ -136,37 +133,55 @@ async fn unlabel(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
     id: InPath,
-    sent: JsonBody,
+    JsonBody(key): JsonBody<String>,
 ) -> JsonResult {
     let id = id.store()?;
-    let name =
-        sent.0.as_str().ok_or_else(|| ApiError::invalid("the body is no name of a label"))?;
-    let label = Label { key: name.to_owned(), value: String::new() };
+    let label = Label { key, value: String::new() };
     control::label_store(&leader_state, id, vec![label], false).await?;
     Ok(DONE)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WeightBody {
+    leader: Real,
+    region: Real,
 }
 
 async fn weigh(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
     id: InPath,
-    sent: JsonObject,
+    JsonBody(sent): JsonBody<WeightBody>,
 ) -> JsonResult {
-    let id = id.store()?;
-    let sent = sent.only(&[("leader", Kind::Real), ("region", Kind::Real)])?;
-    control::weigh_store(&leader_state, id, sent.real("leader")?, sent.real("region")?).await?;
+    control::weigh_store(&leader_state, id.store()?, sent.leader.0, sent.region.0).await?;
     Ok(DONE)
 }
 
-/// The copies that a limit is for, in the words of tools. All, if the body does not say.
-fn copies(sent: &JsonObject) -> Result<Copies, ApiError> {
-    match sent.0.get("type").map(|_| sent.text("type")).transpose()? {
-        None => Ok(Copies::All),
-        Some("add-peer") => Ok(Copies::Incoming),
-        Some("remove-peer") => Ok(Copies::Outgoing),
-        Some(other) => {
-            let why = "it is add-peer or remove-peer";
-            Err(ApiError::invalid(format!("`{other}` is no type of a limit: {why}")))
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LimitBody {
+    rate: Real,
+    /// Without it, the limit applies in both directions.
+    #[serde(rename = "type")]
+    direction: Option<Direction>,
+    /// Selects the stores, on the route for all stores.
+    labels: Option<Object<String>>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Direction {
+    AddPeer,
+    RemovePeer,
+}
+
+impl LimitBody {
+    fn copies(&self) -> Copies {
+        match self.direction {
+            None => Copies::All,
+            Some(Direction::AddPeer) => Copies::Incoming,
+            Some(Direction::RemovePeer) => Copies::Outgoing,
         }
     }
 }
@@ -175,30 +190,27 @@ async fn limit(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
     id: InPath,
-    sent: JsonObject,
+    JsonBody(sent): JsonBody<LimitBody>,
 ) -> JsonResult {
-    let id = id.store()?;
-    let sent = sent.only(&[("rate", Kind::Real), ("type", Kind::Word)])?;
-    control::limit_store(&leader_state, id, copies(&sent)?, sent.real("rate")?).await?;
+    if sent.labels.is_some() {
+        return Err(ApiError::invalid("`labels` selects stores: post it to `stores/limit`"));
+    }
+    control::limit_store(&leader_state, id.store()?, sent.copies(), sent.rate.0).await?;
     Ok(DONE)
 }
 
 async fn limit_all(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
-    sent: JsonObject,
+    JsonBody(sent): JsonBody<LimitBody>,
 ) -> JsonResult {
-    let sent = sent.only(&[("rate", Kind::Real), ("type", Kind::Word), ("labels", Kind::Any)])?;
-    let (copies, rate) = (copies(&sent)?, sent.real("rate")?);
-    let Some(labels) = sent.0.get("labels") else {
+    let (copies, rate) = (sent.copies(), sent.rate.0);
+    let Some(Object(labels)) = sent.labels else {
         control::limit_stores(&leader_state, copies, rate).await?;
         return Ok(DONE);
     };
-    let labels = labels.as_object().filter(|labels| labels.values().all(Value::is_string));
-    let labels = labels.ok_or_else(|| ApiError::invalid("`labels` has a text for each name"))?;
     let is_meant = |store: &&Store| {
-        let has = |key: &String, value: &Value| {
-            let value = value.as_str().unwrap_or_default();
+        let has = |key: &str, value: &str| {
             store
                 .labels
                 .iter()
