@@ -122,8 +122,8 @@ impl Cluster {
         let known = SETTINGS.iter().zip(&self.defaults);
         let state = |(setting, default): (&'static Setting, &u64)| SettingState {
             setting,
-            value: if self.config.tuning.overrides.contains_key(setting.stored_name()) {
-                self.config.tuning.set.get(setting.stored_name()).copied().unwrap_or(*default)
+            value: if self.config.tuning.overrides.contains_key(setting.spec.name) {
+                self.config.tuning.set.get(setting.spec.name).copied().unwrap_or(*default)
             } else {
                 setting.read(&self.config, &self.operators.limits)
             },
@@ -164,7 +164,7 @@ impl Cluster {
                 self.config
                     .tuning
                     .overrides
-                    .insert(setting.stored_name().to_owned(), (*value, until));
+                    .insert(setting.spec.name.to_owned(), (*value, until));
                 setting.write(&mut self.config, &mut self.operators.limits, *value);
                 self.expire_overrides(now);
             }
@@ -195,8 +195,7 @@ impl Cluster {
 
     fn set(&mut self, name: &str, typed: &str) -> Result<(), SettingError> {
         let setting = Setting::named(name)?;
-        let value = setting.parse(name, typed)?;
-        let name = setting.stored_name();
+        let value = setting.parse(typed)?;
         let effect = value.unwrap_or_else(|| self.default_of(setting));
         setting.write(&mut self.config, &mut self.operators.limits, effect);
         self.config.tuning.overrides.remove(name);
@@ -282,7 +281,7 @@ mod tests {
 
     fn value(cluster: &Cluster, name: &str) -> (u64, u64) {
         let states = cluster.settings();
-        let found = states.iter().find(|state| state.setting.spec.is_named(name)).unwrap();
+        let found = states.iter().find(|state| state.setting.spec.name == name).unwrap();
         (found.value, found.default)
     }
 
@@ -306,19 +305,6 @@ mod tests {
         assert_eq!(value(&next, "merge-below-mib"), (30, 30));
         let kept: Vec<_> = next.config.tuning.set.keys().map(String::as_str).collect();
         assert_eq!(kept, ["of-a-later-release", "store-outgoing-replicas"]);
-    }
-
-    #[test]
-    fn a_renamed_setting_has_one_value_and_is_stored_under_its_old_name() {
-        let mut cluster = cluster();
-        set(&mut cluster, "region-rest-ms", "7").unwrap();
-        assert_eq!(value(&cluster, "region-cooldown-ms").0, 7);
-        set(&mut cluster, "region-cooldown-ms", "5s").unwrap();
-        assert_eq!(cluster.config.region_cooldown_ms, 5_000);
-        let stored: Vec<_> = cluster.config.tuning.set.clone().into_iter().collect();
-        assert_eq!(stored, [("region-rest-ms".to_owned(), 5_000)]);
-        set(&mut cluster, "region-cooldown-ms", "default").unwrap();
-        assert!(cluster.config.tuning.set.is_empty());
     }
 
     #[test]

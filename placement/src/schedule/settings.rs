@@ -59,7 +59,7 @@ pub const SETTINGS: &[Setting] = &[
         write: |config, _, value| config.hot_tolerance = value,
     },
     Setting {
-        spec: Spec::new("region-cooldown-ms", Unit::Millis, 0..=86_400_000, "cooldown before balance moves a region's replicas again").with_aliases(&["region-rest-ms"]),
+        spec: Spec::new("region-cooldown-ms", Unit::Millis, 0..=86_400_000, "cooldown before balance moves a region's replicas again"),
         read: |config, _| config.region_cooldown_ms,
         write: |config, _, value| config.region_cooldown_ms = value,
     },
@@ -69,7 +69,7 @@ pub const SETTINGS: &[Setting] = &[
         write: |config, _, value| config.merge_below = value << 20,
     },
     Setting {
-        spec: Spec::new("merge-cooldown-ms", Unit::Millis, 0..=2_592_000_000, "cooldown before a merge after either range changed, and before balance undoes a manual move").with_aliases(&["merge-rest-ms"]),
+        spec: Spec::new("merge-cooldown-ms", Unit::Millis, 0..=2_592_000_000, "cooldown before a merge after either range changed, and before balance undoes a manual move"),
         read: |config, _| config.merge_cooldown_ms,
         write: |config, _, value| config.merge_cooldown_ms = value,
     },
@@ -199,15 +199,10 @@ pub enum SettingError {
 }
 
 impl Setting {
-    /// The setting of this name or alias.
+    /// The setting of this name.
     pub fn named(name: &str) -> Result<&'static Setting, SettingError> {
-        let found = SETTINGS.iter().find(|setting| setting.spec.is_named(name));
+        let found = SETTINGS.iter().find(|setting| setting.spec.name == name);
         found.ok_or_else(|| SettingError::Unknown { name: name.to_owned() })
-    }
-
-    /// The name under which the value is stored: the oldest one, which every supported release reads.
-    pub fn stored_name(&self) -> &'static str {
-        self.spec.aliases.first().copied().unwrap_or(self.spec.name)
     }
 
     /// What is in effect.
@@ -222,18 +217,15 @@ impl Setting {
         }
     }
 
-    /// The value that an operator has typed; `None` if the setting is to be taken back. An error repeats `name`,
-    /// which may be an alias.
-    pub fn parse(&self, name: &str, typed: &str) -> Result<Option<u64>, SettingError> {
+    /// Parses what an operator typed. `None` stands for `default`, which resets the setting.
+    pub fn parse(&self, typed: &str) -> Result<Option<u64>, SettingError> {
         if typed.trim().eq_ignore_ascii_case(DEFAULT) {
             return Ok(None);
         }
         if self.spec.name == life_time::NAME {
             return life_time::parse(typed).map(Some).ok_or(SettingError::LifeTime);
         }
-        let name = self.spec.spelling(name).unwrap_or(self.spec.name);
-        let value = self.spec.parse(typed);
-        value.map(Some).map_err(|error| SettingError::OutOfRange(OutOfRange { name, ..error }))
+        self.spec.parse(typed).map(Some).map_err(SettingError::OutOfRange)
     }
 }
 
@@ -262,10 +254,10 @@ mod tests {
     #[test]
     fn a_wrong_value_is_refused_with_the_range() {
         let setting = Setting::named("merge-below-mib").unwrap();
-        assert_eq!(setting.parse(setting.spec.name, "0"), Ok(Some(0)));
-        assert_eq!(setting.parse(setting.spec.name, "default"), Ok(None));
+        assert_eq!(setting.parse("0"), Ok(Some(0)));
+        assert_eq!(setting.parse("default"), Ok(None));
         for typed in ["-1", "2.5", "20 KiB", "1048577", "", "99999999999999999999999", "a\nb"] {
-            let refused = setting.parse(setting.spec.name, typed).unwrap_err().to_string();
+            let refused = setting.parse(typed).unwrap_err().to_string();
             assert!(refused.contains("it is a whole number from 0 to 1048576"), "{refused}");
             assert!(
                 refused.ends_with(", or `default`") && refused.lines().count() == 1,
@@ -278,12 +270,12 @@ mod tests {
 
     #[test]
     fn durations_and_sizes_take_a_unit() {
-        let parse = |name, typed| Setting::named(name).unwrap().parse(name, typed);
+        let parse = |name, typed| Setting::named(name).unwrap().parse(typed);
         assert_eq!(parse("merge-cooldown-ms", "7d"), Ok(Some(604_800_000)));
         assert_eq!(parse("store-down-after-ms", "1h0m0s"), Ok(Some(3_600_000)));
         assert_eq!(parse("merge-below-mib", "2GiB"), Ok(Some(2_048)));
-        let refused = parse("region-rest-ms", "2d").unwrap_err().to_string();
-        assert!(refused.starts_with("region-rest-ms = 2d is out of range"), "{refused}");
+        let refused = parse("region-cooldown-ms", "2d").unwrap_err().to_string();
+        assert!(refused.starts_with("region-cooldown-ms = 2d is out of range"), "{refused}");
     }
 
     #[test]

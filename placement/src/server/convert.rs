@@ -229,19 +229,33 @@ pub fn chosen_replicas(message: wire::ChosenReplicas) -> Result<ChosenReplicas, 
     Ok(chosen)
 }
 
+/// The cluster settings whose stored name differs from their name: `(name, stored name)`. The stored
+/// names are part of the data format. Release 0.2.0 looks these settings up under them, so other
+/// names would reset both after a rollback.
+const STORED_NAMES: [(&str, &str); 2] =
+    [("region-cooldown-ms", "region-rest-ms"), ("merge-cooldown-ms", "merge-rest-ms")];
+
+fn stored_name(name: &str) -> String {
+    STORED_NAMES.iter().find(|pair| pair.0 == name).map_or(name, |pair| pair.1).to_owned()
+}
+
+fn setting_name(stored: &str) -> String {
+    STORED_NAMES.iter().find(|pair| pair.1 == stored).map_or(stored, |pair| pair.0).to_owned()
+}
+
 /// What users have decided, as it is stored. The time of this process means nothing to the next, so the ends
 /// of pauses are stored by the wall clock.
 pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::Tuning {
     let settings = tuning.set.iter();
     let settings =
-        settings.map(|(name, value)| wire::SettingValue { name: name.clone(), value: *value });
+        settings.map(|(name, value)| wire::SettingValue { name: stored_name(name), value: *value });
     let paused = tuning.paused.iter().map(|(scheduler, until)| wire::PausedScheduler {
         name: scheduler.name().to_owned(),
         until_ms: until.map_or(0, |until| wall_ms.saturating_add(until.millis_since(now)).max(1)),
     });
     let stores = tuning.stores().map(|(store, policy)| policy_message(store, &policy));
     let overrides = tuning.overrides.iter().map(|(name, (value, until))| wire::SettingOverride {
-        name: name.clone(),
+        name: stored_name(name),
         value: *value,
         until_ms: wall_ms.saturating_add(until.millis_since(now)),
     });
@@ -257,10 +271,10 @@ pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::Tuning 
 pub fn tuning(message: wire::Tuning, now: Time, wall_ms: u64) -> Tuning {
     let mut tuning = Tuning::default();
     for wire::SettingValue { name, value } in message.settings {
-        tuning.set.insert(name, value);
+        tuning.set.insert(setting_name(&name), value);
     }
     for wire::SettingOverride { name, value, until_ms } in message.overrides {
-        tuning.overrides.insert(name, (value, now.plus_millis(until_ms.saturating_sub(wall_ms))));
+        tuning.overrides.insert(setting_name(&name), (value, now.plus_millis(until_ms.saturating_sub(wall_ms))));
     }
     for wire::PausedScheduler { name, until_ms } in message.paused {
         let left = Some(until_ms).filter(|until_ms| *until_ms != 0);
@@ -356,5 +370,16 @@ mod tests {
             chosen.set(&all, Some(stored));
             assert_eq!(chosen_replicas(chosen_message(&chosen)).unwrap().of(&all), Some(&read));
         }
+    }
+
+    #[test]
+    fn the_cooldowns_are_loaded_and_stored_under_the_names_that_0_2_0_reads() {
+        let value = |name: &str, value| wire::SettingValue { name: name.to_owned(), value };
+        let settings = vec![value("merge-rest-ms", 5), value("region-rest-ms", 7)];
+        let mut stored = tuning_message(&Tuning::default(), Time::from_millis(0), 0);
+        stored.settings = settings;
+        let loaded = tuning(stored.clone(), Time::from_millis(0), 0);
+        assert_eq!((loaded.set["merge-cooldown-ms"], loaded.set["region-cooldown-ms"]), (5, 7));
+        assert_eq!(tuning_message(&loaded, Time::from_millis(0), 0), stored);
     }
 }

@@ -423,7 +423,7 @@ pub(crate) async fn set_voters(
     typed: &str,
 ) -> Result<Option<String>, Refusal> {
     let parsed = Setting::named(MAX_REPLICAS)
-        .and_then(|setting| setting.parse(MAX_REPLICAS, typed).map(|value| (setting, value)));
+        .and_then(|setting| setting.parse(typed).map(|value| (setting, value)));
     let (setting, value) = match parsed {
         Ok(parsed) => parsed,
         Err(refused) => return Ok(Some(refused.to_string())),

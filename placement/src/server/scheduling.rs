@@ -27,7 +27,7 @@ pub async fn scheduling(
     Ok(wire::SchedulingResponse {
         refusal: refusal.unwrap_or_default(),
         schedulers: Scheduler::ALL.iter().map(|known| scheduler(&cluster, *known, now)).collect(),
-        settings: cluster.settings().iter().flat_map(setting_messages).collect(),
+        settings: cluster.settings().iter().map(setting_message).collect(),
         ..Default::default()
     })
 }
@@ -90,20 +90,14 @@ fn scheduler(cluster: &Cluster, known: Scheduler, now: Time) -> wire::SchedulerS
     }
 }
 
-/// A setting under its name, and then under each deprecated name, by which older tools look it up.
-fn setting_messages(known: &SettingState) -> Vec<wire::SettingState> {
+fn setting_message(known: &SettingState) -> wire::SettingState {
     let spec = &known.setting.spec;
-    let message = |name: &str, meaning: String| wire::SettingState {
-        name: name.to_owned(),
+    wire::SettingState {
+        name: spec.name.to_owned(),
         value: known.value,
         default: known.default,
         low: *spec.range.start(),
         high: *spec.range.end(),
-        meaning,
-    };
-    let mut messages = vec![message(spec.name, spec.description.to_owned())];
-    for alias in spec.aliases {
-        messages.push(message(alias, format!("deprecated name of `{}`", spec.name)));
+        meaning: spec.description.to_owned(),
     }
-    messages
 }

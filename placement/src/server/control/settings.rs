@@ -121,7 +121,7 @@ impl Change {
             }
             _ => typed,
         };
-        let value = setting.parse(own, &typed).map_err(|why| Refusal::invalid(why.to_string()))?;
+        let value = setting.parse(&typed).map_err(|why| Refusal::invalid(why.to_string()))?;
         Ok(Self { setting, typed, value })
     }
 
@@ -136,7 +136,7 @@ impl Change {
 
 fn value_of(leader_state: &LeaderState, name: &str) -> u64 {
     let settings = leader_state.cluster.read().settings();
-    settings.iter().find(|known| known.setting.spec.is_named(name)).map_or(0, |known| known.value)
+    settings.iter().find(|known| known.setting.spec.name == name).map_or(0, |known| known.value)
 }
 
 /// One decision for each setting, which may have been sent under several of its names.
