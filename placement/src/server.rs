@@ -206,8 +206,8 @@ impl Shared {
     }
 
     /// What the clocks of the other members show, of those that respond within a second.
-    pub async fn clocks(&self) -> Vec<Option<u64>> {
-        self.clock_readings().await.into_iter().map(|(_, reading)| Some(reading.wall_ms)).collect()
+    pub async fn clocks(&self) -> Vec<u64> {
+        self.clock_readings().await.into_iter().map(|(_, reading)| reading.wall_ms).collect()
     }
 
     /// Those clocks by the members' addresses, each with the moment of its response.

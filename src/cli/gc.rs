@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use clap::{ArgGroup, Args};
 use esker_client::placement::GcStatus;
 use esker_client::txn::Collected;
-use esker_client::{ClientError, TxnClient};
+use esker_client::TxnClient;
 use esker_model::Timestamp;
 use esker_placement::gc::life_time;
 use esker_rpc::proto::pdpb::GcState;
@@ -92,8 +92,7 @@ struct BarrierView {
 }
 
 impl StateView {
-    /// A placement leader of an earlier release has no `status`, and collects nothing by itself.
-    fn new(state: GcState, status: Option<GcStatus>) -> Self {
+    fn new(state: GcState, status: GcStatus) -> Self {
         let barriers = state.gc_barriers.into_iter().map(|barrier| BarrierView {
             name: Text(barrier.barrier_id.into()),
             timestamp: barrier.barrier_ts,
@@ -101,18 +100,15 @@ impl StateView {
             ttl_ms: (barrier.ttl_seconds != i64::MAX)
                 .then(|| u64::try_from(barrier.ttl_seconds).unwrap_or(0).saturating_mul(1_000)),
         });
-        let safe_point = status.as_ref().map_or(state.gc_safe_point, |status| status.safe_point.0);
+        let safe_point = status.safe_point.0;
         StateView {
             safe_point,
             safe_point_text: safe_point.to_string(),
             txn_safe_point: state.txn_safe_point,
             txn_safe_point_text: state.txn_safe_point.to_string(),
             barriers: barriers.collect(),
-            life_time_ms: status
-                .as_ref()
-                .and_then(|status| status.life_time)
-                .map(|time| time.as_millis() as u64),
-            held_by: status.and_then(|status| status.held_by),
+            life_time_ms: status.life_time.map(|time| time.as_millis() as u64),
+            held_by: status.held_by,
         }
     }
 
@@ -186,11 +182,7 @@ impl GcArguments {
                 Timestamp::new(since.as_millis() as u64, 0)
             });
             let placement = client.kv().placement();
-            let status = match placement.gc_status().await {
-                Ok(status) => Some(status),
-                Err(ClientError::PlacementRefused { .. }) => None,
-                Err(error) => return Err(error.into()),
-            };
+            let status = placement.gc_status().await?;
             let state = StateView::new(placement.gc_state().await?, status);
             return if self.cluster.json { print_json(&state) } else { print(&state.text(now)) };
         }

@@ -226,10 +226,8 @@ async fn print_regions(
     json: bool,
 ) -> Result<(), CliError> {
     let mut regions: Vec<RegionView> = regions.into_iter().map(Into::into).collect();
-    // A placement driver of an older release cannot say.
-    if let Ok(known) = admin.placement().rules(false).await {
-        regions.iter_mut().for_each(|region| region.note_chosen(&known.chosen));
-    }
+    let chosen = admin.placement().rules(false).await?.chosen;
+    regions.iter_mut().for_each(|region| region.note_chosen(&chosen));
     if json { print_json(&regions) } else { print(&region_table(&regions)) }
 }
 

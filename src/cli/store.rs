@@ -21,7 +21,7 @@ use super::error::CliError;
 use super::number::{amount, whole};
 use super::output::{print, print_json};
 use super::region::store;
-use super::view::{DEFAULT_WEIGHT, RegionView, StoreView, labels_text, store_table};
+use super::view::{DEFAULT_WEIGHT, StoreView, labels_text, store_table};
 
 /// The weights that a store can have, in hundredths.
 const MIN_WEIGHT: u32 = 0;
@@ -282,7 +282,7 @@ impl StoreArguments {
                 change_policy(&admin, id, change).await?
             }
         };
-        let store = StoreView::new(admin.store_state(id).await?, &[]);
+        let store = StoreView::new(admin.store_state(id).await?);
         if json { print_json(&store) } else { print(&text(&store)) }
     }
 }
@@ -304,14 +304,7 @@ async fn change_policy(
 
 async fn list(admin: &AdminClient, all: bool, json: bool) -> Result<(), CliError> {
     let states = admin.placement().store_states().await?;
-    let regions = if states.iter().all(|state| state.settings.is_some()) {
-        Vec::new()
-    } else {
-        // Placement is of an earlier release, and has not counted them.
-        admin.regions().await?
-    };
-    let regions: Vec<_> = regions.into_iter().map(RegionView::from).collect();
-    let stores = states.into_iter().map(|state| StoreView::new(state, &regions));
+    let stores = states.into_iter().map(StoreView::new);
     let stores: Vec<_> = stores.filter(|store| all || !store.is_tombstone()).collect();
     if json { print_json(&stores) } else { print(&store_table(&stores)) }
 }
@@ -371,7 +364,7 @@ mod tests {
     fn one_store_shows_what_is_set_of_it() {
         let label = |key: &str, value: &str| StoreLabel { key: key.into(), value: value.into() };
         let mut state = wire::StoreState { replicas: 3, leaders: 1, ..Default::default() };
-        let plain = text(&StoreView::new(state.clone(), &[]));
+        let plain = text(&StoreView::new(state.clone()));
         for unusual in ["set:", "weights:", "limits:"] {
             assert!(!plain.contains(unusual), "{plain}");
         }
@@ -387,7 +380,7 @@ mod tests {
             limits: Some(limits),
             ..Default::default()
         });
-        let output = text(&StoreView::new(state, &[]));
+        let output = text(&StoreView::new(state));
         for line in [
             "replicas:  3, of which 1 lead",
             "set:       zone=a,rack=",

@@ -203,9 +203,6 @@ pub struct StoreView {
     pub successor: Option<u64>,
     /// Of a draining store: a region whose replica can go nowhere.
     pub stranded_region: Option<u64>,
-    /// When the last heartbeat came, in milliseconds since 1970; 0 if none has. Deprecated in favour of
-    /// `heartbeat_age_ms`, which does not depend on two clocks.
-    pub last_heartbeat_ms: u64,
     /// Milliseconds since the store's last heartbeat. None if placement's leader has not had one.
     pub heartbeat_age_ms: Option<u64>,
     /// For how many milliseconds the store has been silent, also if it sent no heartbeat since
@@ -276,8 +273,7 @@ fn label_views(labels: Vec<metapb::StoreLabel>) -> Vec<LabelView> {
 }
 
 impl StoreView {
-    /// `regions` are counted if placement has not done that. One of an earlier release does not.
-    pub fn new(known: wire::StoreState, regions: &[RegionView]) -> Self {
+    pub fn new(known: wire::StoreState) -> Self {
         let liveness = match known.liveness() {
             wire::StoreLiveness::Alive => "alive",
             wire::StoreLiveness::Disconnected => "disconnected",
@@ -286,18 +282,7 @@ impl StoreView {
         };
         let store = known.store.unwrap_or_default();
         let id = store.id;
-        let holds = |region: &&RegionView| region.peers.iter().any(|peer| peer.store == id);
-        let leads =
-            |region: &&RegionView| region.leader.as_ref().is_some_and(|peer| peer.store == id);
-        let (replicas, leaders) = match known.settings {
-            Some(_) => (known.replicas, known.leaders),
-            None => {
-                let (held, led) = (regions.iter().filter(holds), regions.iter().filter(leads));
-                (held.count() as u64, led.count() as u64)
-            }
-        };
         let settings = known.settings.unwrap_or_default();
-        // Placement of an earlier release says nothing of it.
         let policy = known.policy.unwrap_or(wire::StorePolicy {
             leader_weight: DEFAULT_WEIGHT,
             data_weight: DEFAULT_WEIGHT,
@@ -319,15 +304,14 @@ impl StoreView {
             set_labels: label_views(settings.labels),
             version: store.version,
             commit: Some(store.git_hash).filter(|commit| !commit.is_empty()),
-            regions: replicas,
-            leaders,
+            regions: known.replicas,
+            leaders: known.leaders,
             bytes: known.bytes,
             leader_weight: policy.leader_weight,
             data_weight: policy.data_weight,
             limits: policy.limits.map(LimitsView::from),
             successor: given(settings.successor_store_id),
             stranded_region: given(known.stranded_region_id),
-            last_heartbeat_ms: u64::try_from(store.last_heartbeat / 1_000_000).unwrap_or(0),
             heartbeat_age_ms: known.is_heard.then_some(known.silent_ms),
             silent_ms: known.silent_ms,
             damaged: Some(known.damaged).filter(|damaged| !damaged.is_empty()),
@@ -578,14 +562,8 @@ mod tests {
     #[test]
     fn a_store_shows_replicas_leaders_and_heartbeat_age() {
         use wire::StoreLiveness::{Alive, Disconnected, Down};
-        let leader = Peer::voter(PeerId(5), StoreId(1));
-        let regions = [RegionView::new(region(), Some(&leader)), RegionView::new(region(), None)];
-        let view = StoreView::new(state(1_500, Alive), &regions);
-        assert_eq!((view.regions, view.leaders, view.heartbeat_age_ms), (2, 1, Some(1_500)));
-        let settings = Some(wire::StoreSettings::default());
-        let counted = wire::StoreState { replicas: 7, leaders: 3, settings, ..state(0, Alive) };
-        let view = StoreView::new(counted, &[]);
-        assert_eq!((view.regions, view.leaders), (7, 3), "placement has counted");
+        let view = StoreView::new(wire::StoreState { replicas: 7, leaders: 3, ..state(1_500, Alive) });
+        assert_eq!((view.regions, view.leaders, view.heartbeat_age_ms), (7, 3, Some(1_500)));
         for (silent, liveness, shown, age) in [
             (1_500, Alive, "up", "1.5 s ago"),
             (20_000, Disconnected, "disconnected", "20.0 s ago"),
@@ -593,20 +571,20 @@ mod tests {
             (4_000_000, Down, "down", "1 h 6 min ago"),
             (200_000_000, Down, "down", "2 d 7 h ago"),
         ] {
-            let view = StoreView::new(state(silent, liveness), &regions);
+            let view = StoreView::new(state(silent, liveness));
             assert_eq!((view.state, view.silent_ms), (shown, silent));
             let text = store_table(&[view]);
             assert!(text.contains(shown) && text.contains(age), "{text}");
         }
         let unheard = wire::StoreState { is_heard: false, ..state(3_000, Alive) };
-        let unheard = StoreView::new(unheard, &regions);
+        let unheard = StoreView::new(unheard);
         assert_eq!(unheard.heartbeat_age_ms, None);
         assert!(store_table(&[unheard]).contains("none for 3.0 s"));
         let mut gone = state(3_000, Disconnected);
         if let Some(store) = &mut gone.store {
             store.state = metapb::StoreState::Tombstone.into();
         }
-        let gone = StoreView::new(gone, &regions);
+        let gone = StoreView::new(gone);
         assert_eq!((gone.is_tombstone(), gone.heartbeat().as_str()), (true, "-"));
     }
 
@@ -617,21 +595,21 @@ mod tests {
             store.state = metapb::StoreState::Offline.into();
         }
         known.damaged = "block 7 of\n000042.sst".to_owned();
-        let view = StoreView::new(known, &[]);
+        let view = StoreView::new(known);
         assert_eq!((view.state, view.liveness), ("offline", "disconnected"));
         let text = store_table(&[view]);
         assert!(text.contains("offline (disconnected, damaged)"), "{text}");
         assert!(text.ends_with("store 1 is corrupt: block 7 of\\x0A000042.sst"), "{text}");
         let full = wire::StoreState { disk_full: true, ..state(1_000, wire::StoreLiveness::Alive) };
-        let text = store_table(&[StoreView::new(full, &[])]);
+        let text = store_table(&[StoreView::new(full)]);
         assert!(text.contains("up (disk full)"), "{text}");
         let slow = state(1_000, wire::StoreLiveness::Alive);
         let policy = wire::StorePolicy { is_slow: true, leads_nothing: true, ..Default::default() };
         let slow = wire::StoreState { policy: Some(policy), ..slow };
-        let text = store_table(&[StoreView::new(slow, &[])]);
+        let text = store_table(&[StoreView::new(slow)]);
         assert!(text.contains("up (slow, leads nothing)"), "{text}");
         let stranded = wire::StoreState { stranded_region_id: 7, ..wire::StoreState::default() };
-        let text = store_table(&[StoreView::new(stranded, &[])]);
+        let text = store_table(&[StoreView::new(stranded)]);
         assert!(text.contains("its replica of region 7 can go nowhere"), "{text}");
     }
 }

@@ -300,8 +300,8 @@ pub async fn store_heartbeat(
     let (state, unsaved) = {
         let mut cluster = leader_state.cluster.write();
         cluster.stores.check_start(id, &stats)?;
-        // Release 1db0ae6 names no start. It cannot exchange Raft messages with later releases, so it
-        // must not count as up and be given replicas.
+        // Early builds of 0.1.0 report no start number. They cannot exchange Raft messages with later
+        // releases, so such a store must not count as up and be given replicas.
         let is_first_release = |store: &Store| store.descriptor.version == "0.1.0";
         if stats.start == 0 && cluster.stores.get(id).is_some_and(is_first_release) {
             let why =

@@ -100,11 +100,10 @@ impl ClockGuard {
 
 /// Whether the other members confirm a clock that shows `wall_ms`. `others` holds the clocks of
 /// those that responded. Counting this member, the clocks that are at least about as late must
-/// outnumber the rest, and make up at least half of all `members`. A member of an earlier release
-/// responds without its clock. It counts as agreeing, because that release follows every jump.
-pub fn is_shared(wall_ms: u64, others: &[Option<u64>], members: usize) -> bool {
+/// outnumber the rest, and make up at least half of all `members`.
+pub fn is_shared(wall_ms: u64, others: &[u64], members: usize) -> bool {
     let agree =
-        1 + others.iter().filter(|other| other.is_none_or(|ms| is_as_late(ms, wall_ms))).count();
+        1 + others.iter().filter(|other| is_as_late(**other, wall_ms)).count();
     let against = others.len() + 1 - agree;
     agree > against && agree * 2 >= members
 }
@@ -124,8 +123,8 @@ fn is_as_late(other_ms: u64, wall_ms: u64) -> bool {
 /// The starting time of a new cluster: the median of the members' clocks, so that one wrong clock
 /// has no effect. Of two middle values the earlier is taken, because time can still advance from
 /// there to the later one.
-pub fn usual(wall_ms: u64, others: &[Option<u64>]) -> u64 {
-    let mut known: Vec<u64> = others.iter().copied().flatten().chain([wall_ms]).collect();
+pub fn usual(wall_ms: u64, others: &[u64]) -> u64 {
+    let mut known: Vec<u64> = others.iter().copied().chain([wall_ms]).collect();
     known.sort_unstable();
     known[(known.len() - 1) / 2]
 }
@@ -223,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_jump_is_right_when_most_members_have_made_it() {
-        let (right, early) = (Some(NOON + HOUR), Some(NOON));
+        let (right, early) = (NOON + HOUR, NOON);
         for (others, members, expected) in [
             (&[right, early][..], 3, true),
             (&[early, early], 3, false),
@@ -236,8 +235,6 @@ mod tests {
             (&[right], 4, true),
             (&[early], 4, false),
             (&[right, early, early], 4, false),
-            // A member of an earlier release reports no clock.
-            (&[None, early], 3, true),
         ] {
             assert_eq!(is_shared(NOON + HOUR, others, members), expected, "{others:?}");
         }
@@ -261,12 +258,11 @@ mod tests {
 
     #[test]
     fn a_new_cluster_does_not_begin_with_the_time_of_a_single_wild_clock() {
-        let (noon, wild) = (Some(NOON), Some(NOON + YEAR));
+        let (noon, wild) = (NOON, NOON + YEAR);
         assert_eq!(usual(NOON + YEAR, &[noon, noon]), NOON);
         assert_eq!(usual(NOON, &[wild, noon]), NOON);
-        assert_eq!(usual(NOON, &[Some(0), noon]), NOON);
+        assert_eq!(usual(NOON, &[0, noon]), NOON);
         assert_eq!(usual(NOON + YEAR, &[noon]), NOON);
-        assert_eq!(usual(NOON, &[None]), NOON);
         assert_eq!(usual(NOON, &[]), NOON);
     }
 }

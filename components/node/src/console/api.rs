@@ -212,13 +212,8 @@ async fn forward(console: &Console, view: &str, query: &str) -> Result<Reply, St
     let request = Request::get(format!("/console/api/{view}")).header(FORWARDED_HEADER, "1");
     let request = request.body(Body::from(Bytes::from(query.to_owned())));
     let request = request.map_err(|error| error.to_string())?;
-    match peers::exchange(&console.parts.dialer, &leader, request, FORWARD_TIMEOUT).await {
-        Ok((StatusCode::NOT_FOUND, body)) if body.is_empty() => {
-            Err(format!("placement's leader at {leader} runs a release without a console"))
-        }
-        Ok(reply) => Ok(reply),
-        Err(why) => Err(format!("placement's leader does not respond: {why}")),
-    }
+    let reply = peers::exchange(&console.parts.dialer, &leader, request, FORWARD_TIMEOUT).await;
+    reply.map_err(|why| format!("placement's leader does not respond: {why}"))
 }
 
 /// The address of the first member that says that it leads.

@@ -42,9 +42,7 @@ pub async fn exchange(
         if let Some(refusal) = call.filter(|it| it.code() == tonic::Code::Unauthenticated) {
             return Err(format!("{address}: {}", refusal.message()));
         }
-        // An earlier release takes an unknown path for a gRPC method.
-        let is_grpc = response.headers().contains_key("grpc-status");
-        let status = if is_grpc { StatusCode::NOT_FOUND } else { response.status() };
+        let status = response.status();
         let body = to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
         Ok((status, body.map_err(|error| format!("{address}: {error}"))?))
     };

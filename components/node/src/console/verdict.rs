@@ -149,7 +149,7 @@ fn missing_leader(found: &mut Findings, members: &[Member], context: &Context) {
     let silent = named(members.iter().filter(|it| !it.responds).map(|it| it.address.clone()));
     if let Some(leader) = members.iter().find(|member| member.leads) {
         let what = format!("placement's leader at {} gives no status", leader.address);
-        let todo = "It is new, overloaded, or runs an earlier release. Check the stores:";
+        let todo = "It was just elected, or is overloaded. Check the stores:";
         found.add((Severity::Warning, "no_status"), what, todo, "store list");
     } else if responding * 2 > members.len() {
         let what = "placement has no leader, although a majority of its members respond".to_owned();
