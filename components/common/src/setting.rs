@@ -8,11 +8,10 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use jiff::{Span, SpanRelativeTo};
+
 /// The most characters of a rejected value that its error repeats.
 const MAX_ECHOED_CHARS: usize = 64;
-/// With these two bounds no sum of a duration's terms comes near an overflow.
-const MAX_DURATION_BYTES: usize = 64;
-const MAX_DURATION_DIGITS: usize = 12;
 
 /// What a setting's value counts, and so what may be typed in place of a bare number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -212,23 +211,12 @@ pub fn parse_size(text: &str) -> Option<u64> {
     u64::try_from(scaled / scale).ok().filter(|_| scaled.is_multiple_of(scale))
 }
 
-/// Parses numbers with units from milliseconds to weeks, in any case, such as `1h30m`, `1.5h` or
-/// `10 minutes`. Months and years have no one length, and are refused.
+/// Parses numbers with units up to weeks, in any case, such as `1h30m`, `1.5h` or `10 minutes`. Months
+/// and years are refused, because their length varies. A comma is refused, because `1,500s` is 1.5
+/// seconds in some countries and 1500 in others.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    const UNITS: &str = "ms msec millis s sec secs second seconds m min mins minute minutes \
-                         h hr hrs hour hours d day days w week weeks";
-    // `humantime` alone would read `10M` as ten months, and `1 2h` as twelve hours.
-    let text = text.trim().to_ascii_lowercase();
-    let is_number = |part: &str| {
-        part.trim_start_matches('0').len() <= MAX_DURATION_DIGITS
-            && part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
-    };
-    let is_unit = |part: &str| matches!(part, "" | ".") || UNITS.split(' ').any(|it| it == part);
-    let is_well_formed = text.len() <= MAX_DURATION_BYTES
-        && text.ends_with(char::is_alphabetic)
-        && text.split(char::is_alphabetic).map(str::trim).all(is_number)
-        && text.split(char::is_numeric).map(str::trim).all(is_unit);
-    is_well_formed.then(|| humantime::parse_duration(&text).ok())?
+    let span: Span = text.trim().to_ascii_lowercase().parse().ok().filter(|_| !text.contains(','))?;
+    span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
 }
 
 #[cfg(test)]
