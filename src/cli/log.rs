@@ -1,25 +1,23 @@
-//! The log of a server: its filter, and its lines as text or as JSON on standard error.
+//! A server's log: its filter, and its lines as text or JSON on standard error.
 //!
-//! An event is one line in either format. Whatever it quotes of keys, labels and peers' messages
-//! cannot act on a terminal, and has a bounded length.
+//! `tracing-subscriber` formats the lines. This module only makes their values safe to read: an event
+//! may quote keys, labels and peers' messages, so every value is escaped and truncated.
 
-use std::fmt::{self, Write as _};
-use std::io::{IsTerminal as _, Write as _};
+use std::fmt;
+use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 
 use clap::{Args, ValueEnum};
 use esker_common::text::Inert;
 use esker_model::StoreId;
 use esker_node::placement_member::ids;
-use serde_json::Value;
-use tracing::field::{Field, Visit};
-use tracing::{Event, Level, Subscriber};
+use serde_json::{Map, Value, json};
+use tracing::field::Field;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::format::{Writer, debug_fn};
 use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
-use tracing_subscriber::registry::LookupSpan;
 
 use super::error::CliError;
 use super::number::choice;
@@ -29,6 +27,9 @@ const LOG_VARIABLE: &str = "ESKER_LOG";
 
 /// The most bytes of a message or a field. A key alone may have 46 kB as text.
 const MAX_TEXT_BYTES: usize = 4 << 10;
+
+/// The largest integer that every JSON reader keeps exactly.
+const MAX_EXACT_INTEGER: u64 = 1 << 53;
 
 /// The format of this process's log, once there is one.
 static FORMAT: OnceLock<Format> = OnceLock::new();
@@ -53,24 +54,34 @@ impl LogArguments {
     pub fn start(&self, default: &str) -> Result<(), CliError> {
         let format = *FORMAT.get_or_init(|| self.log_format);
         let typed = std::env::var(LOG_VARIABLE).unwrap_or_default();
-        let (directives, unknown) = directives(&typed, default);
+        let unknown = unknown_level(&typed);
+        let directives = if typed.trim().is_empty() || unknown.is_some() { default } else { &typed };
         let filter = EnvFilter::try_new(directives)
             .map_err(|error| CliError::Log { variable: LOG_VARIABLE, reason: error.to_string() })?;
-        let log = tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
-            .with_writer(std::io::stderr)
-            .event_format(format);
-        // A program that embeds the command line may have set up its own log, which is left alone.
-        let _ = log.try_init();
+        let log = tracing_subscriber::fmt().with_env_filter(filter);
+        // This fails if the process already has a log, which is then left alone.
+        let _ = match format {
+            Format::Text => log
+                .with_ansi(io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
+                .with_writer(io::stderr)
+                .fmt_fields(debug_fn(write_field).delimited(" "))
+                .try_init(),
+            Format::Json => log
+                .json()
+                .flatten_event(true)
+                .with_current_span(false)
+                .with_span_list(false)
+                .with_writer(|| JsonLines)
+                .try_init(),
+        };
         if format == Format::Json {
             std::panic::set_hook(Box::new(|panic| error(&panic.to_string())));
         }
         tracing::info!("esker {}", super::BUILD);
-        for word in unknown {
+        if let Some(word) = unknown {
             tracing::warn!(
-                "{LOG_VARIABLE}: `{word}` is no level, and the default applies: choose off, error, \
-                 warn, info, debug or trace"
+                "{LOG_VARIABLE}: `{word}` is not a level, so the default applies: choose off, error, \
+                 warn, info, debug or trace, or write MODULE=LEVEL"
             );
         }
         Ok(())
@@ -79,53 +90,71 @@ impl LogArguments {
 
 /// Writes an error to standard error in the log's format, whatever the filter is.
 pub fn error(message: &str) {
-    let line = match FORMAT.get() {
-        Some(Format::Json) => {
-            Record { message: message.to_owned(), fields: Vec::new() }.json(Level::ERROR, "esker")
-        }
-        _ => format!("error: {message}"),
+    let line = if FORMAT.get() == Some(&Format::Json) {
+        let mut now = String::new();
+        let _ = SystemTime.format_time(&mut Writer::new(&mut now));
+        json!({ "timestamp": now, "level": "ERROR", "target": "esker", "message": message }).to_string()
+    } else {
+        format!("error: {message}")
     };
     // If standard error is closed, there is no other place for a message.
-    let _ = writeln!(std::io::stderr(), "{line}");
+    let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// The filter for what was typed, and the words in it that are neither levels nor modules. The filter
-/// would take such a word for a module, and log nothing.
-fn directives<'a>(typed: &'a str, default: &str) -> (String, Vec<&'a str>) {
-    /// The crates that log, besides Esker's.
-    const LIBRARIES: [&str; 7] = ["axum", "h2", "hyper", "hyper_util", "tokio", "tonic", "tower"];
-    let (mut known, mut unknown) = (Vec::new(), Vec::new());
-    let parts = typed.trim().trim_matches(['"', '\'']).split(',').map(str::trim);
-    for part in parts.filter(|part| !part.is_empty()) {
-        let is_module =
-            part.starts_with("esker") || part.contains([':', '[']) || LIBRARIES.contains(&part);
-        match (part.split_once('=').filter(|_| !part.contains('[')), level(part)) {
-            (Some((module, word)), _) => {
-                let word = level(word).map_or_else(|| word.to_owned(), |level| level.to_string());
-                known.push(format!("{}={word}", module.trim().replace('-', "_")));
-            }
-            (None, Some(level)) => known.push(level.to_string()),
-            (None, None) if is_module => known.push(part.to_owned()),
-            (None, None) => unknown.push(part),
-        }
-    }
-    if known.is_empty() || !unknown.is_empty() {
-        known.insert(0, default.to_owned());
-    }
-    (known.join(","), unknown)
+/// The first bare word of a filter that is not a level. `EnvFilter` would take a misspelt level for the
+/// name of a module, and silently log nothing.
+fn unknown_level(filter: &str) -> Option<&str> {
+    let mut words = filter.split(',').map(str::trim).filter(|part| !part.contains('='));
+    words.find(|word| word.parse::<LevelFilter>().is_err())
 }
 
-/// A level, also by the names that other programs have for it.
-fn level(word: &str) -> Option<LevelFilter> {
-    match word.trim().to_ascii_lowercase().as_str() {
-        "" => None,
-        "none" | "quiet" | "silent" => Some(LevelFilter::OFF),
-        "err" | "errors" | "fatal" | "critical" => Some(LevelFilter::ERROR),
-        "warning" | "warnings" => Some(LevelFilter::WARN),
-        "information" | "notice" => Some(LevelFilter::INFO),
-        "verbose" => Some(LevelFilter::DEBUG),
-        other => other.parse().ok(),
+/// A message or a field's value, truncated, with control characters escaped and members named.
+fn sanitized(text: &str) -> String {
+    let end = text.floor_char_boundary(MAX_TEXT_BYTES);
+    let ellipsis = if end < text.len() { "..." } else { "" };
+    format!("{}{ellipsis}", Inert(&with_member_names(&text[..end])))
+}
+
+/// Writes one field of a text line.
+fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
+    let text = sanitized(&format!("{value:?}"));
+    match field.name() {
+        "message" => write!(line, "{text}"),
+        name => write!(line, "{name}={text}"),
     }
+}
+
+/// Standard error for JSON lines. The library's JSON format has no hook for values, so each line is
+/// sanitized here. It arrives in a single write.
+struct JsonLines;
+
+impl io::Write for JsonLines {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        io::stderr().write_all(sanitized_json(line)?.as_bytes())?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
+}
+
+fn sanitized_json(line: &[u8]) -> serde_json::Result<String> {
+    let mut event: Map<String, Value> = serde_json::from_slice(line)?;
+    for (name, value) in &mut event {
+        let text = match &*value {
+            Value::String(text) => text.clone(),
+            Value::Number(number) if number.is_u64() => number.to_string(),
+            _ => continue,
+        };
+        // An id is a number whether it was logged as one or through `Display`.
+        let is_exact = |number: &u64| *number <= MAX_EXACT_INTEGER && number.to_string() == text;
+        *value = match text.parse::<u64>().ok().filter(is_exact) {
+            Some(number) if name != "message" => Value::from(number),
+            _ => sanitized(&text).into(),
+        };
+    }
+    Ok(format!("{}\n", Value::Object(event)))
 }
 
 /// The text with `member-N` for the store id of each placement member, which no command shows. That
@@ -151,133 +180,26 @@ fn member_name(number: u64) -> Option<String> {
     is_member.then(|| format!("member-{member}"))
 }
 
-/// The contents of one event.
-#[derive(Default)]
-struct Record {
-    message: String,
-    fields: Vec<(&'static str, Value)>,
-}
-
-impl Visit for Record {
-    fn record_u64(&mut self, field: &Field, value: u64) {
-        /// Many readers of JSON round larger numbers.
-        const MAX_EXACT: u64 = 1 << 53;
-        if value > MAX_EXACT {
-            self.record_str(field, &value.to_string());
-        } else {
-            self.fields.push((field.name(), value.into()));
-        }
-    }
-
-    fn record_i64(&mut self, field: &Field, value: i64) {
-        self.fields.push((field.name(), value.into()));
-    }
-
-    fn record_bool(&mut self, field: &Field, value: bool) {
-        self.fields.push((field.name(), value.into()));
-    }
-
-    fn record_str(&mut self, field: &Field, value: &str) {
-        let end = value.floor_char_boundary(MAX_TEXT_BYTES);
-        let ellipsis = if end < value.len() { "..." } else { "" };
-        let text = format!("{}{ellipsis}", Inert(&with_member_names(&value[..end])));
-        if field.name() == "message" {
-            self.message = text;
-        } else {
-            self.fields.push((field.name(), text.into()));
-        }
-    }
-
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        // Ids come as text, and are numbers like those that come as such.
-        let text = format!("{value:?}");
-        match text.parse::<u64>() {
-            Ok(number) if field.name() != "message" && number.to_string() == text => {
-                self.record_u64(field, number);
-            }
-            _ => self.record_str(field, &text),
-        }
-    }
-}
-
-fn now() -> String {
-    let mut time = String::new();
-    let _ = SystemTime.format_time(&mut Writer::new(&mut time));
-    time
-}
-
-impl Record {
-    fn json(self, level: Level, target: &str) -> String {
-        let head: [(&str, Value); 4] = [
-            ("timestamp", now().into()),
-            ("level", level.as_str().into()),
-            ("target", target.into()),
-            ("message", self.message.into()),
-        ];
-        let entries = head.into_iter().chain(self.fields);
-        let entries: Vec<_> =
-            entries.map(|(name, value)| format!("{}:{value}", Value::from(name))).collect();
-        format!("{{{}}}", entries.join(","))
-    }
-
-    fn text(self, level: Level, target: &str, has_colour: bool) -> String {
-        let (on, off) = match level {
-            Level::ERROR if has_colour => ("\x1B[31m", "\x1B[0m"),
-            Level::WARN if has_colour => ("\x1B[33m", "\x1B[0m"),
-            _ => ("", ""),
-        };
-        let mut line =
-            format!("{} {on}{:>5}{off} {target}: {}", now(), level.as_str(), self.message);
-        for (name, value) in self.fields {
-            let _ = match value {
-                Value::String(text) if text.is_empty() || text.contains([' ', '"']) => {
-                    write!(line, " {name}=\"{}\"", text.replace('"', "\\\""))
-                }
-                Value::String(text) => write!(line, " {name}={text}"),
-                other => write!(line, " {name}={other}"),
-            };
-        }
-        line
-    }
-}
-
-impl<S, N> FormatEvent<S, N> for Format
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        _: &FmtContext<'_, S, N>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        let mut record = Record::default();
-        event.record(&mut record);
-        let (level, target) = (*event.metadata().level(), event.metadata().target());
-        let line = match self {
-            Format::Text => record.text(level, target, writer.has_ansi_escapes()),
-            Format::Json => record.json(level, target),
-        };
-        writeln!(writer, "{line}")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_level_has_several_names_and_an_unknown_one_leaves_the_default() {
-        for (typed, filter, unknown) in [
-            ("", "info", vec![]),
-            ("WARNING", "warn", vec![]),
-            ("err, esker-raft = verbose", "error,esker_raft=debug", vec![]),
-            ("esker_raft", "esker_raft", vec![]),
-            ("loud", "info", vec!["loud"]),
-        ] {
-            assert_eq!(directives(typed, "info"), (filter.to_owned(), unknown), "{typed}");
-        }
+    fn only_a_bare_word_that_is_not_a_level_is_reported() {
+        let filters = ["", "WARN", "warn,esker_raft=debug", "info,loud"];
+        assert_eq!(filters.map(unknown_level), [None, None, None, Some("loud")]);
+    }
+
+    #[test]
+    fn a_json_line_has_escaped_and_bounded_texts_and_exact_numbers() {
+        let key = "k".repeat(2 * MAX_TEXT_BYTES);
+        let event = json!({ "message": "a\x1B[2J", "key": key, "store": "7", "ts": 1_u64 << 60 });
+        let line = sanitized_json(event.to_string().as_bytes()).expect("it is JSON");
+        let key = format!("{}...", &key[..MAX_TEXT_BYTES]);
+        assert_eq!(
+            serde_json::from_str::<Value>(&line).expect("it is JSON"),
+            json!({ "message": r"a\x1B[2J", "key": key, "store": 7, "ts": "1152921504606846976" })
+        );
     }
 
     #[test]

@@ -75,5 +75,5 @@ async fn an_unknown_level_is_reported() {
     // The node ends at its configuration, after the log has begun.
     let start = ["playground", "--port", "0", "--config", "no such file"];
     let errors = run_with(&start, &[("ESKER_LOG", "loud")]).await.errors;
-    assert!(errors.contains("WARN") && errors.contains("`loud` is no level"), "{errors}");
+    assert!(errors.contains("WARN") && errors.contains("`loud` is not a level"), "{errors}");
 }

@@ -14,13 +14,13 @@ pub(super) fn log_start(builder: &NodeBuilder, directory: &Path, address: &str, 
     let labels: Vec<_> =
         builder.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
+        version = %env!("CARGO_PKG_VERSION"),
         data_dir = %std::path::absolute(directory).as_deref().unwrap_or(directory).display(),
-        listen = builder.listen,
-        advertise = address,
-        join = builder.join.join(","),
-        roles,
-        labels = (!labels.is_empty()).then(|| labels.join(",")),
+        listen = %builder.listen,
+        advertise = %address,
+        join = %builder.join.join(","),
+        %roles,
+        labels = (!labels.is_empty()).then(|| tracing::field::display(labels.join(","))),
         "starting a node"
     );
     let settings = effective_settings(builder);
