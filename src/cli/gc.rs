@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use clap::{ArgGroup, Args};
+use esker_client::TxnClient;
 use esker_client::placement::GcStatus;
 use esker_client::txn::Collected;
-use esker_client::TxnClient;
 use esker_model::Timestamp;
 use esker_placement::gc::life_time;
 use esker_rpc::proto::pdpb::GcState;

@@ -55,7 +55,8 @@ impl LogArguments {
         let format = *FORMAT.get_or_init(|| self.log_format);
         let typed = std::env::var(LOG_VARIABLE).unwrap_or_default();
         let unknown = unknown_level(&typed);
-        let directives = if typed.trim().is_empty() || unknown.is_some() { default } else { &typed };
+        let directives =
+            if typed.trim().is_empty() || unknown.is_some() { default } else { &typed };
         let filter = EnvFilter::try_new(directives)
             .map_err(|error| CliError::Log { variable: LOG_VARIABLE, reason: error.to_string() })?;
         let log = tracing_subscriber::fmt().with_env_filter(filter);
@@ -93,7 +94,8 @@ pub fn error(message: &str) {
     let line = if FORMAT.get() == Some(&Format::Json) {
         let mut now = String::new();
         let _ = SystemTime.format_time(&mut Writer::new(&mut now));
-        json!({ "timestamp": now, "level": "ERROR", "target": "esker", "message": message }).to_string()
+        json!({ "timestamp": now, "level": "ERROR", "target": "esker", "message": message })
+            .to_string()
     } else {
         format!("error: {message}")
     };

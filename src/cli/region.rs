@@ -226,8 +226,10 @@ async fn print_regions(
     json: bool,
 ) -> Result<(), CliError> {
     let mut regions: Vec<RegionView> = regions.into_iter().map(Into::into).collect();
-    let chosen = admin.placement().rules(false).await?.chosen;
-    regions.iter_mut().for_each(|region| region.note_chosen(&chosen));
+    // A certificate may have the right to list regions, but not to read the rules.
+    if let Ok(known) = admin.placement().rules(false).await {
+        regions.iter_mut().for_each(|region| region.note_chosen(&known.chosen));
+    }
     if json { print_json(&regions) } else { print(&region_table(&regions)) }
 }
 

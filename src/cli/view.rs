@@ -562,7 +562,8 @@ mod tests {
     #[test]
     fn a_store_shows_replicas_leaders_and_heartbeat_age() {
         use wire::StoreLiveness::{Alive, Disconnected, Down};
-        let view = StoreView::new(wire::StoreState { replicas: 7, leaders: 3, ..state(1_500, Alive) });
+        let view =
+            StoreView::new(wire::StoreState { replicas: 7, leaders: 3, ..state(1_500, Alive) });
         assert_eq!((view.regions, view.leaders, view.heartbeat_age_ms), (7, 3, Some(1_500)));
         for (silent, liveness, shown, age) in [
             (1_500, Alive, "up", "1.5 s ago"),

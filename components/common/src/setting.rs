@@ -215,7 +215,8 @@ pub fn parse_size(text: &str) -> Option<u64> {
 /// and years are refused, because their length varies. A comma is refused, because `1,500s` is 1.5
 /// seconds in some countries and 1500 in others.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let span: Span = text.trim().to_ascii_lowercase().parse().ok().filter(|_| !text.contains(','))?;
+    let span: Span =
+        text.trim().to_ascii_lowercase().parse().ok().filter(|_| !text.contains(','))?;
     span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
 }
 

@@ -161,10 +161,7 @@ impl Cluster {
             Decision::Override { name, value, for_ms } => {
                 let setting = Setting::named(name)?;
                 let until = now.plus_millis(*for_ms);
-                self.config
-                    .tuning
-                    .overrides
-                    .insert(setting.spec.name.to_owned(), (*value, until));
+                self.config.tuning.overrides.insert(setting.spec.name.to_owned(), (*value, until));
                 setting.write(&mut self.config, &mut self.operators.limits, *value);
                 self.expire_overrides(now);
             }

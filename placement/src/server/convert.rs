@@ -274,7 +274,10 @@ pub fn tuning(message: wire::Tuning, now: Time, wall_ms: u64) -> Tuning {
         tuning.set.insert(setting_name(&name), value);
     }
     for wire::SettingOverride { name, value, until_ms } in message.overrides {
-        tuning.overrides.insert(setting_name(&name), (value, now.plus_millis(until_ms.saturating_sub(wall_ms))));
+        tuning.overrides.insert(
+            setting_name(&name),
+            (value, now.plus_millis(until_ms.saturating_sub(wall_ms))),
+        );
     }
     for wire::PausedScheduler { name, until_ms } in message.paused {
         let left = Some(until_ms).filter(|until_ms| *until_ms != 0);

@@ -102,8 +102,7 @@ impl ClockGuard {
 /// those that responded. Counting this member, the clocks that are at least about as late must
 /// outnumber the rest, and make up at least half of all `members`.
 pub fn is_shared(wall_ms: u64, others: &[u64], members: usize) -> bool {
-    let agree =
-        1 + others.iter().filter(|other| is_as_late(**other, wall_ms)).count();
+    let agree = 1 + others.iter().filter(|other| is_as_late(**other, wall_ms)).count();
     let against = others.len() + 1 - agree;
     agree > against && agree * 2 >= members
 }

@@ -8,10 +8,10 @@ use std::fmt;
 
 use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
-use esker_model::limits::MAX_ID;
-use esker_model::{RegionId, StoreId};
 use esker_common::setting::Unit;
 use esker_common::text::display_key;
+use esker_model::limits::MAX_ID;
+use esker_model::{RegionId, StoreId};
 use serde::de::{DeserializeOwned, Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -101,7 +101,10 @@ impl<T> TryFrom<Vec<T>> for List<T> {
 
     fn try_from(items: Vec<T>) -> Result<Self, String> {
         if items.len() > MAX_LIST_ITEMS {
-            return Err(format!("{} items are too many: send at most {MAX_LIST_ITEMS}", items.len()));
+            return Err(format!(
+                "{} items are too many: send at most {MAX_LIST_ITEMS}",
+                items.len()
+            ));
         }
         Ok(Self(items))
     }

@@ -53,7 +53,10 @@ async fn all(Extension(leader_state): LeaderExtension) -> Json<Value> {
 
 /// The value of a setting, or a group of settings such as `schedule`.
 #[derive(Deserialize, Serialize)]
-#[serde(untagged, expecting = "expected a setting's value, or a group that names each setting once")]
+#[serde(
+    untagged,
+    expecting = "expected a setting's value, or a group that names each setting once"
+)]
 enum SettingJson {
     Group(Object<Value>),
     Text(String),

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
-use esker_rpc::proto::pdpb;
 use esker_common::setting::Unit;
+use esker_rpc::proto::pdpb;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -161,10 +161,7 @@ impl Query {
     }
 
     fn get(&self, name: &str) -> Option<&[u8]> {
-        self.0
-            .iter()
-            .find(|(sent, _)| is_spelling(sent, name))
-            .map(|(_, value)| value.as_slice())
+        self.0.iter().find(|(sent, _)| is_spelling(sent, name)).map(|(_, value)| value.as_slice())
     }
 
     /// Whether the name is there, with whatever value.

@@ -127,13 +127,35 @@ fn onto(region: &Region, stores: &[StoreId]) -> ReplicaChanges {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 enum OperatorBody {
-    TransferLeader { region_id: Id, to_store_id: Id },
-    TransferPeer { region_id: Id, from_store_id: Id, to_store_id: Id },
-    TransferRegion { region_id: Id, to_store_ids: List<Id> },
-    AddPeer { region_id: Id, store_id: Id },
-    AddLearner { region_id: Id, store_id: Id },
-    RemovePeer { region_id: Id, store_id: Id },
-    MergeRegion { source_region_id: Id, target_region_id: Id },
+    TransferLeader {
+        region_id: Id,
+        to_store_id: Id,
+    },
+    TransferPeer {
+        region_id: Id,
+        from_store_id: Id,
+        to_store_id: Id,
+    },
+    TransferRegion {
+        region_id: Id,
+        to_store_ids: List<Id>,
+    },
+    AddPeer {
+        region_id: Id,
+        store_id: Id,
+    },
+    AddLearner {
+        region_id: Id,
+        store_id: Id,
+    },
+    RemovePeer {
+        region_id: Id,
+        store_id: Id,
+    },
+    MergeRegion {
+        source_region_id: Id,
+        target_region_id: Id,
+    },
     SplitRegion {
         region_id: Id,
         policy: SplitPolicy,
@@ -189,7 +211,9 @@ async fn begin(
         OperatorBody::TransferRegion { region_id, to_store_ids } => {
             let stores: Vec<_> = to_store_ids.0.into_iter().map(Id::store).collect();
             if stores.is_empty() {
-                return Err(ApiError::invalid("`to_store_ids` is empty: list the replicas' stores"));
+                return Err(ApiError::invalid(
+                    "`to_store_ids` is empty: list the replicas' stores",
+                ));
             }
             let (id, cluster) = (region_id.region(), leader_state.cluster.read());
             let unknown = || ApiError::unknown(format!("region {id} is not known"));
@@ -215,7 +239,9 @@ async fn begin(
         OperatorBody::SplitRegion { region_id, policy, keys, .. } => {
             let keys = keys.map(body::keys).unwrap_or_default();
             if keys.is_empty() == (policy == SplitPolicy::UseKey) {
-                return Err(ApiError::invalid("the policy usekey needs `keys`, and no other takes any"));
+                return Err(ApiError::invalid(
+                    "the policy usekey needs `keys`, and no other takes any",
+                ));
             }
             control::split(&leader_state, region_id.region(), keys)?;
             return Ok(DONE);

@@ -277,7 +277,11 @@ async fn one(
     known.ok_or_else(|| ApiError::unknown(format!("there is no rule {group}/{id}")))
 }
 
-async fn set(_: NoQuery, Extension(leader_state): LeaderExtension, JsonBody(rule): JsonBody<RuleJson>) -> JsonResult {
+async fn set(
+    _: NoQuery,
+    Extension(leader_state): LeaderExtension,
+    JsonBody(rule): JsonBody<RuleJson>,
+) -> JsonResult {
     let layer = Layer::try_from(rule)?;
     rules::change_layers(&leader_state, |layers| layers.set(layer)).await?;
     Ok(DONE)

@@ -171,7 +171,8 @@ async fn configure(
     let scheduler = named(&leader_state, &name)?;
     // What was listed may come back with the change.
     let listed = shown(&leader_state, scheduler);
-    let changed: Map<_, _> = sent.into_iter().filter(|(name, value)| listed.get(name) != Some(value)).collect();
+    let changed: Map<_, _> =
+        sent.into_iter().filter(|(name, value)| listed.get(name) != Some(value)).collect();
     control::change_scheduler_settings(&leader_state, scheduler, &changed).await?;
     Ok(DONE)
 }

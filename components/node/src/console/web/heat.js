@@ -183,7 +183,6 @@ export default {
   },
   render(heat, _, parameters) {
     const [[, name, format]] = selection(parameters);
-    if (!heat.cells) return card({ title: "Heat map" }, empty("Placement's leader runs an earlier release", "Open the console on that node."));
     const max = Math.max(0, ...heat.cells.map((cells) => Math.max(0, ...cells.map((cell) => cell[2]))));
     const title = `${name} by key range`;
     const note = "A line is a hot range; a diagonal is access in key order. A cell leads to its region. The history starts anew with each placement leader.";
