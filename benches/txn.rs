@@ -11,8 +11,8 @@
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use esker::model::memcomparable;
 use esker::{Bytes, ClientError, Cluster, ClusterOptions, TxnClient, TxnOptions};
+use esker_model::memcomparable;
 use futures_util::future::join_all;
 
 /// That of the binary `esker`, for RocksDB, too.

@@ -1,20 +1,21 @@
-//! Esker: a sharded, replicated key-value storage engine that speaks TiKV's client
-//! protocol, as one binary and as one crate to embed.
+//! Esker is a sharded, replicated key-value store that speaks TiKV's protocol. This crate embeds a
+//! node in a program, and has the clients of a cluster.
 //!
 //! | to | use |
 //! |---|---|
 //! | run a node in this process, alone or as one of many | [`Node`], with [`NodeSettings`] and [`Roles`] |
-//! | run a whole cluster in this process, for tests and for a first look | [`Cluster`] |
-//! | read and write keys | [`KvClient`], from [`Node::client`] or [`Cluster::client`] |
-//! | read and write keys in transactions | [`TxnClient`], from [`Node::txn_client`] or [`Cluster::txn_client`] |
-//! | take locks and elect leaders, with fencing tokens | `concurrency`, behind the feature `etcd` |
-//! | look up regions and stores, take ids and timestamps | [`PlacementClient`], from [`Node::placement`] |
-//! | split regions, move their leaders, change the placement members | [`AdminClient`] |
-//! | reach a cluster that runs elsewhere | [`PlacementClient::connect`], and a client made of it |
-//! | know what an error asks for | [`Error`] of a start, [`ClientError`] of a client, and the [`ErrorKind`] of both |
+//! | run a whole cluster in this process, for tests | [`Cluster`] |
+//! | connect to a remote cluster | [`PlacementClient::connect`] |
+//! | read and write raw keys | [`KvClient`], from [`Node::client`] or [`PlacementClient::client`] |
+//! | run transactions | [`TxnClient`], from [`Node::txn_client`] or [`PlacementClient::txn_client`] |
+//! | follow the changes of a range | [`watch`] |
+//! | split and merge regions, move replicas and leaders | [`AdminClient`] |
+//! | take locks and elect leaders | `concurrency`, behind the feature `etcd` |
+//! | back up, restore, import and export | `backup`, behind the feature `backup` |
+//! | handle a failure | [`Error`] of a node, [`ClientError`] of a client, and the [`ErrorKind`] of both |
 //!
-//! A node's own client makes requests to regions that are led on that node by function calls, not
-//! RPCs. A whole program:
+//! A node's own client reaches the regions that the node leads by function calls, not RPCs. This is a
+//! complete program:
 //!
 //! ```no_run
 //! use esker::Node;
@@ -30,60 +31,84 @@
 //! }
 //! ```
 //!
-//! The command line, the benchmark, and what they alone need, are behind the feature `cli`, which
-//! is on by default. A program that embeds a node turns it off with `default-features = false`.
-//!
-//! The binary uses jemalloc as its allocator. A program that embeds a node writes faster with it, too, by
-//! 7 to 12 % where that was measured. RocksDB must use it as well: take the crate `tikv-jemallocator` with
-//! the feature `override_allocator_on_supported_platforms`, and the binary's `malloc_conf`.
-//!
-//! [`Node::metrics`] returns one node's metrics. The counters and distributions of all nodes also go to
-//! the global recorder of the crate `metrics`, if the program installs one before it starts the first node.
+//! The command line and its dependencies are behind the default feature `cli`. A program that embeds
+//! a node turns it off with `default-features = false`. `docs/embedding.md` describes how a node
+//! affects its process: threads, logs, metrics and the allocator.
+
+// This file is the whole public interface. Export each item by name, and none whose documented
+// signatures name a protobuf or tonic type.
 
 #![warn(missing_docs)]
 
 #[cfg(feature = "cli")]
-pub mod cli;
-#[cfg(feature = "cli")]
 #[doc(hidden)]
-pub use esker_ycsb as ycsb;
+pub mod cli;
+#[cfg(doctest)]
+mod manual;
 
-/// One node: a store, a placement member, or both, behind one port.
-pub mod node {
-    pub use esker_node::node::{
-        Address, AddressError, AddressesError, ConfigError, Node, NodeBuilder, NodeConfig,
-        NodeSettings, Roles, SETTINGS, Setting, SettingError,
+/// The type of keys and values, cheap to clone. `String`, `Vec<u8>` and `&'static str` convert to it.
+pub use bytes::Bytes;
+#[doc(inline)]
+pub use esker_client::{
+    AdminClient, ClientError, ErrorKind, KvClient, PlacementClient, RegionInfo, Snapshot,
+    Transaction, TxnClient, TxnOptions,
+    admin::{Scattered, SplitAt, StoreInfo},
+    kv::{KeyTtl, Pair, Swap},
+    txn::{Collected, Page, Resolved},
+};
+#[doc(inline)]
+pub use esker_model::{
+    DownPeer, EmptyRange, Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Timestamp,
+};
+#[doc(inline)]
+pub use esker_node::{
+    COMMIT, Cluster, ClusterOptions, Error, MAX_STORES, Node, NodeBuilder, NodeConfig,
+    NodeSettings, Roles, VERSION, node::SettingError,
+};
+#[doc(inline)]
+pub use esker_rpc::tls::{Credentials, Tls, TlsError, TlsMode};
+
+/// Watches deliver the changes of a range of keys as they happen. Open one with [`TxnClient::watch`]
+/// or [`KvClient::watch`]. `docs/watch.md` states the guarantees.
+pub mod watch {
+    #[doc(inline)]
+    pub use esker_client::watch::{
+        Change, ChangeKind, Commit, Event, Watch, WatchOptions, key, prefix,
     };
 }
 
-/// Keys and values, cheap to clone. `String`, `Vec<u8>` and `&'static str` turn into it.
-pub use bytes::Bytes;
-/// Backup, restore, import and export, behind the feature `backup`. It is the crate `esker_backup`.
-#[cfg(feature = "backup")]
-#[doc(inline)]
-pub use esker_backup as backup;
-/// The clients of a cluster: everything that [`KvClient`], [`PlacementClient`] and [`AdminClient`]
-/// take and return. It is the crate `esker_client`.
-#[doc(inline)]
-pub use esker_client as client;
-#[doc(inline)]
-pub use esker_client::watch;
-#[doc(inline)]
-pub use esker_client::{
-    AdminClient, ClientError, KvClient, PlacementClient, Snapshot, Transaction, TxnClient,
-    TxnOptions,
-};
-/// Behind the feature `etcd`.
+/// Locks and leader election, with fencing tokens. `docs/etcd.md` has an example.
+///
+/// A [`Session`](concurrency::Session) is a lease that is renewed in the background. It holds locks and
+/// wins elections, and loses them all when its process dies or is cut off for longer than its TTL.
 #[cfg(feature = "etcd")]
-#[doc(inline)]
-pub use esker_etcd::concurrency;
-/// The types that stores, placement and clients share, such as regions and ids. It is the crate
-/// `esker_model`.
-#[doc(inline)]
-pub use esker_model as model;
-#[doc(inline)]
-pub use esker_node::{
-    COMMIT, Cluster, ClusterOptions, Error, ErrorKind, MAX_STORES, Node, NodeBuilder, NodeConfig,
-    NodeSettings, Roles, VERSION, error,
-};
-pub use esker_rpc::tls::{Credentials, Tls, TlsError, TlsMode};
+pub mod concurrency {
+    #[doc(inline)]
+    pub use esker_etcd::concurrency::{Election, Leader, Leadership, Lock, Session};
+}
+
+/// The operations of `esker backup`, as functions. `docs/operations/backup.md` has an example.
+///
+/// All data streams through the calling process in bounded memory. Dropping a future interrupts its
+/// work, and the same call resumes it.
+#[cfg(feature = "backup")]
+pub mod backup {
+    /// The crate whose stores [`Location::new`] takes.
+    pub use esker_backup::object_store;
+    #[doc(inline)]
+    pub use esker_backup::{
+        Backup, CreateOptions, Created, Destroyed, Details, Error, KeyKind, Location, Progress,
+        PruneOptions, Pruned, RateLimit, RestoreOptions, Restored, Result, S3Keys, S3Options,
+        Scope, Selection, State, Status, Totals, Verified, abort_restore, create, list, prune,
+        restore, show, time_of, timestamp_of, unmark_restore, verify,
+    };
+
+    /// The operations of `esker import` and `esker export`, as functions.
+    pub mod text {
+        #[doc(inline)]
+        pub use esker_backup::text::{
+            Charset, Column, Encoding, ExportOptions, Exported, Format, ImportOptions, Imported,
+            Input, ReadOptions, TikvOptions, check, export, import, import_from_tikv,
+        };
+    }
+}

@@ -12,14 +12,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker::model::KeyRange;
-use esker::ycsb::{
-    self, Database, DatabaseError, EtcdClient, Kind, Length, PhaseReport, Progress, RecordShape,
-    Workload,
-};
 use esker::{
     Bytes, ClientError, Cluster, ClusterOptions, KvClient, NodeConfig, PlacementClient, TxnClient,
     TxnOptions,
+};
+use esker_model::KeyRange;
+use esker_ycsb::{
+    self, Database, DatabaseError, EtcdClient, Kind, Length, PhaseReport, Progress, RecordShape,
+    Workload,
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};

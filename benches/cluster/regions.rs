@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use esker::client::RegionInfo;
-use esker::client::admin::SplitAt;
-use esker::model::{KeyRange, RegionId, StoreId, memcomparable};
-use esker::{AdminClient, Bytes, PlacementClient, ycsb};
+use esker::{AdminClient, Bytes, PlacementClient};
+use esker_client::RegionInfo;
+use esker_client::admin::SplitAt;
+use esker_model::{KeyRange, RegionId, StoreId, memcomparable};
+use esker_ycsb as ycsb;
 use futures_util::{StreamExt, stream};
 
 use crate::cases::{Data, RECORDS};

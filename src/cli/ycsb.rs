@@ -18,7 +18,7 @@ use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::number::{amount, choice, whole};
 use super::output::{Align, one_line, print, print_json, table};
-use crate::ycsb::{
+use esker_ycsb::{
     self, Database, GIVE_UP_AFTER, Length, Options, PhaseReport, Progress, RecordShape, Workload,
 };
 
@@ -390,7 +390,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::ycsb::DatabaseError;
+    use esker_ycsb::DatabaseError;
 
     #[derive(Debug, Parser)]
     struct Line {

@@ -17,8 +17,8 @@ use esker::backup::object_store::memory::InMemory;
 use esker::backup::{
     CreateOptions, Created, Location, RateLimit, RestoreOptions, Restored, Result, create, restore,
 };
-use esker::model::{KeyRange, Timestamp};
 use esker::{Cluster, ClusterOptions, KvClient, TxnClient};
+use esker_model::{KeyRange, Timestamp};
 use serde_json::Value;
 
 use crate::common::process::{Finished, run};

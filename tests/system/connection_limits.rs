@@ -11,7 +11,7 @@ use crate::common::operator::Operator;
 use crate::common::process::{ESKER, MAX_WAIT, Process, free_address};
 use crate::common::{alone, eventually, in_own_process};
 use esker::Node;
-use esker::node::Roles;
+use esker_node::node::Roles;
 use esker_rpc::proto::grpc::health::v1::HealthCheckRequest;
 use esker_rpc::proto::grpc::health::v1::health_check_response::ServingStatus;
 use esker_rpc::proto::grpc::health::v1::health_client::HealthClient;

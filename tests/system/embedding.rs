@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use crate::common::operator::Operator;
 use crate::common::{eventually, in_own_process};
-use esker::model::KeyRange;
-use esker::node::{NodeConfig, Roles};
 use esker::{Cluster, ClusterOptions, KvClient, Node};
+use esker_model::KeyRange;
+use esker_node::node::{NodeConfig, Roles};
 use futures_util::FutureExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::task::JoinSet;

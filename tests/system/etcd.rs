@@ -7,7 +7,6 @@ mod roles;
 
 use std::time::Duration;
 
-use esker::model::memcomparable;
 use esker::{AdminClient, Bytes, ClusterOptions, Node, Roles};
 use esker_etcd::proto::etcdserverpb::kv_client::KvClient;
 use esker_etcd::proto::etcdserverpb::lease_client::LeaseClient;
@@ -15,6 +14,7 @@ use esker_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use esker_etcd::proto::etcdserverpb::watch_client::WatchClient;
 use esker_etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use esker_etcd::proto::etcdserverpb::*;
+use esker_model::memcomparable;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::etcdserverpb::MemberListRequest;
 use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;

@@ -1,6 +1,6 @@
 //! Raw values with a time to live, on nodes whose wall clocks are wrong.
 
-use esker::client::kv::KeyTtl;
+use esker_client::kv::KeyTtl;
 use serde_json::Value;
 
 use crate::common::cluster::{Cluster, Nodes, REPLICAS, words};

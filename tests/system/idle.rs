@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::common::{alone, eventually, in_own_process};
-use esker::client::admin::SplitAt;
-use esker::node::NodeConfig;
 use esker::{AdminClient, Bytes, Cluster, ClusterOptions, KvClient, Node, TxnClient};
 use esker_client::RegionInfo;
+use esker_client::admin::SplitAt;
+use esker_node::node::NodeConfig;
 use esker_rpc::proto::esker::admin_client::AdminClient as StoreAdmin;
 use esker_rpc::proto::esker::{StoreDetailRequest, StoreDetailResponse};
 use parking_lot::Mutex;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker::backup::text::{self, ExportOptions, ImportOptions, Input, TikvOptions};
-use esker::client::ClientError;
-use esker::client::kv::KeyTtl;
 use esker::{Cluster, ClusterOptions, KvClient, TxnClient};
+use esker_client::ClientError;
+use esker_client::kv::KeyTtl;
 use esker_rpc::proto::kvrpcpb::Requester;
 use serde_json::{Value, json};
 use tikv_client::{Config, RawClient};

@@ -3,10 +3,10 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use esker::client::bulk::{BulkClient, Space};
-use esker::client::watch::Event;
-use esker::model::KeyRange;
 use esker::{ClusterOptions, KvClient, TxnClient};
+use esker_client::bulk::{BulkClient, Space};
+use esker_client::watch::Event;
+use esker_model::KeyRange;
 use esker_rpc::proto::etcdserverpb::PutRequest;
 use esker_rpc::proto::etcdserverpb::kv_client::KvClient as EtcdClient;
 use esker_rpc::proto::kvrpcpb::{ApiVersion, Context, RawGetRequest};
@@ -134,7 +134,7 @@ async fn a_store_that_was_down_when_a_fence_began_enforces_it() {
     let (kv, absent) = (cluster.operator.kv().clone(), cluster.stores[2]);
     let bulk = BulkClient::new(TxnClient::new(kv.clone()));
     cluster.nodes[2].kill().await;
-    let raw = Space::Raw(esker::client::bulk::Family::Default);
+    let raw = Space::Raw(esker_client::bulk::Family::Default);
     let range = KeyRange::new("m".into(), Some("p".into())).expect("not empty");
     eventually("its regions have other leaders", MAX_WAIT, async || {
         let begun = bulk.begin_restore("first", "memory", &[(raw, range.clone())]).await;

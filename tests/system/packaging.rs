@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use esker::node::SETTINGS;
+use esker_node::node::SETTINGS;
 
 use crate::common::process::run;
 

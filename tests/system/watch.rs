@@ -6,9 +6,9 @@ mod limits;
 mod raw;
 mod transactions;
 
-use esker::model::{KeyRange, StoreId};
 use esker::watch::{Change, Event, Watch};
 use esker::{AdminClient, Bytes, Cluster, ClusterOptions, PlacementClient};
+use esker_model::{KeyRange, StoreId};
 use tokio::time::timeout;
 
 use crate::common::eventually;

@@ -26,6 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::{KeyRange, RegionId, StoreId};
 use esker_rpc::proto::esker as wire;
+use esker_rpc::proto::metapb::StoreState;
 use esker_rpc::proto::pdpb::ErrorType;
 
 use crate::error::ClientError;
@@ -42,6 +43,18 @@ pub use unsafe_recovery::{LostMajority, Recovered, UnsafeRecoveryPlan};
 
 /// Regions asked for in one request.
 const MAX_REGIONS_PER_PAGE: u32 = 1_024;
+
+/// A store as placement knows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoreInfo {
+    /// The store's id.
+    pub id: StoreId,
+    /// Where the store listens, as `host:port`.
+    pub address: String,
+    /// Whether the store sends heartbeats and is not being drained.
+    pub is_up: bool,
+}
 
 /// A client of one cluster for its operators: it lists regions and members, splits and merges
 /// regions, moves their replicas and leaders, and adds, removes and replaces members. Cheap to clone: clones
@@ -126,10 +139,23 @@ impl AdminClient {
         found.ok_or(ClientError::NoSuchRegion { region })
     }
 
+    /// The stores of the cluster, without those that have left it.
+    pub async fn stores(&self) -> Result<Vec<StoreInfo>, ClientError> {
+        let states = self.placement.store_states().await?;
+        let stores = states.into_iter().filter_map(|state| {
+            let is_alive = state.liveness() == wire::StoreLiveness::Alive;
+            let store = state.store.filter(|store| store.state() != StoreState::Tombstone)?;
+            let is_up = is_alive && store.state() == StoreState::Up;
+            Some(StoreInfo { id: StoreId(store.id), address: store.address, is_up })
+        });
+        Ok(stores.collect())
+    }
+
     /// Where a store listens, as `host:port`.
     ///
     /// # Errors
     /// `NotFound` if placement knows no store with this id.
+    #[doc(hidden)]
     pub async fn address(&self, store: StoreId) -> Result<String, ClientError> {
         match self.placement.get_store(store).await {
             Ok((known, _)) => Ok(known.address),
@@ -145,6 +171,7 @@ impl AdminClient {
     /// # Errors
     /// `NotFound` if placement knows no store with this id, `OutcomeUnknown`
     /// if no connection is made within 3 s.
+    #[doc(hidden)]
     pub async fn store(&self, store: StoreId) -> Result<StoreAdmin, ClientError> {
         self.store_with_timeout(store, store::RESPONSE_TIMEOUT).await
     }
@@ -165,6 +192,7 @@ impl AdminClient {
     /// # Errors
     /// Those of [`AdminClient::store`], `OutcomeUnknown` if the response takes longer than
     /// 10 s, and `Refused` if the store has no such replica.
+    #[doc(hidden)]
     pub async fn replica(
         &self,
         region: RegionId,

@@ -174,6 +174,7 @@ struct Shared {
 impl KvClient {
     /// A client that finds regions by asking `placement`. Requests to regions led by one of the
     /// `local` stores are function calls. Without any (`[]`), all requests use the network.
+    #[doc(hidden)]
     pub fn new(
         placement: PlacementClient,
         local: impl IntoIterator<Item = Arc<dyn StoreService>>,

@@ -11,15 +11,15 @@
 //! | [`error`] | | what a client can fail with, one line each |
 //!
 //! ```no_run
-//! # use esker_client::{AdminClient, ClientError, KvClient, PlacementClient};
+//! # use esker_client::{ClientError, PlacementClient};
 //! # async fn example() -> Result<(), ClientError> {
 //! let placement = PlacementClient::connect(vec!["127.0.0.1:2379".into()]).await?;
 //!
-//! let kv = KvClient::new(placement.clone(), []);
+//! let kv = placement.client();
 //! kv.put("fruit/apple", "red").await?;
 //! assert_eq!(kv.get("fruit/apple").await?.as_deref(), Some(&b"red"[..]));
 //!
-//! let admin = AdminClient::new(placement);
+//! let admin = placement.admin_client();
 //! for found in admin.regions().await? {
 //!     println!("region {} is led by {:?}", found.region.id, found.leader);
 //! }
@@ -38,9 +38,8 @@
 //! Clients are cheap to clone, and must be made and used within a tokio runtime whose time and I/O
 //! are enabled.
 //!
-//! Regions, region heartbeats, scheduling commands and timestamps are types of `esker_model`. Other
-//! messages in arguments and results are those of the protocol, [`proto`]. A program that embeds a
-//! node finds this crate as `esker::client`, and `esker_model` as `esker::model`.
+//! The crate `esker` exports part of this crate to programs. Methods that serve only Esker's own crates
+//! are `#[doc(hidden)]`, and only those may take or return protobuf messages.
 
 #![warn(missing_docs)]
 
@@ -54,22 +53,8 @@ pub mod watch;
 
 pub use admin::AdminClient;
 pub use error::{ClientError, ErrorKind};
-/// What `InvalidInput` says of a text.
-pub use esker_rpc::channel::AddressError;
 /// How a client opens its connections: over TCP by default, and in a simulation in another way.
 pub use esker_rpc::channel::Dialer;
-/// The messages of the protocol, TiKV's and Esker's own, where methods take or return them as they
-/// are.
-pub mod proto {
-    // Every message here is a promise to callers. Later packages stay internal, and can grow.
-    pub use esker_rpc::proto::{
-        deadlock, eraftpb, errorpb, esker, etcdserverpb, grpc, keyspacepb, kvrpcpb, metapb, mvccpb,
-        pdpb, tikvpb,
-    };
-}
-/// A store in this process, which [`KvClient::new`] takes to send it requests by function calls.
-/// `esker::Node::client` does that for the node's own store.
-pub use esker_rpc::service::StoreService;
 pub use esker_rpc::tls::{Certificate, Credentials, Tls, TlsError};
 pub use kv::KvClient;
 pub use placement::{LocalOracle, PlacementClient, RegionInfo};

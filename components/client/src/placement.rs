@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 use crate::error::{ClientError, waited_since};
+use crate::{AdminClient, KvClient, TxnClient};
 
 pub use calls::{ClusterClock, ClusterVersionStatus, GcStatus, RegionInfo};
 pub use timestamps::{LocalOracle, MAX_TIMESTAMPS_PER_REQUEST};
@@ -55,19 +56,15 @@ pub const NOT_LEADER: &str = "not leader";
 
 /// A client of one cluster's placement driver. Cheap to clone: clones share connections.
 ///
-/// It locates regions and stores, and hands out ids and timestamps. What is meant for stores alone
-/// says so: the store of a node makes these calls itself.
+/// A program connects with it to a remote cluster, and makes the other clients from it. It also hands
+/// out ids and timestamps.
 ///
 /// ```no_run
 /// # use esker_client::{ClientError, PlacementClient};
 /// # async fn example() -> Result<(), ClientError> {
 /// let placement = PlacementClient::connect(vec!["127.0.0.1:2379".into()]).await?;
-/// if let Some(found) = placement.region_by_key("fruit/apple".into()).await? {
-///     println!("{:?} is on {} stores", found.region.range, found.region.peers.len());
-/// }
 /// let id = placement.alloc_id(1).await?.start;
-/// let timestamp = placement.tso(1).await?;
-/// println!("id {id}, {} ms after 1970", timestamp.physical());
+/// placement.txn_client().put(format!("order/{id}"), "open").await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -135,6 +132,7 @@ impl PlacementClient {
     /// before. The caller names that cluster to the members, so a member that has lost its durable
     /// state learns that there was one. The members that respond may belong to another cluster all
     /// the same.
+    #[doc(hidden)]
     pub async fn connect_with_dialer(
         dialer: Dialer,
         endpoints: Vec<String>,
@@ -154,6 +152,7 @@ impl PlacementClient {
 
     /// The same client, which gets its timestamps by a function call while one of these members leads.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_local_oracles(
         &self,
         members: impl IntoIterator<Item = Arc<dyn LocalOracle>>,
@@ -162,8 +161,25 @@ impl PlacementClient {
     }
 
     /// The way in which the client reaches servers.
+    #[doc(hidden)]
     pub fn dialer(&self) -> &Dialer {
         self.shared.leader.dialer()
+    }
+
+    /// A new client for raw keys, which reaches all stores over the network. It has its own
+    /// connections and region cache, so clone it instead of making another.
+    pub fn client(&self) -> KvClient {
+        KvClient::new(self.clone(), [])
+    }
+
+    /// A new client for transactions, which reaches the stores as [`client`](Self::client) does.
+    pub fn txn_client(&self) -> TxnClient {
+        TxnClient::new(self.client())
+    }
+
+    /// A client that splits, merges and moves regions.
+    pub fn admin_client(&self) -> AdminClient {
+        AdminClient::new(self.clone())
     }
 
     /// The id of the cluster that the client is connected to. It never changes. It was drawn when

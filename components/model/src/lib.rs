@@ -20,7 +20,7 @@
 //! `esker_rpc::convert` and in no other place.
 //!
 //! This crate does no I/O apart from reading the clock, and depends on nothing of Esker but the
-//! ids of `esker-raft`. A program that embeds a node finds it as `esker::model`.
+//! ids of `esker-raft`.
 
 #![warn(missing_docs)]
 

@@ -242,29 +242,8 @@ impl Node {
         self.shutdown.failed()
     }
 
-    /// A client of the placement driver of this node's cluster. With it the clients for other
-    /// purposes are made:
-    ///
-    /// ```no_run
-    /// # mod esker { pub use {esker_client::{self as client, AdminClient, ClientError}, esker_model as model, esker_node::Node}; }
-    /// use std::time::Duration;
-    ///
-    /// use esker::AdminClient;
-    /// use esker::client::admin::SplitAt;
-    /// use esker::model::{RegionId, StoreId};
-    /// # use esker::{ClientError, Node};
-    ///
-    /// # async fn example(node: &Node) -> Result<(), ClientError> {
-    /// let admin = AdminClient::new(node.placement().clone());
-    /// for found in admin.regions().await? {
-    ///     println!("region {} holds {:?}", found.region.id, found.region.range);
-    /// }
-    /// // Region 4 is split in two, and store 2 is to lead the part that keeps the id.
-    /// admin.split_region(RegionId(4), &SplitAt::Keys(vec!["m".into()])).await?;
-    /// admin.transfer_leader(RegionId(4), StoreId(2), Duration::from_secs(10)).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
+    /// A client of the placement driver of this node's cluster.
+    /// [`PlacementClient::admin_client`] makes a client that splits and moves regions from it.
     pub fn placement(&self) -> &PlacementClient {
         &self.placement
     }

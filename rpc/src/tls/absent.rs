@@ -24,14 +24,17 @@ impl Tls {
         match self.0 {}
     }
 
+    #[doc(hidden)]
     pub fn check_node(&self, _: &str) -> Result<(), TlsError> {
         match self.0 {}
     }
 
+    #[doc(hidden)]
     pub fn keep_revocations_in(&self, _: &Path) -> Result<(), TlsError> {
         match self.0 {}
     }
 
+    #[doc(hidden)]
     pub fn certificate(&self) -> Certificate {
         match self.0 {}
     }

@@ -115,6 +115,7 @@ impl Credentials {
 
     /// For a node: takes the roles of certificates from this table.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_role_table(self, table: RoleTable) -> Self {
         Credentials { roles: Roles::Table(table), ..self }
     }

@@ -135,6 +135,7 @@ impl Tls {
     /// # Errors
     /// When it is out of date or revoked, is not of a CA in the bundle, lacks one of the two
     /// usages or the role of a node, or does not name the host.
+    #[doc(hidden)]
     pub fn check_node(&self, address: &str) -> Result<(), TlsError> {
         let mut source = self.0.source.lock();
         let hosts = BTreeSet::from([host(address).to_owned()]);
@@ -148,6 +149,7 @@ impl Tls {
     ///
     /// # Errors
     /// When the file cannot be read, or revokes the certificate of a node that uses it.
+    #[doc(hidden)]
     pub fn keep_revocations_in(&self, file: &Path) -> Result<(), TlsError> {
         let saved = Revocations::load(file)?;
         let mut source = self.0.source.lock();
@@ -165,6 +167,7 @@ impl Tls {
     }
 
     /// The certificate that new connections present.
+    #[doc(hidden)]
     pub fn certificate(&self) -> Certificate {
         self.material().pair.certificate().clone()
     }

@@ -11,7 +11,7 @@ use indicatif::BinaryBytes;
 use super::super::cluster::ClusterArguments;
 use super::super::error::CliError;
 use super::{Plan, measure};
-use crate::ycsb::{BareMemory, BareRocksDb, EtcdClient, PhaseReport};
+use esker_ycsb::{BareMemory, BareRocksDb, EtcdClient, PhaseReport};
 
 /// The most threads that RocksDB is measured with. Each client has one, up to this number. With more
 /// clients, the last wait for the first to end.
@@ -124,7 +124,7 @@ async fn tikv(cluster: &ClusterArguments, plan: &Plan) -> Result<Vec<PhaseReport
             folder.private_key(&stem),
         ]
     });
-    let connected = crate::ycsb::TikvClient::connect_with_files(endpoints, files).await;
+    let connected = esker_ycsb::TikvClient::connect_with_files(endpoints, files).await;
     let client = connected.map_err(|reason| CliError::NoTarget { system: "TiKV", reason })?;
     measure(&Arc::new(client), plan, cluster.json).await
 }

@@ -6,8 +6,8 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use esker::model::memcomparable::encode;
 use esker::{AdminClient, ClientError};
+use esker_model::memcomparable::encode;
 use parking_lot::Mutex;
 
 use super::*;

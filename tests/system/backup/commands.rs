@@ -4,7 +4,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use esker::client::kv::KeyTtl;
+use esker_client::kv::KeyTtl;
 
 use super::*;
 use crate::common::certs::{ADMIN, Certs};

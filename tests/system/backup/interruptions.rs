@@ -10,7 +10,7 @@ use esker::backup::object_store::{ObjectStore, ObjectStoreExt};
 use esker::backup::{
     KeyKind, Progress, PruneOptions, Selection, State, abort_restore, list, prune, verify,
 };
-use esker::client::bulk::BulkClient;
+use esker_client::bulk::BulkClient;
 use futures_util::TryStreamExt;
 use tokio::runtime::{Handle, RuntimeFlavor};
 

@@ -4,7 +4,7 @@
 //! `ESKER_BACKUP_SAMPLE` set to the new folder.
 
 use esker::backup::{Progress, S3Options, list, verify};
-use esker::client::kv::KeyTtl;
+use esker_client::kv::KeyTtl;
 use tikv_client::{ColumnFamily, RawClient};
 
 use super::*;

@@ -1,7 +1,7 @@
 //! Tests of restarts: a cluster starts again from its directory, whatever an operator did to it.
 
-use esker::model::{NewReplica, RegionId, ReplicaChanges, ReplicaKind, StoreId};
 use esker::{AdminClient, Cluster, ClusterOptions, Node};
+use esker_model::{NewReplica, RegionId, ReplicaChanges, ReplicaKind, StoreId};
 use esker_rpc::proto::esker::Retirement;
 
 use super::MAX_WAIT;

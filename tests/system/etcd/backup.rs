@@ -1,9 +1,10 @@
 //! Backups and restores of etcd's keys. `components/etcd/src/tests/restores.rs` has the sequencer's part.
 
+use esker::ErrorKind;
 use esker::backup::{
-    self, CreateOptions, ErrorKind, Location, RestoreOptions, Restored, S3Options, Selection,
+    self, CreateOptions, Location, RestoreOptions, Restored, S3Options, Selection,
 };
-use esker::model::KeyRange;
+use esker_model::KeyRange;
 
 use super::*;
 

@@ -1,9 +1,9 @@
 //! Transactions beside boundaries that were made for raw keys, and raw keys that look like encoded ones.
 
 use bytes::Bytes;
-use esker::model::limits::KEYS_TOP;
-use esker::model::memcomparable::{decode, encode};
 use esker::{Cluster, ClusterOptions};
+use esker_model::limits::KEYS_TOP;
+use esker_model::memcomparable::{decode, encode};
 use esker_rpc::proto::pdpb::{self, pd_client::PdClient};
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use esker_rpc::proto::{kvrpcpb, metapb};

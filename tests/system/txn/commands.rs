@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use esker::ClientError;
-use esker::model::Timestamp;
+use esker_model::Timestamp;
 use serde_json::{Value, json};
 
 use super::world::{Delivery, World, options};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use esker::client::ErrorKind;
 use esker::{ClientError, Node, TxnClient, TxnOptions};
+use esker_client::ErrorKind;
 use tokio::time::timeout;
 
 use super::world::{Delivery, World, spread};

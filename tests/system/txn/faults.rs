@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use esker::model::{Timestamp, memcomparable};
 use esker::{Bytes, ClientError, TxnClient, TxnOptions};
+use esker_model::{Timestamp, memcomparable};
 use esker_rpc::proto::kvrpcpb::CheckTxnStatusRequest;
 use esker_rpc::service::{Reply, Request};
 use futures_util::future::join_all;

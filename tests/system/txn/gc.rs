@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use esker::client::placement::GcStatus;
-use esker::model::Timestamp;
 use esker::watch::{self, Event, WatchOptions};
 use esker::{Bytes, ClientError, Cluster, ClusterOptions, PlacementClient, TxnOptions};
+use esker_client::placement::GcStatus;
+use esker_model::Timestamp;
 use esker_rpc::proto::esker::ChangeSetting;
 use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::service::Request;

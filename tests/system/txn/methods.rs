@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use esker::client::txn::Change;
-use esker::model::Timestamp;
 use esker::{Bytes, ClientError, TxnClient, TxnOptions};
+use esker_client::txn::Change;
+use esker_model::Timestamp;
 use esker_rpc::service::Request;
 
 use super::world::{Delivery, World, is_served, options, some, spread};

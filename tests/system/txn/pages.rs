@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use esker::client::kv::Pair;
-use esker::client::{Dialer, PlacementClient};
 use esker::{Bytes, ClientError, KvClient, Node, TxnClient};
+use esker_client::kv::Pair;
+use esker_client::{Dialer, PlacementClient};
 use esker_rpc::channel::{Dial, Stream};
 use esker_rpc::page::page_bytes;
 use esker_rpc::service::Reply;

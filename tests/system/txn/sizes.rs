@@ -1,7 +1,7 @@
 //! Transactions that are too large for one entry of a region's log.
 
-use esker::model::limits::{MAX_COMMAND_BYTES, MAX_KEY_BYTES};
 use esker::{Bytes, ClientError, TxnOptions};
+use esker_model::limits::{MAX_COMMAND_BYTES, MAX_KEY_BYTES};
 use esker_rpc::proto::kvrpcpb::CommitRole;
 use esker_rpc::service::Request;
 

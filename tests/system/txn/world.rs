@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker::model::{StoreId, Timestamp, memcomparable};
 use esker::{AdminClient, Bytes, Cluster, ClusterOptions, KvClient, TxnClient, TxnOptions};
+use esker_model::{StoreId, Timestamp, memcomparable};
 use esker_rpc::channel;
 use esker_rpc::proto::kvrpcpb::GetLockWaitInfoRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use esker::model::KeyRange;
 use esker::watch::{self, Event};
 use esker::{Bytes, ErrorKind, KvClient, TxnClient};
+use esker_model::KeyRange;
 use esker_rpc::proto::esker::StoreDetailRequest;
 use esker_rpc::proto::esker::admin_client::AdminClient;
 use esker_rpc::proto::feedpb::feed_client::FeedClient;

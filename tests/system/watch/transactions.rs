@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use esker::model::{KeyRange, Timestamp, memcomparable};
 use esker::watch::{self, ChangeKind, Event, Watch, WatchOptions};
 use esker::{Bytes, ClusterOptions, ErrorKind, NodeSettings, TxnClient};
+use esker_model::{KeyRange, Timestamp, memcomparable};
 use esker_rpc::proto::bulkpb::Bypass;
 use esker_rpc::proto::kvrpcpb::{Context, Mutation, PrewriteRequest};
 use esker_rpc::service::Reply;

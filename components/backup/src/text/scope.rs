@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 use esker_client::bulk::{BulkClient, Family, Space};
-use esker_client::proto::keyspacepb::KeyspaceMeta;
-use esker_client::proto::pdpb::ErrorType;
 use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
 use esker_model::{KeyRange, memcomparable};
 use esker_rpc::ownership::{DEFAULT_KEYSPACE_ID, Owner, Ownership};
+use esker_rpc::proto::keyspacepb::KeyspaceMeta;
 use esker_rpc::proto::ownershippb::keyspace::State;
+use esker_rpc::proto::pdpb::ErrorType;
 
 use crate::{Error, ErrorKind, Result};
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_client::kv::KeyTtl;
 use esker_client::placement::ClusterClock;
-use esker_client::proto::pdpb::pd_client::PdClient;
-use esker_client::proto::pdpb::{RequestHeader, UpdateServiceGcSafePointRequest};
 use esker_client::txn::ForeignReader;
 use esker_client::{ClientError, KvClient, PlacementClient};
 use esker_common::text::Printable;
 use esker_model::Timestamp;
 use esker_rpc::proto::keyspacepb::Claim;
+use esker_rpc::proto::pdpb::pd_client::PdClient;
+use esker_rpc::proto::pdpb::{RequestHeader, UpdateServiceGcSafePointRequest};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::import::Imported;

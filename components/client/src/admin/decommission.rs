@@ -15,6 +15,7 @@ use crate::error::ClientError;
 /// all regions.
 const TRANSIENT_REFUSAL_TIMEOUT: Duration = Duration::from_secs(12);
 
+#[doc(hidden)]
 impl AdminClient {
     /// Starts or cancels the decommissioning of a store, and returns when that is decided. Returns
     /// the store that takes its place, if one does. Unless its disk is gone, the store serves until

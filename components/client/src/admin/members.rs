@@ -178,6 +178,7 @@ impl Change<'_> {
     }
 }
 
+#[doc(hidden)]
 impl AdminClient {
     /// All members of the placement driver. Each is asked for its state, all at once. A member that
     /// does not respond within 1 s is silent.

@@ -102,6 +102,7 @@ impl AdminClient {
     /// # Errors
     /// `NotFound`, `Unavailable` after the last attempt,
     /// `Refused` with the leader's reason, and those of [`AdminClient::store`].
+    #[doc(hidden)]
     pub async fn check_region(
         &self,
         region: RegionId,

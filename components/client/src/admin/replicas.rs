@@ -49,6 +49,24 @@ enum Stage {
 }
 
 impl AdminClient {
+    /// Moves a region's replica from one store to another, and returns the region afterwards. This
+    /// takes as long as copying the region's data. The balancer may move the replica again later.
+    ///
+    /// # Errors
+    /// `NotFound` if the region or its replica on `from` does not exist. `Refused` if placement
+    /// refuses or aborts the move, for example because a placement rule wants the replica elsewhere.
+    /// `OutcomeUnknown` if the move has not ended after `max_wait`; placement may still finish it.
+    pub async fn move_replica(
+        &self,
+        region: RegionId,
+        from: StoreId,
+        to: StoreId,
+        max_wait: Duration,
+    ) -> Result<RegionInfo, ClientError> {
+        let changes = self.plan_moves(region, &[(from, to)]).await?;
+        self.change_replicas(region, &changes, max_wait).await
+    }
+
     /// Changes the replicas of a region, all together, and returns the region when that is done. It takes
     /// as long as it takes to copy the region's data to the new ones. Where something else is being done
     /// to the region, placement is asked up to [`CHANGE_ATTEMPTS`] times.
@@ -77,6 +95,7 @@ impl AdminClient {
     /// `NotFound`, and `OutcomeUnknown` when `max_wait` has ended,
     /// or when placement cannot be asked what became of the change. Then placement may go on with
     /// it.
+    #[doc(hidden)]
     pub async fn change_replicas(
         &self,
         region: RegionId,
@@ -111,6 +130,7 @@ impl AdminClient {
     /// # Errors
     /// `NotFound` and `NotFound` for a store from which nothing can move,
     /// and `NotFound`.
+    #[doc(hidden)]
     pub async fn plan_moves(
         &self,
         region: RegionId,

@@ -8,6 +8,7 @@ use esker_rpc::proto::metapb;
 use super::AdminClient;
 use crate::error::ClientError;
 
+#[doc(hidden)]
 impl AdminClient {
     /// Sets labels of a store. See
     /// [`PlacementClient::set_store_labels`](crate::PlacementClient::set_store_labels).

@@ -116,6 +116,7 @@ impl Replica {
     }
 }
 
+#[doc(hidden)]
 impl AdminClient {
     /// What is left if the stores `lost` never come back. Stores that were removed from the cluster
     /// earlier count as lost, too. All others are asked, and must respond. Changes nothing.

@@ -51,6 +51,7 @@ impl KvClient {
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`] if only transactional keys begin like it. Those are stored at another place.
+    #[doc(hidden)]
     pub async fn check_raw_key(&self, key: &Bytes) -> Result<(), ClientError> {
         if is_encoded(key) || key[..] >= KEYS_TOP[..] {
             return Ok(());

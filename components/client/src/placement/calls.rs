@@ -125,37 +125,6 @@ pub use time::ClusterClock;
 pub use version::ClusterVersionStatus;
 
 impl PlacementClient {
-    /// All members and the one that leads. [`AdminClient::members`](crate::AdminClient::members)
-    /// also asks each for its state.
-    pub async fn get_members(&self) -> Result<GetMembersResponse, ClientError> {
-        let (deadline, asked) = (Instant::now() + CALL_DEADLINE, self.shared.leader.current());
-        let members = call!(self, PdClient::get_members, GetMembersRequest {}).await?;
-        // A deposed leader responds too, but may not have applied the last change of members.
-        let from_leader = async {
-            if !self.shared.leader.redirect(&asked, members.leader.as_ref()?).await {
-                return None;
-            }
-            Some(call!(self, PdClient::get_members, GetMembersRequest {}).await)
-        };
-        let from_leader = timeout_at(deadline, from_leader).await;
-        from_leader.ok().flatten().unwrap_or(Ok(members))
-    }
-
-    /// Whether the cluster has its first store and its first regions.
-    pub async fn is_bootstrapped(&self) -> Result<bool, ClientError> {
-        let response = call!(self, PdClient::is_bootstrapped, IsBootstrappedRequest {}).await?;
-        Ok(response.bootstrapped)
-    }
-
-    /// For stores. Makes the cluster: its first store, and the region that covers everything.
-    /// Refused with `AlreadyBootstrapped` if another store, or an earlier attempt of this one, was
-    /// first.
-    pub async fn bootstrap(&self, store: Store, region: &Region) -> Result<(), ClientError> {
-        let (store, region) = (Some(store), Some(metapb::Region::from(region)));
-        call!(self, PdClient::bootstrap, BootstrapRequest { store: store, region: region }).await?;
-        Ok(())
-    }
-
     /// Consecutive ids that no other caller gets: `count` of them, at least one. Refused above
     /// 65,536. Regions, stores and peers have ids of the same sequence. A program may take ids for
     /// its own use, too. A call that is repeated inside may leave ids unused.
@@ -185,6 +154,41 @@ impl PlacementClient {
             }
         }
         self.shared.timestamps.get(count).await
+    }
+}
+
+// For Esker's own crates.
+#[doc(hidden)]
+impl PlacementClient {
+    /// All members and the one that leads. [`AdminClient::members`](crate::AdminClient::members)
+    /// also asks each for its state.
+    pub async fn get_members(&self) -> Result<GetMembersResponse, ClientError> {
+        let (deadline, asked) = (Instant::now() + CALL_DEADLINE, self.shared.leader.current());
+        let members = call!(self, PdClient::get_members, GetMembersRequest {}).await?;
+        // A deposed leader responds too, but may not have applied the last change of members.
+        let from_leader = async {
+            if !self.shared.leader.redirect(&asked, members.leader.as_ref()?).await {
+                return None;
+            }
+            Some(call!(self, PdClient::get_members, GetMembersRequest {}).await)
+        };
+        let from_leader = timeout_at(deadline, from_leader).await;
+        from_leader.ok().flatten().unwrap_or(Ok(members))
+    }
+
+    /// Whether the cluster has its first store and its first regions.
+    pub async fn is_bootstrapped(&self) -> Result<bool, ClientError> {
+        let response = call!(self, PdClient::is_bootstrapped, IsBootstrappedRequest {}).await?;
+        Ok(response.bootstrapped)
+    }
+
+    /// For stores. Makes the cluster: its first store, and the region that covers everything.
+    /// Refused with `AlreadyBootstrapped` if another store, or an earlier attempt of this one, was
+    /// first.
+    pub async fn bootstrap(&self, store: Store, region: &Region) -> Result<(), ClientError> {
+        let (store, region) = (Some(store), Some(metapb::Region::from(region)));
+        call!(self, PdClient::bootstrap, BootstrapRequest { store: store, region: region }).await?;
+        Ok(())
     }
 
     /// A timestamp that is no newer than any that will be handed out.

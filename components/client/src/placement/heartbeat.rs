@@ -43,6 +43,7 @@ const MAX_WAITING_STEPS: usize = 1024;
 /// Heartbeats that wait to be sent on one connection.
 const MAX_QUEUED_HEARTBEATS: usize = 64;
 
+#[doc(hidden)]
 impl PlacementClient {
     /// For stores. Sends every heartbeat to the current leader, and returns the scheduling commands
     /// that come back. Headers are filled in here. While no leader is reachable, heartbeats wait in

@@ -27,13 +27,13 @@ pub(super) struct Cached {
     fetch: Option<AbortHandle>,
 }
 
+#[doc(hidden)]
 impl PlacementClient {
     /// A store as placement describes it, or as it last did if it does not respond soon. Another store may have the
     /// address by now.
     ///
     /// # Errors
     /// Those of [`get_store`](Self::get_store).
-    #[doc(hidden)]
     pub async fn locate_store(&self, id: StoreId) -> Result<Store, ClientError> {
         let cached =
             self.shared.stores.lock().get_mut(&id).and_then(|cached| {
@@ -52,7 +52,6 @@ impl PlacementClient {
 
     /// Fetches those of these stores that are not in the cache, in the background. A leader may fail over to one
     /// of them while placement is down.
-    #[doc(hidden)]
     pub fn prefetch_stores(&self, ids: impl IntoIterator<Item = StoreId>) {
         let mut stores = self.shared.stores.lock();
         for id in ids {

@@ -91,6 +91,7 @@ impl TxnClient {
     ///
     /// # Errors
     /// When placement does not name the first key's region in time.
+    #[doc(hidden)]
     pub async fn one_phase_count(
         &self,
         writes: &BTreeMap<Bytes, Option<Bytes>>,

@@ -123,6 +123,7 @@ impl TxnClient {
 
     /// Resolves the locks from `from` up to `to` (exclusive; empty means the last key) as a writer
     /// would that met them. Those of transactions that are alive stay.
+    #[doc(hidden)]
     pub async fn resolve_abandoned(
         &self,
         from: impl Into<Bytes>,

@@ -83,6 +83,7 @@ pub struct History {
     pub versions: Vec<Version>,
 }
 
+#[doc(hidden)]
 impl TxnClient {
     /// Up to `limit` locks in key order, from `from` up to `to` (exclusive; empty means the last
     /// key), of transactions that began before this call. None is resolved.

@@ -17,9 +17,9 @@ impl_has_header!(
     RestoreMetadataResponse,
 );
 
+#[doc(hidden)]
 impl PlacementClient {
     /// Reports that a store is about to delete the versions of a range, or has deleted them.
-    #[doc(hidden)]
     pub async fn record_bypass(&self, bypass: Bypass) -> Result<(), ClientError> {
         let bypass = Some(bypass);
         call!(self, BackupClient::record_bypass, RecordBypassRequest { bypass: bypass }).await?;
@@ -44,7 +44,6 @@ impl PlacementClient {
     }
 
     /// For stores and backups. The records of versions that may have been deleted after a timestamp.
-    #[doc(hidden)]
     pub async fn bypasses(&self, since: u64) -> Result<GetBypassesResponse, ClientError> {
         call!(self, BackupClient::get_bypasses, GetBypassesRequest { since_ts: since }).await
     }

@@ -38,6 +38,35 @@ pub struct GcStatus {
 }
 
 impl PlacementClient {
+    /// Keeps the versions that a snapshot at `at` sees, for a time of at least a second. A barrier of
+    /// the same name is replaced. Refused if the safe point has passed `at`.
+    pub async fn set_gc_barrier(
+        &self,
+        name: &str,
+        at: Timestamp,
+        time: Duration,
+    ) -> Result<(), ClientError> {
+        let (name, seconds) = (name.to_owned(), i64::try_from(time.as_secs()).unwrap_or(i64::MAX));
+        let set = call!(
+            self,
+            PdClient::set_gc_barrier,
+            SetGcBarrierRequest { barrier_id: name, barrier_ts: at.0, ttl_seconds: seconds }
+        );
+        set.await.map(|_| ())
+    }
+
+    /// Removes a barrier, whether it exists or not.
+    pub async fn delete_gc_barrier(&self, name: &str) -> Result<(), ClientError> {
+        let name = name.to_owned();
+        let deleted =
+            call!(self, PdClient::delete_gc_barrier, DeleteGcBarrierRequest { barrier_id: name });
+        deleted.await.map(|_| ())
+    }
+}
+
+// For Esker's own crates.
+#[doc(hidden)]
+impl PlacementClient {
     /// Where garbage collection stands. Only Esker's placement driver serves this call.
     pub async fn gc_status(&self) -> Result<GcStatus, ClientError> {
         let status = call!(self, PlacementAdminClient::gc_status, GcStatusRequest {}).await?;
@@ -68,31 +97,6 @@ impl PlacementClient {
     pub async fn gc_state(&self) -> Result<GcState, ClientError> {
         let response = call!(self, PdClient::get_gc_state, GetGcStateRequest {}).await?;
         response.gc_state.ok_or_else(|| ClientError::malformed("get_gc_state", "no state"))
-    }
-
-    /// Keeps the versions that a snapshot at `at` sees, for a time of at least a second. A barrier of
-    /// the same name is replaced. Refused if the safe point has passed `at`.
-    pub async fn set_gc_barrier(
-        &self,
-        name: &str,
-        at: Timestamp,
-        time: Duration,
-    ) -> Result<(), ClientError> {
-        let (name, seconds) = (name.to_owned(), i64::try_from(time.as_secs()).unwrap_or(i64::MAX));
-        let set = call!(
-            self,
-            PdClient::set_gc_barrier,
-            SetGcBarrierRequest { barrier_id: name, barrier_ts: at.0, ttl_seconds: seconds }
-        );
-        set.await.map(|_| ())
-    }
-
-    /// Removes a barrier, whether it exists or not.
-    pub async fn delete_gc_barrier(&self, name: &str) -> Result<(), ClientError> {
-        let name = name.to_owned();
-        let deleted =
-            call!(self, PdClient::delete_gc_barrier, DeleteGcBarrierRequest { barrier_id: name });
-        deleted.await.map(|_| ())
     }
 
     /// Moves the point from which on transactions may read. Returns where it is then, and what has

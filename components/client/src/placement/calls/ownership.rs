@@ -11,10 +11,10 @@ use crate::placement::{HasHeader, PlacementClient};
 
 impl_has_header!(GetOwnershipResponse);
 
+#[doc(hidden)]
 impl PlacementClient {
     /// For stores and bulk operations: who owns which keys. With `claims_default`, the keyspace `DEFAULT` is to own
     /// its keys first. A leader of release 0.2.0 has no table, so an empty one that is not enforced stands for it.
-    #[doc(hidden)]
     pub async fn ownership(
         &self,
         claims_default: bool,

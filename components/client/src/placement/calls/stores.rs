@@ -23,6 +23,7 @@ impl_has_header!(
     SetStoreResponse,
 );
 
+#[doc(hidden)]
 impl PlacementClient {
     /// Starts or cancels the decommissioning of a store, and returns when that is noted, or why it
     /// is not. `successor` is the store that gets what this one has, where another takes its place.

@@ -43,6 +43,7 @@ impl<T> HasHeader for Headerless<T> {
     }
 }
 
+#[doc(hidden)]
 impl PlacementClient {
     /// The cluster version, and what keeps it from advancing.
     pub async fn cluster_version(&self) -> Result<ClusterVersionStatus, ClientError> {
@@ -85,7 +86,6 @@ impl PlacementClient {
 
     /// For stores. Reports the version for which the store has sealed its directory. Returns the cluster
     /// version, and the floor for which it is to be sealed.
-    #[doc(hidden)]
     pub async fn sync_cluster_version(
         &self,
         store: StoreId,
