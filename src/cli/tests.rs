@@ -1,4 +1,4 @@
-//! Tests of argument parsing and of the help's examples.
+//! Tests of argument parsing and of the examples in the help and the manual.
 
 use clap::{Command as Clap, CommandFactory, error::ErrorKind};
 use esker_model::RegionId;
@@ -39,6 +39,47 @@ fn every_command_shows_an_example_that_parses() {
         }
     });
     assert!(examples > 20);
+}
+
+/// The arguments of the `esker` command in a line of a shell example, without comments and redirections.
+fn shell_arguments(line: &str) -> Option<Vec<OsString>> {
+    let words = shlex::split(&line.replace(';', " ; "))?;
+    let is_command_start = |at: usize| {
+        at == 0 || ["|", "do", "--"].contains(&&*words[at - 1]) || words[at - 1].ends_with('$')
+    };
+    let start = (0..words.len()).find(|&at| words[at] == "esker" && is_command_start(at))?;
+    let words = words[start..].iter().take_while(|word| !["|", ">", ";"].contains(&word.as_str()));
+    let words = words.map(|word| match word.as_str() {
+        "ID" => "4",
+        "$host" => "a",
+        word => word,
+    });
+    Some(words.map(OsString::from).collect())
+}
+
+#[test]
+fn every_command_line_in_the_manual_parses() {
+    let mut pages = vec![std::path::PathBuf::from("README.md")];
+    for folder in ["docs", "docs/operations", "docs/reference"] {
+        let entries = std::fs::read_dir(folder).expect("the folder can be read");
+        pages.extend(entries.map(|entry| entry.expect("the folder can be read").path()));
+    }
+    let mut commands = 0;
+    for page in pages.iter().filter(|page| page.extension().is_some_and(|it| it == "md")) {
+        let text = std::fs::read_to_string(page).expect("the page can be read");
+        let blocks = text.split("```").skip(1).step_by(2);
+        let blocks = blocks.filter(|it| !it.starts_with("rust") && !it.starts_with("toml"));
+        for block in blocks.map(|block| block.replace("\\\n", " ")) {
+            // A synopsis has brackets or an ellipsis, and is no complete command.
+            let lines = block.lines().filter(|line| !line.contains(['[', '…']));
+            for words in lines.filter_map(shell_arguments) {
+                let error = parse_arguments(&words).err();
+                assert!(error.is_none(), "{}: {words:?}: {error:?}", page.display());
+                commands += 1;
+            }
+        }
+    }
+    assert!(commands > 50, "only {commands} commands were found");
 }
 
 #[test]

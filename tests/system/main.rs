@@ -15,6 +15,7 @@ mod cli;
 mod connection_limits;
 mod consistency_check;
 mod data_loss;
+mod documented;
 mod embedding;
 mod etcd;
 mod expiry;
