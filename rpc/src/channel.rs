@@ -1,4 +1,4 @@
-//! Connections to other processes: their addresses, and the settings that all of them share.
+//! Connections to other processes: how they are opened, and the settings that all of them share.
 
 mod activity;
 
@@ -17,6 +17,7 @@ use tonic::codegen::http::uri::Authority;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{Service, service_fn};
 
+use crate::address::{Address, AddressError};
 use crate::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::tls::{Protocol, Socket, Tls};
 
@@ -43,44 +44,14 @@ const FOREIGN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// batch of responses fits into one.
 const MAX_FRAME_BYTES: u32 = 128 << 10;
 
-/// Why a text is not the address of a server, in one line.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{address}` is not an address: {reason}; write HOST:PORT")]
-pub struct AddressError {
-    /// The text, as it was given.
-    pub address: String,
-    /// What is wrong with it.
-    pub reason: String,
-}
-
 /// The endpoint at `host:port`, with or without `http://` before it. A dead connection to it is
 /// noticed within seconds, and calls that wait for a response on that connection fail.
 ///
 /// # Errors
 /// When the text is no address.
 pub fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
-    let refused = |reason: String| AddressError { address: address.into(), reason };
-    let bare = address.trim();
-    let bare = bare.strip_prefix("http://").unwrap_or(bare).trim_end_matches('/');
-    if bare.starts_with("https://") {
-        return Err(refused("https needs certificates, and none are given".into()));
-    }
-    if bare.contains("://") {
-        return Err(refused("only http and https are spoken".into()));
-    }
-    let Some((host, port)) = bare.rsplit_once(':') else {
-        return Err(refused("the port is missing".into()));
-    };
-    if host.is_empty() {
-        return Err(refused("the host is missing".into()));
-    }
-    match port.parse::<u16>() {
-        Ok(0) => return Err(refused("port 0 cannot be connected to".into())),
-        Ok(_) => {}
-        Err(_) => return Err(refused(format!("`{port}` is not a port"))),
-    }
-    let endpoint = Endpoint::from_shared(format!("http://{bare}"))
-        .map_err(|error| refused(error.to_string()))?;
+    let endpoint = Endpoint::from_shared(format!("http://{}", address.parse::<Address>()?))
+        .expect("a canonical address is a valid URI authority");
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
@@ -198,9 +169,7 @@ impl Dialer {
         }
         // The two steps have timeouts of their own, whose errors say more.
         let both = CONNECT_TIMEOUT + HANDSHAKE_TIMEOUT;
-        endpoint(bare(address))
-            .map(|endpoint| with_pings(endpoint).connect_timeout(both))
-            .map_err(|error| AddressError { address: address.into(), ..error })
+        endpoint(bare(address)).map(|endpoint| with_pings(endpoint).connect_timeout(both))
     }
 
     /// Connects to `target`, which is or stands for `address`. Also returns the address reached.

@@ -16,6 +16,7 @@
 //! | [`page`] | the pairs of a scan or a batch get | whether they fill a page that is bounded in bytes |
 //! | [`server`] | a listener and services | one port that speaks gRPC and HTTP; `Tikv` and `BatchCommands` over a store |
 //! | [`transport`] | Raft messages and snapshots, from any thread | the same on another store, in order or not at all |
+//! | [`address`] | `HOST:PORT` as it was typed | its canonical spelling, or what is wrong with it |
 //! | [`channel`] | an address | a connection with the settings that all of them share |
 //! | [`tls`] | certificates, keys and revocation lists | connections whose other side is verified |
 //! | [`members`] | requests of one placement member to another | their responses |
@@ -26,6 +27,7 @@
 //! nothing of consensus, storage or scheduling. Those layers use it, and it calls them through
 //! traits.
 
+pub mod address;
 pub mod admission;
 pub mod auth;
 pub mod boundaries;

@@ -8,7 +8,8 @@ use axum::http::{Request, Response};
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::channel::{self, AddressError, Dialer};
+use crate::address::AddressError;
+use crate::channel::{self, Dialer};
 use crate::proto::esker::founding_client::FoundingClient;
 use crate::proto::esker::members_client::MembersClient;
 use crate::proto::esker::{

@@ -8,7 +8,7 @@ use esker_common::text::Printable;
 use esker_common::text::display_key;
 use esker_model::limits::MAX_KEY_BYTES;
 use esker_model::{RegionId, StoreId, Timestamp};
-use esker_rpc::channel::AddressError;
+use esker_rpc::address::AddressError;
 use esker_rpc::proto::pdpb::ErrorType;
 use tokio::time::Instant;
 

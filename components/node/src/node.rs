@@ -46,8 +46,9 @@ use crate::store::local_transport::LocalTransport;
 use crate::store::raft_ingress::RaftIngress;
 use crate::store::store_slot::StoreSlot;
 
-pub use address::{Address, AddressError, AddressesError};
+pub use address::AddressesError;
 pub use config::{ConfigError, NodeConfig, NodeSettings, SETTINGS, Setting, SettingError};
+pub use esker_rpc::address::{Address, AddressError};
 pub use security::MANAGED_STEM;
 
 /// The folders of the store and of the placement member in a node's data directory.

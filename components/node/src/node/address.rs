@@ -1,18 +1,14 @@
-//! Node addresses: their syntax, their canonical spelling, and their validation for use by other
-//! nodes.
+//! Validates a node's `--listen`, `--advertise` and `--join` together.
 //!
-//! `HOST:PORT` flows in as an operator typed it, for `--listen`, `--advertise`, `--join` and
-//! `--placement`. [`Address`] is its one canonical spelling. Before a node makes anything on disk,
-//! [`check`] refuses addresses that no other node could use. [`recognise`] looks the names up and
-//! refuses a list that has one machine in two spellings, because a node knows that it is a
-//! placement member by finding its own address in the list.
+//! [`check`] refuses addresses that no other node could use. [`Addresses::recognise`] resolves the
+//! names, and refuses a list that has one node in two spellings, because a node knows that it is a
+//! placement member by finding its own address in the list. Both run before anything is made on disk.
 
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::str::FromStr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use esker_model::limits::MAX_PEERS;
+use esker_rpc::address::{Address, AddressError, Host};
 use futures_util::future::join_all;
 
 /// The recommended numbers of placement members. An even number tolerates the loss of no more members
@@ -22,76 +18,19 @@ pub const PLACEMENT_MEMBERS: [usize; 3] = [1, 3, 5];
 /// How long the look-up of a name may take before a node starts without its result.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest host name, and the longest part of one, by RFC 1035.
-const MAX_NAME_BYTES: usize = 253;
-const MAX_LABEL_BYTES: usize = 63;
-
-/// An address at which a process can be reached, in one spelling. Names are lower case and without
-/// a dot at the end. Numbers are as the standard library prints them. Names are not looked up.
-///
-/// ```
-/// # use esker_node as esker;
-/// use esker::node::{Address, AddressError};
-///
-/// let address: Address = "DB-1.example:2379".parse()?;
-/// assert_eq!(address.to_string(), "db-1.example:2379");
-/// assert_eq!("db-1.example".parse::<Address>(), Err(AddressError::NoPort));
-/// # Ok::<(), AddressError>(())
-/// ```
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Address {
-    host: Host,
-    port: u16,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Host {
-    Name(String),
-    Ip(IpAddr),
-}
-
-/// Why a text is not an address.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AddressError {
-    /// There is no text.
-    #[error("an address is missing: write HOST:PORT, such as 127.0.0.1:2379")]
-    Empty,
-    /// The text begins with this scheme and `://`. Only `http://` is accepted.
-    #[error("leave out the scheme `{0}://`: an address is HOST:PORT, and --certs-dir turns on TLS")]
-    Scheme(String),
-    /// There is no colon.
-    #[error("the port is missing: an address is HOST:PORT, such as 127.0.0.1:2379")]
-    NoPort,
-    /// This is what comes after the last colon. Port 0 is one only to listen on.
-    #[error("`{0}` is not a port: it is a number from 1 to 65535")]
-    Port(String),
-    /// There is nothing before the colon.
-    #[error("the host is missing: an address is HOST:PORT, such as 127.0.0.1:2379")]
-    NoHost,
-    /// This is what comes before the last colon.
-    #[error("`{0}` is not a host: it is a name, an IPv4 address, or an IPv6 address in brackets")]
-    Host(String),
-    /// This host ends in a number, as only an IPv4 address does, and is none.
-    #[error("`{0}` is not an IPv4 address: that is four numbers from 0 to 255, such as 10.0.0.1")]
-    Ipv4(String),
-}
-
 /// Why a node cannot start with its addresses. `--listen`, `--advertise` and `--join` stand for the
 /// methods of [`NodeBuilder`](crate::NodeBuilder) with these names.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressesError {
     /// A text is not an address.
-    #[error("{option} {text}: {source}")]
+    #[error("{option}: {source}")]
     Malformed {
         /// The option that it was given for.
         option: &'static str,
-        /// The text, as it was given.
-        text: String,
         /// What is wrong with it.
         source: AddressError,
     },
-    /// A node that listens at all addresses of its machine, and joins members on other machines,
-    /// was not given which of its addresses they reach.
+    /// The node listens on every address of its machine, and was not told which one to advertise.
     #[error(
         "--listen {listen} means every address of this machine, and advertises none of them: \
          add --advertise HOST:PORT, by which nodes and clients reach this node"
@@ -118,13 +57,6 @@ pub enum AddressesError {
     Count {
         /// How many are listed.
         count: usize,
-    },
-    /// A placement member is listed twice in one spelling. No longer returned: the repetition is
-    /// ignored.
-    #[error("--join lists {address} twice: list each placement member once")]
-    Twice {
-        /// The address.
-        address: Address,
     },
     /// Two names of the list lead to one address, and so to one member.
     #[error(
@@ -161,163 +93,24 @@ pub enum AddressesError {
     },
 }
 
-impl Address {
-    /// As from a string, but port 0 is allowed and stands for any free port.
-    pub(crate) fn to_listen_on(text: &str) -> Result<Self, AddressError> {
-        let text = text.trim();
-        if text.is_empty() {
-            return Err(AddressError::Empty);
-        }
-        let text = match text.split_once("://") {
-            Some((scheme, address)) if scheme.eq_ignore_ascii_case("http") => address,
-            Some((scheme, _)) => return Err(AddressError::Scheme(scheme.to_owned())),
-            None => text,
-        };
-        let text = text.trim_end_matches('/');
-        let (host, port) = text.rsplit_once(':').ok_or(AddressError::NoPort)?;
-        let host = Host::from_str(host)?;
-        // The parser of numbers accepts a plus sign, which an address does not have.
-        let digits = port.bytes().all(|byte| byte.is_ascii_digit());
-        match port.parse() {
-            Ok(port) if digits => Ok(Address { host, port }),
-            _ => Err(AddressError::Port(port.to_owned())),
-        }
-    }
-
-    /// The address with the port that was bound.
-    fn with_port(&self, port: u16) -> Self {
-        Address { host: self.host.clone(), port }
-    }
-
-    /// Whether the system chooses the port.
-    pub fn is_any_port(&self) -> bool {
-        self.port == 0
-    }
-
-    /// Whether this is `0.0.0.0` or `[::]`: all addresses to listen at, and none to connect to.
-    pub fn is_unspecified(&self) -> bool {
-        matches!(self.host, Host::Ip(ip) if ip.is_unspecified())
-    }
-
-    /// Whether this can be the address of one machine, and not of a group of machines.
-    fn is_of_one_machine(&self) -> bool {
-        match self.host {
-            Host::Name(_) => true,
-            Host::Ip(ip) => {
-                let is_broadcast = ip == IpAddr::V4(Ipv4Addr::BROADCAST);
-                !ip.is_unspecified() && !ip.is_multicast() && !is_broadcast
-            }
-        }
-    }
-
-    /// Whether this is known to be an address of this machine, without looking up a name.
-    fn is_local(&self) -> bool {
-        match &self.host {
-            Host::Name(name) => name == "localhost",
-            Host::Ip(ip) => {
-                ip.is_loopback() || ip.is_unspecified() || UdpSocket::bind((*ip, 0)).is_ok()
-            }
-        }
-    }
-
-    /// The sockets of the address; none if its name cannot be looked up.
-    async fn look_up(&self) -> Vec<SocketAddr> {
-        let name = match &self.host {
-            Host::Ip(ip) => return vec![SocketAddr::new(*ip, self.port)],
-            Host::Name(name) => name.as_str(),
-        };
-        let found =
-            tokio::time::timeout(LOOK_UP_TIMEOUT, tokio::net::lookup_host((name, self.port)));
-        match found.await {
-            Ok(Ok(sockets)) => sockets.collect(),
-            // Connecting to it will fail and give the reason.
-            Ok(Err(_)) | Err(_) => Vec::new(),
+/// Whether the address can be that of one machine, as opposed to a group of machines.
+fn is_unicast(address: &Address) -> bool {
+    match address.host() {
+        Host::Name(_) => true,
+        Host::Ip(ip) => {
+            !ip.is_unspecified() && !ip.is_multicast() && *ip != IpAddr::V4(Ipv4Addr::BROADCAST)
         }
     }
 }
 
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.host {
-            Host::Name(name) => write!(f, "{name}:{}", self.port),
-            Host::Ip(ip) => SocketAddr::new(*ip, self.port).fmt(f),
-        }
+/// The socket addresses that an address resolves to. It is empty if the lookup fails.
+async fn look_up(address: &Address) -> Vec<SocketAddr> {
+    let lookup = tokio::net::lookup_host(address.to_string());
+    match tokio::time::timeout(LOOK_UP_TIMEOUT, lookup).await {
+        Ok(Ok(sockets)) => sockets.collect(),
+        // Connecting to the address will fail later, and report the reason.
+        Ok(Err(_)) | Err(_) => Vec::new(),
     }
-}
-
-impl From<Address> for String {
-    fn from(address: Address) -> String {
-        address.to_string()
-    }
-}
-
-impl FromStr for Address {
-    type Err = AddressError;
-
-    fn from_str(text: &str) -> Result<Self, AddressError> {
-        match Address::to_listen_on(text)? {
-            Address { port: 0, .. } => Err(AddressError::Port("0".to_owned())),
-            address => Ok(address),
-        }
-    }
-}
-
-impl FromStr for Host {
-    type Err = AddressError;
-
-    fn from_str(text: &str) -> Result<Self, AddressError> {
-        let refused = || AddressError::Host(text.to_owned());
-        if let Some(tail) = text.strip_prefix('[') {
-            let inner = tail.strip_suffix(']').ok_or_else(refused)?;
-            let ip: Ipv6Addr = inner.parse().map_err(|_| refused())?;
-            // ::ffff:10.0.0.1 is another name for 10.0.0.1.
-            return Ok(Host::Ip(ip.to_canonical()));
-        }
-        let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
-        if name.is_empty() {
-            return Err(AddressError::NoHost);
-        }
-        let is_label = |label: &str| {
-            let allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-            (1..=MAX_LABEL_BYTES).contains(&label.len())
-                && label.bytes().all(allowed)
-                && !label.starts_with('-')
-                && !label.ends_with('-')
-        };
-        if name.len() > MAX_NAME_BYTES || !name.split('.').all(is_label) {
-            return Err(refused());
-        }
-        // A name that ends in a number is an address in one of the notations of `ipv4`.
-        let last = name.rsplit('.').next().unwrap_or_default();
-        let is_number = last.bytes().all(|byte| byte.is_ascii_digit())
-            || last
-                .strip_prefix("0x")
-                .is_some_and(|tail| tail.bytes().all(|byte| byte.is_ascii_hexdigit()));
-        if is_number {
-            let ip = ipv4(&name).ok_or_else(|| AddressError::Ipv4(text.to_owned()))?;
-            return Ok(Host::Ip(IpAddr::V4(ip)));
-        }
-        Ok(Host::Name(name))
-    }
-}
-
-/// Reads an IPv4 address as resolvers do: one to four decimal, octal or hexadecimal numbers, of which the
-/// last fills the remaining bytes. `0` is 0.0.0.0, and `127.1` is 127.0.0.1.
-fn ipv4(text: &str) -> Option<Ipv4Addr> {
-    let number = |part: &str| match part.strip_prefix("0x") {
-        Some(digits) => u32::from_str_radix(digits, 16).ok(),
-        None => u32::from_str_radix(part, if part.starts_with('0') { 8 } else { 10 }).ok(),
-    };
-    let numbers: Vec<u32> = text.split('.').map(number).collect::<Option<_>>()?;
-    let (last, leading) = numbers.split_last().filter(|(_, leading)| leading.len() < 4)?;
-    let mut octets = last.to_be_bytes();
-    for (octet, number) in octets.iter_mut().zip(leading) {
-        if *octet != 0 {
-            return None;
-        }
-        *octet = u8::try_from(*number).ok()?;
-    }
-    Some(octets.into())
 }
 
 /// The addresses of a node, each well-formed and fit for its purpose.
@@ -334,27 +127,26 @@ pub(super) fn check(
     advertise: Option<&str>,
     join: &[String],
 ) -> Result<Addresses, AddressesError> {
-    let malformed = |option, text: &str| {
-        let text = text.to_owned();
-        move |source| AddressesError::Malformed { option, text, source }
+    let malformed = |option| move |source| AddressesError::Malformed { option, source };
+    let parse = |option, text: &str| {
+        let address = text.parse::<Address>().map_err(malformed(option))?;
+        if is_unicast(&address) {
+            Ok(address)
+        } else {
+            Err(AddressesError::Nowhere { option, address })
+        }
     };
-    let parse = |option, text: &str| text.parse::<Address>().map_err(malformed(option, text));
-    let listen = Address::to_listen_on(listen).map_err(malformed("--listen", listen))?;
+    let listen = Address::to_listen_on(listen).map_err(malformed("--listen"))?;
     let advertise = advertise.map(|text| parse("--advertise", text)).transpose()?;
-    if let Some(address) = advertise.clone().filter(|address| !address.is_of_one_machine()) {
-        return Err(AddressesError::Nowhere { option: "--advertise", address });
+    if listen.is_unspecified() && advertise.is_none() {
+        return Err(AddressesError::Everywhere { listen });
     }
-    // Processes on the same machine can connect to 0.0.0.0.
-    let is_reachable = |address: &Address| address.is_of_one_machine() || address.is_unspecified();
-    if !is_reachable(&listen) {
+    if !listen.is_unspecified() && !is_unicast(&listen) {
         return Err(AddressesError::Nowhere { option: "--listen", address: listen });
     }
     let mut members: Vec<Address> = Vec::new();
     for text in join {
         let address = parse("--join", text)?;
-        if !is_reachable(&address) {
-            return Err(AddressesError::Nowhere { option: "--join", address });
-        }
         if members.contains(&address) {
             tracing::warn!("--join lists {address} twice: it counts once");
         } else {
@@ -372,15 +164,6 @@ pub(super) fn check(
             "--join lists {count} placement members, which tolerate the loss of {}: 1, 3 or 5 are \
              recommended",
             (count - 1) / 2
-        );
-    }
-    if advertise.is_none() && listen.is_unspecified() {
-        if !members.iter().all(Address::is_local) {
-            return Err(AddressesError::Everywhere { listen });
-        }
-        tracing::warn!(
-            "--listen {listen} without --advertise is deprecated: nodes and clients on other machines \
-             cannot reach this node"
         );
     }
     Ok(Addresses { listen, advertise, join: members })
@@ -404,8 +187,8 @@ impl Addresses {
             return Err(AddressesError::NotItsRole { address: own });
         }
         let option = if self.advertise.is_some() { "--advertise" } else { "--listen" };
-        let own_sockets = own.look_up().await;
-        let looked_up = join_all(self.join.iter().map(Address::look_up)).await;
+        let own_sockets = look_up(&own).await;
+        let looked_up = join_all(self.join.iter().map(look_up)).await;
         for (number, (listed, sockets)) in self.join.iter().zip(&looked_up).enumerate() {
             let is_here = sockets.iter().any(|socket| is_bound_by(*socket, bound));
             if *listed != own && (is_here || share_one(sockets, &own_sockets)) {
@@ -456,69 +239,6 @@ mod tests {
         text.parse().expect("an address")
     }
 
-    #[test]
-    fn names_and_addresses_with_a_port_are_accepted() {
-        for text in ["127.0.0.1:2379", "localhost:1", "db-1.example_net:65535", "[::1]:20160"] {
-            assert_eq!(
-                text.parse::<Address>().map(|address| address.to_string()),
-                Ok(text.to_owned())
-            );
-        }
-    }
-
-    #[test]
-    fn an_address_has_one_spelling() {
-        for (one, other) in [
-            ("LocalHost:1", "localhost:1"),
-            ("db.example.:1", "db.example:1"),
-            (" a:1 ", "a:1"),
-            ("[0:0:0:0:0:0:0:1]:1", "[::1]:1"),
-            ("[FE80::A]:1", "[fe80::a]:1"),
-            ("[::ffff:10.0.0.1]:1", "10.0.0.1:1"),
-            ("a:0001", "a:1"),
-            ("127.1:1", "127.0.0.1:1"),
-            ("0x7f.010.257:1", "127.8.1.1:1"),
-            ("0:1", "0.0.0.0:1"),
-        ] {
-            assert_eq!(address(one), address(other));
-            assert_eq!(address(one).to_string(), other);
-        }
-    }
-
-    #[test]
-    fn each_fault_is_named() {
-        let fault = |text: &str| text.parse::<Address>().expect_err("the address is malformed");
-        assert_eq!(fault("https://a:1"), AddressError::Scheme("https".to_owned()));
-        assert_eq!(" HTTP://a:1/".parse::<Address>(), "a:1".parse());
-        assert_eq!(fault("localhost"), AddressError::NoPort);
-        assert_eq!(fault(""), AddressError::Empty);
-        assert_eq!(fault(" "), AddressError::Empty);
-        assert_eq!(fault(":2379"), AddressError::NoHost);
-        assert_eq!(fault(".:2379"), AddressError::NoHost);
-        for port in ["", "0", "65536", "+1", "x", " 1"] {
-            assert_eq!(fault(&format!("a:{port}")), AddressError::Port(port.to_owned()));
-        }
-        let long = "a".repeat(MAX_LABEL_BYTES + 1);
-        for host in [
-            "a b",
-            "::1",
-            "::",
-            "[::1",
-            "[zone]",
-            "[fe80::1%lo]",
-            "a/b",
-            "a,b",
-            "a..b",
-            "-a",
-            &long,
-        ] {
-            assert_eq!(fault(&format!("{host}:1")), AddressError::Host(host.to_owned()));
-        }
-        for host in ["256.0.0.1", "1.2.3.256", "1.2.65536", "1.2.3.4.5", "08.0.0.1", "a.1"] {
-            assert_eq!(fault(&format!("{host}:1")), AddressError::Ipv4(host.to_owned()));
-        }
-    }
-
     fn checked(
         listen: &str,
         advertise: Option<&str>,
@@ -539,8 +259,11 @@ mod tests {
             let refused = checked("b:1", Some(listen), &["a:1"]);
             assert!(matches!(refused, Err(AddressesError::Nowhere { .. })), "{refused:?}");
             for on_this_machine in [listen, "127.0.0.1:2", "localhost:2"] {
-                assert!(checked(listen, None, &[on_this_machine]).is_ok(), "{on_this_machine}");
+                let refused = checked(listen, None, &[on_this_machine]);
+                assert!(matches!(refused, Err(AddressesError::Everywhere { .. })), "{refused:?}");
             }
+            let refused = checked("a:1", None, &[listen]);
+            assert!(matches!(refused, Err(AddressesError::Nowhere { .. })), "{refused:?}");
         }
         for nobody in ["224.0.0.1:1", "255.255.255.255:1", "[ff02::1]:1"] {
             for (listen, advertise, join) in

@@ -36,11 +36,8 @@ impl ProbePort {
         advertised: &str,
         node: &NodeBuilder,
     ) -> Result<Self, Error> {
-        let address = Address::to_listen_on(text).map_err(|source| AddressesError::Malformed {
-            option: "--probe-listen",
-            text: text.to_owned(),
-            source,
-        })?;
+        let address = Address::to_listen_on(text)
+            .map_err(|source| AddressesError::Malformed { option: "--probe-listen", source })?;
         let address = address.to_string();
         let failed = |source| Error::listen(&address, source);
         let listener = server::listen(&address).await.map_err(failed)?;

@@ -88,8 +88,7 @@ pub async fn add(
              dots and underscores"
         )));
     }
-    let address: Address =
-        address.parse().map_err(|error| refused(format!("{address}: {error}")))?;
+    let address = address.parse::<Address>().map_err(|error| refused(error.to_string()))?;
     let (registry, address) = (state.registry(), address.to_string());
     let status = settled_status(state).await?;
     let group = registry.group();

@@ -21,6 +21,7 @@ use esker_raftstore::state::{RegionState, bootstrap_region, region_state};
 use esker_raftstore::{
     Admin, FailureLatch, Mutation, ReadMode, RequestContext, RequestError, StoreConfig, StoreHandle,
 };
+use esker_rpc::address::Address;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::{GroupMember, MemberMemory};
 use esker_rpc::transport::DEFAULT_SNAPSHOT_BYTES_PER_SECOND;
@@ -136,7 +137,14 @@ impl MemberDirectory {
         let Some(found) = known.recorded(*me).filter(|found| !found.address.is_empty()) else {
             return Ok(());
         };
-        if found.address == members.own_address() || self.group(members)?.len() == 1 {
+        // Releases up to 0.2.0 could record a member at 0.0.0.0, which reaches its port on any
+        // address of the machine.
+        let port = |text: &str| text.parse::<Address>().ok().map(|address| address.port());
+        let is_wildcard = found.address.parse::<Address>().is_ok_and(|it| it.is_unspecified());
+        if found.address == members.own_address()
+            || is_wildcard && port(&found.address) == port(members.own_address())
+            || self.group(members)?.len() == 1
+        {
             return Ok(());
         }
         let message = format!(

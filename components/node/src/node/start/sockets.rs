@@ -27,7 +27,7 @@ impl Sockets {
         builder.join = addresses.join.iter().map(Address::to_string).collect();
         // If the caller gave a socket, or the system chooses the port, no other node can know the
         // address.
-        let is_findable = builder.listener.is_none() && !addresses.listen.is_any_port();
+        let is_findable = builder.listener.is_none() && addresses.listen.port() != 0;
         let listener = builder.bind().await?;
         let bound = builder.bound(&listener)?;
         addresses.recognise(bound, builder.roles.map(|roles| roles.placement)).await?;
