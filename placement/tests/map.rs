@@ -7,8 +7,6 @@
 //!
 //! prints all figures, on one core, and checks them.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -20,6 +18,7 @@ use esker_placement::map::{StoreDescriptor, StoreMap, StoreStats};
 use esker_placement::operator::OperatorLimits;
 use esker_placement::schedule::ScheduleConfig;
 use esker_rpc::proto::pdpb::RegionHeartbeatRequest;
+use esker_testing::heap;
 use prost::Message;
 
 /// Regions at scale 1, and regions for each store.
@@ -33,28 +32,8 @@ const MAX_BYTES_PER_REGION: usize = 1 << 10;
 const MIN_HEARTBEATS_PER_S: f64 = 100_000.0;
 const MAX_ROUND_DURATION: Duration = Duration::from_millis(50);
 
-/// Counts the bytes that are in use.
-struct Counting;
-
-static IN_USE: AtomicUsize = AtomicUsize::new(0);
-
-// SAFETY: everything is passed on to the system's allocator.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        IN_USE.fetch_add(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller's promises are those that the system's allocator wants.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
-        IN_USE.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: as above.
-        unsafe { System.dealloc(place, layout) }
-    }
-}
-
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: heap::Counting = &heap::INSTRUMENTED_SYSTEM;
 
 struct Scene {
     cluster: Cluster,
@@ -167,11 +146,11 @@ impl Scene {
 #[test]
 fn a_region_takes_little_memory_and_its_heartbeats_little_time() {
     let mut scene = Scene::new(REGIONS * esker_testing::scale());
-    let before = IN_USE.load(Ordering::Relaxed);
+    let before = heap::held_bytes();
     let first = scene.hear_all(false);
     assert!(scene.cluster.regions.covers_all_keys());
     let again = scene.hear_all(false);
-    let bytes = (IN_USE.load(Ordering::Relaxed) - before) / scene.regions as usize;
+    let bytes = (heap::held_bytes() - before) / scene.regions as usize;
     let (converged, commands) = scene.rounds(20);
     assert_eq!(commands, 0, "every store leads as many regions");
     scene.hear_all(true);

@@ -3,10 +3,8 @@
 //! The bytes of a message are slices of the batch that it came in, and a single one of them holds
 //! all of the batch. The counter belongs to the process, so there is one test.
 
-use std::alloc::{GlobalAlloc, Layout, System};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use esker_engine::{Cf, EngineOptions, KvEngine, LogEngine, MemoryEnv};
@@ -23,29 +21,11 @@ use esker_raftstore::{
     Envelope, Mutation, Outbox, Parts, RegionSnapshotSource, Store, StoreConfig,
 };
 use esker_rpc::proto::esker::{self, RaftBatch, RaftMessage, raft_message};
+use esker_testing::heap;
 use prost::Message as _;
 
-struct Counting;
-
-static HELD: AtomicUsize = AtomicUsize::new(0);
-
-// SAFETY: every call is passed on to the system's allocator as it is.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        HELD.fetch_add(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller's promises are passed on.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        HELD.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller's promises are passed on.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
-
 #[global_allocator]
-static COUNTING: Counting = Counting;
+static ALLOCATOR: heap::Counting = &heap::INSTRUMENTED_SYSTEM;
 
 /// The size of a batch, and how many come with a message of each kind.
 const BATCH: usize = 4 << 20;
@@ -149,9 +129,9 @@ impl Follower {
 
 /// How much more is held after something than before.
 fn growth(happens: impl FnOnce()) -> usize {
-    let before = HELD.load(Ordering::Relaxed);
+    let before = heap::held_bytes();
     happens();
-    HELD.load(Ordering::Relaxed).saturating_sub(before)
+    heap::held_bytes().saturating_sub(before)
 }
 
 #[test]

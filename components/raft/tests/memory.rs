@@ -1,9 +1,7 @@
 //! Memory use of a group. An idle group holds next to nothing, because a node may have a hundred
 //! thousand groups. A group that applies slowly holds a bounded amount.
 
-use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,31 +11,10 @@ use esker_raft::{
     Restored, RoleKind, Stamp, Term, Time,
 };
 use esker_raft_simulator::driver::{Borrowed, Disk, GROUP, Machine};
-
-/// Counts what is allocated and what is held.
-struct Counting;
-
-static ALLOCATIONS: AtomicUsize = AtomicUsize::new(0);
-static HELD: AtomicUsize = AtomicUsize::new(0);
-
-// SAFETY: every call is passed on to the system's allocator as it is.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
-        HELD.fetch_add(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller's promises are passed on.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        HELD.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller's promises are passed on.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
+use esker_testing::heap;
 
 #[global_allocator]
-static COUNTING: Counting = Counting;
+static ALLOCATOR: heap::Counting = &heap::INSTRUMENTED_SYSTEM;
 
 const TERM: Term = Term(3);
 
@@ -139,7 +116,7 @@ fn a_small_entry_does_not_hold_the_batch_that_it_came_in() {
         reader: Borrowed(Disk { machine: Machine::default(), ..Disk::default() }.shared()),
         config: Arc::new(Config { pre_vote: false, ..Config::default() }),
     };
-    let held = HELD.load(Ordering::Relaxed);
+    let held = heap::held_bytes();
     let mut follower = bench.group(Time(1));
     let mut last = (LogIndex(1), Term(1));
     for _ in 0..BATCHES {
@@ -157,7 +134,7 @@ fn a_small_entry_does_not_hold_the_batch_that_it_came_in() {
         work(&mut follower, Time(1));
     }
     assert_eq!(follower.applied_index(), last.0);
-    let kept = HELD.load(Ordering::Relaxed) - held;
+    let kept = heap::held_bytes() - held;
     println!("of {BATCHES} small entries in batches of a mebibyte, {} KiB are kept", kept >> 10);
     assert!(kept < BATCH, "{kept} bytes are kept");
 }
@@ -170,7 +147,7 @@ fn the_cache_of_unapplied_entries_is_bounded() {
         reader: Borrowed(Disk { machine: Machine::default(), ..Disk::default() }.shared()),
         config: Arc::new(Config { pre_vote: false, ..Config::default() }),
     };
-    let held = HELD.load(Ordering::Relaxed);
+    let held = heap::held_bytes();
     let mut alone = bench.alone(Time(1));
     alone.campaign(Time(1));
     let mut handed_out = 0;
@@ -181,7 +158,7 @@ fn the_cache_of_unapplied_entries_is_bounded() {
         }
         alone.propose(Time(1), Bytes::from(vec![7; ENTRY])).expect("it leads, and commits");
     }
-    let kept = HELD.load(Ordering::Relaxed) - held;
+    let kept = heap::held_bytes() - held;
     let limit = bench.config.max_entry_cache_bytes * MAX_UNAPPLIED_CACHE_FACTOR + 4 * ENTRY;
     println!("of 1024 MiB, {} MiB were handed out and {} MiB kept", handed_out >> 20, kept >> 20);
     assert!(handed_out <= MAX_APPLYING_BYTES + 2 * ENTRY, "{handed_out} bytes were handed out");
@@ -193,24 +170,24 @@ fn an_idle_group_of_three_costs_at_most_a_kibibyte_for_each_peer_and_allocates_n
         reader: Borrowed(Disk { machine: Machine::default(), ..Disk::default() }.shared()),
         config: Arc::new(Config { pre_vote: false, ..Config::default() }),
     };
-    let held = HELD.load(Ordering::Relaxed);
+    let held = heap::held_bytes();
     let mut follower = bench.group(Time(1));
-    let cost = HELD.load(Ordering::Relaxed) - held + size_of::<Group<Borrowed>>();
+    let cost = heap::held_bytes() - held + size_of::<Group<Borrowed>>();
     println!("an idle follower of three costs {cost} bytes");
     assert!(cost <= MAX_IDLE_BYTES, "an idle follower costs {cost} bytes");
 
-    let allocations = ALLOCATIONS.load(Ordering::Relaxed);
+    let allocations = heap::allocations();
     for millisecond in 0..900 {
         follower.tick(Time(1) + Duration::from_millis(millisecond));
         assert_eq!(follower.ready(), None);
     }
-    assert_eq!(ALLOCATIONS.load(Ordering::Relaxed), allocations, "an idle follower allocated");
+    assert_eq!(heap::allocations(), allocations, "an idle follower allocated");
 
     let now = Time(0) + Duration::from_secs(60);
-    let held = HELD.load(Ordering::Relaxed);
+    let held = heap::held_bytes();
     let mut leader = bench.group(now);
     let now = lead(&mut leader, now);
-    let busy = HELD.load(Ordering::Relaxed) - held + size_of::<Group<Borrowed>>();
+    let busy = heap::held_bytes() - held + size_of::<Group<Borrowed>>();
     // No call asks for it: between two heartbeats without work the group frees memory.
     let mut later = now;
     for _ in 0..3 {
@@ -223,14 +200,14 @@ fn an_idle_group_of_three_costs_at_most_a_kibibyte_for_each_peer_and_allocates_n
         }
         assert_eq!(leader.ready(), None);
     }
-    let cost = HELD.load(Ordering::Relaxed) - held + size_of::<Group<Borrowed>>();
+    let cost = heap::held_bytes() - held + size_of::<Group<Borrowed>>();
     println!("a busy leader of three costs {busy} bytes, an idle one {cost} bytes");
     assert!(cost <= MAX_IDLE_BYTES, "an idle leader of three costs {cost} bytes");
 
-    let allocations = ALLOCATIONS.load(Ordering::Relaxed);
+    let allocations = heap::allocations();
     for millisecond in 0..90 {
         leader.tick(later + Duration::from_millis(millisecond));
         assert_eq!(leader.ready(), None);
     }
-    assert_eq!(ALLOCATIONS.load(Ordering::Relaxed), allocations, "an idle leader allocated");
+    assert_eq!(heap::allocations(), allocations, "an idle leader allocated");
 }

@@ -1,4 +1,4 @@
-//! The two environment variables that steer the tests of all crates.
+//! Support for the tests of all crates: a counting allocator in [`heap`], and two environment variables.
 //!
 //! | variable | effect |
 //! |---|---|
@@ -6,6 +6,8 @@
 //! | `ESKER_TEST_SCALE=n` | A test multiplies its seeds, rounds or data by `n`. The default is 1. |
 //!
 //! A malformed value fails the test, so that a typo cannot pass for a larger run.
+
+pub mod heap;
 
 use std::ops::Range;
 
