@@ -46,7 +46,7 @@ const STAMP: &[u8] = b"\0mark";
 const FLUSH_WATERMARK: &[u8] = b"\0point";
 
 static WRITE_SECONDS: LazyLock<Histogram> =
-    LazyLock::new(|| metrics::histogram!("esker_engine_kv_write_seconds"));
+    LazyLock::new(|| metrics::histogram!("esker_engine_kv_write_duration_seconds"));
 static WRITE_BYTES: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!("esker_engine_kv_write_bytes_total"));
 

@@ -64,7 +64,7 @@ use crate::wal::{self, Salt};
 use crate::watermark::Watermark;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
-    LazyLock::new(|| metrics::histogram!("esker_engine_log_write_seconds"));
+    LazyLock::new(|| metrics::histogram!("esker_engine_log_write_duration_seconds"));
 static WRITE_BYTES: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!("esker_engine_log_write_bytes_total"));
 

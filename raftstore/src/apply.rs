@@ -59,7 +59,7 @@ use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
-    LazyLock::new(|| metrics::histogram!("esker_apply_write_seconds"));
+    LazyLock::new(|| metrics::histogram!("esker_apply_write_duration_seconds"));
 
 /// A region as far as its entries are applied.
 pub(crate) struct Progress {

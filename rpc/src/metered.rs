@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 
 use esker_model::StoreId;
-use metrics::request::{Failure, Method, Service, Timer};
+use metrics::request::{Failure, Method, Service, Snapshot, Timer};
 use metrics::{Distribution, Scope};
 use tonic::Status;
 
@@ -169,9 +169,9 @@ pub struct RequestTotals {
     pub errors: u64,
 }
 
-/// The totals of the node of `scope`. Takes no lock.
+/// The totals of the node of `scope`. It renders the node's metrics, which may take milliseconds.
 pub fn totals(scope: Scope) -> RequestTotals {
-    let mut totals = RequestTotals::default();
+    let (snapshot, mut totals) = (Snapshot::of(SERVICE, scope), RequestTotals::default());
     for method in METHODS.iter() {
         let latencies = match method.name {
             "Get" | "BatchGet" | "Scan" | "RawGet" | "RawBatchGet" | "RawScan" | "RawBatchScan"
@@ -190,10 +190,10 @@ pub fn totals(scope: Scope) -> RequestTotals {
             | "RawCompareAndSwap" => &mut totals.writes,
             _ => continue,
         };
-        latencies.merge(&method.duration.read(scope));
-        for (failure, counter) in method.errors() {
+        latencies.merge(&snapshot.latencies(method));
+        for failure in Failure::ALL {
             if !matches!(failure, Failure::NotLeader | Failure::StaleRoute) {
-                totals.errors += counter.read(scope);
+                totals.errors += snapshot.errors(method, failure);
             }
         }
     }

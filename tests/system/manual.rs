@@ -281,8 +281,7 @@ fn the_reference_has_exactly_the_metrics_of_the_code() {
         }
     }
     assert!(!emitted.is_empty());
-    let declared = metrics::CATALOG.iter().flat_map(|it| [Some(it.name), it.histogram]).flatten();
-    let declared: BTreeSet<_> = declared.map(str::to_owned).collect();
+    let declared: BTreeSet<_> = metrics::CATALOG.iter().map(|it| it.name.to_owned()).collect();
     let rows = row_names("docs/reference/metrics.md");
     let names = rows.iter().filter_map(|row| row.split('{').next());
     let is_metric =

@@ -134,16 +134,6 @@ async fn a_programs_recorder_gets_what_its_node_counts() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_recorder_of_metrics_0_24_gets_it_too() {
-    in_own_process(async {
-        let builder = metrics_exporter_prometheus_0_18::PrometheusBuilder::new();
-        let recorder = builder.install_recorder().expect("the only recorder");
-        check_recorder(|| recorder.render()).await;
-    })
-    .await;
-}
-
 /// Runs a node, and compares its metrics with the text that the program's recorder renders.
 async fn check_recorder(render: impl Fn() -> String) {
     let folder = tempfile::tempdir().expect("a folder");
@@ -151,7 +141,7 @@ async fn check_recorder(render: impl Fn() -> String) {
     node.client().await.expect("a client").put("k", "v").await.expect("a write");
     assert!(metric(&node, PUTS).await >= Some(1.0));
     assert_eq!(sum(&render(), PUTS), metric(&node, PUTS).await);
-    assert!(render().contains("# HELP esker_log_write_seconds "));
+    assert!(render().contains("# HELP esker_log_write_duration_seconds "));
     let stores = || sum(&render(), "esker_placement_stores ");
     eventually("the leader publishes its gauges", MAX_WAIT, async || {
         if stores() == Some(1.0) { Ok(()) } else { Err(format!("{:?}", stores())) }

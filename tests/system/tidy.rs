@@ -24,7 +24,7 @@ const RELEASED: &str = "
     Absorb absorbed Beat esker_absorbed esker_rests founders Founding founding_client
     founding_server FoundingClient FoundingServer Halve hand_over HandOverRequest idle_regions_rest
     remembered RememberedEntry resting_count rests
-    retire_store RetireStoreRequest RetireStoreResponse stands_by unread_answers_mib
+    retire_store RetireStoreRequest RetireStoreResponse run_upkeep stands_by unread_answers_mib
 ";
 
 /// Every Rust source with its text.

@@ -22,15 +22,14 @@ const fn untyped(name: &'static str, help: &'static str) -> Family {
     Family::new(Kind::Untyped, name, help)
 }
 
-/// In the order in which they are exported.
+/// Every metric, grouped by component.
 pub static CATALOG: &[Family] = &[
     // Requests to the store.
     counter(
         "esker_requests_total",
         "Requests that the store has completed, whether batched, unary or embedded.",
     )
-    .by(&[("method", &[])])
-    .including("esker_request_duration_seconds"),
+    .by(&[("method", &[])]),
     counter("esker_request_errors_total", "Requests to the store that failed.")
         .by(&[("method", &[])]),
     histogram(
@@ -80,15 +79,16 @@ pub static CATALOG: &[Family] = &[
         "Free space of the file system that holds the data directory.",
     )
     .sampled(),
-    summary("esker_log_write_seconds", "Time of one write of the Raft log, with its fsync.")
-        .with_histogram("esker_log_write_duration_seconds"),
+    histogram(
+        "esker_log_write_duration_seconds",
+        "Time of one write of the Raft log, with its fsync.",
+    ),
     summary("esker_log_write_bytes", "Size of one write of the Raft log."),
     gauge("esker_log_disk_bytes", "Size of the Raft log on disk.").by(&[("store", &[])]),
     counter("esker_log_rewrites_total", "Rewrites of the Raft log that reclaim truncated entries."),
     counter("esker_log_slowed_entries_total", "Entries throttled by the log quota."),
     summary("esker_commands_per_entry", "Commands batched into one Raft entry."),
-    summary("esker_apply_write_seconds", "Time of one write of applied entries.")
-        .with_histogram("esker_apply_write_duration_seconds"),
+    histogram("esker_apply_write_duration_seconds", "Time of one write of applied entries."),
     counter("esker_apply_duplicate_writes_total", "Retried writes that were deduplicated."),
     counter(
         "esker_apply_forgotten_writes_total",
@@ -98,11 +98,9 @@ pub static CATALOG: &[Family] = &[
     gauge("esker_feed_sessions", "Watches that this store serves."),
     gauge("esker_feed_queued_bytes", "Changes that wait for their watchers."),
     counter("esker_feed_overflows_total", "Queues of the change feed that were dropped when full."),
-    summary("esker_engine_kv_write_seconds", "Time of one write to the KV engine.")
-        .with_histogram("esker_engine_kv_write_duration_seconds"),
+    histogram("esker_engine_kv_write_duration_seconds", "Time of one write to the KV engine."),
     counter("esker_engine_kv_write_bytes_total", "Bytes written to the KV engine."),
-    summary("esker_engine_log_write_seconds", "Time of one write to the log engine.")
-        .with_histogram("esker_engine_log_write_duration_seconds"),
+    histogram("esker_engine_log_write_duration_seconds", "Time of one write to the log engine."),
     counter("esker_engine_log_write_bytes_total", "Bytes written to the log engine."),
     gauge("esker_engine_memtable_bytes", "Memory of an engine's memtables.").sampled(),
     gauge("esker_engine_sst_bytes", "Size of an engine's table files.").sampled(),
@@ -214,8 +212,7 @@ pub static CATALOG: &[Family] = &[
     counter("esker_audit_lines_lost_total", "Lines that could not be written to the audit log."),
     // Every placement member.
     counter("esker_placement_requests_total", "Requests that this placement member has completed.")
-        .by(&[("method", &[])])
-        .including("esker_placement_request_duration_seconds"),
+        .by(&[("method", &[])]),
     counter(
         "esker_placement_request_errors_total",
         "Requests to this placement member that failed.",
@@ -239,11 +236,10 @@ pub static CATALOG: &[Family] = &[
         ),
         ("end", &["done", "timeout", "cancelled"]),
     ]),
-    summary(
-        "esker_placement_round_seconds",
+    histogram(
+        "esker_placement_round_duration_seconds",
         "Time of one scheduling round, for which lookups wait.",
-    )
-    .with_histogram("esker_placement_round_duration_seconds"),
+    ),
     counter("esker_placement_timestamps_total", "Timestamps issued."),
     counter("esker_placement_reports_refused_total", "Region heartbeats refused as invalid."),
     counter(
@@ -304,17 +300,4 @@ pub static CATALOG: &[Family] = &[
     gauge("process_open_fds", "File descriptors that the process has open.").sampled(),
     gauge("process_max_fds", "File descriptors that the process may have open.").sampled(),
     gauge("process_start_time_seconds", "Start of the process, in seconds since 1970.").sampled(),
-    // Deprecated names.
-    gauge("esker_answers_unread_bytes", "Deprecated: use esker_responses_unread_bytes."),
-    counter("esker_regions_cut_total", "Deprecated: use esker_region_splits_total.")
-        .by(&[("reason", &["size", "load", "asked"])]),
-    gauge("esker_regions_at_rest", "Deprecated: use esker_regions_quiescent."),
-    counter(
-        "esker_regions_undivided_total",
-        "Deprecated: use esker_regions_load_splits_skipped_total.",
-    ),
-    counter(
-        "esker_placement_pages_refused_total",
-        "Deprecated: use esker_placement_http_requests_refused_total.",
-    ),
 ];

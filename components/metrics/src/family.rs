@@ -5,7 +5,8 @@
 pub enum Kind {
     Counter,
     Gauge,
-    /// Cumulative buckets of seconds, which can be added across nodes.
+    /// Cumulative buckets of seconds, which can be added across nodes. The name must end in
+    /// `_duration_seconds`, by which the recorder tells a histogram from a summary.
     Histogram,
     /// Quantiles over the last minute.
     Summary,
@@ -35,32 +36,20 @@ pub struct Family {
     pub name: &'static str,
     pub kind: Kind,
     pub help: &'static str,
-    /// Of a summary: the name under which the same measurements are exported as a histogram.
-    pub histogram: Option<&'static str>,
-    /// Of a counter: a histogram whose measurements it also counts, which saves a write for each.
-    pub(crate) includes: Option<&'static str>,
-    /// Each combination of these values exists from the start.
+    /// A series for each combination of these values exists from the start.
     labels: LabelValues,
-    /// Whether a registry exports only the [`Samples`](crate::Samples) of each scrape.
+    /// Whether its values come from the [`Samples`](crate::Samples) of each scrape, not from the recorder.
     pub(crate) is_sampled: bool,
 }
 
 impl Family {
     pub(crate) const fn new(kind: Kind, name: &'static str, help: &'static str) -> Family {
-        Family { name, kind, help, histogram: None, includes: None, labels: &[], is_sampled: false }
+        Family { name, kind, help, labels: &[], is_sampled: false }
     }
 
-    /// A label without values stands for values that only the recording code knows.
+    /// Declares the labels. An empty list of values means that only the recording code knows them.
     pub(crate) const fn by(self, labels: LabelValues) -> Family {
         Family { labels, ..self }
-    }
-
-    pub(crate) const fn with_histogram(self, name: &'static str) -> Family {
-        Family { histogram: Some(name), ..self }
-    }
-
-    pub(crate) const fn including(self, histogram: &'static str) -> Family {
-        Family { includes: Some(histogram), ..self }
     }
 
     pub(crate) const fn sampled(self) -> Family {

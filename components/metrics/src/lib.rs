@@ -1,31 +1,33 @@
 //! The metrics of each node of a process. Other crates know this one as `metrics`.
 //!
-//! Measurements flow in through [`counter!`], [`gauge!`] and [`histogram!`]. They go to the
-//! [`Registry`] of the node in whose [`Scope`] the code runs, and to the global recorder of the crate
-//! `metrics` on crates.io, if the program has installed one. Prometheus' text format flows out.
+//! Measurements flow in through [`counter!`], [`gauge!`] and [`histogram!`]. Each goes to the
+//! [`Registry`] of the node in whose [`Scope`] the code runs, and to the program's global recorder, if
+//! it has installed one for the crate `metrics` on crates.io. A registry wraps a recorder of
+//! `metrics-exporter-prometheus`, which stores the values and renders Prometheus' text format.
 //!
-//! The [`CATALOG`] declares every metric with its help text, so a registry exports it from the start.
-//! Recording takes no lock and reads no clock, and threads write to cache lines of their own. A macro
-//! call whose labels are literals looks its series up once.
+//! The macros of `metrics` itself look up the series at every call, and a stored handle of theirs
+//! belongs to one recorder. These macros look up a series once if its labels are literals, and their
+//! handles serve every node of the process without a lock.
+//!
+//! The [`CATALOG`] declares every metric with its help text, so a node exports it from the start.
 
 mod catalog;
 mod distribution;
 mod family;
-mod recorder;
 mod registry;
 pub mod request;
+mod samples;
 mod scope;
 mod series;
-mod text;
 
 pub use catalog::CATALOG;
-pub use distribution::{BUCKET_BOUNDS, Distribution};
+pub use distribution::Distribution;
 pub use family::{Family, Kind};
 pub use metrics_facade::IntoF64;
-pub use registry::{ROTATE_INTERVAL, Registry};
+pub use registry::Registry;
+pub use samples::Samples;
 pub use scope::{Scope, Scoped, scoped};
 pub use series::{Counter, Gauge, Histogram};
-pub use text::Samples;
 
 /// The [`Counter`] with this name and these labels: `counter!("name", "label" => value)`.
 #[macro_export]

@@ -3,16 +3,19 @@
 //! Every request that begins is counted once, when it ends: with its response, or as cancelled when
 //! its [`Timer`] is dropped.
 
+use std::collections::HashMap;
 use std::time::Instant;
 
-use crate::{Counter, Histogram, Scope};
+use crate::distribution::BUCKET_BOUNDS;
+use crate::registry::NodeRecorder;
+use crate::{Counter, Distribution, Histogram, Scope};
 
 /// Why a request failed: the label `reason`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// Another store leads. Clients follow the redirect.
     NotLeader,
-    /// The client's idea of the region is out of date. Clients look it up again.
+    /// The client's cached route is out of date. Clients look up the region again.
     StaleRoute,
     /// The replica cannot serve the request yet, but soon will.
     NotReady,
@@ -28,7 +31,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// In the order of their declaration.
+    /// Every reason.
     pub const ALL: [Failure; 9] = [
         Failure::NotLeader,
         Failure::StaleRoute,
@@ -59,7 +62,6 @@ impl Failure {
 /// The names of a service's metrics, and the ways in which its requests fail.
 #[derive(Clone, Copy, Debug)]
 pub struct Service {
-    /// A counter that the catalog declares as including `duration`.
     pub requests: &'static str,
     pub errors: &'static str,
     pub duration: &'static str,
@@ -70,7 +72,7 @@ pub struct Service {
 #[derive(Debug)]
 pub struct Method {
     pub name: &'static str,
-    pub duration: Histogram,
+    duration: Histogram,
     requests: Counter,
     errors: Vec<(Failure, Counter)>,
 }
@@ -89,19 +91,15 @@ impl Method {
         }
     }
 
-    /// Has the registry of the current scope export the method before its first request.
+    /// Makes the current node export the method's series before its first request.
     pub fn declare(&self) {
         self.requests.declare();
         self.duration.declare();
         self.errors.iter().for_each(|(_, counter)| counter.declare());
     }
 
-    /// The counter of each way in which the method fails.
-    pub fn errors(&self) -> &[(Failure, Counter)] {
-        &self.errors
-    }
-
-    /// Counts a request to the node of `scope` that was served in less time than it takes to time it.
+    /// Counts a request to the node of `scope` without timing it. Use it where reading the clock would
+    /// cost more than serving the request.
     pub fn count(&self, scope: Scope) {
         scope.run(|| self.requests.increment(1));
     }
@@ -120,12 +118,12 @@ pub struct Timer {
     method: &'static Method,
     scope: Scope,
     began: Instant,
-    /// How many requests are not counted yet.
+    /// The number of requests that `finish` will count.
     requests: usize,
 }
 
 impl Timer {
-    /// Makes it the timer of so many requests that are served together. With 0 it counts nothing.
+    /// Sets how many requests the timer covers, because they are served together. With 0 it counts nothing.
     pub fn set_requests(&mut self, requests: usize) {
         self.requests = requests;
     }
@@ -142,13 +140,15 @@ impl Timer {
             return;
         }
         let seconds = self.began.elapsed().as_secs_f64();
-        method.duration.record_in(self.scope, seconds, requests);
-        method.requests.increment_global(requests as u64);
-        if let Some(failure) = failure
-            && let Some((_, errors)) = method.errors.iter().find(|(of, _)| *of == failure)
-        {
-            self.scope.run(|| errors.increment(requests as u64));
-        }
+        self.scope.run(|| {
+            method.duration.record_many(seconds, requests);
+            method.requests.increment(requests as u64);
+            if let Some(failure) = failure
+                && let Some((_, errors)) = method.errors.iter().find(|(of, _)| *of == failure)
+            {
+                errors.increment(requests as u64);
+            }
+        });
     }
 }
 
@@ -156,5 +156,53 @@ impl Drop for Timer {
     #[inline]
     fn drop(&mut self) {
         self.finish(Some(Failure::Cancelled));
+    }
+}
+
+/// The latencies and errors of one service on one node, at one moment.
+#[derive(Debug)]
+pub struct Snapshot {
+    service: Service,
+    /// Keyed by name and labels, as the text format writes them.
+    counts: HashMap<String, u64>,
+}
+
+impl Snapshot {
+    /// Reads the node of `scope`. The recorder exposes its values only as text, so this costs about
+    /// as much as a scrape.
+    pub fn of(service: Service, scope: Scope) -> Snapshot {
+        let text = NodeRecorder::with(scope, NodeRecorder::render).unwrap_or_default();
+        let counts = text
+            .lines()
+            .filter(|line| line.starts_with(service.duration) || line.starts_with(service.errors))
+            .filter_map(|line| {
+                let (series, count) = line.rsplit_once(' ')?;
+                Some((series.to_owned(), count.parse::<u64>().ok()?))
+            });
+        Snapshot { service, counts: counts.collect() }
+    }
+
+    /// The latencies of all timed requests of `method`.
+    pub fn latencies(&self, method: &Method) -> Distribution {
+        let (name, method) = (self.service.duration, method.name);
+        let bounds = BUCKET_BOUNDS.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
+        let (mut latencies, mut below) = (Distribution::default(), 0);
+        for (count, bound) in latencies.counts.iter_mut().zip(bounds) {
+            let cumulative =
+                self.count(&format!(r#"{name}_bucket{{method="{method}",le="{bound}"}}"#));
+            *count = cumulative.saturating_sub(below);
+            below = cumulative;
+        }
+        latencies
+    }
+
+    /// How many requests of `method` ended with `failure`.
+    pub fn errors(&self, method: &Method, failure: Failure) -> u64 {
+        let (name, method, reason) = (self.service.errors, method.name, failure.name());
+        self.count(&format!(r#"{name}{{method="{method}",reason="{reason}"}}"#))
+    }
+
+    fn count(&self, series: &str) -> u64 {
+        self.counts.get(series).copied().unwrap_or(0)
     }
 }

@@ -1,22 +1,20 @@
 //! The scope: which node the running code works for.
 //!
-//! A node's threads and tasks run in its scope, and pass it to those that they start. Code outside
+//! A node's threads and tasks run in its scope, and pass it on to those that they start. Code outside
 //! any scope, such as a client's background task, counts for the oldest node of the process.
 
 use std::cell::Cell;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll};
+
+use crate::registry::NodeRecorder;
 
 thread_local! {
     static CURRENT: Cell<Option<Scope>> = const { Cell::new(None) };
 }
 
-/// The id of the oldest registry that lives. No registry has the id 0.
-pub(crate) static OLDEST: AtomicU64 = AtomicU64::new(0);
-
-/// Names a [`Registry`](crate::Registry) without keeping it alive, so a copy costs no reference count.
-/// What is recorded after the registry has gone, or in the default scope, reaches no registry.
+/// Identifies a [`Registry`](crate::Registry) without keeping it alive, so a copy needs no reference
+/// count. No registry receives measurements of the default scope, or of a dropped registry's scope.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scope(pub(crate) u64);
 
@@ -24,7 +22,7 @@ impl Scope {
     /// The scope in which the caller runs.
     #[inline]
     pub fn current() -> Scope {
-        CURRENT.get().unwrap_or_else(|| Scope(OLDEST.load(Relaxed)))
+        CURRENT.get().unwrap_or_else(NodeRecorder::oldest_scope)
     }
 
     /// Runs `work` in this scope.
@@ -41,13 +39,13 @@ impl Scope {
         work()
     }
 
-    /// Has `future` run in this scope, whichever thread polls it.
+    /// Makes `future` run in this scope, whichever thread polls it.
     pub fn wrap<F: Future>(self, future: F) -> Scoped<F> {
         Scoped { scope: self, future }
     }
 }
 
-/// Has `future` run in the caller's scope: for a task that is about to be spawned.
+/// Makes `future` run in the caller's scope. Wrap a task in it before spawning the task.
 pub fn scoped<F: Future>(future: F) -> Scoped<F> {
     Scope::current().wrap(future)
 }

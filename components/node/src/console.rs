@@ -142,8 +142,11 @@ impl Console {
     async fn sample_node(&self) {
         loop {
             tokio::time::sleep(Duration::from_millis(SLOT_MS - wall_ms() % SLOT_MS)).await;
-            let totals = esker_rpc::metered::totals(self.parts.scope);
-            self.traffic.lock().sample(wall_ms(), [totals.reads, totals.writes], totals.errors);
+            let (scope, now_ms) = (self.parts.scope, wall_ms());
+            let reading = tokio::task::spawn_blocking(move || esker_rpc::metered::totals(scope));
+            if let Ok(totals) = reading.await {
+                self.traffic.lock().sample(now_ms, [totals.reads, totals.writes], totals.errors);
+            }
             self.cache.remove_expired();
         }
     }

@@ -4,7 +4,6 @@
 //! sampled from the store, the placement member and the process when somebody asks. Neither needs a
 //! quorum, and a disk that hangs only costs the samples that are read from it.
 
-mod process;
 mod store;
 
 use std::path::PathBuf;
@@ -12,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_placement::PlacementServer;
-use metrics::{ROTATE_INTERVAL, Registry, Samples};
+use metrics::{Registry, Samples};
 use parking_lot::RwLock;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -50,8 +49,7 @@ impl Monitor {
         Monitor { registry, health, store, placement, scraping, disk }
     }
 
-    /// The node's background task for metrics. Until it is dropped, `placement` is sampled and the
-    /// quantiles of summaries follow the last minute.
+    /// Makes scrapes sample `placement` until the returned task is dropped. The task never completes.
     pub fn run(
         self: &Arc<Self>,
         placement: Option<PlacementServer>,
@@ -65,10 +63,8 @@ impl Monitor {
         *self.placement.write() = placement;
         let running = Running(Arc::clone(self));
         async move {
-            loop {
-                tokio::time::sleep(ROTATE_INTERVAL).await;
-                running.0.registry.rotate();
-            }
+            let _running = running;
+            std::future::pending::<()>().await;
         }
     }
 
@@ -108,7 +104,7 @@ impl Monitor {
         let store = Arc::clone(&self.store);
         let sampling = tokio::task::spawn_blocking(move || {
             let mut samples = Samples::default();
-            process::sample(&mut samples);
+            samples.add_process();
             disk.sample(store.get().as_deref(), &mut samples);
             samples
         });

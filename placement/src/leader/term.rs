@@ -436,7 +436,7 @@ async fn schedule(shared: &Shared, leader_state: &LeaderState) {
         }
         let (now, began) = (leader_state.clock.awake(), Instant::now());
         let commands = leader_state.cluster.write().tick(now, &mut || leader_state.fresh_peer());
-        metrics::histogram!("esker_placement_round_seconds").record(began.elapsed());
+        metrics::histogram!("esker_placement_round_duration_seconds").record(began.elapsed());
         leader_state.send_commands(commands);
         let saved = async {
             leader_state.save_chosen().await?;

@@ -24,7 +24,7 @@ use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
-    LazyLock::new(|| metrics::histogram!("esker_log_write_seconds"));
+    LazyLock::new(|| metrics::histogram!("esker_log_write_duration_seconds"));
 static WRITE_BYTES: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_log_write_bytes"));
 

@@ -5,10 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use metrics::{Counter, Gauge};
 
-/// The gauge under its name, and under the name that earlier releases gave it.
-static QUIESCENT: LazyLock<[Gauge; 2]> = LazyLock::new(|| {
-    [metrics::gauge!("esker_regions_quiescent"), metrics::gauge!("esker_regions_at_rest")]
-});
+static QUIESCENT: LazyLock<Gauge> = LazyLock::new(|| metrics::gauge!("esker_regions_quiescent"));
 static WOKEN: LazyLock<Counter> = LazyLock::new(|| metrics::counter!("esker_regions_woken_total"));
 
 /// The counts of one store.
@@ -37,7 +34,7 @@ pub struct QuiescentGuard(Arc<QuiesceCounts>);
 impl QuiescentGuard {
     pub fn begin(counts: &Arc<QuiesceCounts>) -> QuiescentGuard {
         counts.quiescent.fetch_add(1, Relaxed);
-        QUIESCENT.iter().for_each(|gauge| gauge.increment(1.0));
+        QUIESCENT.increment(1.0);
         QuiescentGuard(counts.clone())
     }
 }
@@ -46,7 +43,7 @@ impl Drop for QuiescentGuard {
     fn drop(&mut self) {
         self.0.quiescent.fetch_sub(1, Relaxed);
         self.0.woken.fetch_add(1, Relaxed);
-        QUIESCENT.iter().for_each(|gauge| gauge.decrement(1.0));
+        QUIESCENT.decrement(1.0);
         WOKEN.increment(1);
     }
 }

@@ -292,8 +292,6 @@ impl Reservation {
 
 fn count_unread(bytes: f64) {
     metrics::gauge!("esker_responses_unread_bytes").increment(bytes);
-    // The former name, which dashboards may use.
-    metrics::gauge!("esker_answers_unread_bytes").increment(bytes);
 }
 
 /// The quota held by a finished response, released on drop.

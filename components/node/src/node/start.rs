@@ -56,7 +56,7 @@ const FIRST_PLACEMENT_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts a node in a scope of metrics of its own, which its threads and tasks inherit.
 pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Error> {
-    let registry = Registry::new();
+    let registry = Registry::new().map_err(Error::runtime)?;
     let failure = FailureLatch::default();
     let starting = registry.scope().wrap(Box::pin(start_in_scope(builder, registry)));
     tokio::select! {

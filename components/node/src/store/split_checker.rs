@@ -67,8 +67,6 @@ impl SplitCause {
             }
         };
         metrics::counter!("esker_region_splits_total", "reason" => reason).increment(1);
-        // Its deprecated name.
-        metrics::counter!("esker_regions_cut_total", "reason" => reason).increment(1);
     }
 }
 

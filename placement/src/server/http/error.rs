@@ -102,8 +102,6 @@ impl IntoResponse for ApiError {
 fn record(error: &ApiError) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     metrics::counter!("esker_placement_http_requests_refused_total").increment(1);
-    // The deprecated name of the same counter.
-    metrics::counter!("esker_placement_pages_refused_total").increment(1);
     let times = REFUSALS.lock().failed(Instant::now());
     if let Some(times) = times {
         let ApiError { status, message, .. } = error;

@@ -169,8 +169,6 @@ impl LoadWatch {
         let (region, requests, percent) = (region.id, hot.requests, hot.percent);
         let Some(key) = split_key(&load.end_keeping()) else {
             metrics::counter!("esker_regions_load_splits_skipped_total").increment(1);
-            // The name that earlier releases gave it.
-            metrics::counter!("esker_regions_undivided_total").increment(1);
             tracing::info!(
                 %region, requests, percent,
                 "has many of its store's requests, and is not split, because no key balances them"
