@@ -10,7 +10,7 @@
 //!   Scenario ──▶ World ──── reports ───▶ Cluster (the real one)
 //!                  ▲                        │
 //!                  └────── commands ◀────────┘
-//!                  └──▶ Record ──▶ Outcome ──▶ a table, JSON, plots
+//!                  └──▶ Record ──▶ Outcome ──▶ a table or JSON
 //! ```
 //!
 //! | module | what is in it |
@@ -18,7 +18,7 @@
 //! | [`scenario`] | the scenarios by name, and what each must end with |
 //! | [`traffic`] | what clients do |
 //! | [`world`], [`region`], [`store`], [`heartbeats`], [`event_queue`] | the cluster |
-//! | [`outcome`], [`plot`] | what came of it |
+//! | [`outcome`] | what came of it |
 //!
 //! A scenario and a seed give the same run every time, but for the time that placement's code takes. A new
 //! scheduler needs no change here: it runs with [`Cluster::tick`](esker_placement::cluster::Cluster::tick).
@@ -26,7 +26,6 @@
 pub mod event_queue;
 pub mod heartbeats;
 pub mod outcome;
-pub mod plot;
 pub mod region;
 pub mod scenario;
 pub mod store;

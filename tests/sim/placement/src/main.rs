@@ -1,13 +1,12 @@
 //! The simulator's command line, which runs scenarios and prints their outcomes.
 
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Parser;
 use comfy_table::{CellAlignment, Table, presets};
 use esker_placement_simulator::outcome::Balance;
-use esker_placement_simulator::{Outcome, Scenario, Size, World, plot};
+use esker_placement_simulator::{Outcome, Scenario, Size, World};
 
 /// Simulates whole clusters for the placement driver, in virtual time: up to a thousand stores and a
 /// million regions. The cluster map and the schedulers are the real ones.
@@ -44,9 +43,6 @@ struct Arguments {
     /// Prints JSON instead of a table
     #[arg(long)]
     json: bool,
-    /// Writes a plot of each scenario into this directory, as SVG
-    #[arg(long, value_name = "DIR")]
-    plots: Option<PathBuf>,
 }
 
 fn scenario(name: &str) -> Result<Scenario, String> {
@@ -84,9 +80,6 @@ fn run(arguments: Arguments) -> io::Result<bool> {
         let (name, goals) = (scenario.name, scenario.goals);
         let outcome = World::new(scenario, Size { stores, regions }, seed).run();
         failures.extend(outcome.failures(goals).into_iter().map(|why| format!("{name}: {why}")));
-        if let Some(directory) = &arguments.plots {
-            write_plot(directory, &outcome)?;
-        }
         outcomes.push(outcome);
     }
     if arguments.json {
@@ -99,14 +92,6 @@ fn run(arguments: Arguments) -> io::Result<bool> {
         eprintln!("{failure}");
     }
     Ok(failures.is_empty())
-}
-
-fn write_plot(directory: &Path, outcome: &Outcome) -> io::Result<()> {
-    let path = directory.join(format!("{}.svg", outcome.scenario));
-    let about =
-        |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-    std::fs::create_dir_all(directory).map_err(about)?;
-    std::fs::write(&path, plot::svg(outcome)).map_err(about)
 }
 
 /// One line for each scenario.
