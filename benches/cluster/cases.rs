@@ -6,35 +6,29 @@ use std::time::Duration;
 use crate::driver::{Extent, Work};
 use crate::options::Options;
 
-/// Bytes of a record, unless the load says otherwise.
+/// The default size of a record's value.
 pub const VALUE_BYTES: usize = 1_000;
 pub const RECORDS: u64 = 100_000;
-/// Bytes of all records together, where they are larger.
+/// The maximum total size of the records. Loads with large values use fewer records.
 const LARGE_RECORDS_BYTES: u64 = 128 << 20;
-/// The numbers of clients whose updates are the points of the plot.
+/// The client counts that the plot shows.
 pub const PLOTTED_CLIENTS: [usize; 4] = [1, 16, 64, 256];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum System {
     /// Three processes, and the clients in a fourth.
     Esker,
-    Baseline,
-    Ceiling,
     Etcd,
     /// Three nodes and the clients in one process.
     Embedded,
-    EmbeddedBaseline,
 }
 
 impl System {
     pub fn name(self) -> &'static str {
         match self {
             System::Esker => "esker, grpc",
-            System::Baseline => "baseline, grpc",
-            System::Ceiling => "ceiling",
             System::Etcd => "etcd",
             System::Embedded => "esker, embedded",
-            System::EmbeddedBaseline => "baseline, embedded",
         }
     }
 }
@@ -42,13 +36,13 @@ impl System {
 /// The prepared state that a load starts from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Data {
-    /// The records, in so many regions.
+    /// The records, divided among this many regions.
     Records(u32),
-    /// Beside the records, as many accounts in each of two regions.
+    /// The records, and two regions that each hold one account for every record.
     Accounts,
 }
 
-/// Clients that each make one request after the other.
+/// A number of clients, each of which sends one request at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Load {
     pub data: Data,
@@ -72,7 +66,7 @@ impl Load {
         Load { data: Data::Records(regions), ..Load::updates(64) }
     }
 
-    /// How many records it goes over.
+    /// The number of records that the load uses.
     pub fn records(&self) -> u64 {
         (LARGE_RECORDS_BYTES / self.value_bytes as u64).min(RECORDS)
     }
@@ -107,8 +101,8 @@ pub struct Case {
 impl Case {
     /// All cases, with those of one load next to each other.
     pub fn all(options: &Options) -> Vec<Case> {
-        use System::{Baseline, Ceiling, Embedded, EmbeddedBaseline, Esker, Etcd};
-        let every = [Esker, Baseline, Ceiling, Etcd, Embedded, EmbeddedBaseline];
+        use System::{Embedded, Esker, Etcd};
+        let every = [Esker, Etcd, Embedded];
         let mut cases = Vec::new();
         let mut add = |load: Load, systems: &[System]| {
             cases.extend(systems.iter().map(|&system| Case { load, system }));
@@ -118,31 +112,26 @@ impl Case {
         }
         add(Load::updates(16), &[Esker, Etcd]);
         add(Load::READS, &every);
-        add(Load::YCSB_A, &[Esker, Baseline, Ceiling, Etcd, Embedded]);
+        add(Load::YCSB_A, &every);
         add(Load { work: Work::YcsbF, ..Load::YCSB_A }, &[Esker, Etcd]);
         add(Load::SMALL_UPDATES, &[Esker, Embedded]);
         // With `--seconds 60`, the stores hold the tags of millions of writes.
-        add(Load { data: Data::Records(300), ..Load::SMALL_UPDATES }, &[Esker, Baseline]);
+        add(Load { data: Data::Records(300), ..Load::SMALL_UPDATES }, &[Esker]);
         for value_bytes in [64 << 10, 1 << 20] {
-            add(Load { value_bytes, ..Load::updates(64) }, &[Esker, Baseline]);
+            add(Load { value_bytes, ..Load::updates(64) }, &[Esker]);
         }
         for regions in &options.regions {
-            add(Load::updates_of_regions(*regions), &[Esker, Baseline, Ceiling]);
+            add(Load::updates_of_regions(*regions), &[Esker]);
         }
-        add(Load::TRANSFERS, &[Esker, Baseline]);
+        add(Load::TRANSFERS, &[Esker]);
         cases.sort();
         cases.dedup();
         cases
     }
 
-    pub fn is_plotted(&self) -> bool {
-        matches!(self.system, System::Esker | System::Etcd)
-            && PLOTTED_CLIENTS.map(Load::updates).contains(&self.load)
-    }
-
-    /// A flush halves the throughput while it lasts, and comes after a number of bytes. So the loads that
-    /// fill a memtable within seconds end after a number of updates. In a fixed time, one system would
-    /// meet a flush that a slower one does not reach.
+    /// When the measurement ends. A flush starts after a fixed number of bytes, and halves the
+    /// throughput while it lasts. In a run of fixed duration, a faster system would meet a flush that
+    /// a slower one avoids. So loads that fill a memtable within seconds run a fixed number of updates.
     pub fn extent(&self, options: &Options) -> Extent {
         let Load { work, value_bytes, clients, .. } = self.load;
         let fills_memtables = work == Work::Update && value_bytes == VALUE_BYTES && clients >= 64;

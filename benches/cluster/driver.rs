@@ -3,9 +3,6 @@
 //! A [`Job`] flows in as JSON. The driver writes one line when it has connected, one when it has warmed
 //! up, and then its [`Report`]. After each it waits for a line of input, so that the benchmark can
 //! read its counters in between.
-//!
-//! This file uses only what release 256785e offers too: `scripts/build-baseline.sh` compiles it against
-//! that release, whose own client and embedded cluster are then measured by the same code.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -25,7 +22,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, interval_at, sleep};
 
-/// What every part of the benchmark returns, whatever went wrong.
+/// The result type of the whole benchmark.
 pub type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// How long a system may take to start or to stop.
@@ -33,12 +30,12 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The throughput of a long run is also reported for each window of this length.
 pub const WINDOW: Duration = Duration::from_secs(10);
-/// What the two accounts of a transfer begin with. The second is where their regions meet.
+/// The key prefixes of a transfer's two accounts. The second is also the boundary between their regions.
 pub const ACCOUNTS: [&[u8]; 2] = [b"a", b"b"];
-/// Records in one request that loads them.
+/// Records per request while the table is loaded.
 const LOAD_BATCH: usize = 32;
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
-/// How often a transfer is tried that conflicts with others.
+/// The maximum number of attempts of a transfer that conflicts with others.
 const MAX_TRANSFER_ATTEMPTS: usize = 100;
 
 /// Where the requests go.
@@ -46,8 +43,6 @@ const MAX_TRANSFER_ATTEMPTS: usize = 100;
 pub enum Target {
     /// Raw requests over gRPC, to the cluster of these placement members.
     Raw(Vec<String>),
-    /// The same to a cluster without a region map.
-    Ceiling(Vec<String>),
     /// Each update is a transaction that reads and writes an account in each of two regions.
     Transfers(Vec<String>),
     Etcd(Vec<String>),
@@ -92,7 +87,7 @@ pub struct Report {
     pub operations: u64,
     pub updates: u64,
     pub per_second: f64,
-    /// Of a mixed load, the latencies are those of the writes.
+    /// In a mixed load, this and `p99_us` are the latencies of the writes.
     pub p50_us: u64,
     pub p99_us: u64,
     pub reads_p99_us: Option<u64>,
@@ -100,7 +95,7 @@ pub struct Report {
     pub windows: Vec<u64>,
 }
 
-/// Carries out a job that is given as JSON.
+/// Runs a job that is given as JSON.
 pub fn main(job: &str) -> Outcome<()> {
     let job: Job = serde_json::from_str(job)?;
     tokio::runtime::Runtime::new()?.block_on(connect_and_drive(&job))
@@ -113,7 +108,6 @@ async fn connect_and_drive(job: &Job) -> Outcome<()> {
             fill_region_cache(&client).await?;
             drive(client, job).await
         }
-        Target::Ceiling(members) => drive(connect(members).await?, job).await,
         Target::Transfers(members) => {
             let client = TxnClient::new(connect(members).await?);
             drive(Transfers(client), job).await
@@ -231,7 +225,7 @@ fn report(phase: &PhaseReport, windows: Vec<u64>) -> Report {
     }
 }
 
-/// A benchmark in which anything failed measures nothing.
+/// Fails if any operation failed, because the measurement would be invalid.
 fn check(phase: &PhaseReport) -> Outcome<()> {
     match phase.cut_short.as_ref().or(phase.first_error.as_ref()) {
         Some(reason) => {
@@ -250,7 +244,7 @@ fn accounts(key: &[u8]) -> [Bytes; 2] {
 }
 
 impl Transfers {
-    /// Returns whether both accounts were there.
+    /// Returns whether both accounts existed.
     async fn transfer(&self, key: &[u8], value: &Bytes) -> Result<bool, ClientError> {
         let mut txn = self.0.begin(TxnOptions::default()).await?;
         let accounts = accounts(key);

@@ -1,13 +1,11 @@
-//! The performance of whole clusters on this machine, beside an earlier release, etcd, and the ceiling of
-//! what the machine allows: `make bench`. Tables in Markdown, a plot, and every sample as JSON.
+//! The cluster benchmark, `make bench`: it measures whole clusters of Esker and etcd on this machine,
+//! and writes Markdown tables, a plot, and every sample as JSON.
 //!
 //! Each round runs every load on every system in turn, and every second round in the reverse order.
 //! `docs/reference/benchmarks.md` describes the method.
 
 mod cases;
-mod ceiling;
 mod driver;
-mod goals;
 mod meter;
 mod options;
 mod plot;
@@ -32,7 +30,7 @@ use self::options::{Options, Role};
 use self::results::Results;
 use self::systems::Deployment;
 
-/// That of the binary `esker`, for RocksDB, too.
+/// The allocator of the `esker` binary. RocksDB uses it too.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -40,9 +38,6 @@ fn main() -> ExitCode {
     let options = Options::parse();
     let outcome = match &options.role {
         Some(Role::Drive { job }) => driver::main(job),
-        Some(Role::Ceiling { directory, number, regions, addresses }) => {
-            ceiling::main(directory, *number, *regions, addresses)
-        }
         None => benchmark(&options),
     };
     let Err(error) = outcome else { return ExitCode::SUCCESS };
@@ -50,38 +45,35 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// What was measured is shown even if the run fails or is interrupted.
+/// Runs the benchmark. It prints the results so far even if the run fails or is interrupted.
 #[tokio::main(flavor = "current_thread")]
 async fn benchmark(options: &Options) -> Outcome<()> {
     let folder = tempfile::Builder::new().prefix("esker-bench-").tempdir_in(&options.dir)?;
     let cores = std::thread::available_parallelism()?;
-    let programs = [Some(&options.esker), options.baseline.as_ref(), Some(&options.etcd)];
-    let versions: Vec<_> = programs.into_iter().filter_map(|it| systems::version(it?)).collect();
+    let programs = [&options.esker, &options.etcd];
+    let versions: Vec<_> = programs.into_iter().filter_map(|it| systems::version(it)).collect();
     let mut results = Results::default();
     let mut outcome = interruptible(measure(options, folder.path(), &mut results)).await;
-    let mut verdicts: Vec<_> = goals::all().iter().map(|goal| goal.judge(&results)).collect();
     if !results.0.is_empty() {
         let rounds = results.0.values().map(Vec::len).min().unwrap_or_default();
         println!("{cores} cores; {}; medians of {rounds} rounds", versions.join("; "));
         println!("{} MiB of memory were prefaulted.", options.prefault);
         println!("Costs are those of one operation, on all servers together.\n");
-        println!("{}\n{}\n{}", results.figures(), results.threads(), goals::table(&verdicts));
+        println!("{}\n{}", results.figures(), results.threads());
     }
-    if let Some(svg) = plot::svg(&results) {
+    if let Some(svg) = plot::svg(&results)? {
         std::fs::write(&options.svg, svg)?;
         println!("the plot: {}", options.svg.display());
     }
     let mut soak = None;
     if let Some(minutes) = options.soak.filter(|_| outcome.is_ok()) {
         outcome = interruptible(soak::run(minutes, options, folder.path())).await.map(|done| {
-            println!("\n{}\n{}", goals::table(&done.verdicts()), done.slowest_windows());
-            println!("{}\n", done.summary());
-            verdicts.extend(done.verdicts());
+            println!("\n{}\n{}\n", done.slowest_windows(), done.summary());
             soak = Some(done);
         });
     }
     let all = json!({
-        "cores": cores, "versions": versions, "cases": results.json(), "goals": verdicts, "soak": soak,
+        "cores": cores, "versions": versions, "cases": results.json(), "soak": soak,
         "prefault_mib": options.prefault,
     });
     std::fs::write(&options.json, serde_json::to_string_pretty(&all)?)?;
@@ -89,7 +81,7 @@ async fn benchmark(options: &Options) -> Outcome<()> {
     outcome
 }
 
-/// A signal drops the work, which ends the processes that it has started.
+/// Runs `work` until a signal arrives. Dropping the work kills the processes that it started.
 async fn interruptible<T>(work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -103,11 +95,8 @@ async fn measure(options: &Options, folder: &Path, results: &mut Results) -> Out
     if options.rounds == 0 {
         return Ok(());
     }
-    let goals = goals::all();
-    let is_essential = |case: &Case| case.is_plotted() || goals.iter().any(|it| it.needs(*case));
     let mut cases = Case::all(options);
     cases.retain(|case| options.wants(case.system.name(), &case.load.to_string()));
-    cases.retain(|case| !options.goals || is_essential(case));
     let mut deployments = BTreeMap::new();
     for system in cases.iter().map(|case| case.system).collect::<BTreeSet<_>>() {
         deployments.extend(Deployment::new(system, options, folder)?.map(|it| (system, it)));

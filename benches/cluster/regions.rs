@@ -14,13 +14,13 @@ use crate::cases::{Data, RECORDS};
 use crate::driver::{ACCOUNTS, Outcome, POLL_INTERVAL, TIMEOUT};
 use crate::systems::NODES;
 
-/// The most keys at which a region is split by one request.
+/// The maximum number of split keys in one request.
 const MAX_SPLIT_KEYS: usize = 256;
 const MAX_CONCURRENT_TRANSFERS: usize = 64;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The keys that divide the records evenly among so many regions.
-pub fn split_keys(regions: usize) -> Vec<Bytes> {
+/// The keys that divide the records evenly among this many regions.
+fn split_keys(regions: usize) -> Vec<Bytes> {
     let mut keys: Vec<_> = (0..RECORDS).map(ycsb::record_key).collect();
     keys.sort();
     (1..regions).map(|number| keys[number * keys.len() / regions].clone()).collect()
@@ -42,7 +42,7 @@ pub async fn split(placement: &PlacementClient, data: Data) -> Outcome<()> {
 }
 
 /// Waits until there are at least `count` regions for data, each with all replicas and a leader, and no
-/// store leads a tenth more of them than its share.
+/// store leads more than 110 % of its share.
 pub async fn settle(placement: &PlacementClient, count: usize) -> Outcome<()> {
     let is_complete = |info: &RegionInfo| {
         info.region.peers.len() == NODES && info.leader.is_some() && info.pending.is_empty()
@@ -59,7 +59,7 @@ pub async fn settle(placement: &PlacementClient, count: usize) -> Outcome<()> {
             }
             let admin = &AdminClient::new(placement.clone());
             let transfer = |(region, to)| async move {
-                // One that fails is planned again.
+                // A failed transfer is planned again in the next iteration.
                 let _ = admin.transfer_leader(region, to, TRANSFER_TIMEOUT).await;
             };
             stream::iter(transfers).for_each_concurrent(MAX_CONCURRENT_TRANSFERS, transfer).await;
@@ -70,7 +70,7 @@ pub async fn settle(placement: &PlacementClient, count: usize) -> Outcome<()> {
     Err(format!("the cluster has not settled on {count} regions within {TIMEOUT:?}").into())
 }
 
-/// The leaders to move, and where to.
+/// The leader transfers that balance the stores: each region with its target store.
 fn plan_transfers(regions: &[RegionInfo]) -> Vec<(RegionId, StoreId)> {
     let most = regions.len().div_ceil(NODES) * 11 / 10;
     let mut led: BTreeMap<StoreId, usize> =

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::cases::{Case, System};
 use crate::systems::Sample;
 
-/// Threads that are named for each case.
+/// The number of threads that the table lists for each case.
 const BUSIEST_THREADS: usize = 4;
 
 /// One figure of a sample.
@@ -17,9 +17,6 @@ pub type Metric = fn(&Sample) -> Option<f64>;
 pub const RATE: Metric = |sample| Some(sample.report.per_second);
 pub const P50_US: Metric = |sample| Some(sample.report.p50_us as f64);
 pub const P99_US: Metric = |sample| Some(sample.report.p99_us as f64);
-pub const SWITCHES: Metric = |sample| sample.costs.switches;
-pub const SYSTEM_CALLS: Metric = |sample| sample.costs.system_calls;
-pub const PAGE_FAULTS: Metric = |sample| sample.costs.page_faults;
 
 /// The heading, the figure and the decimals of each column.
 const COLUMNS: [(&str, Metric, usize); 9] = [
@@ -28,9 +25,9 @@ const COLUMNS: [(&str, Metric, usize); 9] = [
     ("p99 µs", P99_US, 0),
     ("servers µs", |sample| sample.costs.processor_us, 1),
     ("client µs", |sample| sample.costs.client_us, 1),
-    ("switches", SWITCHES, 2),
-    ("system calls", SYSTEM_CALLS, 2),
-    ("page faults", PAGE_FAULTS, 2),
+    ("switches", |sample| sample.costs.switches, 2),
+    ("system calls", |sample| sample.costs.system_calls, 2),
+    ("page faults", |sample| sample.costs.page_faults, 2),
     ("disk bytes", |sample| sample.costs.disk_bytes, 0),
 ];
 
@@ -38,7 +35,7 @@ const COLUMNS: [(&str, Metric, usize); 9] = [
 #[derive(Default)]
 pub struct Results(pub BTreeMap<Case, Vec<Sample>>);
 
-/// The middle value; of an even number, the mean of the two in the middle.
+/// The median. For an even count it is the mean of the two middle values.
 pub fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
     let mut values: Vec<_> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
@@ -46,7 +43,7 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
     Some(low.midpoint(values[values.len() / 2]))
 }
 
-/// A figure with so many decimals and with commas between thousands; a dash for none.
+/// Formats a figure with commas between thousands. `None` becomes a dash.
 pub fn number(value: Option<f64>, decimals: usize) -> String {
     let Some(value) = value else { return "-".into() };
     let mut text = format!("{value:.decimals$}");

@@ -1,4 +1,4 @@
-//! The soak: a long run of YCSB A on data that is ten times the block cache, with regions that split
+//! The soak test: a long run of YCSB A on data that is ten times the block cache, with regions that split
 //! and move as they do by default.
 
 mod conditions;
@@ -12,7 +12,6 @@ use serde::Serialize;
 use self::conditions::Conditions;
 use crate::cases::{Data, Load, System, VALUE_BYTES};
 use crate::driver::{Extent, Job, Outcome, WINDOW};
-use crate::goals::{Bound, Verdict};
 use crate::options::Options;
 use crate::prefault;
 use crate::results::{median, number, table};
@@ -21,7 +20,7 @@ use crate::systems::{Deployment, NODES, Sample};
 const DATA_PER_CACHE: u64 = 10;
 /// The bytes of a key and its value.
 const RECORD_BYTES: u64 = 23 + VALUE_BYTES as u64;
-/// The windows that the summary shows.
+/// The number of slow windows that the table shows.
 const SLOWEST_WINDOWS: usize = 5;
 
 /// One figure of a window's conditions.
@@ -47,10 +46,10 @@ pub struct Soak {
     minutes: u64,
     memory_mib: u64,
     records: u64,
-    /// Bytes that reached the disk for each byte that a replica was given, its Raft log included.
+    /// Bytes written to the disk, including the Raft log, for each byte of data that a replica received.
     write_amplification: Option<f64>,
     sample: Sample,
-    /// Of each of the sample's windows. The run may end before those of the last are read.
+    /// One entry for each window of the sample. The last may be missing, if the run ended first.
     conditions: Vec<Conditions>,
 }
 
@@ -70,7 +69,7 @@ pub async fn run(minutes: u64, options: &Options, folder: &Path) -> Outcome<Soak
     let observer = conditions::record(&nodes, folder, &mut conditions);
     let measurement = esker.drive_observed(&servers, &job, observer);
     let sample = prefault::around(options.prefault, measurement).await?;
-    servers.kill().await?;
+    servers.kill().await;
     let given = (sample.report.updates * RECORD_BYTES * NODES as u64) as f64;
     let written = sample.costs.disk_bytes.map(|each| each * sample.report.operations as f64);
     let write_amplification = written.map(|written| written / given);
@@ -105,24 +104,17 @@ impl Soak {
         table(&headings.collect::<Vec<_>>(), 1, &rows)
     }
 
-    pub fn verdicts(&self) -> [Verdict; 2] {
-        let worst = self.relative_rates().min_by(f64::total_cmp);
-        let peak = self.sample.costs.peak_resident_mib.map(|mib| mib as f64);
-        let verdict = |what, goal, measured: Option<f64>| {
-            let load = format!("YCSB A for {} min, data ten times the cache", self.minutes);
-            Verdict::new(load, what, goal, Vec::from_iter(measured))
-        };
-        [
-            verdict("worst 10 s : mean", Bound::AtLeast(0.6), worst),
-            verdict("peak resident MiB", Bound::AtMost(self.memory_mib as f64), peak),
-        ]
-    }
-
     pub fn summary(&self) -> String {
         format!(
-            "{} operations a second on {} records; write amplification {}",
+            "YCSB A for {} min: {} operations a second on {} records; worst {} s : mean {}; \
+             peak resident {} of {} MiB; write amplification {}",
+            self.minutes,
             number(Some(self.sample.report.per_second), 0),
             number(Some(self.records as f64), 0),
+            WINDOW.as_secs(),
+            number(self.relative_rates().min_by(f64::total_cmp), 2),
+            number(self.sample.costs.peak_resident_mib.map(|mib| mib as f64), 0),
+            number(Some(self.memory_mib as f64), 0),
             number(self.write_amplification, 1)
         )
     }

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::pending;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use esker::PlacementClient;
-use rustix::process::{Pid, Signal, kill_process};
+use esker_launcher::{Node, Process, free_address};
+use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -24,7 +24,7 @@ use crate::regions;
 
 pub const NODES: usize = 3;
 
-/// Regions stay as they were prepared. All versions get the same memory, whatever the machine has.
+/// These settings turn off splits and merges, and fix the memory regardless of the machine.
 const SETTINGS: &str = "memory-mib = 2048\nregion-max-mib = 1048576\nmerge-below-mib = 0\n\
                         hot-region-requests = 1000000000\n";
 
@@ -41,44 +41,29 @@ pub struct Sample {
 pub struct Deployment {
     system: System,
     server: PathBuf,
-    driver: PathBuf,
-    /// Has the settings, a folder for each prepared state, and the folder of the running system.
+    /// Holds the settings, a folder for each prepared state, and the folder of the running system.
     folder: PathBuf,
-    /// One for each node, and for etcd and the ceiling another one for each.
+    /// The nodes' client addresses, followed by etcd's peer addresses.
     addresses: Vec<String>,
     prepared: BTreeSet<Data>,
 }
 
 impl Deployment {
-    /// `None` if the options name no program for the system.
+    /// Returns `None` for etcd if its binary is missing.
     pub fn new(system: System, options: &Options, folder: &Path) -> Outcome<Option<Deployment>> {
-        let own = std::env::current_exe()?;
-        let baseline_driver = options.baseline.as_ref().map(|program| {
-            let mut name = program.clone().into_os_string();
-            name.push("-driver");
-            PathBuf::from(name)
-        });
-        let baseline_driver = baseline_driver.filter(|driver| driver.is_file());
-        let server = match system {
-            System::Esker => Some(options.esker.clone()),
-            System::Baseline => options.baseline.clone(),
-            System::Etcd => Some(options.etcd.clone()).filter(|etcd| version(etcd).is_some()),
-            System::Ceiling | System::Embedded => Some(own.clone()),
-            System::EmbeddedBaseline => baseline_driver.clone(),
-        };
-        let Some(server) = server else {
-            eprintln!("{} is left out: it has no program, see --help", system.name());
+        if system == System::Etcd && version(&options.etcd).is_none() {
+            eprintln!("etcd is left out: {} does not run, see --etcd", options.etcd.display());
             return Ok(None);
+        }
+        let server = if system == System::Etcd { &options.etcd } else { &options.esker };
+        let deployment = Deployment {
+            system,
+            server: server.clone(),
+            folder: folder.join(format!("{system:?}")),
+            addresses: std::iter::repeat_with(free_address).take(2 * NODES).collect(),
+            prepared: BTreeSet::new(),
         };
-        let is_baseline = matches!(system, System::Baseline | System::EmbeddedBaseline);
-        let driver = baseline_driver.filter(|_| is_baseline).unwrap_or(own);
-        let folder = folder.join(format!("{system:?}"));
-        std::fs::create_dir_all(&folder)?;
-        let listeners = [(); 2 * NODES].map(|()| TcpListener::bind("127.0.0.1:0"));
-        let addresses = listeners.into_iter().map(|it| Ok(it?.local_addr()?.to_string()));
-        let addresses = addresses.collect::<Outcome<_>>()?;
-        let prepared = BTreeSet::new();
-        let deployment = Deployment { system, server, driver, folder, addresses, prepared };
+        std::fs::create_dir_all(&deployment.folder)?;
         deployment.configure(SETTINGS)?;
         Ok(Some(deployment))
     }
@@ -106,11 +91,10 @@ impl Deployment {
 
     pub fn job(&self, load: Load, extent: Extent) -> Job {
         let target = match (self.system, load.data) {
-            (System::Embedded | System::EmbeddedBaseline, _) => {
+            (System::Embedded, _) => {
                 Target::Embedded { directory: self.live(), settings: self.settings() }
             }
             (System::Etcd, _) => Target::Etcd(self.members()),
-            (System::Ceiling, _) => Target::Ceiling(self.members()[..1].to_vec()),
             (_, Data::Accounts) => Target::Transfers(self.members()),
             (_, Data::Records(_)) => Target::Raw(self.members()),
         };
@@ -123,7 +107,7 @@ impl Deployment {
         self.job(Load { work: Work::Insert, ..load }, Extent::Operations(load.records()))
     }
 
-    /// Makes a state, unless it is there. All others are made from that of one region.
+    /// Prepares a state unless it exists. Every state is derived from the one with a single region.
     pub async fn prepare(&mut self, data: Data) -> Outcome<()> {
         let base = Data::Records(1);
         if self.prepared.insert(base) {
@@ -132,25 +116,21 @@ impl Deployment {
             let servers = self.start(base).await?;
             self.drive(&servers, &insertion).await?;
             if self.system == System::Etcd {
-                // Members that stop together wait for each other, and have nothing to flush.
+                // Kill etcd: its members have nothing to flush, and would wait for each other to stop.
                 wait_until_idle(&servers.ids()).await;
-                servers.kill().await?;
+                servers.kill().await;
             } else {
-                servers.stop().await?;
+                servers.stop().await;
                 // A second start moves the write-ahead logs into SST files, which need no copy or replay.
                 let servers = self.start(base).await?;
-                Driver::start(&self.driver, &insertion).await?.stop().await?;
-                servers.stop().await?;
+                Driver::start(&insertion).await?.stop().await?;
+                servers.stop().await;
             }
             std::fs::rename(self.live(), self.state(base))?;
         }
         if self.prepared.insert(data) {
             eprintln!("preparing {data:?} of {}", self.system.name());
             copy(&self.state(base), &self.live())?;
-            if self.system == System::Ceiling {
-                // It stores nothing about regions.
-                return Ok(std::fs::rename(self.live(), self.state(data))?);
-            }
             let servers = self.start(base).await?;
             let placement = PlacementClient::connect_within(self.members(), TIMEOUT).await?;
             regions::split(&placement, data).await?;
@@ -158,7 +138,7 @@ impl Deployment {
             if data == Data::Accounts {
                 self.drive(&servers, &self.insertion(Load::TRANSFERS)).await?;
             }
-            servers.stop().await?;
+            servers.stop().await;
             std::fs::rename(self.live(), self.state(data))?;
         }
         Ok(())
@@ -171,17 +151,17 @@ impl Deployment {
         let (sample, mut driver) =
             self.sample(&servers, &self.job(load, extent), pending()).await?;
         driver.child.kill().await?;
-        servers.kill().await?;
+        servers.kill().await;
         std::fs::remove_dir_all(self.live())?;
         Ok(sample)
     }
 
-    /// Runs a job, and lets its driver end in order.
+    /// Runs a job, and stops its driver cleanly.
     pub async fn drive(&self, servers: &Servers, job: &Job) -> Outcome<Sample> {
         self.drive_observed(servers, job, pending()).await
     }
 
-    /// The same, with an `observer` that runs from the end of the warm-up to that of the measurement.
+    /// Runs a job like `drive`, and polls `observer` during the measurement, after the warm-up.
     pub async fn drive_observed(
         &self,
         servers: &Servers,
@@ -199,7 +179,7 @@ impl Deployment {
         job: &Job,
         observer: impl Future<Output = Infallible>,
     ) -> Outcome<(Sample, Driver)> {
-        let mut driver = Driver::start(&self.driver, job).await?;
+        let mut driver = Driver::start(job).await?;
         let (mut servers, mut clients) = (servers.ids(), Vec::from_iter(driver.child.id()));
         if servers.is_empty() {
             servers.append(&mut clients);
@@ -219,53 +199,41 @@ impl Deployment {
 
     /// Starts the servers on the live folder, which holds `data` or nothing.
     pub async fn start(&self, data: Data) -> Outcome<Servers> {
-        let mut children = Vec::new();
-        for mut command in (0..NODES).filter_map(|number| self.command(number, data)) {
-            let child =
-                command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).spawn();
-            children.push(child.map_err(|error| format!("{}: {error}", self.server.display()))?);
-        }
-        if matches!(self.system, System::Esker | System::Baseline) {
+        let servers = Servers((0..NODES).filter_map(|number| self.spawn(number)).collect());
+        if self.system == System::Esker {
             let placement = PlacementClient::connect_within(self.members(), TIMEOUT).await?;
             regions::settle(&placement, region_count(data)).await?;
         }
-        Ok(Servers(children))
+        Ok(servers)
     }
 
-    /// The command of one server. Embedded nodes have none.
-    fn command(&self, number: usize, data: Data) -> Option<Command> {
-        let mut command = Command::new(&self.server);
-        let regions = region_count(data);
+    /// Starts one server. Returns `None` for embedded nodes, which run in the driver's process.
+    fn spawn(&self, number: usize) -> Option<Process> {
         let (address, data) = (&self.addresses[number], self.live().join(number.to_string()));
         match self.system {
-            System::Embedded | System::EmbeddedBaseline => return None,
-            System::Esker | System::Baseline => command
-                .args(["start", "--listen", address, "--join", &self.members().join(",")])
-                .arg("--data-dir")
-                .arg(data)
-                .arg("--config")
-                .arg(self.settings())
-                .env("ESKER_LOG", "error"),
-            System::Ceiling => command
-                .arg("ceiling")
-                .arg(data)
-                .args([number.to_string(), regions.to_string()])
-                .args(&self.addresses),
+            System::Embedded => None,
+            System::Esker => {
+                let mut node = Node::new(&self.server, data, address.clone(), self.members());
+                node.env.push(("ESKER_LOG", "error".into()));
+                Some(node.spawn(&["--config", &self.settings().to_string_lossy()]))
+            }
             System::Etcd => {
                 let peer = |number: usize| format!("http://{}", self.addresses[NODES + number]);
                 let cluster: Vec<_> = (0..NODES).map(|it| format!("m{it}={}", peer(it))).collect();
-                let (client, peer) = (format!("http://{address}"), peer(number));
-                command
-                    .args(["--name", &format!("m{number}"), "--data-dir"])
-                    .arg(data)
-                    .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-                    .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-                    .args(["--initial-cluster", &cluster.join(",")])
-                    .args(["--quota-backend-bytes", "8589934592", "--log-level", "error"])
-                    .stderr(Stdio::null())
+                let flags = [
+                    format!("--name=m{number}"),
+                    format!("--data-dir={}", data.display()),
+                    format!("--listen-client-urls=http://{address}"),
+                    format!("--advertise-client-urls=http://{address}"),
+                    format!("--listen-peer-urls={}", peer(number)),
+                    format!("--initial-advertise-peer-urls={}", peer(number)),
+                    format!("--initial-cluster={}", cluster.join(",")),
+                    "--quota-backend-bytes=8589934592".into(),
+                    "--log-level=error".into(),
+                ];
+                Some(Process::spawn(&self.server, &flags.each_ref().map(String::as_str)))
             }
-        };
-        Some(command)
+        }
     }
 }
 
@@ -283,7 +251,7 @@ pub fn version(program: &Path) -> Option<String> {
     output.status.success().then_some(line)
 }
 
-/// Copies a folder. Files that RocksDB never changes are linked, and etcd's preallocated ones left out.
+/// Copies a folder. It links RocksDB's immutable files, and skips etcd's preallocated ones.
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     std::fs::create_dir(to)?;
     for entry in std::fs::read_dir(from)? {
@@ -300,34 +268,30 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Running servers. They are killed when this is dropped.
-pub struct Servers(Vec<Child>);
+/// Running servers. Dropping them, as after a failure, kills them and prints their logs.
+pub struct Servers(Vec<Process>);
 
 impl Servers {
     fn ids(&self) -> Vec<u32> {
-        self.0.iter().filter_map(Child::id).collect()
+        self.0.iter().map(Process::id).collect()
     }
 
-    /// Lets them finish their compactions and flush.
-    async fn stop(self) -> Outcome<()> {
+    /// Stops the servers cleanly, after their compactions have finished.
+    async fn stop(mut self) {
         wait_until_idle(&self.ids()).await;
-        for id in self.ids().into_iter().filter_map(|id| Pid::from_raw(id as i32)) {
-            kill_process(id, Signal::TERM)?;
-        }
-        for mut child in self.0 {
-            tokio::time::timeout(TIMEOUT, child.wait()).await??;
-        }
-        Ok(())
+        join_all(self.0.drain(..).map(Process::terminate)).await;
     }
 
-    pub async fn kill(mut self) -> Outcome<()> {
-        for child in &mut self.0 {
-            child.start_kill()?;
+    pub async fn kill(mut self) {
+        join_all(self.0.drain(..).map(Process::kill)).await;
+    }
+}
+
+impl Drop for Servers {
+    fn drop(&mut self) {
+        for server in &self.0 {
+            eprint!("{}", server.log());
         }
-        for child in &mut self.0 {
-            child.wait().await?;
-        }
-        Ok(())
     }
 }
 
@@ -339,8 +303,8 @@ struct Driver {
 
 impl Driver {
     /// Returns when the driver has connected.
-    async fn start(program: &Path, job: &Job) -> Outcome<Driver> {
-        let mut child = Command::new(program)
+    async fn start(job: &Job) -> Outcome<Driver> {
+        let mut child = Command::new(std::env::current_exe()?)
             .args(["drive", &serde_json::to_string(job)?])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -356,7 +320,7 @@ impl Driver {
         Ok(self.lines.next_line().await?.ok_or("the clients have failed: see above")?)
     }
 
-    /// Lets it run until its next pause, and returns what it says there.
+    /// Lets the driver run until its next pause, and returns the line that it prints there.
     async fn resume(&mut self) -> Outcome<String> {
         self.child.stdin.as_mut().expect("it is piped").write_all(b"\n").await?;
         self.line().await
@@ -364,7 +328,7 @@ impl Driver {
 
     async fn stop(mut self) -> Outcome<()> {
         wait_until_idle(self.child.id().as_slice()).await;
-        // Waiting closes its input, which ends it.
+        // `wait` closes the driver's input, which makes it exit.
         let status = tokio::time::timeout(TIMEOUT, self.child.wait()).await??;
         if status.success() {
             Ok(())
