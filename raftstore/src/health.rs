@@ -1,8 +1,8 @@
 //! Store health: the detection of slow disks, full disks and process pauses, and the responses to
 //! them.
 //!
-//! In: write latencies, free space and missed timers. Out: leader transfers, refused writes and
-//! paused replication. None of it bears on safety.
+//! The inputs are write latencies, free space and missed timers. The outputs are leader transfers,
+//! refused writes and paused replication. Safety depends on none of it.
 
 pub(crate) mod disk_full;
 pub(crate) mod leader_count;
@@ -29,12 +29,12 @@ impl StoreHealth {
         StoreHealth { disk, space, leaders: Arc::default() }
     }
 
-    /// Whether the store is slow, and sheds its leaders.
+    /// Tracks whether the store is slow, and so sheds its leaders.
     pub fn disk(&self) -> &Arc<SlowDiskDetector> {
         &self.disk
     }
 
-    /// Which stores have a full disk.
+    /// Tracks which stores have a full disk.
     pub fn space(&self) -> &Arc<DiskFullTracker> {
         &self.space
     }

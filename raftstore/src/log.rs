@@ -1,7 +1,8 @@
 //! The Raft logs of a store: writing, reading back, truncating and reclaiming.
 //!
-//! In: each worker's appends, and the entries that groups want again. Out: events that say what is
-//! durable, and fetched entries. A log is truncated only behind data that is durable.
+//! The inputs are each worker's appends, and requests for entries that are no longer cached. The
+//! outputs are durability events and fetched entries. Entries are truncated only once their effects
+//! are durable in the key-value engine.
 
 pub(crate) mod fetcher;
 pub(crate) mod flusher;
@@ -27,7 +28,7 @@ use crate::worker::wakeup::{Wakeup, WorkerSender};
 /// The workers' handle on the logs of all regions.
 pub(crate) struct RaftLogs {
     tasks: WorkerSender<LogTask>,
-    /// Empty batches that the log writer is done with.
+    /// Empty batches that the log writer has returned for reuse.
     spare: Receiver<LogBatch>,
     fetches: Sender<FetchTask>,
     backlog: Arc<Backlog>,
@@ -55,22 +56,22 @@ impl RaftLogs {
         let batch = self.spare.try_recv().unwrap_or_default();
         let task = std::mem::replace(pending, LogTask { batch, ..LogTask::default() });
         self.backlog.add(task.batch.bytes());
-        // The log writer is gone only when the store ends.
+        // This fails only while the store is shutting down.
         let _ = self.tasks.send(task);
     }
 
     /// Queues a read for the fetcher.
     pub fn fetch(&self, task: FetchTask) {
-        // The fetcher is gone only when the store ends.
+        // This fails only while the store is shutting down.
         let _ = self.fetches.send(task);
     }
 
-    /// What the log writer's thread sleeps on.
+    /// The wakeup on which the log writer's thread sleeps.
     pub fn writer_wakeup(&self) -> &Arc<Wakeup> {
         self.tasks.wakeup()
     }
 
-    /// The bytes that wait for the log writer.
+    /// The bytes queued for the log writer.
     pub fn backlog(&self) -> &Arc<Backlog> {
         &self.backlog
     }

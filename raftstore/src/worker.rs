@@ -1,10 +1,10 @@
-//! One of a store's workers: it owns some of the regions and drives their peers.
+//! A worker: the event loop that owns some of a store's regions and drives their peers.
 //!
-//! A turn takes what waits in the inbox and among the events, lets each touched peer say what it
-//! wants, and then submits the appends of all of them as one task for the log writer, the committed
-//! entries to the apply workers (or applies them itself, where that is quick), and the messages to
-//! the outbox. The production shell calls [`Worker::turn`] from a thread, a test from its own loop:
-//! there is no other difference.
+//! One iteration of the loop is called a *turn*. It handles the queued inputs, events and due
+//! timers, and collects the output of each peer that they touched. It then submits all appends as
+//! one task to the log writer, the committed entries to the apply workers (or applies them itself,
+//! if that is quick), and the messages to the outbox. In production a thread calls
+//! [`Worker::turn`], and in a test the test's own loop does. There is no other difference.
 //!
 //! Under load, writes wait for the next of the worker's [`rounds`].
 
@@ -62,27 +62,27 @@ pub struct Worker {
     pub(crate) number: usize,
     inbox: Inbox,
     pub(crate) peers: Peers,
-    /// What is known of regions that are not among them.
+    /// The record of regions that have no peer here.
     tombstones: Tombstones,
     pub(crate) deadlines: Deadlines,
     backpressure: Backpressure,
     balancer: Balancer,
     pub(crate) liveness_timer: LivenessTimer,
-    /// Only the first worker has it.
+    /// Drives the store's read confirmation rounds. Only the first worker has one.
     pub(crate) read_rounds: Option<RoundDriver>,
     pub(crate) merged_logs: MergedLogs,
     pub(crate) stalls: stalls::Stalls,
     pub(crate) elections: elections::ElectionPacer,
     pub(crate) campaigns: Campaigns,
     removal_notices: RemovalNotices,
-    /// Regions that something happened to in this turn.
+    /// The regions that had an input, event or timer in this turn.
     pub(crate) touched: Touched,
     rounds: Rounds,
     pub(crate) out: Outputs,
     stopping: bool,
-    /// The store's data is corrupt: no peer of this worker serves any more.
+    /// Whether the store's data is corrupt. If so, no peer of this worker serves requests.
     is_corrupt: bool,
-    /// While the store sheds its leaders to others, because its disk is slow.
+    /// Present while the store sheds its leaders.
     pub(crate) shedding: Option<shed_leaders::LeaderShedding>,
 }
 
@@ -123,7 +123,7 @@ impl Worker {
         self.stopping
     }
 
-    /// When the next turn is due even if nothing comes in.
+    /// When the next turn is due if no input arrives.
     pub fn next_deadline(&self) -> Option<Time> {
         let regions = self.deadlines.first();
         let shedding = self.shedding.as_ref().map(shed_leaders::LeaderShedding::deadline);
@@ -137,19 +137,19 @@ impl Worker {
             .min()
     }
 
-    /// Takes what waits, and lets go of what follows; tells whether there was anything.
+    /// Runs one iteration of the event loop. Returns whether it did any work, or more is waiting.
     ///
     /// # Errors
-    /// When the disk fails or holds what cannot be: the store must stop.
+    /// If the disk fails or holds corrupt data. The store must then stop.
     pub fn turn(&mut self, clock: &dyn Clock) -> Result<bool, StoreError> {
         let (mut inputs, mut events) = self.inbox.take();
         let mut taken = events.len() + inputs.len();
-        // The time is taken when the messages are here. A follower promises its
-        // leader not to vote for another for a while from when it heard of it; were
-        // that counted from before the message was received, and this thread held
-        // up in between, the leader's lease could outlive the promise.
+        // Read the clock only after taking the messages. A follower promises its leader not to vote
+        // for another candidate for a period that starts when it hears from the leader. If that
+        // period started before the message was received, and this thread were delayed in between,
+        // the leader's lease could outlive the promise.
         let now = clock.now();
-        // Before anything shows what has happened meanwhile.
+        // Check for a stall first, while the store's state still reflects the time before it.
         self.detect_stall(now);
         if let Some(read_rounds) = &mut self.read_rounds {
             read_rounds.tick(now);
@@ -186,12 +186,12 @@ impl Worker {
         self.collect(now)?;
         self.hand_over(now)?;
         self.balance(now);
-        // Something is to be done at once if there is capacity by now for what was held.
+        // Another turn is due at once if capacity has become free for work that was held back.
         Ok(taken > 0 || self.inbox.has_missed_input() || self.wait_for_capacity())
     }
 
-    /// Takes a turn if the worker's thread would: it was woken, or its deadline has come. For tests and
-    /// the simulator, where a wake-up that is wrongly withheld then shows.
+    /// Runs a turn only if the worker's thread would: it was woken, or its deadline has come. Tests
+    /// and the simulator use this, so that they expose a missing wake-up.
     ///
     /// # Errors
     /// See [`Worker::turn`].
@@ -215,7 +215,7 @@ impl Worker {
         self.peers.prefetch(regions.chain(self.deadlines.due(now).take(MAX_TIMERS_PER_TURN)));
     }
 
-    /// Lets the region act on its deadlines.
+    /// Runs a region's due timers.
     fn on_timer(&mut self, now: Time, region: RegionId) {
         let Some(peer) = self.peers.get_mut(&region) else { return };
         peer.tick_unless_quiescent(now, self.shared.quiescence.liveness());
@@ -225,19 +225,20 @@ impl Worker {
         self.touched.insert(region);
     }
 
-    /// Lets the touched regions say what they want, and begins a round if writes need not wait.
+    /// Collects the output of the touched regions, and begins a round if writes need not wait.
     fn collect(&mut self, now: Time) -> Result<(), StoreError> {
         self.take_up_held();
         self.rounds.end(now, self.out.round.committed.take());
         let mut proposes = self.rounds.release(&mut self.touched);
         if !proposes {
-            // What has come may end the round.
+            // This turn's inputs may commit an entry, and so end the current round.
             self.collect_touched(now, false)?;
             self.rounds.end(now, self.out.round.committed.take());
             proposes = self.rounds.release(&mut self.touched);
         }
         if proposes {
-            // Writes may have gathered on another core, and long ago for its caches.
+            // The writes may have been gathered on another core, or long enough ago to have left
+            // its caches.
             self.peers.prefetch(self.touched.sorted().iter().copied());
             self.collect_touched(now, true)?;
             self.rounds.end(now, self.out.round.committed.take());
@@ -252,7 +253,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Collects each touched region once. Unless it `proposes`, its writes wait for the next round.
+    /// Collects the output of each touched region once. Unless `proposes` is set, their writes wait
+    /// for the next round.
     fn collect_touched(&mut self, now: Time, proposes: bool) -> Result<(), StoreError> {
         let touched = self.touched.sorted();
         let first = if proposes { self.backpressure.first_in_line(touched) } else { None };
@@ -261,7 +263,7 @@ impl Worker {
         for &region in sooner.iter().chain(later) {
             let Some(peer) = self.peers.get_mut(&region) else { continue };
             if self.elections.are_waiting() {
-                // A region that somebody asks for goes first.
+                // Check a requested region at once, ahead of those that wait for paced elections.
                 peer.check_support(now);
             }
             let waiting = peer.writes.waiting_bytes();
@@ -283,7 +285,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Lets the turn's outputs leave.
+    /// Submits the turn's outputs to the outbox, the log writer and the apply workers.
     fn hand_over(&mut self, now: Time) -> Result<(), StoreError> {
         self.backpressure.end_turn();
         for request in self.out.admin.drain(..) {
@@ -291,7 +293,7 @@ impl Worker {
             let input = Box::new(Input::Admin(request));
             let _ = self.shared.events[owner].send(Event::PassedOn(input));
         }
-        // Messages first: followers write while this store does.
+        // Send messages first, so that followers write in parallel with this store.
         if !self.out.messages.is_empty() {
             self.shared.outbox.send_all(&mut self.out.messages);
         }
@@ -500,13 +502,14 @@ impl Worker {
                 Effect::MayTruncate { .. } | Effect::SplitRefused { .. } => {}
             }
         }
-        // What is applied now may give a new leader its lease.
+        // These applied entries may give a new leader its lease.
         let wanted_turn = peer.is_leader() && !peer.is_settled_leader();
         peer.on_applied(&event);
         peer.watch_growth(&self.shared);
         if removed {
             let conf_ver = peer.descriptor().epoch.conf_ver;
-            // A leader's last words: that its removal is committed.
+            // Collect once more, so that a removed leader still tells its followers that the
+            // removal is committed.
             peer.collect(now, &self.shared, self.number, &mut self.out)?;
             self.destroy(region, conf_ver);
         }

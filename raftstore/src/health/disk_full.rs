@@ -1,18 +1,18 @@
 //! Disk-full tracking: whether the disks of this store and of the others have space for more data.
 //!
-//! A part of each disk is kept for what must go on when the rest is full: deletes, changes of members,
-//! elections, and the flushes and compactions that give space back. While less than this reserve is
-//! free, the disk counts as *full*. Then
+//! Part of each disk is reserved for work that must continue when the rest is full: deletes,
+//! membership changes, elections, and the flushes and compactions that free space. While less than
+//! this reserve is free, the disk counts as *full*, with two effects:
 //!
-//! - the leaders on this store take no writes that add data, and refuse them with `DiskFull`;
-//! - the other stores hear of it, in a [heartbeat](crate::quiesce::liveness) each second. Their
-//!   leaders send this store no entries as long as the others are a majority without it. Where they
-//!   are none, or commit nothing, the leaders take no data either, so that the little that is left to
-//!   commit still reaches a majority.
+//! - Leaders on this store refuse writes that add data, with `DiskFull`.
+//! - The other stores are told in a [heartbeat](crate::quiesce::liveness) every second. Their
+//!   leaders stop sending entries to this store, as long as the other replicas form a majority
+//!   without it. If those are no majority, or commit nothing, the leaders refuse new data too, so
+//!   that the few remaining entries can still reach a majority.
 //!
-//! In: how much is free, as the node sees it, and what other stores say. Out: the responses to the
-//! peers' questions. A disk that another program fills to the last byte is dealt with in the
-//! engine, whose writes wait for space.
+//! The inputs are the free space that the node measures, and the reports of other stores. Peers
+//! query the result. A disk that another program fills completely is handled by the engine, whose
+//! writes wait for space.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,50 +23,52 @@ use esker_mutants::bug;
 use esker_raft::Time;
 use parking_lot::Mutex;
 
-/// The reserve where none is set: one in so many bytes of the disk.
+/// The default reserve is the disk's size divided by this.
 const RESERVE_DIVISOR: u64 = 20;
-/// At least this, which a few memtables and the files of a compaction take, and at most.
+/// The bounds of the default reserve. The minimum covers a few memtables and the files of one
+/// compaction.
 const RESERVE_BYTES_RANGE: (u64, u64) = (512 << 20, 8 << 30);
-/// But never more than one in so many bytes of a small disk; and where it is set.
+/// A reserve never exceeds the disk's size divided by this, which matters on small disks. The first
+/// divisor is for the default reserve, and the second for a configured one.
 const MAX_RESERVE_DIVISOR: u64 = 4;
 const MAX_SET_RESERVE_DIVISOR: u64 = 2;
 
-/// How often a store says that its disk is full, and for how long that counts.
+/// How often a store announces that its disk is full, and how long an announcement stays valid.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_TTL: Duration = Duration::from_secs(5);
 
-/// Space of a file system, in bytes.
+/// The size and free space of a file system, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Zero where the system does not report it.
+    /// Zero if the system does not report it.
     pub total: u64,
-    /// What this process may still write.
+    /// The space that this process may still use.
     pub available: u64,
-    /// Tells this file system from those of all other hosts and disks. Zero if it is not known.
+    /// Distinguishes this file system from those of all other hosts and disks. Zero if unknown.
     pub id: u64,
 }
 
-/// What changed.
+/// A change in the state of this store's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// There is less than this reserve from now on.
+    /// The free space has fallen below the reserve.
     Full { reserve: u64 },
-    /// There is more again.
+    /// There is enough free space again.
     Recovered,
 }
 
-/// What a store knows of its disk, and of those of the others.
+/// A store's knowledge of which disks are full: its own, and those of other stores.
 #[derive(Debug)]
 pub struct DiskFullTracker {
     /// See [`crate::config::StoreConfig::reserve_space`].
     reserve: u64,
     is_full: AtomicBool,
-    /// When it is to be said again that this disk is full.
+    /// When to announce next that this disk is full.
     announce_at: AtomicU64,
-    /// Until when some other disk counts as full. Most of the time this is over, and nobody has to look
-    /// further.
+    /// The latest expiry in `others`. It is usually in the past, so most checks need no lock.
     others_until: AtomicU64,
-    /// The same for each. At most the stores that the cluster knows.
+    /// When each other store's announcement expires. It has at most one entry per store of the
+    /// cluster.
     others: Mutex<HashMap<StoreId, Time>>,
 }
 
@@ -81,7 +83,7 @@ impl DiskFullTracker {
         }
     }
 
-    /// What is kept of a disk of this size.
+    /// The reserve for a disk of `total` bytes.
     fn reserve_of(&self, total: u64) -> u64 {
         match self.reserve {
             0 => (total / RESERVE_DIVISOR)
@@ -91,15 +93,16 @@ impl DiskFullTracker {
         }
     }
 
-    /// Takes how much is free, and returns what follows from it.
+    /// Records a measurement of free space, and returns the resulting change of state, if any.
     pub fn observe(&self, disk: DiskSpace) -> Option<Change> {
         if disk.total == 0 {
-            // The system does not say.
+            // The system does not report the disk's size.
             return None;
         }
         let reserve = self.reserve_of(disk.total);
         let was_full = self.is_full();
-        // A disk that is just at the limit does not go to and fro.
+        // Recovery needs a quarter more than the reserve, so that a disk at the limit does not
+        // flap.
         let needed = if was_full { reserve + reserve / 4 } else { reserve };
         let is_full = disk.available < needed;
         bug!(StayFullForever, is_full = is_full || was_full);
@@ -107,7 +110,7 @@ impl DiskFullTracker {
             return None;
         }
         self.is_full.store(is_full, Ordering::Release);
-        // Of several stores in one process, each counts.
+        // The gauge is a count, because one process may run several stores.
         let full = metrics::gauge!("esker_stores_with_full_disk");
         if is_full {
             full.increment(1.0);
@@ -123,7 +126,7 @@ impl DiskFullTracker {
         self.is_full.load(Ordering::Acquire)
     }
 
-    /// Whether it is time to say so to the others. Returns true once each time.
+    /// Whether it is time to announce that this disk is full. Returns true once per interval.
     pub fn take_announcement(&self, now: Time) -> bool {
         let is_due = self.is_full() && now.0 >= self.announce_at.load(Ordering::Relaxed);
         if is_due {
@@ -132,7 +135,7 @@ impl DiskFullTracker {
         is_due
     }
 
-    /// Another store says that its disk is full.
+    /// Records another store's announcement that its disk is full.
     pub fn hear(&self, store: StoreId, now: Time) {
         let until = now + REPORT_TTL;
         self.others.lock().insert(store, until);
@@ -181,7 +184,7 @@ mod tests {
         assert_eq!(reserve(0, GIB), 256 * MIB);
         assert_eq!(reserve(2 * GIB, 100 * GIB), 2 * GIB);
         assert_eq!(reserve(2 * GIB, GIB), 512 * MIB, "something must be left");
-        // A system that does not say how large its disk is has no full one.
+        // A disk of unknown size is never full.
         assert_eq!(DiskFullTracker::new(0).observe(DiskSpace::default()), None);
     }
 

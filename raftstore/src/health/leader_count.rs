@@ -1,10 +1,10 @@
-//! The count of the regions that a store leads. It is kept as it changes, so that nobody has to
-//! scan all regions.
+//! The number of regions that a store leads. It is updated on every change, so that reading it
+//! needs no scan of all regions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// The count of one store.
+/// One store's count of leaders.
 #[derive(Debug, Default)]
 pub struct LeaderCount {
     current: AtomicUsize,
@@ -16,13 +16,13 @@ impl LeaderCount {
         self.current.load(Relaxed)
     }
 
-    /// How many leaderships were transferred to the store since it started.
+    /// How many leaderships have been transferred to the store since it started.
     pub fn transfers(&self) -> usize {
         self.transfers.load(Relaxed)
     }
 }
 
-/// A replica that leads, until this is dropped.
+/// Counts one replica as a leader until it is dropped.
 #[derive(Debug)]
 pub struct LeaderGuard(Arc<LeaderCount>);
 

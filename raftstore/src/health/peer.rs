@@ -18,44 +18,50 @@ use crate::health::disk_full::DiskFullTracker;
 use crate::peer::{Lifecycle, Outputs, Peer};
 use crate::read::StoreLeaders;
 
-/// Where a leader takes no data, a follower on a full disk gets what it lacks if that is no more
-/// than so many entries. They take little space, and the follower may then be made the leader.
+/// While a leader refuses new data, a follower on a full disk still gets its missing entries if
+/// there are at most this many. They take little space, and the follower can then become the
+/// leader.
 const MAX_LAG_ENTRIES: u64 = 128;
 
-/// So does a follower of a region to which nobody writes any more: then the region can quiesce.
+/// After this long without a write, a follower on a full disk also gets a small backlog, so that
+/// the region can quiesce.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 
-/// A follower that lacks more is needed only when others have been away, or nothing was committed, for this long. It
-/// would have to get all that it lacks first, which its disk has no space for, and they may be back sooner.
+/// Replication to a follower that has a full disk and a large backlog resumes only after the other
+/// followers have been silent, or nothing has been committed, for this long. Its disk has no space
+/// for the backlog, and the others may return sooner.
 const ABSENT_AFTER: Duration = Duration::from_secs(60);
-/// The same where it lacks little.
+/// Replication to a follower that has a full disk and a small backlog resumes after the other
+/// followers have been silent, or nothing has been committed, for this long.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
-/// Of a peer whose store has a slow disk: it campaigns one election timeout later than others.
+/// The election priority of a peer on a slow disk. It campaigns one election timeout later than the
+/// others.
 const SLOW_PRIORITY: i32 = -1;
 
-/// The leadership of one peer, and what it knows of its own and its followers' disks.
+/// One peer's leadership status, and its knowledge of its own and its followers' disks.
 #[derive(Default)]
 pub struct PeerHealth {
-    /// While the worker was told last that this peer leads.
+    /// Present while the worker counts this peer as a leader.
     leading: Option<LeaderGuard>,
-    /// The store to which this peer has transferred its leadership, until it is known who leads.
+    /// The store to which this peer is transferring leadership, until the new leader is known.
     transferee: Option<StoreId>,
-    /// The leader has asked this peer to campaign, and it is not known yet who leads.
+    /// Whether the leader has asked this peer to campaign, and the new leader is not yet known.
     is_transferee: bool,
-    /// What the followers had made durable that is not durable here, and since when: see
-    /// [`crate::health::slow_disk`]. Only a leader knows.
+    /// An index that is committed but not yet durable here, and when that was first seen: see
+    /// [`crate::health::slow_disk`]. Only a leader tracks this.
     behind: Option<(LogIndex, Time)>,
-    /// The last index that was durable here at the last check.
+    /// The last locally durable index at the previous check.
     was_durable: LogIndex,
-    /// Followers on full disks that get no entries from this leader.
+    /// The followers on full disks to which this leader sends no entries.
     paused_followers: Box<[PeerId]>,
-    /// The commit index behind which entries have waited while a follower's disk was full, and since when. It outlasts
-    /// terms, because those of a witness are short.
+    /// The commit index, and since when uncommitted entries have been waiting behind it while a
+    /// follower's disk was full. It is kept across terms, because a witness leads only briefly.
     stalled: Option<(LogIndex, Time)>,
-    /// After such a stall, the entry that a follower must have before data is taken for its sake.
+    /// After such a stall, a follower counts towards the majority that accepts new data only once
+    /// it has this entry.
     required_match_index: LogIndex,
-    /// When a client's write was last taken here.
+    /// When this peer last accepted a client's write.
     wrote_at: Time,
 }
 
@@ -65,23 +71,25 @@ impl PeerHealth {
         self.leading.is_some()
     }
 
-    /// Adds this peer to the store's count of leaders, or takes it out.
+    /// Adds this peer to the store's count of leaders, or removes it.
     pub fn count_as_leader(&mut self, leads: bool, count: &Arc<LeaderCount>) {
         self.leading = leads.then(|| LeaderGuard::begin(count, self.is_transferee));
     }
 
-    /// The leader transfers its leadership to this peer.
+    /// Records that the leader is transferring leadership to this peer.
     pub fn on_timeout_now(&mut self) {
         self.is_transferee = true;
     }
 
-    /// Takes the store of the region's leader, if there is one. Returns the store that the region counts for.
+    /// Records the store of the region's new leader, if there is one. Returns the store to which
+    /// the region's leadership is attributed.
     pub fn on_leader_changed(&mut self, leader: Option<StoreId>) -> Option<StoreId> {
         if leader.is_some() {
             (self.transferee, self.is_transferee) = (None, false);
         }
-        // Until the region has a leader again, it counts for the transferee's store. The other workers
-        // transfer their leaders meanwhile, and would all choose the same store.
+        // Until the region has a leader again, attribute it to the transferee's store. Otherwise
+        // the other workers, which shed their leaders at the same time, would all choose the same
+        // store.
         leader.or(self.transferee)
     }
 
@@ -90,18 +98,18 @@ impl PeerHealth {
         &self.paused_followers
     }
 
-    /// A client's write was accepted.
+    /// Records that a client's write was accepted.
     pub fn on_write(&mut self, now: Time) {
         self.wrote_at = now;
     }
 }
 
 impl Peer {
-    /// Whether there is space for what the mutations add: on this store, and on enough others to
-    /// commit it without those that are full.
+    /// Checks that there is space for the data that the mutations add: on this store, and on a
+    /// majority that excludes the full stores.
     ///
     /// # Errors
-    /// Which stores have none.
+    /// `DiskFull`, with the stores that have no space.
     pub(crate) fn check_disk_space(
         &self,
         now: Time,
@@ -122,7 +130,8 @@ impl Peer {
         Err(RequestError::DiskFull { region: self.id, stores })
     }
 
-    /// Sends no entries to followers on full disks, as far as the others decide without them.
+    /// Pauses replication to followers on full disks, as far as the other replicas form a quorum
+    /// without them.
     pub(crate) fn pause_full_followers(&mut self, now: Time, space: &DiskFullTracker) {
         let full = if self.is_leader() && space.is_any_other_full(now) {
             self.on_full_disks(now, space)
@@ -148,14 +157,16 @@ impl Peer {
             .filter(|(_, progress)| takes_data || lacks_much(progress))
             .map(|(peer, progress)| (progress.match_index, peer))
             .collect();
-        // Where some of them are needed, it is those that lack least.
+        // Pause the most lagging followers first. If the quorum needs some of them, it keeps those
+        // that lag least.
         followers.sort_unstable();
         let mut paused_followers = Vec::new();
         for (index, peer) in followers {
             let silence =
                 if index.0 + MAX_LAG_ENTRIES < commit.0 { ABSENT_AFTER } else { SILENT_AFTER };
             paused_followers.push(peer);
-            // A voter whose disk hangs still responds.
+            // Check for a stalled commit index too, because a voter whose disk hangs still
+            // responds.
             let is_stalled = now - stalled_since >= silence;
             if is_stalled {
                 self.health.required_match_index = commit.next();
@@ -187,7 +198,7 @@ impl Peer {
         self.descriptor.peers.iter().filter(is_full).copied().collect()
     }
 
-    /// Whether this leader takes data although the disks of these peers are full.
+    /// Whether this leader accepts new data, although the disks of these peers are full.
     fn takes_data(&self, full: &[PeerMeta]) -> bool {
         let full: Vec<PeerId> = full.iter().map(|peer| peer.id).collect();
         !full.contains(&self.me.id)
@@ -196,7 +207,8 @@ impl Peer {
             })
     }
 
-    /// Whether this leader and the followers that respond are a majority without these peers.
+    /// Whether this leader and its responsive followers form a quorum without the peers in
+    /// `left_out`.
     fn decides_without(&self, left_out: &[PeerId], responds: impl Fn(&Progress) -> bool) -> bool {
         let responds = |peer: PeerId| {
             let mut all = self.group.progress();
@@ -222,7 +234,7 @@ impl Peer {
             out.disk.was_behind(now - since);
             self.health.behind = None;
         } else if durable > was_durable {
-            // It was here no later than on the others.
+            // The entries became durable here no later than on the followers.
             out.disk.was_behind(Duration::ZERO);
         }
         if commit > durable {
@@ -230,12 +242,13 @@ impl Peer {
         }
     }
 
-    /// Whether this peer does not lead, or transfers its leadership already.
+    /// Whether this peer has no leadership left to shed: it does not lead, or is already
+    /// transferring.
     pub fn is_transferring(&self) -> bool {
         !self.is_leader() || self.group.transfer_target().is_some()
     }
 
-    /// From now on this peer campaigns after the others, or no more than they.
+    /// Lowers this peer's election priority, so that it campaigns after the others, or restores it.
     pub fn yield_elections(&mut self, yields: bool) {
         if self.lifecycle == Lifecycle::Serving {
             self.group.set_priority(if yields { SLOW_PRIORITY } else { 0 });
@@ -243,21 +256,21 @@ impl Peer {
     }
 
     /// Transfers leadership to a peer on another store: see [`crate::health::slow_disk`]. `led` is
-    /// how many regions each store leads. Returns whether this peer leads, and transfers
-    /// leadership.
+    /// the number of regions that each store leads. Returns whether a transfer was started.
     pub fn shed_leader(
         &mut self,
         now: Time,
         led: &mut HashMap<Option<StoreId>, StoreLeaders>,
     ) -> bool {
         self.yield_elections(true);
-        // A quiescent leader may not know yet which followers are gone.
+        // Advance the clock first, because a quiescent leader may not have noticed yet which
+        // followers are gone.
         self.group.advance_clock(now);
         if self.lifecycle != Lifecycle::Serving || !self.is_leader() {
             return false;
         }
         let successor = self.successor(led);
-        // Where there is no transferee, a slow leader is better than none.
+        // Without a transferee, keep leading: a slow leader is better than none.
         let Ok(successor) = self.group.transfer_leader(now, successor) else { return false };
         let store = self.meta_of(successor).map(|peer| peer.store);
         if store.is_some() {
@@ -268,7 +281,8 @@ impl Peer {
         true
     }
 
-    /// Names this store as the leader again after a transfer that has failed, which changes no role.
+    /// Advertises this store as the leader again after a failed transfer. The failure changes no
+    /// role, so nothing else would do that.
     pub(crate) fn forget_failed_transfer(&mut self) {
         if self.health.transferee.is_some() && !self.is_transferring() {
             self.health.transferee = None;
@@ -276,9 +290,9 @@ impl Peer {
         }
     }
 
-    /// Of the peers that have all that is committed, the one whose store leads least. Otherwise
-    /// placement would soon move some of the regions again. A store that leads nothing comes last: it
-    /// may have given way itself.
+    /// The voter whose store leads the fewest regions, among those that have all committed entries.
+    /// With any other choice, placement would soon move some of the leaders again. A store that
+    /// leads nothing comes last, because it may be shedding leaders itself.
     fn successor(&self, led: &HashMap<Option<StoreId>, StoreLeaders>) -> Option<PeerId> {
         let (members, commit) = (self.group.configuration(), self.group.commit_index());
         let followers = self.group.progress().filter(|(peer, progress)| {

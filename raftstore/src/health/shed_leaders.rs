@@ -11,29 +11,31 @@ use crate::config::{
 use crate::health::slow_disk::Change;
 use crate::worker::Worker;
 
-/// What a worker has still to do while its store sheds its leaders.
+/// A worker's state while its store sheds leaders.
 pub(crate) struct LeaderShedding {
-    /// When it looks for regions that it still leads, or leads again because nobody else could.
+    /// When to look next for regions that the worker still leads, or leads again because no other
+    /// replica could.
     transfer_at: Time,
-    /// How long it waits after that.
+    /// The backoff between those passes.
     again: Backoff,
-    /// When it checks what has changed.
+    /// When to probe the disk and check `transfer_at` next.
     check_at: Time,
-    /// The store is about to stop: everything goes at once.
+    /// Whether the store is about to stop, so that leaders are transferred without backoff.
     is_stopping: bool,
-    /// It has been through all regions that it led when the store began to shed leaders.
+    /// Whether the first pass over all of the worker's leaders is complete.
     has_transferred_all: bool,
 }
 
 impl LeaderShedding {
-    /// When the worker has something to do for it.
+    /// When shedding next needs a turn of the worker.
     pub fn deadline(&self) -> Time {
         self.check_at
     }
 }
 
 impl Worker {
-    /// Follows what is known of the disk: transfers this worker's leaders where the disk is slow.
+    /// Reports this turn's disk observations, and starts, continues or ends leader shedding
+    /// accordingly.
     pub(crate) fn watch_disk(&mut self, now: Time) {
         let seen = std::mem::take(&mut self.out.disk);
         if let Some(change) = self.shared.health.disk().observe(now, seen) {
@@ -82,9 +84,9 @@ impl Worker {
         if now < shedding.transfer_at {
             return;
         }
-        // A store that runs well again keeps what it gets all the same. No better one was there for
-        // these regions: the others may have been paused as well, and all would hand each region on
-        // and on.
+        // After the first pass, a store that has recovered from a pause keeps any leadership that
+        // it receives. Those regions found no better store. The others may have been paused too,
+        // and then all would pass each region around endlessly.
         let keeps = shedding.has_transferred_all
             && !shedding.is_stopping
             && self.shared.health.disk().was_only_paused(now);
@@ -120,8 +122,8 @@ impl Worker {
         }
     }
 
-    /// Writes what is in the log already, if the log writer has nothing to do: a store that sheds
-    /// its leaders has perhaps nothing else to write, and how long its disk takes must be seen.
+    /// Rewrites an existing Raft state record if the log writer is idle. A store that has shed its
+    /// leaders may have nothing else to write, and its disk's latency must still be measured.
     fn probe_disk(&mut self) {
         let disk = self.shared.health.disk();
         if let Some((region, peer)) = self.peers.iter().next() {

@@ -1,20 +1,21 @@
 //! Slow-disk detection: whether the disk of this store's log keeps up with those of the other
 //! stores.
 //!
-//! A leader needs no disk of its own to commit: its followers' disks are enough. So a leader knows
-//! best that its disk is slow, or does not respond: what the others have made durable is not
-//! durable here. Then its store sheds its leaders: it transfers them, and does not seek to lead
-//! until its disk is healthy again.
+//! A leader can commit without its own disk, because its followers' disks form a majority. So a
+//! leader is best placed to notice that its disk is slow or hung: entries are durable on the
+//! followers, but not here. Its store then sheds its leaders: it transfers them, and does not seek
+//! leadership until its disk is healthy again.
 //!
-//! Two things have to come together. The log's writes themselves take long here: a thread that waits
-//! for a processor, or a queue, is no slow disk. And regions that this store leads come later here
-//! than on the others: where the others' disks are as slow, nobody would do better.
+//! Two conditions must both hold. First, the log writes themselves are slow, because waiting for a
+//! processor or in a queue is no fault of the disk. Second, the entries of regions led here become
+//! durable later than on the followers, because if their disks are just as slow, no other store
+//! would do better.
 //!
-//! A store whose process was paused sheds its leaders in the same manner (`health/stalls.rs`).
+//! A store whose process was paused sheds its leaders in the same way (`health/stalls.rs`).
 //!
-//! In: when the log writer has something to do and when it has done it, and what the workers see of
-//! their regions. Out: whether the store sheds its leaders, which workers, placement and the log
-//! are told.
+//! The inputs are the start and end of each log write, and the workers' observations of their
+//! regions. The output is whether the store sheds its leaders, which is passed to the workers and
+//! to placement, and logged.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -27,32 +28,34 @@ use tokio::sync::Notify;
 
 use crate::config::{DISK_LATENCY_WINDOW, DISK_RECOVERY_BACKOFF, HEALTHY_DISK_LATENCY};
 
-/// Stands for a log writer that has nothing to do.
+/// The value of `busy_since` while the log writer is idle.
 const IDLE: u64 = u64::MAX;
 
-/// For so long after the last write placement is told how long writes take.
+/// How long after the last write its latency is still reported to placement.
 const LATENCY_TTL: Duration = Duration::from_secs(15);
 
-/// Turns of workers that are checked before the regions are said to be late.
+/// The number of lag samples needed before the store counts as lagging its followers.
 const MIN_SAMPLES: u32 = 4;
 
-/// What one turn of a worker saw of the regions that it leads.
+/// One worker turn's observations of how far the local log lags the followers' logs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LagSample {
-    /// How long after the others this store had made something durable, at most; zero where it was
-    /// not later.
+    /// The longest delay with which an entry became durable here after it was durable on the
+    /// followers. Zero if it was not later.
     pub behind: Option<Duration>,
-    /// How long the others have had something that this store still does not have, at most.
+    /// The longest time for which an entry has been durable on the followers while it is still not
+    /// durable here.
     pub waits: Option<Duration>,
 }
 
 impl LagSample {
-    /// Something became durable here so long after it was durable on the others.
+    /// Records that an entry became durable here `by` later than on the followers.
     pub fn was_behind(&mut self, by: Duration) {
         self.behind = self.behind.max(Some(by));
     }
 
-    /// Something has been durable on the others for so long, and is not here.
+    /// Records that an entry has been durable on the followers for `since`, and is not yet durable
+    /// here.
     pub fn waits_for(&mut self, since: Duration) {
         self.waits = self.waits.max(Some(since));
     }
@@ -65,46 +68,48 @@ pub struct SlowDiskDetector {
     /// See [`crate::config::StoreConfig::stalled_disk`].
     stalled: Duration,
     is_slow: AtomicBool,
-    /// The store is about to stop.
+    /// Whether the store is about to stop.
     is_stopping: AtomicBool,
-    /// The store was paused, and it is not decided whether it sheds its leaders for that.
+    /// Whether the store was paused, and has not yet decided whether to shed its leaders because of
+    /// that.
     is_in_doubt: AtomicBool,
     changed: Notify,
-    /// Since when the log writer has something to do, or [`IDLE`].
+    /// When the log writer's current work began, or [`IDLE`].
     busy_since: AtomicU64,
     state: Mutex<State>,
 }
 
 struct State {
-    /// How long a write takes, on average over time: a write that took long counts for as long as it
-    /// took, and what came before is forgotten with time.
+    /// The time-weighted average latency of a write. A slow write is weighted by its own duration,
+    /// and older writes fade as time passes.
     takes: Duration,
     wrote_at: Time,
-    /// How far behind the others the last turns were, on average.
+    /// The average lag behind the followers over recent turns.
     behind: Duration,
     samples: u32,
     seen_at: Time,
-    /// Since when no write has been slow, or since when the store has run again.
+    /// The time of the last slow write, or of the end of a pause.
     healthy_since: Time,
-    /// The store shed its leaders last because it was paused. How fast its disk is does not matter
-    /// then: the others' may be as slow.
+    /// Whether the store last shed its leaders because of a pause. The disk's latency is then
+    /// ignored, because the other stores' disks may be just as slow.
     was_paused: bool,
-    /// How long it must stay so. Longer with each time that the store shed its leaders, and back to
-    /// the first after an hour.
+    /// How long the store must stay healthy before it leads again. It grows each time the store
+    /// sheds its leaders, and is reset after an hour.
     recovery_time: Backoff,
     shed_at: Option<Time>,
 }
 
-/// What changed.
+/// A start or end of leader shedding, with its cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The store sheds its leaders from now on, because a write has not completed for so long.
+    /// The store starts to shed its leaders, because a write has been pending for this long.
     Stalled(Duration),
-    /// The same, because writes take so long on average.
+    /// The store starts to shed its leaders, because writes take this long on average.
     Slow(Duration),
-    /// The same, because the store was paused for so long, and lost what it led.
+    /// The store starts to shed its leaders, because it was paused for this long and lost most of
+    /// them.
     Paused(Duration),
-    /// It does not any more.
+    /// The store stops shedding its leaders.
     Healthy,
 }
 
@@ -132,23 +137,23 @@ impl SlowDiskDetector {
         }
     }
 
-    /// Whether the store transfers its leaders, and does not seek to lead.
+    /// Whether the store transfers its leaders away, and does not seek leadership.
     pub fn is_shedding_leaders(&self) -> bool {
         self.is_stopping() || self.is_slow()
     }
 
-    /// Whether the store is to be given no regions to lead: it sheds its leaders, or perhaps will
-    /// at once.
+    /// Whether the store should be given no leaders, because it is shedding them or may be about
+    /// to.
     pub fn wants_no_leaders(&self) -> bool {
         self.is_shedding_leaders() || self.is_in_doubt.load(Ordering::Acquire)
     }
 
-    /// Whether that is because the store is about to stop.
+    /// Whether the store is about to stop.
     pub fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::Acquire)
     }
 
-    /// The store is about to stop: it sheds its leaders from now on, whatever its disk does.
+    /// Starts shedding leaders because the store is about to stop, whatever the state of its disk.
     pub fn begin_shutdown(&self) {
         self.is_stopping.store(true, Ordering::Release);
         self.changed.notify_one();
@@ -158,15 +163,15 @@ impl SlowDiskDetector {
         self.is_slow.load(Ordering::Acquire)
     }
 
-    /// The store was paused, or it has been decided what follows from that.
+    /// Marks the time between the detection of a pause and the decision on how to react to it.
     pub fn set_in_doubt(&self, is_in_doubt: bool) {
         if self.is_in_doubt.swap(is_in_doubt, Ordering::AcqRel) != is_in_doubt {
             self.changed.notify_one();
         }
     }
 
-    /// The store was paused for so long, and others lead most of what it led. It sheds its leaders
-    /// from now on, until it has been well for a while.
+    /// Records that the store was paused for `lasted`, and that other stores have taken over most
+    /// of its regions. It sheds its leaders until it has been healthy for a while.
     pub fn on_pause(&self, now: Time, lasted: Duration) -> Option<Change> {
         let mut state = self.state.lock();
         if self.is_slow() {
@@ -184,20 +189,20 @@ impl SlowDiskDetector {
         state.was_paused && state.takes.max(waits) < self.slow
     }
 
-    /// Completes when [`wants_no_leaders`](Self::wants_no_leaders) may have changed since the last call.
-    /// For one caller.
+    /// Completes when [`wants_no_leaders`](Self::wants_no_leaders) may have changed since the last
+    /// call. It supports only one caller.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// The log writer got something to do.
+    /// Records that work was queued for the log writer.
     pub fn on_write_queued(&self, now: Time) {
-        // If it has something already, that was first.
+        // If the writer is already busy, keep the earlier start time.
         let _ = self.busy_since.compare_exchange(IDLE, now.0, Ordering::AcqRel, Ordering::Relaxed);
     }
 
-    /// The log writer has done all that it took, and has more, or nothing. What came while it wrote
-    /// waited for the disk only since then.
+    /// Records that the log writer has finished a write, and whether more is queued. The latency of
+    /// the queued work is counted from now, because it waited for the disk only from here on.
     pub fn done(&self, now: Time, has_more: bool) {
         let next = if has_more { now.0 } else { IDLE };
         let since = self.busy_since.swap(next, Ordering::AcqRel);
@@ -219,8 +224,9 @@ impl SlowDiskDetector {
         }
     }
 
-    /// The latency below which the store leads again. It rises with time: all disks of the cluster may be slow, and
-    /// a store that leads nothing cannot compare.
+    /// The latency below which the store may lead again. It rises with time, because all disks of
+    /// the cluster may be slow, and a store that leads nothing cannot compare itself with the
+    /// others.
     fn healthy_latency(&self, state: &State, now: Time) -> Duration {
         let tolerated = match state.shed_at {
             Some(at) if now >= at + MAX_SHEDDING_TIME => self.slow.max(self.stalled),
@@ -230,7 +236,7 @@ impl SlowDiskDetector {
         HEALTHY_DISK_LATENCY.max(tolerated)
     }
 
-    /// How long the disk has not completed.
+    /// How long the current write has been pending. Zero if the writer is idle.
     fn waits(&self, now: Time) -> Duration {
         match self.busy_since.load(Ordering::Acquire) {
             IDLE => Duration::ZERO,
@@ -238,8 +244,8 @@ impl SlowDiskDetector {
         }
     }
 
-    /// How long a write of the log takes, on average over the last ones. `None` where there was none for a
-    /// while: then nothing is known of the disk.
+    /// The recent average latency of a log write. `None` if there has been no write for a while, so
+    /// that nothing is known about the disk.
     pub fn latency(&self, now: Time) -> Option<Duration> {
         let waits = self.waits(now);
         let state = self.state.lock();
@@ -247,7 +253,8 @@ impl SlowDiskDetector {
         (is_recent || waits > Duration::ZERO).then(|| state.takes.max(waits))
     }
 
-    /// Takes what a worker's turn saw. Returns what follows from it, to one caller only.
+    /// Records the observations of one worker turn. Any resulting change is returned to exactly one
+    /// caller.
     pub fn observe(&self, now: Time, seen: LagSample) -> Option<Change> {
         if seen == LagSample::default() && !self.is_slow() {
             return None;
@@ -256,10 +263,10 @@ impl SlowDiskDetector {
         let mut state = self.state.lock();
         if let Some(behind) = seen.behind {
             if now >= state.seen_at + DISK_LATENCY_WINDOW {
-                // What was long ago says nothing of now.
+                // Discard samples that are too old to say anything about the present.
                 (state.behind, state.samples) = (Duration::ZERO, 0);
             }
-            // An average of about the last eight.
+            // A moving average over about the last eight samples.
             state.behind = (state.behind * 7 + behind) / 8;
             state.samples = state.samples.saturating_add(1);
             state.seen_at = now;
@@ -275,7 +282,8 @@ impl SlowDiskDetector {
             self.begin(&mut state, now);
             return Some(change);
         }
-        // A disk that does not respond has kept `healthy_since` up to now.
+        // A hung disk cannot pass this check, because its pending write keeps resetting
+        // `healthy_since`.
         if now < state.healthy_since + state.recovery_time.delay()
             || now >= state.wrote_at + state.recovery_time.delay()
         {
@@ -286,7 +294,7 @@ impl SlowDiskDetector {
         Some(Change::Healthy)
     }
 
-    /// The store sheds its leaders from now on.
+    /// Starts shedding leaders.
     fn begin(&self, state: &mut State, now: Time) {
         let again = state.shed_at.is_some_and(|at| now < at + BACKOFF_RESET_TIME);
         if again {
@@ -304,13 +312,14 @@ impl SlowDiskDetector {
         if waits >= self.stalled && seen.waits.is_some_and(|since| since >= self.stalled) {
             return Some(Change::Stalled(waits));
         }
-        // An average over long writes needs as long to rise.
+        // The lag need only reach half the threshold, because it is averaged per write, and so
+        // rises slowly when writes are slow.
         let is_late = state.samples >= MIN_SAMPLES && state.behind >= self.slow / 2;
         (state.takes >= self.slow && is_late).then_some(Change::Slow(state.takes))
     }
 
-    /// There is nothing that this store could lead: what its disk does is not known, and does not
-    /// matter.
+    /// Clears the slow state of a store that has no regions. Nothing is written to its disk, so the
+    /// disk's state is unknown, and irrelevant.
     pub fn leads_nothing(&self) -> Option<Change> {
         let _state = self.state.lock();
         if !self.is_slow() {
@@ -327,7 +336,7 @@ impl SlowDiskDetector {
 
     fn set(&self, is_slow: bool) {
         self.is_slow.store(is_slow, Ordering::Release);
-        // Of several stores in one process, each counts.
+        // The gauge is a count, because one process may run several stores.
         let slow = metrics::gauge!("esker_stores_with_slow_disk");
         if is_slow {
             slow.increment(1.0)
@@ -338,13 +347,15 @@ impl SlowDiskDetector {
     }
 }
 
-/// After shedding leaders for so long, a disk need only be too fast to make the store shed them.
+/// After this long of shedding, the hysteresis ends: a disk is healthy once it is faster than the
+/// threshold for slowness.
 const MAX_HYSTERESIS_TIME: Duration = Duration::from_secs(600);
 
-/// After so long, it need only respond. If it still trails the others, the store sheds its leaders again in seconds.
+/// After this long of shedding, a disk is healthy as long as it does not stall. If it still trails
+/// the others, the store sheds its leaders again within seconds.
 const MAX_SHEDDING_TIME: Duration = Duration::from_secs(1_800);
 
-/// After so long without, the store sheds its leaders for as short as the first time.
+/// The recovery time is reset if the previous shedding began at least this long ago.
 const BACKOFF_RESET_TIME: Duration = Duration::from_secs(3_600);
 
 #[cfg(test)]
@@ -357,7 +368,7 @@ mod tests {
         Time(ms * 1_000_000)
     }
 
-    /// A disk, and the time.
+    /// A detector with a simulated clock.
     struct Bench {
         disk: SlowDiskDetector,
         now: u64,
@@ -368,7 +379,8 @@ mod tests {
             Bench { disk: SlowDiskDetector::new(100 * MS, 1_000 * MS), now: 10_000 }
         }
 
-        /// A write that takes so long, and comes so much later than on the others.
+        /// Simulates a write that lasts `takes` ms, and is durable `behind` ms later than on the
+        /// followers.
         fn write(&mut self, takes: u64, behind: u32) -> Option<Change> {
             self.disk.on_write_queued(at(self.now));
             self.now += takes;
@@ -380,7 +392,7 @@ mod tests {
             self.now += ms;
         }
 
-        /// Writes of so long, as the others' or not, until the store sheds its leaders; the time.
+        /// Repeats such writes until the store sheds its leaders, and returns how long that took.
         fn until_it_sheds(&mut self, takes: u64, behind: u32) -> Option<u64> {
             let began = self.now;
             while self.now < began + 60_000 {
@@ -448,7 +460,7 @@ mod tests {
         assert_eq!(bench.disk.observe(at(10_900), waits(880)), None);
         let stalled = bench.disk.observe(at(11_100), waits(1_080));
         assert_eq!(stalled, Some(Change::Stalled(1_100 * MS)));
-        // It says nothing for a minute: that is no sign of health.
+        // A minute without any completed write is no sign of health.
         for second in 12..70 {
             assert_eq!(bench.disk.observe(at(second * 1_000), LagSample::default()), None);
         }
@@ -472,7 +484,7 @@ mod tests {
         assert!((10_000..20_000).contains(&within), "{within}");
         assert!(!bench.disk.is_shedding_leaders());
 
-        // The next time it takes longer.
+        // The second recovery takes longer.
         bench.until_it_sheds(300, 290).expect("it is slow");
         let (_, next) = well_again(&mut bench);
         assert!((20_000..40_000).contains(&next), "{next}");

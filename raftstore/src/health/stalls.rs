@@ -1,14 +1,14 @@
 //! Stall detection: a store's response to a pause of its process or its machine.
 //!
-//! Its leases have run out by then, and the other stores have elected other leaders. This store
-//! follows them like any other, and might be given its regions back at once. Then their clients
-//! would wait again with the next stall. So a store that has lost most of what it led sheds its
-//! leaders for a while, as with a slow disk ([`crate::health::slow_disk`]).
+//! After a pause, the store's leases have expired, and the other stores have elected new leaders.
+//! This store follows them, and might be given its regions back at once. Their clients would then
+//! wait again at the next stall. So a store that has lost most of its leaderships sheds its leaders
+//! for a while, as it does with a slow disk ([`crate::health::slow_disk`]).
 //!
-//! Where all stores were paused together, as those of one process do, each leads about as many
-//! regions afterwards as before. Then there is no reason to prefer one to another. Nor is there
-//! where nobody has taken its regions over: otherwise all would shed leaders, and hand each region
-//! on and on.
+//! If all stores were paused together, as the stores of one process are, each leads about as many
+//! regions afterwards as before, and there is no reason to prefer one to another. Nor is there if
+//! no other store has taken over the regions. In both cases, shedding would make all stores pass
+//! each region around endlessly.
 
 use std::time::Duration;
 
@@ -17,18 +17,19 @@ use esker_raft::Time;
 
 use crate::worker::Worker;
 
-/// Within so long after a stall it is decided what follows from it: longer than an election takes.
+/// The longest wait after a stall before its effect is evaluated. It is longer than an election
+/// takes.
 const STALL_EVALUATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a worker knows of stalls.
+/// A worker's state for stall detection.
 #[derive(Default)]
 pub(crate) struct Stalls {
-    /// How many regions the store led at the last heartbeat. When it goes on after a stall, they
-    /// may be gone before they can be counted.
+    /// How many regions the store led at the last heartbeat. It is recorded in advance, because
+    /// after a stall the leaderships may be lost before they can be counted.
     led: usize,
     /// How many leaderships had been transferred to the store by then.
     transfers: usize,
-    /// A stall of which it is not known yet what it cost.
+    /// A stall whose effect has not been evaluated yet.
     last: Option<Stall>,
 }
 
@@ -39,8 +40,8 @@ struct Stall {
 }
 
 impl Worker {
-    /// Notices that the first worker, which has something to do with every heartbeat, had no turn
-    /// for so long that others may lead what was led here.
+    /// Detects a stall: the first worker, which sends every liveness heartbeat, has missed one by
+    /// so long that other stores may have elected new leaders.
     pub(crate) fn detect_stall(&mut self, now: Time) {
         let Some(due) = self.liveness_timer.next_heartbeat() else { return };
         if now < due + self.shared.config.election_timeout {
@@ -53,7 +54,7 @@ impl Worker {
         self.shared.health.disk().set_in_doubt(true);
     }
 
-    /// Decides what follows from a stall, when each region has a leader again.
+    /// Decides whether a stall calls for shedding leaders, once every region has a leader again.
     pub(crate) fn evaluate_stall(&mut self, now: Time) {
         let Some(Stall { ended, lasted }) = self.stalls.last else {
             self.count_leaders();
@@ -65,7 +66,8 @@ impl Worker {
         }
         self.stalls.last = None;
         let disk = self.shared.health.disk();
-        // Placement refills a store that has lost its leaders, until it hears of the stall.
+        // Discount leaders that were transferred here since. Placement refills a store that has
+        // lost its leaders until it hears of the stall.
         let refilled = self.shared.health.leaders().transfers() - self.stalls.transfers;
         let led = self.led_by(Some(self.shared.store)).saturating_sub(refilled);
         let kept = led + self.led_by(None);
@@ -82,7 +84,7 @@ impl Worker {
         (self.stalls.led, self.stalls.transfers) = (leaders.get(), leaders.transfers());
     }
 
-    /// How many of the regions here a store leads, or how many have no leader.
+    /// How many of this store's regions are led by `store`. With `None`, how many have no leader.
     fn led_by(&self, store: Option<StoreId>) -> usize {
         self.shared.delegates.led().get(&store).map_or(0, |led| led.regions)
     }

@@ -1,8 +1,7 @@
-//! The log fetcher: it reads entries back from the disk, for a follower or a state machine that
-//! lags.
+//! The log fetcher: reads entries back from disk, for a follower or a state machine that lags.
 //!
-//! The disk may take its time. So no worker waits for it, which keeps leases, and no apply worker,
-//! which has clients waiting.
+//! Disk reads can be slow, so they run here. A worker must not block because it maintains leases,
+//! and an apply worker must not because clients wait for it.
 
 use std::sync::Arc;
 
@@ -16,7 +15,7 @@ use crate::message::Event;
 use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
 
-/// Entries that the group of a region wants to have again.
+/// A request to read back entries of one region.
 #[derive(Debug)]
 pub struct FetchTask {
     pub region: RegionId,
@@ -24,24 +23,24 @@ pub struct FetchTask {
     pub fetch: Fetch,
 }
 
-/// See the module.
+/// Reads the entries that groups request, and sends them to the groups' workers.
 pub struct Fetcher {
     log: LogEngine,
     routing: Arc<WorkerRouting>,
     events: Vec<WorkerSender<Event>>,
     asked: Receiver<FetchTask>,
-    /// One for each response more that may wait for its worker.
+    /// Holds one token for each further result that may be queued for a worker.
     free: Receiver<()>,
     freed: Sender<()>,
 }
 
-/// The place of a response that waits for its worker, given back when this is dropped.
+/// The permit of a result that is queued for its worker. Dropping it returns the permit.
 #[derive(Debug)]
 pub struct Slot(Sender<()>);
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        // There is capacity for all, and without the fetcher nobody needs it.
+        // The channel has capacity for all permits, so this fails only if the fetcher is gone.
         let _ = self.0.try_send(());
     }
 }
@@ -58,7 +57,7 @@ impl Fetcher {
         Fetcher { log, routing, events, asked, free, freed }
     }
 
-    /// Reads all that is wanted, as far as there is capacity. Returns whether there was anything.
+    /// Serves the pending requests while permits are available. Returns whether it served any.
     pub fn turn(&mut self) -> bool {
         let mut any = false;
         while !self.free.is_empty()
@@ -70,20 +69,20 @@ impl Fetcher {
         any
     }
 
-    /// What is wanted next. Nothing when nobody is left to want anything.
+    /// Blocks until the next request. Returns `None` once all senders are gone.
     pub(crate) fn next(&self) -> Option<FetchTask> {
         self.asked.recv().ok()
     }
 
-    /// Reads entries for a region, and tells its worker. Waits until there is capacity.
+    /// Reads entries for a region, and sends them to its worker. Blocks until a permit is free.
     pub(crate) fn read(&self, task: FetchTask) {
         let FetchTask { region, generation, fetch } = task;
-        // It has a sender itself.
+        // This cannot fail, because the fetcher holds a sender itself.
         let Ok(()) = self.free.recv() else { return };
         let slot = Slot(self.freed.clone());
         let entries = fetch.read(&self.log, region);
         let response = Event::Fetched { region, generation, fetch, entries, slot };
-        // A worker that is gone is stopping, and so is this one.
+        // This fails only if the worker has stopped, and then the fetcher is stopping too.
         let _ = self.events[self.routing.of(region)].send(response);
     }
 }

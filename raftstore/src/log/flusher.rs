@@ -1,14 +1,13 @@
-//! The flusher: it decides when the key-value engine is flushed, and tracks how much of it is
-//! durable.
+//! The flusher: decides when the key-value engine is flushed, and tracks how much of it is durable.
 //!
-//! RocksDB flushes a memtable that is full. A store that is written little would keep its data in
-//! memory for long, and with it the Raft log that brings it back after a crash. So the flusher
-//! flushes what has waited for too long, has let the log grow too much, or takes memory in a store
-//! that has become idle: once for all regions.
+//! RocksDB flushes a memtable only when it is full. A store with few writes would keep its data in
+//! memory for a long time, and so would have to keep the Raft log that restores it after a crash.
+//! The flusher therefore flushes when data has waited too long, when the log has grown too much, or
+//! when an idle store holds much memory. One flush covers all regions.
 //!
-//! To know what is durable it sets a *watermark* in the order of the engine's writes every second
-//! in which there were any, more often under load, and checks which watermarks a crash would leave. So no
-//! other thread has to read the disk for it.
+//! To learn what is durable, it writes a *watermark*, a numbered marker in the engine's sequence of
+//! writes, and checks which watermarks would survive a crash. It writes one in every second that
+//! has writes, and more often under load. So no other thread has to read the disk to find out.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,19 +26,19 @@ use crate::error::StoreError;
 use crate::health::disk_full::DiskFullTracker;
 use crate::store::journal::{Journal, MAX_JOURNAL_RECORDS};
 
-/// While the log grows by so much from one check to the next, checks follow each other at the shorter interval.
-/// The sooner a flush is known, the more entries are truncated before the log is flushed itself.
+/// While the log grows by this much between two checks, the shorter check interval applies. The
+/// sooner a flush is noticed, the more entries are truncated before the log itself is flushed.
 const BUSY_LOG_BYTES: u64 = 1 << 20;
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The watermarks in the order of the key-value engine's writes.
+/// The watermarks in the key-value engine's sequence of writes.
 #[derive(Debug)]
 pub struct Watermarks {
     /// The newest watermark that was set, or is about to be.
     newest: AtomicU64,
     /// The newest watermark that is durable.
     durable: AtomicU64,
-    /// The newest watermark for which a log waits that leaves the others no quota.
+    /// The newest watermark that a log is waiting for while it uses up the other logs' quota.
     needed: AtomicU64,
 }
 
@@ -55,8 +54,8 @@ impl Watermarks {
         self.newest.load(Ordering::SeqCst) + 1
     }
 
-    /// Has the flusher not wait until the logs have grown further. They may not: writes to a region
-    /// whose log has no more quota are slowed.
+    /// Asks the flusher to make `watermark` durable without waiting for the logs to grow further.
+    /// They may not grow, because writes to a region whose log exceeds its quota are throttled.
     pub fn need(&self, watermark: u64) {
         self.needed.fetch_max(watermark, Ordering::SeqCst);
     }
@@ -75,13 +74,13 @@ impl Watermarks {
 struct Waiting {
     watermark: u64,
     since: Time,
-    /// How much had been written to the log.
+    /// The total bytes written to the log when the watermark was set.
     log_bytes: u64,
-    /// Records of the journal that speak of earlier writes are below this number.
+    /// Journal records below this number describe writes that precede the watermark.
     covered: u64,
 }
 
-/// Flushes the key-value engine when there is need.
+/// Flushes the key-value engine when necessary.
 pub struct Flusher {
     kv: KvEngine,
     log: LogEngine,
@@ -92,16 +91,16 @@ pub struct Flusher {
     flush_files_after: Duration,
     flush_log_bytes: u64,
     next_check: Time,
-    /// The time from the last check to the next, and how much had been written to the log at the last.
+    /// The current check interval, and the total bytes written to the log at the last check.
     interval: Duration,
     checked_log_bytes: u64,
-    /// When the engines' own maintenance is due, which load does not hasten.
+    /// When the engines' periodic maintenance is due. It does not run more often under load.
     next_maintenance: Time,
-    /// The engine's sequence number behind the newest watermark.
+    /// The engine's sequence number just after the newest watermark.
     marked: u64,
-    /// In their order.
+    /// The watermarks that are not durable yet, oldest first.
     waiting: VecDeque<Waiting>,
-    /// Since when files of snapshots are kept for a flush.
+    /// Since when snapshot files have been kept while they wait for a flush.
     files_since: Option<Time>,
 }
 
@@ -115,7 +114,8 @@ impl Flusher {
         config: &StoreConfig,
     ) -> Flusher {
         let StoreConfig { flush_after, flush_files_after, flush_log_bytes, .. } = *config;
-        // The logs are shortened only behind what is flushed.
+        // Flush well before the log quota is reached, because logs are truncated only up to flushed
+        // data.
         let flush_log_bytes = flush_log_bytes.min(config.log_bytes / 4);
         Flusher {
             kv,
@@ -136,17 +136,18 @@ impl Flusher {
         }
     }
 
-    /// Checks whether it is time, and flushes if there is need. Returns whether it did.
+    /// Runs the periodic check if it is due, and flushes if necessary. Returns whether it flushed.
     ///
     /// # Errors
-    /// When the disk fails: the store must stop.
+    /// If the disk fails. The store must then stop.
     pub fn turn(&mut self, now: Time) -> Result<bool, StoreError> {
         if now < self.next_check {
             return Ok(false);
         }
         let log_bytes = self.log.written_bytes();
         let grown = log_bytes - std::mem::replace(&mut self.checked_log_bytes, log_bytes);
-        // A lower rate would not use the memory before it is trimmed.
+        // Prefault only under sustained load. At a lower rate, the memory would be trimmed again
+        // before it was used.
         let stays_busy = grown >= BUSY_LOG_BYTES && self.interval == BUSY_CHECK_INTERVAL;
         self.interval =
             if grown >= BUSY_LOG_BYTES { BUSY_CHECK_INTERVAL } else { FLUSH_CHECK_INTERVAL };
@@ -160,12 +161,14 @@ impl Flusher {
             self.log.sync_watermark();
             self.log.trim_memory();
             self.kv.trim_memory();
-            // A change of options would make RocksDB forget that it failed to write its list of files.
+            // Skip this on a full disk: changing options would make RocksDB forget that it failed
+            // to write its manifest.
             if !self.space.is_full() {
                 self.kv.adapt_compression();
             }
         }
-        // A watermark that was set is a write, too.
+        // Compare with `marked`, so that the previous watermark's own write does not call for
+        // another.
         if self.kv.sequence() > self.marked && self.waiting.len() < MAX_PENDING_WATERMARKS {
             self.set_watermark(now)?;
         }
@@ -177,27 +180,29 @@ impl Flusher {
         Ok(must)
     }
 
-    /// How long after a turn the next is due.
+    /// The delay from one turn to the next.
     pub(crate) fn interval(&self) -> Duration {
         self.interval
     }
 
     fn set_watermark(&mut self, now: Time) -> Result<(), StoreError> {
         let covered = self.journal.covered();
-        // First the number, then the watermark: whoever saw the number before has written before.
+        // Increment the number before writing the watermark. Any thread that read the old number
+        // has then already finished its write.
         let watermark = self.watermarks.newest.fetch_add(1, Ordering::SeqCst) + 1;
         let log_bytes = self.log.written_bytes();
         let sequence = self.kv.sequence();
-        // So that a log that is exchanged for an older copy is found out at the next start.
+        // Record the log's position, so that the next start detects a log that was replaced by an
+        // older copy.
         let noted = self.kv.record_log_sequence(self.log.sequence())?;
         self.kv.set_flush_watermark(watermark)?;
-        // These are the only changes that need no further watermark.
+        // The watermark's own writes are the only ones that need no further watermark.
         self.marked = sequence + 1 + u64::from(noted);
         self.waiting.push_back(Waiting { watermark, since: now, log_bytes, covered });
         Ok(())
     }
 
-    /// Checks which watermarks are durable, and drops what only they needed.
+    /// Checks which watermarks have become durable, and drops the journal records that they cover.
     fn poll(&mut self) -> Result<(), StoreError> {
         if self.waiting.is_empty() {
             return Ok(());

@@ -1,18 +1,22 @@
-//! The log quotas: the size of all regions' logs together, on a store's disk and in its memory.
+//! The log quotas: limits on the total size of all regions' logs, on a store's disk and in its
+//! memory.
 //!
-//! A region keeps the entries that a follower still needs. However many regions a store has, and
-//! however many of their followers are away, that must not fill the disk. So each log's size is
-//! known here, about, and a log that is large beside the others is shortened sooner.
+//! A region keeps the entries that a follower still needs. That must not fill the disk, however
+//! many regions a store has and however many of their followers are unreachable. So each log's
+//! approximate size is tracked here, and a log that is large relative to the others is truncated
+//! sooner.
 //!
-//! Of what the logs may take on the disk, entries for stores that are away have a half. A quarter more is
-//! for followers that get a snapshot, and then the log from where it ends. The rest is for entries that
-//! were dropped and are still in RocksDB's files: see `reclaimer.rs`.
+//! Entries kept for unreachable stores may use half of the disk quota. A further quarter is for
+//! followers that are receiving a snapshot, and will need the log from its index on. The last
+//! quarter is for truncated entries that are still in RocksDB's files: see `reclaimer.rs`.
 //!
-//! The log of a witness, which others may need as it is, is in none of this (`LogUsage::keep`). While a
-//! replica is away it may become much larger than all others, and these must not pay for it.
+//! A witness's log, which other replicas may need in full, is exempt from the quota
+//! (`LogUsage::keep`). While a replica is unreachable, that log may grow far larger than all
+//! others, and they must not be penalised for it.
 //!
-//! In memory a region keeps the newest entries, for followers that lag a little and until they are
-//! applied. When many regions do so, each keeps fewer, and reads the others back from the disk.
+//! In memory, a region caches its newest entries until they are applied, and for followers that lag
+//! a little. The more regions do so, the fewer entries each may keep. The rest are read back from
+//! disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,19 +26,20 @@ use esker_common::quota::{Permit, Quota};
 
 use crate::config::{MAX_LAG_BYTES, MIN_THROTTLE_DELAY};
 
-/// However many logs there are, one smaller than this is not worth the entry that shortens it. It
-/// is little more than such entries take: logs that nobody shortens must not use up the quota, or
-/// writes would stay slowed.
+/// A log smaller than this is never worth a truncation entry, however many logs there are. The
+/// value is only slightly more than such an entry takes, because logs that are never truncated must
+/// not use up the quota, or writes would stay throttled.
 const MIN_SHARE_BYTES: u64 = 512;
 
-/// How often [`MIN_THROTTLE_DELAY`] is doubled at most. A client waits two seconds for a write before it tries again.
+/// How many times [`MIN_THROTTLE_DELAY`] may be doubled. The delay must stay below the two seconds
+/// after which a client retries a write.
 const MAX_THROTTLE_DOUBLINGS: u64 = 4;
 
-/// What the logs of a store take.
+/// The total size of a store's logs, and its limit.
 #[derive(Debug)]
 pub struct LogQuota {
     all: Arc<Quota>,
-    /// How many of them are in logs that this store may not shorten by itself.
+    /// The part of `all` that is exempt, because this store may not truncate those logs on its own.
     kept: Arc<Quota>,
     logs: AtomicU64,
 }
@@ -49,58 +54,59 @@ impl LogQuota {
         self.all.limit() as u64
     }
 
-    /// What all logs take.
+    /// The total size of all logs.
     pub fn bytes(&self) -> u64 {
         self.all.used() as u64
     }
 
-    /// The same without those that the limit is not for.
+    /// The total size of the logs that count against the limit.
     fn limited(&self) -> u64 {
-        // The two change one after the other.
+        // Saturate, because the two counters are not updated atomically.
         self.bytes().saturating_sub(self.kept.used() as u64)
     }
 
-    /// Whether the logs take so much that they wait for no follower that is away.
+    /// Whether the logs are too large to be kept for unreachable followers.
     pub fn is_full(&self) -> bool {
         self.limited() > self.limit() / 2
     }
 
-    /// Whether they take so much that they are not kept for followers that get a snapshot, either.
+    /// Whether the logs are too large to be kept even for followers that are receiving a snapshot.
     pub fn is_exhausted(&self) -> bool {
         self.limited() > self.limit() / 4 * 3
     }
 
-    /// What the logs may take while followers get snapshots of which so many hundredths are sent. Past that,
-    /// writes are slowed. It is always less than what exhausts the logs: also when a snapshot has arrived, and
-    /// its follower has yet to put it in place and to catch up.
+    /// The size above which writes are throttled, while followers are receiving snapshots that are
+    /// `percent` sent. It is always below the size that exhausts the logs, even at 100 percent,
+    /// because a follower that has received its snapshot must still install it and catch up.
     fn most(&self, percent: u64) -> u64 {
         self.limit() / 2 + self.limit() / 800 * percent.min(100)
     }
 
-    /// So many bytes that can go are worth an entry: then all logs together take about half of what
-    /// they may.
+    /// The amount of truncatable log that is worth a truncation entry. With this threshold, all
+    /// logs together take about half of the limit.
     pub fn share(&self) -> u64 {
         let logs = self.logs.load(Ordering::Relaxed).max(1);
         (self.limit() / 4 / logs).max(MIN_SHARE_BYTES)
     }
 
-    /// With so many bytes, a follower that comes along is waited for however little quota there is.
+    /// The lag in bytes up to which the log is kept for a responsive follower, however little quota
+    /// is left.
     pub fn close_lag(&self) -> u64 {
         MAX_LAG_BYTES.min(self.limit() / 8)
     }
 
-    /// So much may be in files and not be needed any more.
+    /// How many bytes of truncated entries may remain in the log's files.
     pub fn waste(&self) -> u64 {
         self.limit() / 4
     }
 }
 
-/// What one region's log takes of it. The log gives it back when it goes.
+/// One region's part of a log quota. It is released when this is dropped.
 #[derive(Debug)]
 pub struct LogUsage {
     space: Arc<LogQuota>,
     bytes: Permit,
-    /// The same bytes again, while the store may not shorten this log by itself.
+    /// A second charge of the same size, present while the log is exempt from the limit.
     kept: Option<Permit>,
 }
 
@@ -119,27 +125,28 @@ impl LogUsage {
         self.bytes.bytes() as u64
     }
 
-    /// Whether this is a log that the store may not shorten by itself. Only the disk bounds it then.
+    /// Sets whether the log is exempt from the limit, because the store may not truncate it on its
+    /// own. Only the disk's size bounds it then.
     pub fn keep(&mut self, is_kept: bool) {
         if is_kept != self.kept.is_some() {
             self.kept = is_kept.then(|| self.space.kept.force_acquire(self.bytes.bytes()));
         }
     }
 
-    /// Whether this log has a large part of what the limit is for.
+    /// Whether this log counts against the limit, and has reached its share.
     pub fn is_large(&self) -> bool {
         self.kept.is_none() && self.bytes() >= self.space.share()
     }
 
-    /// Whether this log is among those that leave the others no quota.
+    /// Whether the quota is full, and this log is one of the large ones that cause it.
     pub fn is_too_large(&self) -> bool {
         self.space.is_full() && self.is_large()
     }
 
-    /// How long to wait between two entries of writes, if this log is among those that leave the
-    /// others no quota. The region's followers get snapshots of which so many hundredths are sent;
-    /// 100 where they get none. So a log does not use up its quota before the snapshots are there:
-    /// the more it takes, the slower it grows.
+    /// The delay between two write entries, if this is a large log and the logs are over their
+    /// quota. `percent` is the progress of the snapshots that the region's followers are receiving,
+    /// or 100 if there are none. The further over quota, the longer the delay, so that a log does
+    /// not exhaust the quota before the snapshots arrive.
     pub fn pause(&self, percent: u64) -> Option<Duration> {
         let over = self.space.limited().saturating_sub(self.space.most(percent));
         if over == 0 || !self.is_large() {
@@ -156,8 +163,9 @@ impl LogUsage {
         }
     }
 
-    /// Half of what the others leave. While every log keeps to this, all together stay within the
-    /// limit, however many there are, and a few that are busy may have most of it.
+    /// The size that this log may have: half of what the other logs leave free. If every log keeps
+    /// to this, the total stays within the limit however many there are, and a few busy logs can
+    /// use most of it.
     pub fn allowance(&self) -> u64 {
         let all = self.space.bytes();
         self.space.limit().saturating_sub(all.saturating_sub(self.bytes())) / 2

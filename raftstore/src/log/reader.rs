@@ -1,8 +1,9 @@
-//! The log reader of one group: entries that it no longer caches, for a follower or a state machine
-//! that lags.
+//! The log reader of one Raft group. It supplies entries that the group no longer caches, for a
+//! follower or a state machine that lags.
 //!
-//! The group runs on a thread that keeps leases, which must not wait for a disk. So this reader only
-//! notes what the group wants. The [fetcher] reads it, and the group asks again when it is there.
+//! The group runs on a thread that maintains leases, and so must not wait for the disk. This reader
+//! therefore only records which entries the group wants. The [fetcher] reads them, and the group
+//! asks again once they have arrived.
 //!
 //! [fetcher]: crate::log::fetcher
 
@@ -15,13 +16,13 @@ use esker_raft::{Entry, LogIndex, LogReadError, LogReader, Term};
 use crate::error::StoreError;
 use crate::state::decode_entry;
 
-/// Reads of one region that may be in flight. The others follow when one has ended.
+/// The maximum number of fetches in flight for one region. Further ones start as these finish.
 const MAX_FETCHES: usize = 16;
 
-/// Entries to be read: from `low` up to and without `high`, as many as fit but at least one.
+/// A request for the entries in `low..high`: as many as fit in `max_bytes`, but at least one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fetch {
-    /// Names this one: no two of a peer have the same.
+    /// Identifies the fetch among those of its peer.
     pub number: u64,
     pub low: LogIndex,
     pub high: LogIndex,
@@ -29,11 +30,11 @@ pub struct Fetch {
 }
 
 impl Fetch {
-    /// Reads the entries, on a thread that may wait for the disk.
+    /// Reads the entries. Call this only on a thread that may block on the disk.
     ///
     /// # Errors
-    /// When the disk fails, or the entries are not there, because the log was shortened meanwhile
-    /// or is corrupt.
+    /// If the disk fails, or the entries are missing because the log was truncated meanwhile or is
+    /// corrupt.
     pub fn read(&self, log: &LogEngine, region: RegionId) -> Result<Vec<Entry>, StoreError> {
         let stored = log.entries(region.0, self.low.0, self.high.0, self.max_bytes)?;
         stored.into_iter().map(|(index, bytes)| decode_entry(region, index, bytes)).collect()
@@ -45,7 +46,8 @@ pub struct GroupLog {
     log: LogEngine,
     region: RegionId,
     next_number: Cell<u64>,
-    /// Only the group's own thread looks in here. Nothing while nothing is to be read, as in most groups.
+    /// Accessed only by the group's own thread. `None` while no fetch is pending, as in most
+    /// groups.
     fetches: RefCell<Option<Box<Fetches>>>,
 }
 
@@ -53,9 +55,9 @@ pub struct GroupLog {
 struct Fetches {
     /// Not submitted yet.
     wanted: Vec<Fetch>,
-    /// Submitted. What comes for a fetch that is not here any more is out of date.
+    /// Submitted fetches. A result for a fetch that is no longer listed here is stale.
     in_flight: Vec<Fetch>,
-    /// Read, until the end of the turn.
+    /// Fetched entries, which are kept until the end of the turn.
     arrived: Vec<(LogIndex, Vec<Entry>)>,
 }
 
@@ -64,8 +66,9 @@ impl GroupLog {
         GroupLog { log, region, next_number: Cell::new(0), fetches: RefCell::default() }
     }
 
-    /// What the group has asked for since the last call, to be read elsewhere. What had been read
-    /// for it is dropped: the group has taken it, or does not need it now.
+    /// Takes the fetches that the group has requested since the last call, to be submitted to the
+    /// fetcher. Entries that had arrived are dropped, because the group has either taken them or no
+    /// longer needs them.
     pub fn take_wanted(&self) -> Vec<Fetch> {
         let mut here = self.fetches.borrow_mut();
         let Some(fetches) = here.as_deref_mut() else { return Vec::new() };
@@ -78,7 +81,7 @@ impl GroupLog {
         wanted
     }
 
-    /// A fetch has ended. Returns whether it still counts.
+    /// Marks a fetch as finished. Returns false if its result is stale.
     pub fn ended(&self, fetch: &Fetch) -> bool {
         let mut here = self.fetches.borrow_mut();
         let Some(fetches) = here.as_deref_mut() else { return false };
@@ -87,7 +90,7 @@ impl GroupLog {
         fetches.in_flight.len() < before
     }
 
-    /// The entries of a fetch that still counts.
+    /// Makes the entries of a finished fetch available to the group.
     pub fn arrived(&self, low: LogIndex, entries: Vec<Entry>) {
         self.fetches.borrow_mut().get_or_insert_default().arrived.push((low, entries));
     }
@@ -97,7 +100,8 @@ impl GroupLog {
         self.fetches.borrow().as_ref().is_some_and(|fetches| !fetches.arrived.is_empty())
     }
 
-    /// Another leader has replaced the end of the log: what was read before may be what is gone.
+    /// Discards all fetches after another leader has replaced the end of the log, because they may
+    /// hold the replaced entries.
     pub fn forget(&self) {
         *self.fetches.borrow_mut() = None;
     }
@@ -113,7 +117,8 @@ impl LogReader for GroupLog {
         let mut here = self.fetches.borrow_mut();
         let fetches = here.get_or_insert_default();
         if let Some((_, entries)) = fetches.arrived.iter().find(|(first, _)| *first == low) {
-            // It may have been read for another follower, which could take more.
+            // Apply the limits again: the entries may have been fetched for another follower, with
+            // larger limits.
             let mut bytes = 0;
             let fits = |entry: &&Entry| {
                 let is_first = bytes == 0;

@@ -1,10 +1,12 @@
-//! The reclaimer: it frees the disk space of truncated log entries.
+//! The reclaimer: frees the disk space of truncated log entries.
 //!
-//! An entry that is dropped stays in RocksDB's files until they are rewritten. RocksDB does that when there
-//! are enough new files, so after a burst of writes it may not do it for days. What counts for the disk is
-//! the files. So when they hold much more than the logs do, they are rewritten here, while others write.
+//! A truncated entry stays in RocksDB's files until they are compacted. RocksDB compacts when
+//! enough new files have accumulated, so after a burst of writes it may not do so for days. It is
+//! the files that use disk space. So when they are much larger than the live entries, the reclaimer
+//! rewrites them, concurrently with other writes.
 //!
-//! A log that has become idle is flushed, which frees its memtables and their WALs. It keeps no spare WAL.
+//! It also flushes a log that has become idle, which frees its memtables and their WALs, and
+//! deletes the spare WAL.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,24 +19,26 @@ use crate::config::RECLAIM_CHECK_INTERVAL;
 use crate::error::StoreError;
 use crate::log::quota::LogQuota;
 
-/// A log is flushed when nothing was written to it for so long. By then the key-value engine is flushed,
-/// and most entries are truncated.
+/// The log is flushed after this long without a write. By then the key-value engine has been
+/// flushed, and most entries are truncated.
 const IDLE_FLUSH_AFTER: Duration = Duration::from_secs(30);
-/// But only if its memtables hold so much, so that seldom writes make no small files.
+/// An idle log is flushed only if its memtables hold this much, so that occasional writes do not
+/// create small files.
 const IDLE_FLUSH_BYTES: u64 = 16 << 20;
 
-/// See the module.
+/// Rewrites the log's files when they hold too many truncated entries, and flushes an idle log.
 pub struct Reclaimer {
     store: StoreId,
     log: LogEngine,
     space: Arc<LogQuota>,
     next_check: Time,
-    /// What the log took of the disk when it had just been rewritten. It is not rewritten again before it
-    /// has grown: an estimate may be wrong, and somebody may still read what was dropped.
+    /// The log's size on disk just after the last rewrite. It is not rewritten again until it has
+    /// grown, because the estimate of live entries may be wrong, and a reader may still pin
+    /// truncated ones.
     rewritten: u64,
-    /// What had been written to the log at the last check.
+    /// The total bytes written to the log at the last check.
     written: u64,
-    /// When the log is flushed, unless it is written before.
+    /// When to flush the log, unless it is written to before then.
     flush_at: Option<Time>,
 }
 
@@ -51,10 +55,11 @@ impl Reclaimer {
         }
     }
 
-    /// Checks whether it is time, and rewrites the log if there is need. Returns whether it did.
+    /// Runs the periodic check if it is due, and rewrites the log if necessary. Returns whether it
+    /// did.
     ///
     /// # Errors
-    /// When the log cannot tell what it takes: the store must stop.
+    /// If the log cannot report its size. The store must then stop.
     pub fn turn(&mut self, now: Time) -> Result<bool, StoreError> {
         if now < self.next_check {
             return Ok(false);
@@ -84,7 +89,8 @@ impl Reclaimer {
         if self.flush_at.is_some_and(|at| now < at) {
             return Ok(());
         }
-        // Before the flush, whose new WAL would recycle it, and again after it.
+        // Delete the spare WAL before the flush, whose new WAL would recycle it. The next check
+        // deletes the one that the flush leaves.
         self.log.delete_spare_wal();
         if self.flush_at.take().is_some()
             && self.log.statistics()?.memtable_bytes >= IDLE_FLUSH_BYTES
@@ -100,7 +106,7 @@ impl Reclaimer {
 
     fn poll(&self) -> Result<u64, StoreError> {
         let taken = self.log.disk_bytes()?;
-        // A process may have several stores.
+        // Label the gauge by store, because one process may run several.
         let gauge = metrics::gauge!("esker_log_disk_bytes", "store" => self.store.to_string());
         gauge.set(taken as f64);
         Ok(taken)

@@ -1,5 +1,5 @@
-//! The stored log of one region: the group's appends and truncations in, a batch for the log writer
-//! out. It is truncated only behind data that is durable.
+//! The stored log of one region. It turns the group's appends and truncations into a batch for the
+//! log writer. Entries are truncated only once their effects are durable in the key-value engine.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -19,58 +19,67 @@ use crate::log::quota::LogUsage;
 use crate::snapshot::targets::SnapshotTargets;
 use crate::state::{Applied, RaftState, encode_entry};
 
-/// Applied positions of a region that wait for a flush. Beyond that, they are thinned out evenly.
+/// How many applied positions of a region may wait for a flush. Beyond that, they are thinned out
+/// evenly.
 const MAX_PENDING_POSITIONS: usize = 32;
-/// A log of this size is busy while it grows or waits for a flush.
+/// A log of this size counts as busy while it grows or waits for a flush.
 const MIN_BUSY_BYTES: u64 = 4 << 20;
-/// So is one of any size that grows by so much in a `log_gc_interval`. Its truncation takes several checks.
+/// A log of any size counts as busy if it grows by this much in one `log_gc_interval`, because its
+/// truncation takes several checks.
 const MIN_BUSY_GROWTH_BYTES: u64 = MIN_THRESHOLD_BYTES / 4;
-/// A busy log is checked more often: a flush writes only the key of an entry that is truncated before.
+/// A busy log is checked this many times per interval. If an entry is truncated before the log's
+/// memtable is flushed, only its key is written.
 const BUSY_CHECKS_PER_INTERVAL: u32 = 12;
-/// Fewer entries than `log_gc_threshold` are truncated if they have so many bytes for each entry of that
-/// setting. So hundreds of regions each truncate before the log's memtable is flushed.
+/// Fewer than `log_gc_threshold` entries are truncated if their total size reaches that threshold
+/// times this. So even with hundreds of regions, each truncates before the log's memtable is
+/// flushed.
 const THRESHOLD_ENTRY_BYTES: u64 = 64;
-/// But they need this size at least. Smaller truncations would fill a memtable with range deletions.
+/// The minimum size of such an early truncation. Smaller ones would fill a memtable with range
+/// deletions.
 const MIN_THRESHOLD_BYTES: u64 = 256 << 10;
-/// With thousands of regions, the quota demands smaller ones. Those delete up to so many entries one by one.
+/// With thousands of regions, the quota forces truncations below that minimum. Those of up to this
+/// many entries use point deletions instead of a range deletion.
 const MAX_SMALL_TRUNCATION_ENTRIES: u64 = 128;
 
-/// What the disk will hold of the group's log, once it has all that was handed to the log writer.
+/// The state of a group's log on disk, as it will be once everything submitted to the log writer is
+/// written.
 pub struct StoredLog {
     region: RegionId,
-    /// The group's record, and where its log ends. `truncated` never lies behind `last`, and changes
-    /// in one batch with the entries that go.
+    /// The group's Raft state record, and the end of its log. `truncated` never exceeds `last`, and
+    /// changes in the same batch that deletes the entries.
     state: RaftState,
-    /// The term and vote in the record that was written last, where this peer wrote one since the
-    /// store started. The record is written when they change: the commit index and the log's end are
-    /// seen from the entries.
+    /// The term and vote in the last record that this peer wrote since the store started. The
+    /// record is rewritten when they change. The commit index and the end of the log are recovered
+    /// from the entries instead.
     written: Option<(Term, Option<PeerId>)>,
-    /// The prefix that the group has agreed to forget, by the last command of that kind which was
-    /// applied here. It goes as far as the key-value engine could not lose it any more, and waits
-    /// for that.
+    /// The end of the prefix that the group has agreed to truncate, from the last truncation
+    /// command applied here. The prefix is deleted only as far as the key-value engine is durable,
+    /// and the rest waits for a flush.
     may_truncate: Option<(LogIndex, Term)>,
-    /// About what the entries behind that prefix take.
+    /// The approximate size of the entries after that prefix.
     appended_bytes: u64,
-    /// How far the key-value engine has the region durably, as far as is known here, and what
-    /// will be known when each of these watermarks is durable. They ascend.
+    /// The latest applied position known to be durable in the key-value engine. `next_durable`
+    /// lists later positions in ascending order, each with the watermark that makes it durable.
     durable: Option<Applied>,
     next_durable: VecDeque<(u64, Applied)>,
-    /// The sizes of the appends that the log writer has, in their order.
+    /// The sizes of the appends that the log writer has not finished, oldest first.
     in_flight: VecDeque<(ReadyNumber, usize)>,
     in_flight_bytes: usize,
-    /// About what the entries take on the disk.
+    /// The approximate size of the entries on disk.
     part: LogUsage,
-    /// What the group has of the log in memory.
+    /// The size of the entries that the group caches in memory.
     cached: LogUsage,
     /// See [`StoreConfig::log_gc_threshold`].
     gc_threshold: u64,
-    /// When to check again whether the log may be shortened.
+    /// When to check next whether the log can be truncated.
     next_check: Time,
     /// The end of the log at the last check.
     checked_at: LogIndex,
-    /// Whether it was busy then: see [`MIN_BUSY_BYTES`] and [`MIN_BUSY_GROWTH_BYTES`].
+    /// Whether the log was busy at the last check: see [`MIN_BUSY_BYTES`] and
+    /// [`MIN_BUSY_GROWTH_BYTES`].
     is_busy: bool,
-    /// The entries up to `old` have been there for long. Those up to `seen` will have been, at `ages_at`.
+    /// The entries up to `old` are at least `log_gc_age` old. Those up to `seen` will be at
+    /// `ages_at`.
     old: LogIndex,
     seen: LogIndex,
     ages_at: Time,
@@ -114,7 +123,7 @@ impl StoredLog {
         }
     }
 
-    /// Keeps no more of the log in memory than the other regions leave.
+    /// Trims the group's entry cache to its allowance in the store's cache quota.
     pub fn trim_cache(&mut self, group: &mut Group<GroupLog>) {
         let mut spare = group.evictable_bytes();
         let allowance = usize::try_from(self.cached.allowance()).unwrap_or(usize::MAX);
@@ -125,8 +134,8 @@ impl StoredLog {
         self.cached.set(spare as u64);
     }
 
-    /// Whether so many bytes of committed entries may stay unapplied: they would stay in the cache, and
-    /// the log need not shrink.
+    /// Whether `bytes` of committed entries may stay unapplied. They must fit in the cache, and the
+    /// log must not need truncating.
     pub fn may_retain(&self, bytes: u64) -> bool {
         bytes <= self.cached.allowance() && !self.part.is_too_large()
     }
@@ -135,28 +144,30 @@ impl StoredLog {
         &self.state
     }
 
-    /// About what so many of the log's entries take.
+    /// The approximate size of this many of the log's entries.
     pub fn bytes_of(&self, entries: u64) -> u64 {
         let all = self.state.last.0 - self.state.truncated.0.0;
         let bytes = u128::from(self.part.bytes()) * u128::from(entries) / u128::from(all.max(1));
         u64::try_from(bytes).unwrap_or(u64::MAX)
     }
 
-    /// Whether so many of the log's entries are worth the entry that drops them.
+    /// Whether truncating this many entries is worth the entry that the truncation command takes.
     fn is_worth_truncating(&self, entries: u64) -> bool {
-        // By the average alone, the entry that dropped large ones would be worth another.
+        // Cap the estimate by the bytes appended since the last truncation. By average size alone,
+        // the command that truncated large entries would itself look worth truncating.
         let bytes = self.bytes_of(entries).min(self.appended_bytes);
         let enough =
             self.gc_threshold.saturating_mul(THRESHOLD_ENTRY_BYTES).max(MIN_THRESHOLD_BYTES);
         entries > self.gc_threshold || bytes >= enough.min(self.part.space().share())
     }
 
-    /// Whether this region may give more to the log writer, besides so many bytes that it will.
+    /// Whether this region may submit further appends to the log writer, on top of `more` bytes
+    /// that it is about to submit.
     pub fn has_capacity_for(&self, more: usize, config: &StoreConfig) -> bool {
         self.in_flight_bytes + more < config.region_log_backlog
     }
 
-    /// What was written for this Ready, and for all before it, is durable.
+    /// Records that the writes of this Ready, and of all earlier ones, are durable.
     pub fn written(&mut self, number: ReadyNumber) {
         while let Some((_, bytes)) = self.in_flight.pop_front_if(|(of, _)| *of <= number) {
             self.in_flight_bytes -= bytes;
@@ -167,7 +178,7 @@ impl StoredLog {
         );
     }
 
-    /// Writes what the group wants to be durable.
+    /// Adds a Ready's entries and hard state to `batch`.
     pub fn write(
         &mut self,
         number: ReadyNumber,
@@ -197,7 +208,8 @@ impl StoredLog {
             for entry in entries {
                 batch.append_with(group, entry.index.0, |value| encode_entry(entry, commit, value));
             }
-            // The entries that are on the disk say where the log ends.
+            // Delete the rest of a replaced suffix, because recovery takes the last entry on disk
+            // as the end of the log.
             if first.index <= self.state.last && last.index < self.state.last {
                 batch.delete_entries(group, last.index.0 + 1, self.state.last.0 + 1);
             }
@@ -217,7 +229,7 @@ impl StoredLog {
         batch.put_state(self.region.0, &self.state.encode());
     }
 
-    /// A snapshot's data is in place: what the log still holds is obsolete.
+    /// Discards the whole log after a snapshot has been installed.
     pub fn replaced_by(&mut self, meta: &SnapshotMeta, batch: &mut LogBatch) {
         let last = self.state.last;
         self.part.set(0);
@@ -228,11 +240,11 @@ impl StoredLog {
         self.put_state(batch);
     }
 
-    /// The group has agreed to forget the log up to this entry. A longer truncation that waits for a flush
-    /// stands.
+    /// Records that the group has agreed to truncate the log up to this entry. A longer truncation
+    /// that is still waiting for a flush takes precedence.
     pub fn may_truncate(&mut self, index: LogIndex, term: Term) {
         self.may_truncate = self.may_truncate.max(Some((index, term)));
-        // One of the later entries is the command itself.
+        // Do not count the truncation command itself, which is one of the later entries.
         let later = self.state.last.0.saturating_sub(index.next().0);
         self.appended_bytes = self.appended_bytes.min(self.bytes_of(later));
     }
@@ -242,8 +254,8 @@ impl StoredLog {
         self.may_truncate.map(|(index, _)| index)
     }
 
-    /// Checks how far the key-value engine has the region durably, which is applied up to
-    /// `applied`.
+    /// Updates the position up to which the region is durable in the key-value engine, and queues
+    /// `applied` for the next watermark.
     fn update_durable(&mut self, watermarks: &Watermarks, applied: Applied) {
         while let Some((_, known)) =
             self.next_durable.pop_front_if(|(watermark, _)| watermarks.is_durable(*watermark))
@@ -253,7 +265,8 @@ impl StoredLog {
         let is_new = self.next_durable.back().is_none_or(|(_, last)| last.index < applied.index);
         if is_new {
             if self.next_durable.len() >= MAX_PENDING_POSITIONS {
-                // A paced flush may take a minute, so old positions are needed as much as new ones.
+                // Thin out evenly: a paced flush may take a minute, so old positions are needed as
+                // much as new ones.
                 let index = |at: usize| self.next_durable[at].1.index.0;
                 let inner = 1..MAX_PENDING_POSITIONS - 1;
                 if let Some(closest) = inner.min_by_key(|at| index(at + 1) - index(at - 1)) {
@@ -267,16 +280,16 @@ impl StoredLog {
         }
     }
 
-    /// Forgets of the log's prefix that the group agreed to forget what the key-value engine could
-    /// not lose any more. The region is applied up to `applied`. Returns the last entry that goes,
-    /// if there was any.
+    /// Deletes as much of the agreed prefix as is durable in the key-value engine. `applied` is the
+    /// region's applied position. Returns the last deleted entry, if there is one.
     pub fn truncate(
         &mut self,
         watermarks: &Watermarks,
         applied: Applied,
         batch: &mut LogBatch,
     ) -> Option<(LogIndex, Term)> {
-        // For a large or busy log it is known before anybody agrees to forget a part of it.
+        // For a large or busy log, track durability in advance, so that an agreed truncation can
+        // take effect at once.
         if self.may_truncate.is_some() || self.part.is_large() || self.is_busy {
             self.update_durable(watermarks, applied);
         }
@@ -299,8 +312,8 @@ impl StoredLog {
         assert!(index <= self.state.last, "region {} truncates past its log's end", self.region);
         self.part.set(self.bytes_of(self.state.last.0 - index.0));
         self.state.truncated = (index, term);
-        // With the turn's appends, behind those that are in flight: a record written past them
-        // would be replaced by an older one.
+        // Write the record in the turn's batch, so that it follows the appends in flight. If it
+        // overtook them, an older record would replace it.
         self.put_state(batch);
         self.delete_prefix(from.0..index.0 + 1, batch);
         Some((index, term))
@@ -316,7 +329,7 @@ impl StoredLog {
         }
     }
 
-    /// Checks the log's length by then at the latest.
+    /// Schedules the next check of the log's length for `time` at the latest.
     pub fn check_by(&mut self, time: Time) {
         self.next_check = self.next_check.min(time);
     }
@@ -325,7 +338,7 @@ impl StoredLog {
         if self.is_busy { BUSY_CHECKS_PER_INTERVAL } else { 1 }
     }
 
-    /// Whether it is time to check the log's length; then the next time is set.
+    /// Whether a check of the log's length is due. If so, schedules the next one.
     pub fn take_due(&mut self, now: Time, config: &StoreConfig) -> bool {
         let due = now >= self.next_check;
         if due {
@@ -344,12 +357,13 @@ impl StoredLog {
         due
     }
 
-    /// When to check: a leader does when there are new entries, another peer only for what it may
-    /// forget. While the region is awake a leader always does, because its followers may catch up.
-    /// Later it checks again for the entries that are old by then.
+    /// When the log next needs a check. A leader checks when there are new entries, and other peers
+    /// only when they have something to truncate. The leader of an awake region always checks,
+    /// because its followers may catch up. It checks once more later, for the entries that have
+    /// aged by then.
     ///
-    /// A log that is too short to be truncated needs no timer, unless `is_awaited` says that a replica
-    /// depends on the check. So a write to a quiescent region does not cost it a further turn.
+    /// A log that is too short to be truncated needs no timer, unless `is_awaited` says that a
+    /// replica depends on the check. So a write to a quiescent region costs no extra turn.
     pub fn deadline(&self, leads: bool, is_quiescent: bool, is_awaited: bool) -> Option<Time> {
         let entries = self.state.last.0 - self.state.truncated.0.0;
         let checks = leads
@@ -362,8 +376,8 @@ impl StoredLog {
         ages.then_some(self.next_check.max(self.ages_at))
     }
 
-    /// Whether there is no quota to keep this log for a follower that gets a snapshot. For one that
-    /// is silent there is less.
+    /// Whether the quota forbids keeping this log for a follower that is receiving a snapshot. The
+    /// limit is lower if the follower is silent.
     pub fn exceeds_quota(&self, is_silent: bool) -> bool {
         let space = self.part.space();
         let is_over = if is_silent { space.is_full() } else { space.is_exhausted() };
@@ -380,16 +394,17 @@ impl StoredLog {
         self.part.pause(percent)
     }
 
-    /// Whether the log holds up the others with committed entries that are yet to be applied here. No more
-    /// are taken then: the leader sends them again. What is not committed does not count, because it may take
-    /// the leader's next entries to have it committed, or replaced.
+    /// Whether this log is over its quota because of committed entries that are not yet applied
+    /// here. The peer then accepts no more entries, and the leader resends them later. Uncommitted
+    /// entries do not count, because committing or replacing them may require the leader's next
+    /// entries.
     pub fn is_behind(&self, applied: LogIndex, commit: LogIndex) -> bool {
         self.pause(100).is_some()
             && self.bytes_of(commit.0.saturating_sub(applied.0)) >= self.part.space().share()
     }
 
-    /// The leader shortens the logs by the quota that its own store has. Where this one has less,
-    /// the peer forgets what it has applied by itself.
+    /// Truncates up to the applied position without the leader's command, if this log is too large.
+    /// The leader truncates by its own store's quota, and this store may have less.
     pub fn enforce_quota(&mut self, applied: Applied) {
         if self.part.is_too_large() {
             self.may_truncate(applied.index, applied.term);
@@ -397,8 +412,8 @@ impl StoredLog {
     }
 }
 
-/// Up to which entry everybody may forget the log, as its leader sees it: what all useful
-/// followers hold, and at most up to `limit`. Nothing if that is not worth an entry.
+/// The entry up to which the leader should propose a truncation: the last one that all useful
+/// followers hold, and at most `limit`. `None` if that is not worth an entry.
 pub fn truncation_point(
     group: &Group<GroupLog>,
     stored: &StoredLog,
@@ -407,20 +422,21 @@ pub fn truncation_point(
     limit: LogIndex,
     config: &StoreConfig,
 ) -> Option<(LogIndex, Term)> {
-    // What was agreed on may wait until it is durable, and need not be agreed on again.
+    // A truncation that is agreed but still waiting for a flush need not be proposed again.
     let agreed = stored.pending_truncation().map_or(LogIndex(0), LogIndex::next);
     let first = group.first_index().max(agreed);
     let mut behind = applied.min(limit);
     for (peer, progress) in group.progress() {
-        // One that has not responded to this leader may have all that came before its term.
+        // A follower that has not responded to this leader may have all entries from before its
+        // term.
         let is_unknown = progress.match_index == LogIndex(0);
         let needed = if is_unknown { progress.next_index } else { progress.match_index.next() };
         if !progress.recently_active && needed < group.first_index() {
-            // When it comes back it needs a snapshot anyway.
+            // This follower will need a snapshot anyway when it returns.
             continue;
         }
         if let Some(retained) = snapshot_targets.retained_after(peer) {
-            // The log goes on where its snapshot ends.
+            // Keep the entries that follow its snapshot.
             behind = behind.min(retained.max(progress.match_index));
         } else if is_useful(group, stored, &progress, config) {
             behind = behind.min(progress.match_index);
@@ -434,22 +450,23 @@ pub fn truncation_point(
     Some((behind, group.term_at(behind)?))
 }
 
-/// Whether the log waits for a follower. Where there is no quota for everybody, only those are
-/// waited for that come along.
+/// Whether the log is kept for a follower. When the quota is full, it is kept only for responsive
+/// followers that lag little.
 fn is_useful(
     group: &Group<GroupLog>,
     stored: &StoredLog,
     progress: &Progress,
     config: &StoreConfig,
 ) -> bool {
-    // A new peer has nothing, and is yet to be asked what it needs.
+    // A new peer has no entries, and has yet to be probed, so count its lag from the start of the
+    // log.
     let has = progress.match_index.max(group.first_index().prev());
     let lag = group.last_index().0.saturating_sub(has.0);
     lag <= config.log_gc_max_lag
         && (!stored.part.space().is_full() || is_close(group, stored, progress))
 }
 
-/// Whether a follower comes along, and lacks little.
+/// Whether a follower is responsive and lags little.
 pub fn is_close(group: &Group<GroupLog>, stored: &StoredLog, progress: &Progress) -> bool {
     let has = progress.match_index.max(group.first_index().prev());
     let lag = group.last_index().0.saturating_sub(has.0);
@@ -467,8 +484,8 @@ mod tests {
     use crate::log::quota::LogQuota;
     use crate::state::raft_state;
 
-    /// A peer that has a change of members in its log must know that the one before is committed, and
-    /// no record of its own says so.
+    /// A peer with a membership change in its log must know that the previous change is committed,
+    /// and the commit index has no record of its own.
     #[test]
     fn the_commit_index_of_the_last_append_survives_a_restart() {
         let region = RegionId(7);
@@ -548,7 +565,7 @@ mod tests {
         }
     }
 
-    /// An idle store flushes no second time.
+    /// One flush must be enough, because an idle store does not flush a second time.
     #[test]
     fn one_flush_ends_a_truncation_after_any_number_of_checks() {
         let (config, usage) = (StoreConfig::default(), || LogUsage::new(LogQuota::new(1 << 30), 0));

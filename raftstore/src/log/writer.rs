@@ -1,9 +1,8 @@
-//! The log writer: what all regions of all workers want to append becomes one
-//! write with one fsync.
+//! The log writer: merges the appends of all regions and workers into one write with one fsync.
 //!
-//! In: [`LogTask`]s. Out: the messages that only a durable log may send (votes, acknowledgements),
-//! and an event to each region's worker. While a write is on its way to the disk the next tasks
-//! gather, so that batches grow with load.
+//! The inputs are [`LogTask`]s. The outputs are the messages that may be sent only once the log is
+//! durable (votes and acknowledgements), and an event for each region's worker. New tasks queue up
+//! while a write is in progress, so batches grow with the load.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
@@ -28,29 +27,29 @@ static WRITE_SECONDS: LazyLock<Histogram> =
 static WRITE_BYTES: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_log_write_bytes"));
 
-/// Bytes past which no further task is merged into a write.
+/// No further task is merged into a write that has reached this size.
 const MAX_WRITE_BYTES: usize = 16 << 20;
 
 pub struct LogWriter {
     pub(crate) log: LogEngine,
     pub(crate) tasks: Receiver<LogTask>,
-    /// Where written batches go back to the workers.
+    /// Returns written batches to the workers for reuse.
     pub(crate) spare: Sender<LogBatch>,
     pub(crate) events: Vec<WorkerSender<Event>>,
     pub(crate) outbox: Arc<dyn Outbox>,
     pub(crate) routing: Arc<WorkerRouting>,
-    /// What is in `tasks`, and what is being written.
+    /// The bytes that are queued in `tasks` or being written.
     pub(crate) backlog: Arc<Backlog>,
     pub(crate) disk: Arc<SlowDiskDetector>,
     pub(crate) clock: Arc<dyn Clock>,
 }
 
 impl LogWriter {
-    /// Writes all that waits; tells whether there was anything.
+    /// Writes the queued tasks. Returns whether there were any.
     ///
     /// # Errors
-    /// When the disk does. Nothing of the batch may then be considered durable,
-    /// and the store must stop.
+    /// If the disk fails. No part of the batch may then be considered durable, and the store must
+    /// stop.
     pub fn turn(&mut self) -> Result<bool, StoreError> {
         match self.tasks.try_recv() {
             Ok(first) => self.write_with(first).map(|()| true),
@@ -58,7 +57,7 @@ impl LogWriter {
         }
     }
 
-    /// Writes `first` and what waits behind it.
+    /// Writes `first` together with the tasks queued behind it.
     pub fn write_with(&mut self, first: LogTask) -> Result<(), StoreError> {
         let LogTask { batch, mut durable, mut messages } = first;
         let mut bytes = batch.bytes();
@@ -81,7 +80,7 @@ impl LogWriter {
             WRITE_SECONDS.record(began.elapsed());
             WRITE_BYTES.record(bytes as f64);
         }
-        // Where there was nothing to write, too: then it took no time.
+        // Report an empty write too. It counts as having taken no time.
         self.disk.done(self.clock.now(), !self.tasks.is_empty());
         if !messages.is_empty() {
             self.outbox.send_all(&mut messages);
@@ -92,7 +91,7 @@ impl LogWriter {
         }
         for (worker, durable) in by_worker.into_iter().enumerate() {
             if !durable.is_empty() {
-                // A worker that is gone is stopping, and so is this writer.
+                // This fails only if the worker has stopped, and then the writer is stopping too.
                 let _ = self.events[worker].send_quietly(Event::Persisted(durable));
                 if self.routing.interest(worker).wants_sync() {
                     self.events[worker].wake();

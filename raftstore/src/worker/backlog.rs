@@ -1,10 +1,10 @@
-//! Backlogs: the bytes that wait between two parts of a store.
+//! Backlogs: the bytes queued between two threads of a store.
 //!
-//! A worker never waits for the log writer or for an apply worker: it could not send heartbeats
-//! meanwhile, and every region that it leads would lose its lease. So the queues to them have no
-//! length at which a sender waits. What is in them is bounded by a [`Backlog`]: a worker asks
-//! whether there is capacity before it submits anything large. Where there is none, the region
-//! keeps what it has, and its worker is woken when there is capacity again.
+//! A worker never blocks on the log writer or an apply worker. It could send no heartbeats
+//! meanwhile, and every region that it leads would lose its lease. So sending to their queues never
+//! blocks, and a [`Backlog`] bounds the queued bytes instead: a worker checks for capacity before
+//! it submits anything large. If there is none, the region holds its work back, and the worker is
+//! woken when capacity is free again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,9 +15,9 @@ use esker_common::quota::Quota;
 #[derive(Debug)]
 pub struct Backlog {
     quota: Arc<Quota>,
-    /// So much of the limit is kept for what cannot be held back.
+    /// The part of the limit that is reserved for work that cannot be held back.
     reserve: usize,
-    /// The workers that wait for capacity.
+    /// One flag per worker, set while it waits for capacity.
     waiting: Box<[AtomicBool]>,
 }
 
@@ -36,17 +36,19 @@ impl Backlog {
         self.quota.used()
     }
 
-    /// Whether something may be added besides so many bytes that will be, without the reserve.
+    /// Whether there is capacity outside the reserve, after counting `more` bytes that are about to
+    /// be added.
     pub fn has_capacity_for(&self, more: usize) -> bool {
         self.is_below(self.quota.limit() - self.reserve, more)
     }
 
-    /// The same for bytes that a worker collects in its turn. Each other worker may be collecting as many.
+    /// Whether a worker that has collected `more` bytes in its turn may add further work, assuming
+    /// that every other worker is collecting as much.
     pub fn has_share_for(&self, more: usize) -> bool {
         self.has_capacity_for(more.saturating_mul(self.waiting.len()))
     }
 
-    /// As [`has_capacity_for`](Self::has_capacity_for), for what cannot be held back.
+    /// Like [`has_capacity_for`](Self::has_capacity_for), but may use the reserve.
     pub fn has_reserve_for(&self, more: usize) -> bool {
         self.is_below(self.quota.limit(), more)
     }
@@ -55,16 +57,17 @@ impl Backlog {
         self.bytes() + more < limit
     }
 
-    /// Something was submitted.
+    /// Counts submitted bytes.
     pub fn add(&self, bytes: usize) {
         self.quota.charge(bytes);
     }
 
-    /// The worker wants to be woken when there is capacity. Returns whether there is capacity
+    /// Registers a worker to be woken when there is capacity. Returns true if there is capacity
     /// already.
     pub fn wait(&self, worker: usize) -> bool {
         self.waiting[worker].store(true, Ordering::SeqCst);
-        // Checked again, because nobody wakes it if the last bytes went before.
+        // Check again after registering. If the last bytes were released just before, nothing would
+        // wake the worker.
         let has_capacity = self.has_capacity_for(0);
         if has_capacity {
             self.waiting[worker].store(false, Ordering::SeqCst);
@@ -72,7 +75,8 @@ impl Backlog {
         has_capacity
     }
 
-    /// What was submitted is done. Calls `wake` for each worker that waited, if there is capacity.
+    /// Releases the bytes of finished work. If there is capacity now, calls `wake` for each waiting
+    /// worker.
     pub fn done(&self, bytes: usize, mut wake: impl FnMut(usize)) {
         self.quota.release(bytes);
         if !self.has_capacity_for(0) {

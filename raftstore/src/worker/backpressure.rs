@@ -10,7 +10,7 @@ use esker_model::RegionId;
 use super::Worker;
 use super::backlog::Backlog;
 
-/// What a region holds back.
+/// The kinds of work that a region is holding back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Held {
     /// Writes, for which the log writer has no capacity.
@@ -21,30 +21,32 @@ pub struct Held {
 
 #[derive(Default)]
 pub struct Backpressure {
-    /// Regions that keep something until there is capacity for it, and their places in the line for apply.
+    /// The regions that are holding work back, each with its position in the queue for apply.
     held: BTreeMap<RegionId, (Held, u64)>,
-    /// The last place that was given.
+    /// The last queue position that was assigned.
     last_place: u64,
-    /// The region that comes first when there is capacity: the first that found none for any of
-    /// its writes.
+    /// The region that goes first when the log has capacity again: the first that could propose
+    /// none of its writes.
     begin_with: Option<RegionId>,
-    /// Bytes of other stores' entries that were taken in this turn.
+    /// The bytes of other stores' entries that this turn has accepted.
     appended: usize,
 }
 
 impl Backpressure {
-    /// Begins to collect the `touched` regions, which are sorted. Returns the id from which they take
-    /// their turns, if one waits for the log.
+    /// The region at which collection of the sorted `touched` regions should start, if one is
+    /// waiting for the log.
     pub fn first_in_line(&mut self, touched: &[RegionId]) -> Option<RegionId> {
         let first = self.begin_with?;
-        // A turn without capacity does not touch the region, and does not cost it its priority.
+        // The region keeps its priority through a turn that has no capacity, and so does not touch
+        // it.
         if touched.binary_search(&first).is_ok() || !self.held.contains_key(&first) {
             self.begin_with = None;
         }
         Some(first)
     }
 
-    /// Records what a region holds back after its turn. One that `has_proposed` lets the others go first.
+    /// Records what a region holds back after its turn. One that `has_proposed` gets no priority
+    /// over the others.
     pub fn record(&mut self, region: RegionId, held: Held, has_proposed: bool) {
         if held == Held::default() {
             self.release(region);
@@ -58,7 +60,7 @@ impl Backpressure {
         }
     }
 
-    /// The region holds nothing back on this worker.
+    /// Records that the region holds nothing back on this worker.
     pub fn release(&mut self, region: RegionId) {
         self.held.remove(&region);
     }
@@ -72,14 +74,14 @@ impl Backpressure {
         self.appended += bytes;
     }
 
-    /// The turn's appends go to the log writer, whose backlog counts them from now on.
+    /// Resets the count, because the turn's appends now count in the log writer's backlog.
     pub fn end_turn(&mut self) {
         self.appended = 0;
     }
 }
 
 impl Worker {
-    /// Lets regions go on that had to keep something for which there is capacity now.
+    /// Touches the regions whose held work has capacity now.
     pub(crate) fn take_up_held(&mut self) {
         let mut first: Option<(RegionId, &mut Held, u64)> = None;
         for (&region, (held, place)) in &mut self.backpressure.held {
@@ -94,15 +96,16 @@ impl Worker {
             }
         }
         self.out.first_to_apply = first.map(|(region, held, _)| {
-            // With what it holds afterwards, it goes to the end of the line.
+            // If it still holds work afterwards, it goes to the end of the queue.
             held.for_apply = false;
             region
         });
     }
 
-    /// Asks to be woken when there is capacity for what is held. Returns whether there is already.
+    /// Asks to be woken when there is capacity for held work. Returns true if there is capacity
+    /// already.
     pub(crate) fn wait_for_capacity(&mut self) -> bool {
-        // A region that is gone holds nothing.
+        // Forget regions that have left this worker.
         self.backpressure.held.retain(|region, _| self.peers.contains_key(region));
         let mut has_capacity = false;
         if self.backpressure.held.values().any(|(held, _)| held.for_log) {

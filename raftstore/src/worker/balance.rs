@@ -1,12 +1,13 @@
-//! Load balancing between a store's workers: regions move so that no worker has much more to do
-//! than another.
+//! Load balancing between a store's workers: regions move so that no worker is much busier than
+//! another.
 //!
-//! A region goes when nothing of it is being applied: then neither its apply worker nor anybody
-//! else has something in flight whose order matters. Its writes of the log may be in flight. The
-//! old worker knows where it has gone, and passes on what comes for it, behind the region itself.
-//! The new one makes its place known to all (`routing.rs`).
+//! A region moves only while none of its entries is being applied, so that nothing whose order
+//! matters is in flight. Its log writes may still be in flight. The old worker remembers the new
+//! owner, and forwards later inputs and events, which arrive after the region itself. The new
+//! worker publishes the new location (`routing.rs`).
 //!
-//! A region that is busier than all others together stays, and the others leave it.
+//! A region that is busier than all the worker's other regions together stays, and the others move
+//! away.
 
 use std::time::Duration;
 
@@ -19,28 +20,32 @@ use crate::message::{Adopted, ApplyTask, Event, Input};
 use crate::peer::{Lifecycle, Peer};
 use crate::store::id_hash::IdMap;
 
-/// How often a worker compares what it has to do with the others.
+/// How often a worker compares its load with the other workers'.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a worker had to do counts for so many nanoseconds. After that it had nothing since.
+/// How long a worker's published load stays valid. A worker that has not updated it for longer
+/// counts as idle.
 const LOAD_TTL_NANOS: u64 = 3 * BALANCE_INTERVAL.as_nanos() as u64;
 
-/// Regions that a worker moves at once.
+/// The maximum number of regions that a worker moves at once.
 const MAX_MOVED_REGIONS: usize = 64;
 
-/// How soon placement hears again of a region that has moved: it may have missed a request to report.
+/// How soon a moved region sends a heartbeat to placement. It may have missed a request for one
+/// while it moved.
 const REPORT_WITHIN: Duration = Duration::from_secs(1);
 
-/// The work that one peer causes its worker.
+/// The load that one peer puts on its worker.
 #[derive(Default)]
 pub struct PeerLoad {
-    /// It goes to another worker when nothing is being applied, and begins nothing until then.
+    /// Whether the peer will move to another worker once its current apply has finished. It starts
+    /// no new apply until then.
     is_moving: bool,
-    /// Turns, requests and messages since the worker last checked, as of the last turn.
+    /// The number of turns, requests and messages since the worker's last check, up to the peer's
+    /// last turn.
     work: usize,
-    /// Requests and messages since then.
+    /// The number of requests and messages since the peer's last turn.
     arrived: usize,
-    /// Its work in one interval, when it was last chosen to move.
+    /// The peer's work per interval when it was last chosen to move.
     rate: f64,
 }
 
@@ -59,25 +64,26 @@ impl PeerLoad {
         self.arrived += 1;
     }
 
-    /// The work since the last call.
+    /// Returns the work since the last call, and resets it.
     fn take(&mut self) -> usize {
         std::mem::take(&mut self.work)
     }
 }
 
-/// A worker's part in the balance between workers.
+/// One worker's state for load balancing.
 #[derive(Default)]
 pub struct Balancer {
-    /// Where regions have gone that were here, and have not come back.
+    /// The new worker of each region that has moved away and not returned.
     moved: IdMap<RegionId, usize>,
-    /// Regions that go to another worker as soon as nothing of them is being applied, and which.
+    /// The regions that will move once their current apply has finished, each with its destination.
     leaving: Vec<(RegionId, usize)>,
-    /// Regions that had something to do since the last check of the workers' loads.
+    /// The regions that have had work since the last check of the workers' loads.
     worked: Vec<RegionId>,
-    /// The times of that check and of the next.
+    /// The times of the last check and of the next.
     checked_at: Time,
     balance_at: Time,
-    /// For a while after regions have left: their syncs may still be reported here.
+    /// Present for a while after regions have left, because their syncs may still be reported here
+    /// and must be forwarded promptly.
     awaits_sync: Option<AwaitsSync>,
 }
 
@@ -96,7 +102,7 @@ impl Balancer {
 }
 
 impl Peer {
-    /// Whether another worker may have this peer, when it is not applying.
+    /// Whether this peer may move to another worker once its current apply has finished.
     pub fn may_move(&self) -> bool {
         let waits_for_snapshot =
             |(_, progress): (PeerId, Progress)| progress.state == ProgressState::Snapshot;
@@ -106,18 +112,19 @@ impl Peer {
             && !self.group.progress().any(waits_for_snapshot)
     }
 
-    /// Whether nothing is in flight whose order matters.
+    /// Whether no entries are being applied, so that nothing whose order matters is in flight.
     pub fn is_apply_idle(&self) -> bool {
         !self.group.is_applying()
     }
 }
 
 impl Worker {
-    /// Hands regions to another worker, if that has had much less to do.
+    /// Moves regions to the idlest worker, if that one has had much less work.
     pub(crate) fn balance(&mut self, now: Time) {
         let is_due = now >= self.balancer.balance_at;
         if is_due {
-            // Before any move of this turn, which needs the next syncs to wake this worker.
+            // Clear this before any move of this turn, which needs the next syncs to wake this
+            // worker.
             self.balancer.awaits_sync = None;
         }
         self.move_idle_regions(now);
@@ -126,10 +133,10 @@ impl Worker {
         }
         self.balancer.balance_at = now + BALANCE_INTERVAL;
         for (region, _) in std::mem::take(&mut self.balancer.leaving) {
-            // It did not finish applying.
+            // The region did not finish applying within the interval, so it stays.
             self.keep(now, region);
         }
-        // Checks are not evenly spaced, so a load is the work of one interval.
+        // Checks are not evenly spaced, so normalise the work to one interval.
         let intervals = self.balancer.intervals_since_check(now).max(1.0);
         let load_of = |work: usize| (work as f64 / intervals) as usize;
         self.balancer.checked_at = now;
@@ -147,7 +154,7 @@ impl Worker {
         if idlest == self.number || excess < self.shared.config.worker_excess.max(own / 4) {
             return;
         }
-        // Half of it, or the other worker would have more in the end.
+        // Move only half of the excess, or the other worker would become the busier one.
         let half = (excess as f64 * intervals / 2.0) as usize;
         let mut left = half;
         works.sort_unstable_by(|one, other| other.cmp(one));
@@ -164,11 +171,12 @@ impl Worker {
             }
         }
         if !self.balancer.leaving.is_empty() {
-            // At once, or all busy workers would choose the same one.
+            // Publish the expected loads at once, or all busy workers would choose the same
+            // destination.
             let given = load_of(half - left);
             routing.count(self.number, own - given, now);
             routing.count(idlest, least + given, now);
-            // The other worker has to count first what it has now.
+            // Skip an interval, so that the other worker can measure its new load first.
             self.balancer.balance_at = now + 2 * BALANCE_INTERVAL;
         }
         self.move_idle_regions(now);
@@ -194,17 +202,17 @@ impl Worker {
         metrics::counter!("esker_regions_moved_between_workers_total").increment(gone);
     }
 
-    /// Lets a region go on here that was to leave, if it exists.
+    /// Cancels the move of a region, if the region still exists.
     fn keep(&mut self, now: Time, region: RegionId) {
         if let Some(peer) = self.peers.get_mut(&region) {
             peer.load.set_moving(false);
             self.touched.insert(region);
-            // So that there is a turn for it.
+            // Schedule it now, so that a turn follows.
             self.deadlines.schedule_by(peer, now);
         }
     }
 
-    /// Returns whether the region could go.
+    /// Moves a region to another worker. Returns false if it cannot move yet.
     fn move_to(&mut self, worker: usize, region: RegionId) -> bool {
         let may_go = |peer: &Peer| peer.may_move() && peer.is_apply_idle();
         if !self.peers.get(&region).is_some_and(may_go) {
@@ -230,13 +238,14 @@ impl Worker {
         true
     }
 
-    /// Takes over a region of another worker.
+    /// Takes over a region from another worker.
     pub(crate) fn adopt(&mut self, now: Time, mut peer: Box<Peer>) {
         let region = peer.id();
         self.balancer.moved.remove(&region);
         self.shared.routing.put(region, self.number);
         peer.load.set_moving(false);
-        // As if it had been here since the last check, or the next one would understate the load.
+        // Credit its work as if it had been here since the last check, or the next check would
+        // understate the load.
         peer.load.work = (peer.load.rate * self.balancer.intervals_since_check(now)) as usize;
         if peer.load.work > 0 {
             self.balancer.worked.push(region);
@@ -251,18 +260,19 @@ impl Worker {
         }
         peer.report_by(now + REPORT_WITHIN);
         if peer.is_quiescent() {
-            // Support may have been withdrawn while it was between two workers.
+            // Support may have been withdrawn while the peer was in transit.
             peer.tick(now);
         }
         self.insert_peer(peer);
     }
 
-    /// The worker that this one has given the region to, if it has not come back.
+    /// The worker to which this one has moved the region, unless it has returned.
     pub(crate) fn elsewhere(&self, region: RegionId) -> Option<usize> {
         self.balancer.moved.get(&region).copied()
     }
 
-    /// Passes on what is for a region that another worker has by now.
+    /// Forwards an input whose region has moved to another worker. Returns the input if it belongs
+    /// here.
     pub(crate) fn pass_on_input(&self, input: Input) -> Option<Input> {
         match input.region().and_then(|region| self.elsewhere(region)) {
             Some(worker) => {
@@ -273,7 +283,8 @@ impl Worker {
         }
     }
 
-    /// The same for an event of one region.
+    /// Forwards an event whose region has moved to another worker. Returns the event if it belongs
+    /// here.
     pub(crate) fn pass_on(&self, event: Event) -> Option<Event> {
         match event.region().and_then(|region| self.elsewhere(region)) {
             Some(worker) => {

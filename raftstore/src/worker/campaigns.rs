@@ -1,14 +1,15 @@
-//! Admission of campaigns: a worker acts on only a window of its election timeouts at a time.
+//! Admission of campaigns: a worker limits how many of its regions run an election at a time.
 //!
-//! After a restart of all stores, or the loss of one, thousands of regions need a leader at once. If
-//! all campaigned together, the replies to the winners would wait for longer than an election timeout.
-//! Those would step down, and the elections would repeat. How many campaigns the stores can carry depends
-//! on their processors, so the [`Window`] follows the round-trip time of recent campaigns, as delay-based
-//! congestion control does. A campaign counts until its region is quiescent, because it causes messages until
-//! then. A region that a client asks for goes first.
+//! After a restart of all stores, or the loss of one, thousands of regions need a leader at once.
+//! If all campaigned together, the replies to the winners would be queued for longer than an
+//! election timeout. The winners would step down, and the elections would repeat. How many
+//! campaigns the stores can handle depends on their processors, so the [`Window`] adapts to the
+//! round-trip time of recent campaigns, like delay-based congestion control. A campaign counts
+//! until its region is quiescent, because it causes messages until then. A region with a waiting
+//! client goes first.
 //!
-//! When a store returns, as many quiescent leaders must wake to take it along. They pass through the
-//! same window, and count as campaigns here.
+//! When a store returns, just as many quiescent leaders must wake to catch it up. They pass through
+//! the same window, and count as campaigns here.
 //!
 //! Waiting delays a peer's timers and nothing else, so it is safe. The peer still votes, follows a
 //! leader, and wakes for a request.
@@ -27,36 +28,39 @@ use crate::store::id_hash::IdMap;
 
 /// The window of a worker that has no recent measurement.
 pub const INITIAL_CAMPAIGN_WINDOW: usize = 64;
-/// The smallest window, so that elections go on however slow the replies are.
+/// The smallest window, so that elections continue however slow the replies are.
 const MIN_CAMPAIGN_WINDOW: usize = 16;
-/// The largest window. So many campaigns keep a fast store busy.
+/// The largest window. This many campaigns saturate even a fast store.
 const MAX_CAMPAIGN_WINDOW: usize = 1_024;
-/// Regions without a live majority that a worker lets campaign in one election timeout. They cannot
-/// win, but a replica that was removed learns of that by campaigning.
+/// How many regions without a live majority a worker lets campaign per election timeout. They
+/// cannot win, but campaigning is how a removed replica learns of its removal.
 pub const MAX_MINORITY_CAMPAIGNS: usize = 256;
 /// The window grows while a round trip takes less than the election timeout divided by this.
 const ROUND_TRIPS_PER_TIMEOUT: u32 = 5;
-/// A replica that loses its pre-vote is probed, caught up and asked to quiesce, after a heartbeat interval.
+/// The round trips in a lost campaign: the replica loses its pre-vote, and after a heartbeat
+/// interval is probed, caught up and asked to quiesce.
 const ROUND_TRIPS_PER_LOSS: u32 = 4;
-/// A campaign leaves the window after so many election timeouts, so that it cannot hold up others for ever.
+/// A campaign leaves the window after this many election timeouts, so that it cannot block others
+/// forever.
 const MAX_CAMPAIGN_TIMEOUTS: u32 = 2;
 
 /// The campaigns of one worker. Each collection holds a region at most once.
 #[derive(Default)]
 pub(crate) struct Campaigns {
-    /// Regions that were due, the earliest first. Their timers may be unset, and some may have found a
-    /// leader since.
+    /// Regions that wait to campaign, earliest first. Their timers may be unset, and some may have
+    /// found a leader since.
     waiting: RegionQueue,
-    /// Those of them that a client has asked for.
+    /// The waiting regions that a client has sent a request to.
     requested: RegionQueue,
-    /// Regions that lacked a live majority when their turn came. They wait again from `refill_at` on.
+    /// Regions that lacked a live majority when their turn came. They rejoin `waiting` at
+    /// `refill_at`.
     in_minority: RegionQueue,
     /// How many regions without a live majority may still campaign before `refill_at`.
     minority_budget: usize,
     refill_at: Time,
-    /// Admitted campaigns. Some may be over.
+    /// Admitted campaigns. Some may already have finished.
     in_flight: IdMap<RegionId, Campaign>,
-    /// When to look again for those that are over.
+    /// When to look next for finished campaigns.
     check_at: Time,
     window: Window,
 }
@@ -64,7 +68,7 @@ pub(crate) struct Campaigns {
 #[derive(Clone, Copy)]
 struct Campaign {
     began: Time,
-    /// The end of the peer's log at that time.
+    /// The last index of the peer's log when the campaign began.
     last_index: LogIndex,
 }
 
@@ -82,8 +86,9 @@ impl Window {
         self.0 as usize
     }
 
-    /// Takes the round-trip time of a campaign that is over. One whole window of measurements changes
-    /// the size by at most a half, and by less the closer they are to the target.
+    /// Adjusts the window by the round-trip time of a finished campaign. A whole window of
+    /// measurements changes the size by at most half, and by less the closer they are to the
+    /// target.
     fn adjust(&mut self, round_trip: Duration, election_timeout: Duration) {
         let load = round_trip.div_duration_f64(election_timeout / ROUND_TRIPS_PER_TIMEOUT);
         let size = self.0 + (1.0 - load).max(-1.0) / 2.0;
@@ -91,7 +96,7 @@ impl Window {
     }
 }
 
-/// Regions in the order in which they came.
+/// A FIFO queue of regions, without duplicates.
 #[derive(Default)]
 struct RegionQueue {
     order: VecDeque<RegionId>,
@@ -99,7 +104,7 @@ struct RegionQueue {
 }
 
 impl RegionQueue {
-    /// A region that is queued keeps its place.
+    /// Appends a region. One that is already queued keeps its position.
     fn push(&mut self, region: RegionId) {
         if self.members.insert(region, ()).is_none() {
             self.order.push_back(region);
@@ -127,7 +132,8 @@ impl Campaigns {
         self.waiting.order.len() > self.window.size()
     }
 
-    /// Has the peer wait if it is due, unless it retries an admitted campaign. Returns whether it waits.
+    /// Queues a peer whose campaign is due, unless it is retrying an admitted campaign. Returns
+    /// whether it was queued.
     pub fn enqueue_if_due(&mut self, now: Time, peer: &Peer, liveness: &StoreLiveness) -> bool {
         let must_wait = peer.is_due(now, liveness) && !self.is_retrying(peer);
         if must_wait {
@@ -136,7 +142,7 @@ impl Campaigns {
         must_wait
     }
 
-    /// A client asks for the peer's region, which goes first if it needs a leader.
+    /// Moves a region that has a client request to the front, if it needs a leader.
     pub fn prioritize(&mut self, now: Time, peer: &mut Peer) {
         peer.check_support(now);
         if peer.is_election_due(now) && !self.is_retrying(peer) {
@@ -148,8 +154,9 @@ impl Campaigns {
         peer.is_candidate() && self.in_flight.contains_key(&peer.id())
     }
 
-    /// Takes the next region that may campaign, and whether a client has asked for it. Requested regions
-    /// may fill a second window, so that they need not wait for other campaigns to end.
+    /// Takes the next region that may campaign, and returns it with whether a client is waiting for
+    /// it. Such regions may fill a second window, so that they need not wait for other campaigns to
+    /// end.
     fn pop(&mut self) -> Option<(RegionId, bool)> {
         let (in_flight, window) = (self.in_flight.len(), self.window.size());
         if in_flight < 2 * window
@@ -162,7 +169,7 @@ impl Campaigns {
 }
 
 impl Worker {
-    /// Lets regions that wait campaign, as far as earlier campaigns are over.
+    /// Starts waiting campaigns, as far as the window allows.
     pub(super) fn admit_campaigns(&mut self, now: Time) {
         if !self.campaigns.in_flight.is_empty() && now >= self.campaigns.check_at {
             self.end_campaigns(now);
@@ -184,7 +191,8 @@ impl Worker {
             }
             let may_win = peer.has_live_majority(now, liveness);
             if !may_win && !is_requested {
-                // If all of them went on campaigning, a store that returns would get their requests at once.
+                // Limit these hopeless campaigns. Otherwise a store that returns would get all
+                // their requests at once.
                 let Some(left) = campaigns.minority_budget.checked_sub(1) else {
                     campaigns.in_minority.push(region);
                     continue;
@@ -193,7 +201,7 @@ impl Worker {
             }
             let campaign = Campaign { began: now, last_index: peer.group.last_index() };
             self.on_timer(now, region);
-            // A leader that has only just quiesced does not wake.
+            // A leader that has only just quiesced does not wake, and so takes no slot.
             if may_win && self.peers.get(&region).is_some_and(|peer| !peer.is_quiescent()) {
                 if self.campaigns.in_flight.is_empty() {
                     self.campaigns.check_at = now + ELECTION_STEP_INTERVAL;
@@ -203,14 +211,14 @@ impl Worker {
         }
     }
 
-    /// Takes the campaigns that are over out of the window, and adjusts it by their round trips.
+    /// Removes finished campaigns from the window, and adjusts its size by their round-trip times.
     fn end_campaigns(&mut self, now: Time) {
         let (config, liveness) = (&self.shared.config, self.shared.quiescence.liveness());
         let Campaigns { in_flight, window, waiting, check_at, .. } = &mut self.campaigns;
         *check_at = now + ELECTION_STEP_INTERVAL;
         in_flight.retain(|region, campaign| {
-            // Regions that have lost their majority must not hold up the others. Without store
-            // liveness, that may be any of them.
+            // Regions that have lost their majority must not block the others. Without store
+            // liveness, any region may be one of those.
             let may_win =
                 |peer: &&Peer| config.quiesce_idle_regions && peer.has_live_majority(now, liveness);
             let Some(peer) = self.peers.get(region).filter(may_win) else { return false };
@@ -224,14 +232,15 @@ impl Worker {
 }
 
 impl Peer {
-    /// Whether a tick would have this peer campaign, or wake it as a leader that could go on without.
+    /// Whether a tick would make this peer campaign, or would wake a quiescent leader whose lease
+    /// is still valid, so that waking it can wait.
     fn is_due(&self, now: Time, liveness: &StoreLiveness) -> bool {
         self.is_election_due(now)
             || self.group.quiescent_lease().is_some_and(|lease| lease.lease_until() > now)
                 && !self.stays_quiescent(now, liveness)
     }
 
-    /// Whether a tick would have this peer campaign, if it may.
+    /// Whether a tick would make this peer campaign.
     fn is_election_due(&self, now: Time) -> bool {
         !self.is_destroying() && self.group.election_due().is_some_and(|due| due <= now)
     }
@@ -240,7 +249,8 @@ impl Peer {
         matches!(self.group.role(), RoleKind::PreCandidate | RoleKind::Candidate)
     }
 
-    /// The round-trip time that this peer's campaign has met. `None` while the campaign is not over.
+    /// The round-trip time measured by this peer's campaign. `None` while the campaign is still
+    /// running.
     fn round_trip_of(
         &self,
         campaign: &Campaign,
@@ -250,7 +260,8 @@ impl Peer {
     ) -> Option<Duration> {
         let took = now - campaign.began;
         let has_expired = took >= config.election_timeout * MAX_CAMPAIGN_TIMEOUTS;
-        // A region with more than the first entry of a new term is in use, and may never quiesce.
+        // A region that has appended more than the new term's first entry is in use, and may never
+        // quiesce.
         let is_in_use = self.group.last_index() > campaign.last_index.next();
         let is_settled = has_expired || is_in_use || self.is_quiescent() || self.is_destroying();
         if self.is_candidate() {
@@ -264,8 +275,8 @@ impl Peer {
         if !is_settled {
             return None;
         }
-        // The slowest live follower counts, because a majority of fast stores would overload a slow one. Its
-        // last reply is mostly that to the request to quiesce, which waits for no disk.
+        // Use the slowest live follower, because a majority of fast stores would otherwise overload
+        // a slow one. Its last reply is usually to the request to quiesce, which waits for no disk.
         let is_live =
             |peer| self.meta_of(peer).is_some_and(|peer| !liveness.has_fallen_silent(peer.store));
         let followers =

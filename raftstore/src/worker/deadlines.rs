@@ -8,17 +8,19 @@ use esker_raft::Time;
 use super::peers::Peers;
 use crate::peer::Peer;
 
-/// The times at which a peer is queued. The peer keeps them, because most calls only compare them,
-/// and a table of thousands of regions would cost a cache miss for each.
+/// The times at which a peer is in the timer queue. They are stored in the peer, because most calls
+/// only compare them, and a lookup in a table of thousands of regions would cost a cache miss.
 #[derive(Default)]
 pub struct Timer {
-    /// Before `quiescent`, if there are both.
+    /// The deadline while the peer is awake. If both are set, this is the earlier one.
     awake: Option<Time>,
-    /// It stays queued while a write wakes the peer, because it is mostly the same afterwards.
+    /// The deadline while the peer is quiescent. It stays queued when a write wakes the peer,
+    /// because it is usually unchanged afterwards.
     quiescent: Option<Time>,
 }
 
-/// Holds exactly the [`Timer`]s of the worker's peers, so a peer is cancelled before it leaves.
+/// The timer queue. It holds exactly the [`Timer`]s of the worker's peers, so a peer must be
+/// cancelled before it leaves the worker.
 #[derive(Default)]
 pub struct Deadlines(BTreeSet<(Time, RegionId)>);
 
@@ -28,12 +30,12 @@ impl Deadlines {
         self.0.first().map(|(time, _)| *time)
     }
 
-    /// The regions whose deadlines have come, the earliest first.
+    /// The regions whose deadlines have passed, earliest first.
     pub fn due(&self, now: Time) -> impl Iterator<Item = RegionId> {
         self.0.iter().take_while(move |(time, _)| *time <= now).map(|(_, region)| *region)
     }
 
-    /// Takes the earliest deadline, if that has come, and returns its peer.
+    /// Removes the earliest deadline if it has passed, and returns its peer.
     pub fn pop_due<'a>(&mut self, now: Time, peers: &'a mut Peers) -> Option<&'a mut Peer> {
         if self.first()? > now {
             return None;
@@ -45,18 +47,20 @@ impl Deadlines {
         Some(peer)
     }
 
-    /// Checks the peer at its deadline. While it is awake, that may be sooner: most deadlines move
-    /// away all the time, as a follower's does with every message of its leader. They are checked when
-    /// the former one has come.
+    /// Schedules the peer for its next deadline. An awake peer that is already queued for an
+    /// earlier time stays so, and is rescheduled when that time comes. That is cheaper, because
+    /// most deadlines are constantly postponed, as a follower's is by every message from its
+    /// leader.
     pub fn schedule(&mut self, peer: &mut Peer) {
         match peer.next_deadline() {
             Some(deadline) if !peer.is_quiescent() => self.schedule_by(peer, deadline),
-            // Its last election timeout or heartbeat would wake the worker for nothing.
+            // Reset a quiescent peer, or its old election timeout or heartbeat would wake the
+            // worker for nothing.
             deadline => self.reset(peer, deadline),
         }
     }
 
-    /// Checks the peer at this time, or before.
+    /// Schedules the peer for `time`, unless it is already queued for an earlier time.
     pub fn schedule_by(&mut self, peer: &mut Peer, time: Time) {
         if peer.timer.awake.or(peer.timer.quiescent).is_none_or(|queued| time < queued) {
             self.requeue(peer.id, &mut peer.timer.awake, Some(time));

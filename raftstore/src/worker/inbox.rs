@@ -1,5 +1,5 @@
-//! A worker's inbox: requests for its regions, and messages of other stores, some of them for
-//! regions that are not here, not here yet, or not here any more.
+//! A worker's inbox: client requests for its regions, and messages from other stores. Some messages
+//! are for regions that were never here, are not here yet, or have left.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::fence;
@@ -21,23 +21,24 @@ use crate::peer::Peer;
 use crate::router::validation::{Checked, ValidatedMessage, ValidationError, log_refusal};
 use crate::snapshot::ReceivedSnapshot;
 
-/// What comes to a worker.
+/// A worker's input queues.
 #[derive(Clone)]
 pub(crate) struct Queues {
-    /// Requests.
+    /// Client requests.
     pub requests: Receiver<Input>,
-    /// Other stores' messages.
+    /// Messages from other stores.
     pub raft: Receiver<Input>,
-    /// From the store's own parts.
+    /// Events from the store's own threads.
     pub events: Receiver<Event>,
 }
 
 /// The receiving end of a worker.
 pub(super) struct Inbox {
     queues: Queues,
-    /// Snapshots that other regions are in the way of: they may come again and again.
+    /// Limits the logging of snapshots that are refused because another region overlaps them. They
+    /// may be resent many times.
     range_conflicts: Repeated<Time>,
-    /// Buffers for what one turn takes, kept from turn to turn.
+    /// Buffers for one turn's inputs and events, reused between turns.
     inputs: Vec<Input>,
     taken_events: Vec<Event>,
 }
@@ -52,11 +53,11 @@ impl Inbox {
         }
     }
 
-    /// Takes what one turn handles. The buffers come back through [`Inbox::recycle`].
+    /// Takes the inputs and events for one turn. The buffers come back through [`Inbox::recycle`].
     pub fn take(&mut self) -> (Vec<Input>, Vec<Event>) {
         let mut inputs = std::mem::take(&mut self.inputs);
         let mut events = std::mem::take(&mut self.taken_events);
-        // Each queue has a share of its own: a flood of one delays no other.
+        // Each queue has its own limit, so a flood in one does not delay the others.
         let Queues { requests, raft, events: waiting } = &self.queues;
         inputs.extend(raft.try_iter().take(MAX_INPUTS_PER_TURN));
         inputs.extend(requests.try_iter().take(MAX_INPUTS_PER_TURN));
@@ -64,7 +65,7 @@ impl Inbox {
         (inputs, events)
     }
 
-    /// Whether something has come since the turn began. Its sender may have seen an earlier
+    /// Whether anything has been queued since the turn began. Its sender may have seen an outdated
     /// [interest](super::interest), and sent no wake-up.
     pub fn has_missed_input(&self) -> bool {
         fence(SeqCst);
@@ -109,7 +110,8 @@ impl Worker {
                     let _ = request.reply.send(Err(RequestError::RegionNotFound(request.region)));
                 }
             },
-            // A transfer is one more election, and placement balances leaders by counts that still change.
+            // Refuse transfers during an election backlog. Each is one more election, and placement
+            // is balancing by leader counts that are still changing.
             Input::Admin(AdminRequest { admin: Admin::TransferLeader(_), reply, .. })
                 if self.campaigns.has_backlog() =>
             {
@@ -130,9 +132,10 @@ impl Worker {
             Input::Raft(message, _) => self.on_raft(now, *message)?,
             Input::Snapshot(message, files) => self.on_snapshot(now, *message, files)?,
             Input::Unreachable(store) => {
-                // As long as the store is away, this comes every second or so.
+                // This input repeats about once a second while the store is unreachable.
                 for (region, peer) in self.peers.iter_mut() {
-                    // A quiescent leader has nothing to send, and there may be thousands of them.
+                    // Skip quiescent leaders: they have nothing to send, and there may be
+                    // thousands.
                     if peer.is_leader() && peer.unreachable(store) && !peer.is_quiescent() {
                         self.touched.insert(*region);
                     }
@@ -156,8 +159,9 @@ impl Worker {
         Ok(())
     }
 
-    /// Placement has a new leader, which knows nothing. It learns of all regions soon, and not of all
-    /// at once: the reports of many would hold up the heartbeats of all.
+    /// Schedules a heartbeat for every region led here, because placement's new leader knows none
+    /// of them. They are spread over a short time, because sending them all at once would delay the
+    /// Raft heartbeats of all regions.
     pub(crate) fn report_all(&mut self, now: Time) {
         self.spread(now, Peer::leads, Peer::report_twice_by);
     }
@@ -195,8 +199,8 @@ impl Worker {
                     let has_capacity =
                         self.shared.logs.backlog().has_reserve_for(self.backpressure.appended());
                     if bytes > 0 && (!has_capacity || peer.is_behind_its_log()) {
-                        // The leader sends it again when it hears that it is missing. Heartbeats
-                        // come by themselves.
+                        // Drop the append. The leader resends it when it learns that it is missing.
+                        // Heartbeats are separate messages, and still get through.
                         metrics::counter!("esker_raft_messages_dropped_total").increment(1);
                         return Ok(());
                     }
@@ -212,14 +216,15 @@ impl Worker {
                     self.touched.insert(region);
                 }
             }
-            // They come by ways of their own.
+            // These messages have their own paths, and never arrive here.
             Checked::Snapshot(..) | Checked::Liveness(_) | Checked::Confirm(_) => {}
         }
         Ok(())
     }
 
-    /// A member of the region may speak to it, from the store where it is known to be. Of other
-    /// peers, which may be members that this store has not heard of, only the stores can be known.
+    /// Checks the sender of a message. A known member of the region must send from its own store.
+    /// Any other peer may be a member that this store has not heard of yet, so only its store must
+    /// be known.
     fn may_speak(&self, address: &Address) -> Result<(), ValidationError> {
         let (from, store) = (address.from.id, address.from.store);
         let member = self
@@ -234,8 +239,8 @@ impl Worker {
         }
     }
 
-    /// Counts a message that is refused, and logs why. Nothing is said of a store that may be new: its messages come
-    /// again.
+    /// Counts a refused message, and logs why. Nothing is logged for a store that may simply be
+    /// new, because its messages will be resent.
     fn refuse(&self, address: &Address, fault: &ValidationError) {
         match fault {
             ValidationError::UnknownStore(store)
@@ -247,7 +252,8 @@ impl Worker {
         }
     }
 
-    /// Whether the message's addressee is here, after creating it where it should be.
+    /// Whether the message's recipient exists here and should get the message. Creates the
+    /// recipient first, if the message calls for that.
     fn ensure_peer(
         &mut self,
         now: Time,
@@ -261,8 +267,8 @@ impl Worker {
                 return Ok(false);
             }
             if to.id > peer.me().id {
-                // The region left this store and came back under a new id while
-                // this peer did not hear of it.
+                // The region was removed from this store and added again under a new peer id, and
+                // this peer missed the removal.
                 if self.may_have_left(region, epoch.conf_ver) {
                     self.destroy(region, epoch.conf_ver.saturating_sub(1));
                 }
@@ -273,13 +279,14 @@ impl Worker {
                 matches!(message.body, MessageBody::Vote { .. } | MessageBody::PreVote { .. });
             let behind = epoch.conf_ver < descriptor.epoch.conf_ver;
             if is_vote && behind && peer.is_initialized() && descriptor.peer(from.id).is_none() {
-                // A removed peer that was away and campaigns: it is told so, and has no say. So is
-                // one that asks a peer which has left, too: all that it knows may have left.
+                // The sender is a removed peer that missed its removal, and is campaigning. Tell it
+                // so, and ignore its request. Do that even if the addressed peer has left too,
+                // because all the peers that the sender knows may have left.
                 self.notify_gone(address, descriptor.epoch);
                 return Ok(false);
             }
             if to.id < peer.me().id {
-                // For a peer that this one has followed here.
+                // The message is for an earlier peer, which this one has replaced.
                 return Ok(false);
             }
             let newer = epoch.conf_ver > descriptor.epoch.conf_ver;
@@ -288,16 +295,17 @@ impl Worker {
                 && descriptor.peer(from.id).is_none()
                 && message.term >= peer.term()
             {
-                // A peer that is no member, and knows of no later members either, has no say. One
-                // of an earlier term has none anyway, and is told that its term is over.
+                // Refuse a sender that is not a member and has no newer membership either. One from
+                // an earlier term is let through: it can change nothing, and learns that its term
+                // is over.
                 log_refusal(self.shared.store, address, &ValidationError::NotAMember(from.id));
                 return Ok(false);
             }
             return Ok(true);
         }
         if let Some(last) = self.tombstones.tombstone(region) {
-            // One change may have removed that peer and added another one here: the new peer's
-            // epoch is then the tombstone's own.
+            // One change may have removed the old peer and added a new one on this store. The new
+            // peer's epoch then equals the tombstone's.
             let is_new_peer = to.id > last.peer && epoch.conf_ver >= last.epoch.conf_ver;
             if !is_new_peer {
                 let is_vote =
@@ -306,7 +314,7 @@ impl Worker {
                     self.notify_gone(address, last.epoch);
                     return Ok(false);
                 }
-                // Without members it does not know who stayed.
+                // A tombstone without members cannot tell whether the sender stayed in the region.
                 if is_vote && epoch.conf_ver < last.epoch.conf_ver && !last.members.is_empty() {
                     if last.members.contains(&from.id) {
                         self.refuse_vote(address, message, last);
@@ -332,14 +340,17 @@ impl Worker {
             return Ok(false);
         };
         if self.tombstones.raft_state_of(region).is_some_and(|left| left.peer > to.id) {
-            // For a peer that a later one has followed here, which a restart emptied.
+            // The message is for an earlier peer. A later one was here, and a restart dropped it
+            // while it was still empty.
             return Ok(false);
         }
         if self.merged_logs.has(region) {
-            // Only a part of it was merged. The new peer's log would be dropped with the old one's.
+            // The old peer's log still awaits deletion after a merge that took only part of the
+            // region. A new peer's log would be deleted with it.
             return Ok(false);
         }
-        // The count visits every peer. A split that is late here brings many messages that create none.
+        // Count lazily, because the count visits every peer, and a split that is applied late here
+        // causes many messages that create no peer.
         let empty = || self.peers.values().filter(|peer| !peer.is_initialized()).count();
         if !self.shared.ranges.overlaps(range, region) && empty() >= MAX_EMPTY_PEERS {
             log_refusal(self.shared.store, address, &ValidationError::TooManyEmpty);
@@ -348,8 +359,8 @@ impl Worker {
         let is_admitted = self.shared.ranges.admit(region, to.id, range);
         bug!(AcceptOverlappingRange, is_admitted = true);
         if !is_admitted {
-            // A split that is not applied here yet, or was applied just now, will create the
-            // region; or a region that should have gone is still here.
+            // Either a split that is not yet applied here, or was applied just now, will create the
+            // region, or a stale region still occupies its range.
             self.shared.ranges.keep_early(address, consensus);
             if let Some(region) = self.shared.ranges.overlapping_region(range, region) {
                 let owner = self.shared.routing.of(region);
@@ -361,8 +372,8 @@ impl Worker {
         Ok(true)
     }
 
-    /// Whether this store's peer can have left the region by the change of members with this
-    /// number, without having heard of it. A leader cannot: it learns first of what it commits,
+    /// Whether this store's peer could have been removed, without knowing it, by the membership
+    /// change that produced `conf_ver`. A leader cannot: it is the first to learn what it commits,
     /// and one that was deposed without noticing steps down within an election timeout.
     fn may_have_left(&self, region: RegionId, conf_ver: u64) -> bool {
         self.peers.get(&region).is_some_and(|peer| {
@@ -372,11 +383,11 @@ impl Worker {
         })
     }
 
-    /// A learner that hears of no leader asks whether it is still a member: it does
-    /// not campaign, so that nobody would tell it otherwise.
+    /// Answers a leaderless learner that asks whether it is still a member. A learner does not
+    /// campaign, so nothing else would tell it of its removal.
     fn on_membership_question(&self, address: &Address) {
         let Address { region, from, epoch, .. } = *address;
-        // A peer that is here knows what its tombstone would say.
+        // For a peer that still exists here, use the tombstone that it would leave.
         let here = self.peers.get(&region).map(Peer::tombstone);
         let Some(known) = here.as_ref().or_else(|| self.tombstones.tombstone(region)) else {
             return;
@@ -390,15 +401,16 @@ impl Worker {
         }
     }
 
-    /// A peer that stayed counts on the vote of one that left, because it has not
-    /// applied the removal. Told that the removal is committed, it does.
+    /// Refuses a vote on behalf of a removed peer. The candidate still counts on that peer's vote,
+    /// because it has not applied the removal. The reply tells it that the removal is committed, so
+    /// that it applies it.
     ///
-    /// The reply also ends the terms before the tombstone's. Their leaders need not have the
-    /// committed entry, and the peer would take their appends for contradictions.
+    /// The reply also ends all terms before the tombstone's. Their leaders need not have the
+    /// committed entry, and the candidate would mistake their appends for contradictions.
     fn refuse_vote(&self, address: &Address, asked: &Message, left: &Tombstone) {
         let commit = CommitPoint { index: left.applied.index, term: left.applied.term };
         let (term, body) = match asked.body {
-            // A request for a pre-vote names the term after the candidate's own.
+            // A pre-vote request carries the term after the candidate's own.
             MessageBody::PreVote { .. } => {
                 (asked.term.prev(), MessageBody::PreVoteReply { granted: false, commit })
             }
@@ -414,7 +426,7 @@ impl Worker {
         });
     }
 
-    /// Tells a peer that it is no member of the region, which is at this epoch.
+    /// Tells a peer that it is not a member of the region as of `epoch`.
     fn notify_gone(&self, address: &Address, epoch: Epoch) {
         if bug!(NeverNotifyRemovedPeer) {
             return;
@@ -423,8 +435,8 @@ impl Worker {
         self.shared.outbox.send(Envelope { address, content: Content::Gone });
     }
 
-    /// Another store says that this peer was removed. Peer ids are never used twice: a later
-    /// membership without the peer means that it is gone permanently.
+    /// Handles another store's notice that this peer was removed. Peer ids are never reused, so a
+    /// later membership without the peer means that it is gone permanently.
     fn on_gone(&mut self, address: &Address) {
         let Address { region, to, epoch, .. } = *address;
         let Some(peer) = self.peers.get(&region) else { return };
@@ -433,14 +445,15 @@ impl Worker {
         if !is_me || !peer.is_initialized() || peer.is_installing() {
             return;
         }
-        // Also if its members have changed: a recovery removes some from a region that waits to be merged.
+        // Keep a merge source that its target still needs, even if its members have changed. An
+        // unsafe recovery removes members from a region that is waiting to be merged.
         if self.is_needed_by_target(peer) {
             return;
         }
         if later {
             tracing::info!(%region, store = %self.shared.store, "was removed from the region while away");
-            // In the membership that the response speaks of this store may have another peer
-            // already: the tombstone must not refuse that one.
+            // The membership at the notice's `conf_ver` may already have another peer on this
+            // store. Use the version before, so that the tombstone does not refuse that peer.
             self.destroy(region, epoch.conf_ver - 1);
         } else if self.was_merged(peer, epoch) {
             tracing::info!(%region, store = %self.shared.store, "was merged into another region while away");
@@ -448,7 +461,8 @@ impl Worker {
         }
     }
 
-    /// Whether a peer waits to be merged into a replica here that has not passed the entry that would take it over.
+    /// Whether a peer is waiting to be merged into a local replica that has not yet applied the
+    /// entry that decides the merge.
     fn is_needed_by_target(&self, peer: &Peer) -> bool {
         peer.merge().is_some_and(|merge| {
             let target = self.shared.delegates.get(merge.into);
@@ -456,12 +470,14 @@ impl Worker {
         })
     }
 
-    /// Whether the region is over, as a store says that has seen it merged at this epoch.
+    /// Whether the peer's region no longer exists, given another store's notice that it was merged
+    /// at `epoch`.
     fn was_merged(&self, peer: &Peer, epoch: Epoch) -> bool {
         let Some(merge) = peer.merge() else { return false };
         let has_passed = match self.shared.delegates.get(merge.into) {
             Some(here) => is_later(here.descriptor().epoch, merge.epoch),
-            // The target's replica may be leaving, and take this one over before it has left.
+            // The target's replica may be in the middle of its removal, and may still absorb this
+            // peer before it is gone.
             None => !self.shared.ranges.has(merge.into),
         };
         epoch == peer.descriptor().epoch && has_passed
@@ -494,7 +510,7 @@ impl Worker {
             files.discard();
             return Ok(());
         }
-        // The first message of a leader may be the snapshot itself.
+        // A leader's first message may be the snapshot itself, so create the peer if necessary.
         let here = self.peers.contains_key(&region) || {
             let body =
                 MessageBody::Heartbeat { commit: Default::default(), stamp: Default::default() };
@@ -503,7 +519,8 @@ impl Worker {
             self.ensure_peer(now, &address, &first)?
         };
         let same = |id| self.peers.get(&region).is_some_and(|peer| peer.me().id == id);
-        // The result of a split or a merge that is being applied would replace the claim below.
+        // Refuse during an apply too: the result of a split or merge would overwrite the range
+        // claimed below.
         let busy = self.peers.get(&region).is_some_and(|peer| {
             peer.is_installing() || peer.is_destroying() || !peer.is_apply_idle()
         });
@@ -511,8 +528,8 @@ impl Worker {
             files.discard();
             return Ok(());
         }
-        // The range is taken now, and the old one is kept until its data is gone:
-        // another region must get no part of either.
+        // Claim the new range now, and keep the old one until its data is deleted. No other region
+        // may get any part of either.
         let before = self.peers.get(&region).map(|peer| peer.descriptor().clone());
         let kept = before.as_ref().filter(|before| before.is_initialized()).map(|it| &it.range);
         let claimed = self.shared.ranges.claim_for_snapshot(region, kept, &descriptor.range);
@@ -531,7 +548,8 @@ impl Worker {
             peer.step_snapshot(now, &address, *consensus, files, &*self.shared.outbox)?;
             peer.collect(now, &self.shared, self.number, &mut self.out)?;
             if !peer.is_installing() {
-                // The group has all that the snapshot holds, or follows another leader.
+                // The group ignored the snapshot: it already has everything in it, or follows
+                // another leader.
                 peer.drop_unused_snapshot();
                 match before.filter(|before| before.is_initialized()) {
                     Some(before) => {

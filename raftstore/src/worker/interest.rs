@@ -1,8 +1,8 @@
 //! A worker's interest: whether a synced log or a new write is worth waking it.
 //!
-//! Mostly neither is. The log writer sends a follower's acknowledgement itself, a leader's own sync
-//! comes before its followers reply, and a write that must wait for a round can wait in the queue.
-//! What is sent without a wake-up is taken in the worker's next turn.
+//! Usually neither is. The log writer sends a follower's acknowledgement itself, a leader's own
+//! sync finishes before its followers reply, and a write that must wait for a round can wait in the
+//! queue. Anything queued without a wake-up is handled in the worker's next turn.
 //!
 //! No wake-up is lost: a sender enqueues and then reads the interest, and a worker declares its
 //! interest and then checks its queues before it sleeps.
@@ -16,9 +16,9 @@ use super::rounds::Capacity;
 /// The interest of one worker.
 #[derive(Debug, Default)]
 pub struct Interest {
-    /// How many [`AwaitsSync`] there are.
+    /// The number of live [`AwaitsSync`] guards.
     syncs: AtomicUsize,
-    /// About the [`Capacity`] of the next round.
+    /// Approximately the remaining [`Capacity`] of the next round.
     round_writes: Countdown,
     round_bytes: Countdown,
 }
@@ -28,7 +28,7 @@ pub struct Interest {
 struct Countdown(AtomicIsize);
 
 impl Countdown {
-    /// Returns whether nothing is left.
+    /// Subtracts `amount`, and returns whether the countdown is used up.
     fn take(&self, amount: usize) -> bool {
         let amount = isize::try_from(amount).unwrap_or(isize::MAX);
         self.0.load(SeqCst) <= 0 || self.0.fetch_sub(amount, SeqCst) <= amount
@@ -36,7 +36,8 @@ impl Countdown {
 
     fn set(&self, amount: usize) {
         let amount = isize::try_from(amount).unwrap_or(isize::MAX);
-        // Only the worker raises it, so a value that is not positive stays so.
+        // Skip the store if both values are used up. Only the worker raises the value, so it cannot
+        // have become positive meanwhile.
         if amount > 0 || self.0.load(Relaxed) > 0 {
             self.0.store(amount, SeqCst);
         }
@@ -44,20 +45,20 @@ impl Countdown {
 }
 
 impl Interest {
-    /// Whether the worker is to be woken for a sync, whose event is in its queue.
+    /// Whether to wake the worker for a sync whose event has been queued.
     pub fn wants_sync(&self) -> bool {
         fence(SeqCst);
         self.syncs.load(SeqCst) > 0
     }
 
-    /// Counts a write of so many bytes, which is in the worker's queue. Returns whether the worker
-    /// is to be woken for it.
+    /// Counts a queued write of this size. Returns whether to wake the worker for it.
     pub fn offer_write(&self, bytes: usize) -> bool {
         fence(SeqCst);
         self.round_writes.take(1) || self.round_bytes.take(bytes)
     }
 
-    /// Writes within this capacity need not wake the worker: it has a deadline for them.
+    /// Publishes the capacity of the next round. Writes within it need not wake the worker, which
+    /// has a deadline for them.
     pub fn set_round_capacity(&self, capacity: Capacity) {
         self.round_bytes.set(capacity.bytes);
         self.round_writes.set(capacity.writes);

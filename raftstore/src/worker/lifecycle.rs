@@ -1,5 +1,5 @@
-//! The lifecycle of peers: created by a split, or empty and filled by a snapshot; destroyed, and
-//! dropped when their data is gone.
+//! The lifecycle of peers. A peer is created by a split, or created empty and then initialized by a
+//! snapshot. When it is destroyed, it is dropped only after its data has been deleted.
 
 use esker_model::{Peer as PeerMeta, Region, RegionId};
 use esker_raft::{LogIndex, SnapshotMeta, Term, Time};
@@ -12,7 +12,8 @@ use crate::peer::{Peer, PeerSeed};
 use crate::state::{Applied, RaftState};
 
 impl Worker {
-    /// A region that a split created; its data and descriptor are on this store already.
+    /// Starts the peer of a region that a split created. Its data and descriptor are already on
+    /// this store.
     pub(crate) fn create(
         &mut self,
         now: Time,
@@ -23,9 +24,8 @@ impl Worker {
         let Some(me) = descriptor.peer_on(self.shared.store).copied() else { return Ok(()) };
         let earlier = match self.peers.get(&id) {
             Some(peer) if peer.is_initialized() || peer.is_installing() => return Ok(()),
-            // A message came before the split and made an empty peer. It may have
-            // voted, and the vote may be on its way to the disk: what it promised
-            // is carried over from memory.
+            // A message arrived before the split and created an empty peer. That peer may have
+            // voted, and the vote may not be on disk yet, so carry its state over from memory.
             Some(peer) => {
                 assert!(
                     peer.me().id <= me.id && !peer.is_destroying(),
@@ -41,7 +41,8 @@ impl Worker {
             && earlier.peer == me.id
             && earlier.last.0 > INITIAL_INDEX
         {
-            // It lived already: what it acknowledged would be forgotten.
+            // The peer has run before. Creating it anew would lose the entries that it
+            // acknowledged.
             return Err(StoreError::Corrupt {
                 what: format!("the state of region {id}"),
                 why: "a split would create it anew, but its log has entries; the data is an older \
@@ -78,7 +79,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Begins to drive a peer. For regions found at the start of a store, too.
+    /// Starts driving a peer. This also serves the regions that a store finds at start-up.
     pub(crate) fn add_peer(&mut self, now: Time, mut seed: PeerSeed) -> Result<(), StoreError> {
         seed.generation = self.peers.next_generation(self.shared.events.len());
         let mut peer = Box::new(Peer::new(seed, &self.shared, now)?);
@@ -96,7 +97,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Gives a peer its first turn here, in the place of an earlier one of its region.
+    /// Adds a peer to this worker, replacing any earlier peer of its region, and schedules its
+    /// first turn.
     pub(super) fn insert_peer(&mut self, peer: Box<Peer>) {
         let region = peer.id();
         if let Some(mut replaced) = self.peers.insert(region, peer) {
@@ -106,7 +108,7 @@ impl Worker {
         self.touched.insert(region);
     }
 
-    /// An empty peer, to be filled by its leader.
+    /// Adds an empty peer, which its leader will initialize.
     pub(crate) fn add_empty_peer(
         &mut self,
         now: Time,
@@ -117,7 +119,7 @@ impl Worker {
         let fresh = stored.is_none();
         let mut state = RaftState::empty(me.id);
         if let Some(stored) = stored {
-            // What it voted before a restart binds it; it has no entries yet.
+            // A vote cast before a restart still binds the peer. It has no entries yet.
             state.hard_state.term = stored.hard_state.term;
             state.hard_state.vote = stored.hard_state.vote;
         }
@@ -156,7 +158,7 @@ impl Worker {
         self.touched.insert(region);
     }
 
-    /// The data of a peer is gone, and its tombstone is written.
+    /// Drops a destroyed peer, once its data is deleted and its tombstone is written.
     pub(crate) fn forget(&mut self, region: RegionId) {
         let Some(mut peer) = self.peers.remove(&region) else { return };
         self.deadlines.cancel(&mut peer);
@@ -173,10 +175,11 @@ impl Worker {
         }
     }
 
-    /// Takes a peer off this store: first nobody reads it any more, then its data goes.
+    /// Removes a peer from this store. Reads are stopped first, and then its data is deleted.
     pub(crate) fn destroy(&mut self, region: RegionId, tombstone_conf_ver: u64) {
         let Some(peer) = self.peers.get_mut(&region) else { return };
-        // One that a split is filling goes when it is asked the next time.
+        // A peer that a split is initializing cannot leave yet. It is destroyed at the next
+        // request.
         if peer.is_destroying() || !self.shared.ranges.leave(region) {
             return;
         }
@@ -189,8 +192,9 @@ impl Worker {
         self.out.apply.push(task);
     }
 
-    /// Nobody finds the region here any more. Who follows its leaders learns that this peer is none any more,
-    /// if it led in `last`: it goes before it could hear of its successor.
+    /// Unregisters the region's read delegate. If the peer was the leader in term `last`, also
+    /// announces that it no longer leads, because it will be gone before it can learn of its
+    /// successor.
     pub(crate) fn withdraw(&self, region: RegionId, last: Option<Term>) {
         self.shared.delegates.remove(region);
         if let Some(term) = last {

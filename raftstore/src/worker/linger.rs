@@ -1,11 +1,12 @@
 //! The linger between two [rounds](super::rounds): a short wait for the writes that follow responses.
 //!
-//! A client usually writes again as soon as it has its response. A round that begins at once just misses
-//! those writes, so the clients split into two groups that take turns, and each pays for its own frames and
-//! syncs. So the next round waits for three quarters as many new writes as the last one had.
+//! A client usually writes again as soon as it has its response. A round that began at once would
+//! just miss those writes. The clients would split into two groups that alternate, each paying for
+//! its own frames and syncs. So the next round waits for three quarters as many new writes as the
+//! last one had.
 //!
-//! A write that misses a round waits for all of it. So a linger may last half as long as the last round
-//! did, within bounds.
+//! A write that misses a round waits for the whole round. So a linger may last half as long as the
+//! last round did, within bounds.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use esker_raft::Time;
 
 use crate::config::MAX_ROUND_LINGERS;
 
-/// After so many lingers in a row that few writes came in, a worker lingers only every [`PROBE_ROUNDS`].
+/// After this many consecutive lingers that bring few writes, a worker lingers only once every
+/// [`PROBE_ROUNDS`] rounds.
 const MAX_MISSES: u64 = 8;
 const PROBE_ROUNDS: u64 = 32;
 
@@ -27,7 +29,7 @@ struct Wait {
 pub struct Linger {
     timeout: Duration,
     wait: Option<Wait>,
-    /// Rounds since the last linger that paid.
+    /// The number of rounds since the last linger that paid off.
     misses: u64,
 }
 
@@ -36,7 +38,7 @@ impl Linger {
         Linger { timeout, wait: None, misses: 0 }
     }
 
-    /// A round of so many writes is committed, and `took` so long.
+    /// Begins a linger after a round of `writes` writes has been committed, which lasted `took`.
     pub fn begin(&mut self, now: Time, writes: usize, took: Duration) {
         if self.misses >= MAX_MISSES && !self.misses.is_multiple_of(PROBE_ROUNDS) {
             self.misses += 1;
@@ -53,7 +55,7 @@ impl Linger {
         }
     }
 
-    /// The writes that are still waited for.
+    /// How many more writes the linger is waiting for.
     pub fn missing(&self) -> usize {
         self.wait.as_ref().map_or(0, |wait| wait.expected.saturating_sub(wait.arrived))
     }
@@ -69,7 +71,7 @@ impl Linger {
         }
     }
 
-    /// Enough writes have come.
+    /// Ends the wait because enough writes have arrived.
     pub fn end(&mut self) {
         if self.wait.take().is_some() {
             self.misses = 0;
@@ -83,7 +85,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(1);
 
-    /// Whether the worker lingers after a round of four writes, which so many others follow.
+    /// Whether the worker lingers after a round of four writes, which `arrivals` new writes follow.
     fn lingers(linger: &mut Linger, arrivals: usize) -> bool {
         linger.begin(Time(0), 4, Duration::ZERO);
         let lingers = linger.missing() > 0;

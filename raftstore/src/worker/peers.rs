@@ -1,7 +1,7 @@
-//! The peers of one worker, by their regions.
+//! The peers of one worker, keyed by region.
 //!
-//! Each is in a box of its own. A table that has grown is half empty, and a peer takes more than a
-//! kilobyte. With thousands of regions the empty places would take as much memory as the peers.
+//! Each peer is boxed. A hash table that has just grown is half empty, and a peer takes more than a
+//! kilobyte, so with thousands of regions the empty slots would take as much memory as the peers.
 
 use esker_model::RegionId;
 
@@ -11,18 +11,18 @@ use crate::store::prefetch::prefetch_regions;
 
 pub(crate) struct Peers {
     peers: IdMap<RegionId, Box<Peer>>,
-    /// The generation that was given out last.
+    /// The last generation that was assigned.
     generation: u64,
 }
 
 impl Peers {
-    /// For the worker with this number.
+    /// An empty set for the worker with this index.
     pub fn new(worker: usize) -> Self {
         Peers { peers: IdMap::default(), generation: worker as u64 }
     }
 
-    /// A generation for a new peer. Each of the store's `workers` has numbers of its own, which a region
-    /// keeps when it moves.
+    /// A generation for a new peer. Each of the store's `workers` uses a disjoint sequence, because
+    /// a peer keeps its generation when it moves to another worker.
     pub fn next_generation(&mut self, workers: usize) -> u64 {
         self.generation += workers as u64;
         self.generation

@@ -1,8 +1,8 @@
-//! The range index of a store: which region holds which keys, which peers wait for their data, and
-//! messages that came too early.
+//! The range index of a store: which region holds which keys, which peers are waiting for their
+//! data, and the messages that arrived before their region existed.
 //!
-//! Shared by a store's workers and apply workers; touched only when regions come, go or change
-//! their range, never by reads and writes.
+//! A store's workers and apply workers share it. It is used only when regions are created, removed
+//! or change their range, never by reads and writes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -16,7 +16,7 @@ use crate::config::{MAX_EARLY_BYTES, MAX_EARLY_MESSAGES, MAX_EARLY_REGIONS};
 use crate::envelope::{Address, Consensus};
 use crate::router::validation::{Checked, KeySpan, ValidatedMessage};
 
-/// Has a range that is no region's any more, until its data is gone.
+/// The placeholder owner of a range that belongs to no region, until its data is deleted.
 const UNOWNED: RegionId = RegionId(0);
 
 /// The ranges of a store's initialized regions. They never overlap.
@@ -27,19 +27,21 @@ pub struct RangeIndex {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// By their start keys.
+    /// The ranges, keyed by start key.
     by_start: BTreeMap<Bytes, (KeyRange, RegionId)>,
-    /// A region has one range, and perhaps more while a snapshot takes the place of its data.
+    /// The start keys of each region's ranges. A region has one range, or several while a snapshot
+    /// replaces its data.
     starts: HashMap<RegionId, Vec<Bytes>>,
-    /// Regions that wait to be merged, and into which. A snapshot of that one displaces them: where
-    /// it has some of their keys, it has taken them over.
+    /// Maps each region that is waiting to be merged to its target. A snapshot of the target
+    /// displaces such a source: if it covers some of the source's keys, the merge has happened.
     merging: HashMap<RegionId, RegionId>,
-    /// The ranges of those that were displaced.
+    /// The ranges of the displaced merge sources.
     displaced: HashMap<RegionId, KeyRange>,
-    /// The store's peers without data. They have no range yet. Each came when no other region had
-    /// a part of its range. Another may have got it since, by a snapshot from before a split. Then
-    /// that split is yet to be applied here, and has data for the peer. At most [`MAX_EMPTY_PEERS`]
-    /// for each worker, and those that a split has just brought.
+    /// The store's empty peers, which have no data and no range yet. Each was admitted when no
+    /// other region overlapped its range. Another region may have claimed the range since, through
+    /// a snapshot from before a split. That split has then yet to be applied here, and will provide
+    /// the peer's data. There are at most [`MAX_EMPTY_PEERS`] per worker, plus those that a split
+    /// has just initialized.
     ///
     /// [`MAX_EMPTY_PEERS`]: crate::config::MAX_EMPTY_PEERS
     empty: HashMap<RegionId, Empty>,
@@ -48,17 +50,18 @@ struct Inner {
     early: HashMap<RegionId, Vec<ValidatedMessage>>,
 }
 
-/// What an early message holds in memory: see [`early`].
+/// The memory that one early message takes: see [`early`].
 const EARLY_MESSAGE_BYTES: usize = size_of::<ValidatedMessage>() + size_of::<Consensus>();
 const _: () =
     assert!(MAX_EARLY_REGIONS * MAX_EARLY_MESSAGES * EARLY_MESSAGE_BYTES <= MAX_EARLY_BYTES);
 
-/// What is kept of a message until its region is here. Nothing is, if it brings entries or data: its
-/// leader sends them again. The others are those of an election and of a leader that presents itself.
+/// The part of a message that is kept until its region exists here. Only election messages and a
+/// leader's empty appends and heartbeats are kept. A message with entries or data is dropped,
+/// because its leader resends it.
 ///
-/// What is kept holds no byte string. Such a string is a part of the buffer that the message came
-/// in, and holds all of that buffer, which can be a thousand times as large as the message. The
-/// range that a message names is needed only to create a peer. The split does that.
+/// The result holds no byte string. Such a string would pin the whole buffer that the message
+/// arrived in, which can be a thousand times as large as the message. The message's range is needed
+/// only to create a peer, and the split does that.
 fn early(address: &Address, consensus: &Consensus) -> Option<ValidatedMessage> {
     let is_small = match &consensus.message.body {
         MessageBody::Append { entries, .. } => entries.is_empty(),
@@ -87,15 +90,15 @@ struct Empty {
     state: EmptyPeerState,
 }
 
-/// What becomes of a peer without data.
+/// The state of an empty peer.
 #[derive(Debug, PartialEq, Eq)]
 enum EmptyPeerState {
-    /// A snapshot or a split may bring its data.
+    /// The peer is waiting for a snapshot or a split to provide its data.
     Waits,
-    /// A split has brought its data, or is about to, and its worker does not know of it yet. No
-    /// other peer takes its place meanwhile, and it does not leave.
+    /// A split has provided its data, or is about to, and its worker does not know that yet.
+    /// Meanwhile the peer can be neither replaced nor removed.
     Filled,
-    /// It is being removed. A split brings nothing to it.
+    /// The peer is being removed, so a split must not initialize it.
     Leaves,
 }
 
@@ -118,7 +121,8 @@ impl Inner {
     }
 
     fn insert(&mut self, region: RegionId, range: KeyRange) {
-        // With capacity for one, as long as it has one: there may be many thousands.
+        // Allocate space for just one key: most regions have one range, and there may be many
+        // thousands of regions.
         let starts = self.starts.entry(region).or_insert_with(|| Vec::with_capacity(1));
         starts.push(range.start().clone());
         self.by_start.insert(range.start().clone(), (range, region));
@@ -130,15 +134,15 @@ impl Inner {
         }
     }
 
-    /// The region has no range here any more, and waits for nothing.
+    /// Removes the region's ranges and its pending merge.
     fn forget(&mut self, region: RegionId) {
         self.remove(region);
         self.merging.remove(&region);
         self.displaced.remove(&region);
     }
 
-    /// Gives `region` these ranges and no others. What waits to be merged into it is displaced
-    /// where they overlap, and comes back where they do not.
+    /// Replaces the ranges of `region`. Its merge sources are displaced if they overlap the new
+    /// ranges, and restored if they no longer do.
     fn put(&mut self, region: RegionId, ranges: Vec<KeyRange>) {
         self.remove(region);
         let sources: Vec<RegionId> =
@@ -169,7 +173,7 @@ impl Inner {
     }
 }
 
-/// The same keys in ranges that do not overlap.
+/// Coalesces overlapping ranges.
 fn disjoint(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     ranges.sort_by(|one, other| one.start().cmp(other.start()));
     let mut parts: Vec<KeyRange> = Vec::with_capacity(ranges.len());
@@ -183,10 +187,10 @@ fn disjoint(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
 }
 
 impl RangeIndex {
-    /// Gives `region` the range, unless another region has part of it.
+    /// Assigns the range to `region`, unless another region overlaps it.
     ///
     /// # Errors
-    /// The region that has part of the range.
+    /// The overlapping region.
     pub fn claim(&self, region: RegionId, range: &KeyRange) -> Result<(), RegionId> {
         let mut inner = self.inner.lock();
         if let Some(other) = inner.overlapping(range, region) {
@@ -196,11 +200,12 @@ impl RangeIndex {
         Ok(())
     }
 
-    /// Gives `region` the range that a snapshot brings, besides the one that it has: its data is yet to
-    /// go. So are the ranges of the regions that the snapshot has taken over.
+    /// Assigns a snapshot's range to `region`. The region also keeps its current range, and takes
+    /// those of the merge sources that the snapshot has absorbed, because their data has yet to be
+    /// deleted.
     ///
     /// # Errors
-    /// Another region that has a part of them.
+    /// Another region that overlaps one of these ranges.
     pub fn claim_for_snapshot(
         &self,
         region: RegionId,
@@ -220,7 +225,7 @@ impl RangeIndex {
         Ok(())
     }
 
-    /// Where the regions begin that are here, above one key and up to another.
+    /// The start keys of this store's regions that are greater than `after` and at most `to`.
     pub fn starts(&self, after: &[u8], to: &[u8]) -> Vec<Bytes> {
         if after >= to {
             return Vec::new();
@@ -230,7 +235,7 @@ impl RangeIndex {
         inner.by_start.range::<[u8], _>(between).map(|(start, _)| start.clone()).collect()
     }
 
-    /// The region waits to be merged into another, or no longer does.
+    /// Records the target into which a region is waiting to be merged, or clears it.
     pub fn merges(&self, region: RegionId, into: Option<RegionId>) {
         let mut inner = self.inner.lock();
         match into {
@@ -244,14 +249,14 @@ impl RangeIndex {
         self.inner.lock().merging.contains_key(&region)
     }
 
-    /// The regions that this one has displaced.
+    /// The merge sources that `target` has displaced.
     pub fn displaced_by(&self, target: RegionId) -> Vec<RegionId> {
         let inner = self.inner.lock();
         let into = |source: &&RegionId| inner.merging.get(source) == Some(&target);
         inner.displaced.keys().filter(into).copied().collect()
     }
 
-    /// A region has taken over its neighbour `source`, in one step.
+    /// Atomically replaces `region` and its neighbour `source` by the merged range.
     pub fn commit_merge(&self, region: RegionId, range: &KeyRange, source: RegionId) {
         let mut inner = self.inner.lock();
         inner.forget(source);
@@ -260,13 +265,13 @@ impl RangeIndex {
 
     pub fn release(&self, region: RegionId) {
         let mut inner = self.inner.lock();
-        // What it displaced comes back.
+        // Restore the merge sources that it displaced.
         inner.put(region, Vec::new());
         inner.forget(region);
     }
 
-    /// Replaces a region by the parts it was split into, in one step. Some of its range may be no
-    /// region's here: nobody gets it before [`RangeIndex::cleared`].
+    /// Atomically replaces a region by the parts of its split. Some parts may have no replica on
+    /// this store. Those `unowned` ranges stay reserved until [`RangeIndex::cleared`].
     pub fn replace(
         &self,
         parent: RegionId,
@@ -284,7 +289,7 @@ impl RangeIndex {
         }
     }
 
-    /// The data of a range that was nobody's is gone.
+    /// Frees an unowned range after its data has been deleted.
     pub fn cleared(&self, range: &KeyRange) {
         let mut inner = self.inner.lock();
         if inner.by_start.get(range.start()).is_some_and(|(_, region)| *region == UNOWNED) {
@@ -292,9 +297,8 @@ impl RangeIndex {
         }
     }
 
-    /// Whether a peer without data may come for a region with this range. It may not while another
-    /// region has a part of the range, or while a split has just brought the data of another peer
-    /// of the region.
+    /// Admits an empty peer for a region with this range. Returns false while another region
+    /// overlaps the range, or while a split has just initialized another peer of the region.
     pub fn admit(&self, region: RegionId, peer: PeerId, range: &KeyRange) -> bool {
         let mut inner = self.inner.lock();
         if inner.overlapping(range, region).is_some() || inner.empty.contains_key(&region) {
@@ -304,13 +308,13 @@ impl RangeIndex {
         true
     }
 
-    /// Whether `peer` gets the data that a split has for it. It does not where it has left already,
-    /// or a later peer has come: the split would bring back a peer that was removed, or take the
-    /// place of a peer that has voted. `is_over` returns whether the disk says so, and is asked
-    /// after the memory, where a peer that leaves is until the disk says so.
+    /// Decides whether a split initializes `peer`. It does not if the peer has already left, or a
+    /// later peer has been created: the split would resurrect a removed peer, or replace one that
+    /// has voted. `is_over` reports whether the disk shows either case. It is consulted after the
+    /// in-memory state, which holds a leaving peer until its removal is on disk.
     ///
     /// # Errors
-    /// Those of `is_over`.
+    /// Any error of `is_over`.
     pub fn fill<E>(
         &self,
         region: RegionId,
@@ -328,8 +332,8 @@ impl RangeIndex {
         Ok(!is_over)
     }
 
-    /// Whether a peer that is to be removed may leave now. One without data may not while a split
-    /// brings it: it is removed when it has it.
+    /// Marks a peer as leaving, and returns whether it may be removed now. An empty peer may not
+    /// while a split is initializing it. It is removed afterwards.
     pub fn leave(&self, region: RegionId) -> bool {
         match self.inner.lock().empty.get_mut(&region) {
             Some(Empty { state: EmptyPeerState::Filled, .. }) => false,
@@ -341,7 +345,7 @@ impl RangeIndex {
         }
     }
 
-    /// The region's peer has its data, or is gone.
+    /// Stops tracking the region's peer as empty, because it has its data or is gone.
     pub fn settle(&self, region: RegionId) {
         self.inner.lock().empty.remove(&region);
     }
@@ -355,18 +359,20 @@ impl RangeIndex {
         self.overlapping_region(range, except).is_some()
     }
 
-    /// Another region that has a part of the range.
+    /// A region other than `of` that overlaps the range.
     pub fn overlapping_region(&self, range: &KeyRange, of: RegionId) -> Option<RegionId> {
         self.inner.lock().overlapping(range, of)
     }
 
-    /// Keeps what matters of a message for a region that is yet to come, within bounds.
+    /// Keeps the essential part of a message for a region that does not exist here yet, within
+    /// bounds.
     pub fn keep_early(&self, address: &Address, consensus: &Consensus) {
         let Some(message) = early(address, consensus) else { return };
         let mut inner = self.inner.lock();
         let region = address.region;
         if inner.early.len() >= MAX_EARLY_REGIONS && !inner.early.contains_key(&region) {
-            // The split may never come here; what is kept is only a saving of time.
+            // The awaited splits may never be applied here. Dropping these messages is safe,
+            // because they only save time.
             inner.early.clear();
         }
         let kept = inner.early.entry(region).or_default();
@@ -426,13 +432,13 @@ mod tests {
         assert_eq!(ranges.claim(RegionId(3), &range("e", "f")), Err(source));
         claim().unwrap();
         assert_eq!(ranges.displaced_by(target), [source]);
-        // All that the source had is kept until its data is gone.
+        // The source's whole range stays claimed until its data is deleted.
         assert_eq!(ranges.claim(RegionId(3), &range("f", "g")), Err(target));
-        // The snapshot was not wanted after all.
+        // The snapshot is not installed after all.
         ranges.claim(target, &before).unwrap();
         assert_eq!(ranges.displaced_by(target), []);
         assert_eq!(ranges.claim(RegionId(3), &range("f", "g")), Err(source));
-        // Now it is.
+        // This time it is installed.
         claim().unwrap();
         ranges.claim(target, &brought).unwrap();
         ranges.claim(RegionId(3), &range("f", "g")).unwrap();
@@ -468,7 +474,7 @@ mod tests {
         ranges.claim(RegionId(1), &range("", "")).unwrap();
         let parts = [(RegionId(1), range("m", ""))];
         ranges.replace(RegionId(1), parts.into_iter(), [range("", "m")].into_iter());
-        // Not even the region itself, under a later peer.
+        // Not even a later peer of the same region is admitted.
         assert!(!ranges.admit(RegionId(2), PeerId(9), &range("", "m")));
         assert!(ranges.claim(RegionId(2), &range("", "m")).is_err());
         ranges.cleared(&range("", "m"));
@@ -477,7 +483,7 @@ mod tests {
         assert!(ranges.overlaps(&range("", "m"), RegionId(9)), "it is the region's now");
     }
 
-    /// Whether a split fills a peer of region 2, where the disk says nothing against it.
+    /// Whether a split initializes this peer of region 2, when the disk has no tombstone for it.
     fn fills(ranges: &RangeIndex, peer: u64) -> bool {
         ranges.fill(RegionId(2), PeerId(peer), || Ok::<_, ()>(false)).unwrap()
     }
@@ -517,7 +523,7 @@ mod tests {
         assert!(later());
     }
 
-    /// A message of a region that is not here, whose leader or candidate says this.
+    /// Delivers a message from the leader or a candidate of a region that is not here yet.
     fn hear(ranges: &RangeIndex, conf_ver: u64, creates: Option<KeyRange>, body: MessageBody) {
         let peer = |id| Peer::voter(PeerId(id), StoreId(id));
         let epoch = Epoch { conf_ver, version: 1 };
@@ -547,7 +553,7 @@ mod tests {
         assert!(ranges.take_early(RegionId(7)).is_empty());
     }
 
-    /// The bytes that a batch of messages came in.
+    /// The buffer in which a batch of messages arrived.
     struct Buffer(Arc<Vec<u8>>);
 
     impl AsRef<[u8]> for Buffer {

@@ -26,7 +26,7 @@ struct RemovalNotice {
 
 pub(crate) struct RemovalNotices {
     interval: Duration,
-    /// In the order of their times. At most [`MAX_REMOVAL_NOTICES`].
+    /// Ordered by due time. At most [`MAX_REMOVAL_NOTICES`].
     queue: VecDeque<RemovalNotice>,
 }
 

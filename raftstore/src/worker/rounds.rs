@@ -1,18 +1,19 @@
 //! Rounds: under load, a worker proposes the writes of all its regions together.
 //!
-//! A round is what one turn proposes. It costs a frame to each store and a sync of each log, however
-//! many writes and regions it has. So while enough writes are in flight, new ones gather for the next
-//! round, and after such a round the worker [lingers](super::linger) for more. No other write waits.
+//! A round is the set of writes that one turn proposes. It costs one frame to each store and one
+//! sync of each log, however many writes and regions it has. So while enough writes are in flight,
+//! new ones gather for the next round, and after such a round the worker [lingers](super::linger)
+//! for more. No other write waits.
 //!
 //! Gathering only delays a proposal, and no region can hold up another for long:
 //!
 //! - a round ends with the first of its entries that is committed and durable here, in any region;
-//! - it ends in any case after [`StoreConfig::round_timeout`], and a little later on a slow disk;
-//! - a region that has long waited for an earlier entry does not count in a round;
+//! - it ends in any case after [`StoreConfig::round_timeout`], or a little later on a slow disk;
+//! - a region that has long been waiting for an earlier entry does not count in a round;
 //! - writes that fill a round do not wait.
 //!
-//! A round is full at [`StoreConfig::round_bytes`], or with half as many writes as were lately in flight.
-//! So thousands of small writes make large rounds, and two of those still overlap.
+//! A round is full at [`StoreConfig::round_bytes`], or with half as many writes as were recently in
+//! flight. So thousands of small writes make large rounds, and two of those still overlap.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,10 +27,11 @@ use crate::config::{
     MAX_FULL_ROUND_WRITES, MAX_ROUND_TIMEOUTS, MIN_FULL_ROUND_WRITES, StoreConfig,
 };
 
-/// Each round lowers the peak of writes in flight by one part in so many.
+/// Each round lowers the recorded peak of writes in flight by the peak divided by this.
 const PEAK_DECAY_ROUNDS: usize = 32;
 
-/// What may still gather for the next round. It begins when either is used up.
+/// How many more writes and bytes may gather for the next round. The round begins when either is
+/// used up.
 #[derive(Clone, Copy, Debug)]
 pub struct Capacity {
     pub writes: usize,
@@ -42,12 +44,12 @@ impl Capacity {
     }
 }
 
-/// What the peers did in one turn that begins or ends rounds.
+/// The peers' proposals and commits in one turn, which begin and end rounds.
 #[derive(Debug, Default)]
 pub struct RoundProgress {
-    /// Writes that were proposed, and count in the round.
+    /// The number of proposed writes that count in the round.
     pub proposed: usize,
-    /// When the newest entry was proposed that is now committed and durable here.
+    /// The proposal time of the newest entry that is now committed and durable here.
     pub committed: Option<Time>,
 }
 
@@ -62,15 +64,15 @@ pub struct Rounds {
     min_writes: usize,
     max_bytes: usize,
     timeout: Duration,
-    /// The oldest first.
+    /// The rounds in flight, oldest first.
     in_flight: VecDeque<Round>,
-    /// The sum of their writes.
+    /// The total number of writes in those rounds.
     writes: usize,
     /// The recent peak of `writes`, as an estimate of the number of writers.
     peak_writes: usize,
     /// The regions whose writes wait for the next round.
     gathered: Touched,
-    /// The writes that came since the last round began, and their bytes.
+    /// The number and size of the writes that have arrived since the last round began.
     gathered_writes: usize,
     gathered_bytes: usize,
     linger: Linger,
@@ -92,7 +94,7 @@ impl Rounds {
         }
     }
 
-    /// The capacity of the next round; exhausted when writes do not wait.
+    /// The remaining capacity of the next round. It is exhausted whenever writes should not wait.
     pub fn capacity(&self) -> Capacity {
         let full = (self.peak_writes / 2).clamp(MIN_FULL_ROUND_WRITES, MAX_FULL_ROUND_WRITES);
         let writes = full.saturating_sub(self.gathered_writes);
@@ -106,7 +108,7 @@ impl Rounds {
         self.writes >= self.min_writes
     }
 
-    /// When writes may have to stop waiting, although nothing was committed.
+    /// When gathered writes may have to be released even if nothing is committed.
     pub fn deadline(&self) -> Option<Time> {
         let oldest = self.in_flight.front().filter(|_| self.is_loaded());
         oldest
@@ -115,20 +117,20 @@ impl Rounds {
             .filter(|_| !self.capacity().is_exhausted())
     }
 
-    /// A region has accepted a write of so many bytes.
+    /// Counts a write of this size that a region has accepted.
     pub fn count_write(&mut self, bytes: usize) {
         self.gathered_writes += 1;
         self.gathered_bytes += bytes;
         self.linger.count_write();
     }
 
-    /// The region has writes for the next round.
+    /// Records that the region has writes for the next round.
     pub fn gather(&mut self, region: RegionId) {
         self.gathered.insert(region);
     }
 
-    /// Ends the rounds that are over: those that began no later than a `committed` entry was
-    /// proposed, and those that take too long.
+    /// Ends the rounds that began no later than `committed`, the proposal time of a committed
+    /// entry, and those that have timed out.
     pub fn end(&mut self, now: Time, committed: Option<Time>) {
         let is_over = |round: &mut Round| Some(round.began) <= committed || round.deadline <= now;
         let (mut responses, mut took) = (0, Duration::ZERO);
@@ -143,7 +145,8 @@ impl Rounds {
         }
     }
 
-    /// If writes need not wait, adds the regions that have some to `touched`. Returns whether so.
+    /// If writes need not wait, adds the regions with gathered writes to `touched`, and returns
+    /// true.
     pub fn release(&mut self, touched: &mut Touched) -> bool {
         if !self.capacity().is_exhausted() {
             return false;
@@ -154,12 +157,13 @@ impl Rounds {
         true
     }
 
-    /// This turn has proposed so many writes. `sync_time` says how long the log takes for a write.
+    /// Begins a round for the writes that this turn has proposed. `sync_time` returns the latency
+    /// of a log write.
     pub fn begin(&mut self, now: Time, writes: usize, sync_time: impl FnOnce() -> Duration) {
         if writes == 0 || self.timeout.is_zero() {
             return;
         }
-        // A round may find a sync in progress, and then needs its own.
+        // Allow for two syncs: a round may find one in progress, and then needs its own.
         let timeout = (self.timeout + 2 * sync_time()).min(self.timeout * MAX_ROUND_TIMEOUTS);
         self.in_flight.push_back(Round { began: now, deadline: now + timeout, writes });
         self.writes += writes;

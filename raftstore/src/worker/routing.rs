@@ -1,9 +1,9 @@
-//! Worker routing: which of a store's threads works for a region.
+//! Worker routing: which of a store's threads handle a region.
 //!
-//! A region has a worker, which drives its Raft group, and an apply worker. It begins with those
-//! that its id says. When one worker has much more to do than another, it moves regions (see
-//! `worker/balance.rs`), and everybody who has something for such a region looks here for its new
-//! place. Who looks a little too early finds the old one, which passes on what comes.
+//! A region has a worker, which drives its Raft group, and an apply worker. Both are first chosen
+//! by a hash of its id. A worker that is much busier than another moves regions to it (see
+//! `worker/balance.rs`), and senders look up the new location here. A sender that looks too early
+//! reaches the old worker, which forwards the input.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -15,13 +15,13 @@ use esker_raft::{Time, mix};
 use super::interest::Interest;
 use crate::store::id_hash::IdMap;
 
-/// Regions that come together often have ids with equal distances, and not the same remainder of
-/// this number. The result is spread over all of its 32 bits.
+/// A 32-bit hash of the region's id. Regions created together often have evenly spaced ids, which a
+/// plain remainder would map to the same worker.
 pub fn mixed(region: RegionId) -> u32 {
     (mix::scramble(region.0) >> 32) as u32
 }
 
-/// The worker that has a region until the region is moved.
+/// The worker that owns a region until the region is moved.
 pub fn home_worker(region: RegionId, workers: usize) -> usize {
     (mixed(region) >> 16) as usize % workers
 }
@@ -32,12 +32,12 @@ pub struct WorkerRouting {
     workers: usize,
     appliers: usize,
     has_moved: AtomicBool,
-    /// Regions that are not where their id says. A region that has left the store stays here: what
-    /// is known of its departure is where it was.
-    /// Every request reads this, so reading takes no lock.
+    /// The workers of the regions that have moved. A region that has left the store stays in this
+    /// map, because its last worker holds its tombstone. Every request reads the map, so reading
+    /// takes no lock.
     moved: ArcSwap<IdMap<RegionId, usize>>,
     interests: Box<[Arc<Interest>]>,
-    /// What each worker had to do, and when that was counted.
+    /// Each worker's load, and when it was measured.
     loads: Box<[(AtomicUsize, AtomicU64)]>,
 }
 
@@ -49,7 +49,7 @@ impl WorkerRouting {
         WorkerRouting { workers, appliers, has_moved, moved: ArcSwap::default(), interests, loads }
     }
 
-    /// What the worker wants to be woken for.
+    /// The events for which a worker wants to be woken.
     pub fn interest(&self, worker: usize) -> &Arc<Interest> {
         &self.interests[worker]
     }
@@ -64,15 +64,15 @@ impl WorkerRouting {
         home_worker(region, self.workers)
     }
 
-    /// The apply worker of a region that this worker has.
+    /// The apply worker for a region that `worker` owns.
     pub fn applier_of(&self, worker: usize, region: RegionId) -> usize {
         let first = worker % self.appliers;
-        // Where there are more of them than workers, each worker has several.
+        // If there are more apply workers than workers, each worker has several.
         let its = (self.appliers - first).div_ceil(self.workers);
         first + self.workers * (mixed(region) as usize % its)
     }
 
-    /// From now on the region is looked for at this worker, which has it.
+    /// Publishes that `worker` now owns the region.
     pub fn put(&self, region: RegionId, worker: usize) {
         self.moved.rcu(|moved| {
             let mut moved = IdMap::clone(moved);
@@ -82,15 +82,15 @@ impl WorkerRouting {
         self.has_moved.store(true, Ordering::Release);
     }
 
-    /// Notes what a worker had to do.
+    /// Publishes a worker's load.
     pub fn count(&self, worker: usize, load: usize, now: Time) {
         let (known, at) = &self.loads[worker];
         known.store(load, Ordering::Relaxed);
         at.store(now.0, Ordering::Relaxed);
     }
 
-    /// The worker that had least to do, and how much. One that has not counted since `since` had
-    /// nothing.
+    /// The least loaded worker, and its load. A worker whose load was last published before `since`
+    /// counts as idle.
     pub fn idlest(&self, since: Time) -> (usize, usize) {
         let loads = self.loads.iter().map(|(load, at)| match Time(at.load(Ordering::Relaxed)) {
             at if at < since => 0,

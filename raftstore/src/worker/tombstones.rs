@@ -1,10 +1,10 @@
-//! Tombstones: a worker's record of regions that have no peer here. It has the peers that were
-//! removed, and the votes of empty peers that a restart dropped from memory.
+//! Tombstones: a worker's record of regions that have no peer here. It covers removed peers, and
+//! the votes of empty peers that a restart dropped from memory.
 //!
-//! Both are on the disk, because they must outlive the process. A message for a region that is not
-//! here asks for them. But a worker does not wait for a disk, since it keeps the leases of its
-//! regions. So it has them in memory, too. They are read when the store opens. From then on only the
-//! worker itself lets its regions' peers come and go, and writes down here what the disk is told.
+//! Both are on disk, because they must outlive the process. They are needed for every message to a
+//! region that is not here. But a worker must not wait for the disk, since it maintains its
+//! regions' leases, so it keeps a copy in memory. The copy is loaded when the store opens. After
+//! that, only the worker itself creates and removes its peers, and it mirrors each change here.
 
 use std::collections::HashMap;
 
@@ -20,16 +20,17 @@ use crate::state::{
 };
 use crate::store::shared::Shared;
 
-/// What is left of a peer that was removed: as much of its record as messages ask for.
+/// The part of a removed peer's record that is needed to handle messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tombstone {
-    /// The peer that was removed. A region's peers on one store have ever larger ids.
+    /// The removed peer. Successive peers of a region on one store have increasing ids.
     pub peer: PeerId,
     pub applied: Applied,
-    /// The peer's last term. It is not on the disk: after a restart this is the term of `applied`.
+    /// The peer's last term. It is not stored on disk, so after a restart it is the term of
+    /// `applied`.
     pub term: Term,
     pub epoch: Epoch,
-    /// The members as of that epoch; none where they are not known.
+    /// The members as of that epoch. Empty if they are unknown.
     pub members: Box<[PeerId]>,
 }
 
@@ -39,12 +40,13 @@ impl Tombstone {
         Tombstone { peer, applied, term: applied.term, epoch: last.epoch, members }
     }
 
-    /// Whether the region itself is over, because it was merged: the peer was still a member.
+    /// Whether the region itself was merged away. That is the case if the peer was still a member
+    /// when it was removed.
     pub fn is_over(&self) -> bool {
         self.members.contains(&self.peer)
     }
 
-    /// As the disk has it.
+    /// The tombstone in a stored region state, if it is one.
     fn of(state: &RegionState) -> Option<Tombstone> {
         match state {
             RegionState::Tombstone { region, peer, applied } => {
@@ -54,36 +56,36 @@ impl Tombstone {
         }
     }
 
-    /// Whether the apply worker has written this very tombstone. For assertions in tests: it reads
-    /// the disk.
+    /// Whether the apply worker has written exactly this tombstone. It reads the disk, so it is
+    /// only for debug assertions.
     pub fn is_written(&self, kv: &KvEngine, region: RegionId) -> bool {
         match region_state(kv, region) {
             Ok(state) => state
                 .as_ref()
                 .and_then(Tombstone::of)
                 .is_some_and(|written| Tombstone { term: self.term, ..written } == *self),
-            // The disk fails, which others will see.
+            // Other code will notice the disk failure.
             Err(_) => true,
         }
     }
 }
 
-/// See the module.
+/// A worker's in-memory copy of its tombstones and leftover Raft states.
 #[derive(Debug, Default)]
 pub struct Tombstones {
     /// At most [`MAX_TOMBSTONES`].
     tombstones: HashMap<RegionId, Tombstone>,
-    /// Tombstones up to this peer may be missing above.
+    /// Tombstones of peers with ids up to this one may have been evicted from `tombstones`.
     forgotten: PeerId,
-    /// The Raft states in the log whose regions have no peer here. They are left by peers that had no
-    /// data when the process ended, which were at most [`MAX_EMPTY_PEERS`] each time.
+    /// The Raft states in the log whose regions have no peer here. They belong to peers that were
+    /// still empty when the process ended, so each restart leaves at most [`MAX_EMPTY_PEERS`].
     ///
     /// [`MAX_EMPTY_PEERS`]: crate::config::MAX_EMPTY_PEERS
     raft_states: HashMap<RegionId, RaftState>,
 }
 
 impl Tombstones {
-    /// A peer has left.
+    /// Records a removed peer.
     pub fn insert(&mut self, region: RegionId, tombstone: Tombstone) {
         self.tombstones.insert(region, tombstone);
         if self.tombstones.len() > MAX_TOMBSTONES {
@@ -91,7 +93,7 @@ impl Tombstones {
         }
     }
 
-    /// Forgets a quarter of the tombstones: those of the peers that were made first.
+    /// Evicts the quarter of the tombstones that have the lowest peer ids.
     fn forget_oldest(&mut self) {
         let mut peers: Vec<PeerId> = self.tombstones.values().map(|left| left.peer).collect();
         let (_, last, _) = peers.select_nth_unstable(MAX_TOMBSTONES / 4);
@@ -104,33 +106,36 @@ impl Tombstones {
         self.tombstones.get(&region)
     }
 
-    /// Whether a peer that is not here, and whose region has no tombstone above, may have left. Ids
-    /// are given once, one after another. So a peer that is as old as those whose tombstones were
-    /// forgotten is not a new peer, and if it is one after all, placement replaces it.
+    /// Whether a peer that is not here, and whose region has no tombstone in memory, may have been
+    /// removed. Ids are allocated in increasing order and never reused. So a peer as old as those
+    /// whose tombstones were evicted is very unlikely to be new, and if it is, placement replaces
+    /// it.
     pub fn may_have_left(&self, peer: PeerId) -> bool {
         peer <= self.forgotten
     }
 
-    /// What an earlier peer of the region has promised, in this store's log.
+    /// The Raft state, including the vote, that an earlier peer of the region left in this store's
+    /// log.
     pub fn raft_state_of(&self, region: RegionId) -> Option<&RaftState> {
         self.raft_states.get(&region)
     }
 
-    /// The same, for a peer that comes and keeps it from now on.
+    /// Takes the region's leftover Raft state, for a new peer that inherits it.
     pub fn take_raft_state(&mut self, region: RegionId) -> Option<RaftState> {
         self.raft_states.remove(&region)
     }
 
-    /// The log keeps the state of a peer that has left.
+    /// Records that the log still holds the Raft state of a peer that is gone.
     pub fn keep_raft_state(&mut self, region: RegionId, state: RaftState) {
         self.raft_states.insert(region, state);
     }
 }
 
-/// Reads what the workers must know, when they have the peers that are here.
+/// Loads the workers' tombstones and leftover Raft states. The workers must already have their
+/// peers.
 ///
 /// # Errors
-/// When the disk fails, or a record cannot be read.
+/// If the disk fails, or a record cannot be read.
 pub(crate) fn load_tombstones(shared: &Shared, workers: &mut [Worker]) -> Result<(), StoreError> {
     let Shared { kv, log, routing, .. } = shared;
     let forgotten = collected(kv)?;
@@ -163,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// Of a peer that left a region of three.
+    /// The tombstone of a peer that left a region of three members.
     fn tombstone(peer: u64) -> Tombstone {
         let member = |id| esker_model::Peer::voter(PeerId(id), StoreId(id));
         let peers = (1..=3).map(member).collect();

@@ -2,7 +2,7 @@
 
 use esker_model::RegionId;
 
-/// A list that is sorted when it is read. Its memory is used again from turn to turn.
+/// A list that is sorted when it is read. Its memory is reused between turns.
 #[derive(Debug, Default)]
 pub struct Touched(Vec<RegionId>);
 
@@ -12,7 +12,8 @@ impl Touched {
             return;
         }
         if self.0.len() == self.0.capacity() {
-            // So the list grows with the number of regions, and not of insertions.
+            // Deduplicate before growing, so that the list's size follows the number of regions,
+            // not of insertions.
             self.sorted();
             self.0.reserve(self.0.len());
         }

@@ -13,24 +13,25 @@ use std::thread::{self, Thread};
 
 use crossbeam_channel::{SendError, Sender, TrySendError};
 
-/// The worker runs, and nobody has asked for another turn.
+/// The worker is running, and no further turn has been requested.
 const RUNNING: u8 = 0;
-/// The worker takes another turn before it sleeps.
+/// The worker must take another turn before it sleeps.
 const NOTIFIED: u8 = 1;
 /// The worker sleeps, or is about to.
 const ASLEEP: u8 = 2;
 
-/// Whether a worker sleeps, and how to end its sleep. Every change of the state reads and writes
-/// it, so a worker that clears a notification sees what was queued before it.
+/// A worker's sleep state, and the means to wake it. Every change of the state is a
+/// read-modify-write, so a worker that clears a notification sees everything that was queued before
+/// it.
 #[derive(Debug, Default)]
 pub(crate) struct Wakeup {
     state: AtomicU8,
-    /// Absent where a test or the simulator calls the worker's turns.
+    /// Unset if a test or the simulator calls the worker's turns.
     waker: OnceLock<Waker>,
 }
 
 impl Wakeup {
-    /// Sets what ends the worker's sleep, before its thread starts.
+    /// Sets the waker that ends the worker's sleep. Call this before its thread starts.
     pub fn set_waker(&self, waker: Waker) {
         assert!(self.waker.set(waker).is_ok(), "a worker has one thread");
     }
@@ -44,7 +45,7 @@ impl Wakeup {
         }
     }
 
-    /// Whether nobody has woken the worker since it went to sleep.
+    /// Whether the worker has gone to sleep, and has not been woken since.
     pub fn is_asleep(&self) -> bool {
         self.state.load(Acquire) == ASLEEP
     }
@@ -59,8 +60,8 @@ impl Wakeup {
         self.state.compare_exchange(RUNNING, ASLEEP, AcqRel, Acquire).is_ok()
     }
 
-    /// Sleeps unless there was a wake-up since the last call. For a thread without sockets, which
-    /// has found its queue empty and reads it again afterwards.
+    /// Sleeps unless there was a wake-up since the last call. This is for a thread without sockets,
+    /// which calls it after finding its queue empty, and then reads the queue again.
     pub fn park(&self) {
         self.waker.get_or_init(|| Arc::new(Unpark(thread::current())).into());
         if self.try_sleep() {
@@ -94,7 +95,7 @@ impl Drop for WakeOnDrop {
 #[derive(Debug)]
 pub(crate) struct WorkerSender<T> {
     queue: Sender<T>,
-    /// Dropped after the queue.
+    /// Declared after `queue`, so that the receiver is woken only once the sender is dropped.
     wakeup: WakeOnDrop,
 }
 
@@ -121,7 +122,7 @@ impl<T> WorkerSender<T> {
         self.send_quietly(item).inspect(|()| self.wake())
     }
 
-    /// Queues an item for the worker's next turn, whatever causes that.
+    /// Queues an item for the worker's next turn, without waking the worker.
     pub fn send_quietly(&self, item: T) -> Result<(), SendError<T>> {
         self.queue.send(item)
     }

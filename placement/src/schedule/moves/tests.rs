@@ -69,7 +69,8 @@ impl Scene {
         self.plan(changes, None).expect_err("it makes no sense").to_string()
     }
 
-    /// Has the region's leader do all that was asked for. `watch` sees the region after each command.
+    /// Plans the changes and executes all their commands. `watch` sees the region after each
+    /// command.
     fn change(&mut self, changes: &ReplicaChanges, mut watch: impl FnMut(&RegionReport, &str)) {
         let Plan { steps, wanted } = self.plan(changes, None).unwrap();
         let mut region = (**self.regions.get(REGION).unwrap()).clone();
