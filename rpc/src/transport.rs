@@ -1,21 +1,21 @@
 //! Raft traffic between stores.
 //!
-//! Outgoing: [`RaftTransport::send`] takes messages from any thread and never blocks. Where the
-//! cluster version allows, that thread writes them to a peer stream (see `stream`). Otherwise, and
-//! while there is no connection, they wait in a bounded queue, which a task for each store drains
-//! into one gRPC stream. If a store cannot be reached, the messages that wait for it are dropped.
+//! Outgoing: [`RaftTransport::send`] takes messages from any thread and never blocks. That thread
+//! writes them to a peer stream (see `stream`). While there is no connection, they wait in a bounded
+//! queue. If a store cannot be reached, the messages that wait for it are dropped.
 //! The region logic is notified, so that it stops streaming entries there, and Raft repeats what
 //! matters. Snapshots travel on connections of their own, so that they do not delay heartbeats.
 //!
 //! Incoming: a peer stream or a call is checked to be meant for this cluster and store, and to come
 //! from a certificate that may speak as its sender. Every frame and message has a checksum. A
 //! [`StreamHandler`] reads peer streams itself. [`TransportService`] serves the calls, checks the
-//! checksums of snapshots, and passes everything on to a [`RaftHandler`].
+//! checksums of snapshots, and passes everything on to a [`RaftHandler`]. Snapshots always come by
+//! gRPC, and Raft messages do so from some nodes of release 0.2.0.
 //!
 //! A region's messages from one store to another arrive in the order in which they were sent, or
 //! not at all. None arrives twice.
 
-mod checked;
+pub mod checked;
 mod link;
 mod queue;
 mod receive;
@@ -23,8 +23,8 @@ mod snapshot;
 pub(crate) mod stream;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
 
 use esker_common::quota::Quota;
 use futures_util::future::BoxFuture;
@@ -34,8 +34,7 @@ use tokio::runtime::Handle;
 use crate::channel::Dialer;
 use crate::proto::esker::RaftMessage;
 
-pub use checked::CheckedServer;
-pub use link::{MAX_BATCH_BYTES, MAX_BATCH_MESSAGES};
+pub use link::MAX_BATCH_MESSAGES;
 pub use queue::{Full, MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES};
 pub use receive::{RaftHandler, SnapshotBusy, SnapshotSink, TransportService};
 pub use snapshot::{
@@ -103,7 +102,7 @@ struct Shared {
     cluster_id: u64,
     runtime: Handle,
     snapshots: snapshot::Limits,
-    streams: OnceLock<StreamOptions>,
+    streams: StreamOptions,
     /// Counts the bytes that wait for all stores together, against `max_queued_bytes`.
     queued: Arc<Quota>,
     max_queued_bytes: AtomicUsize,
@@ -120,15 +119,19 @@ impl Shared {
 
 impl RaftTransport {
     /// A transport that connects only when something is sent. Its tasks run on `runtime`.
+    ///
+    /// # Panics
+    /// If the number of lanes is out of range.
     pub fn new(
         resolver: Arc<dyn AddressResolver>,
         self_store: u64,
         cluster_id: u64,
         runtime: Handle,
         events: Arc<dyn TransportEvents>,
+        streams: StreamOptions,
     ) -> Self {
+        assert!((1..=MAX_LANES).contains(&streams.lanes), "{} lanes", streams.lanes);
         let snapshots = snapshot::Limits::new(DEFAULT_SNAPSHOT_BYTES_PER_SECOND);
-        let streams = OnceLock::new();
         let max_queued_bytes = AtomicUsize::new(usize::MAX);
         let shared = Shared {
             queued: Quota::new(usize::MAX),
@@ -142,15 +145,6 @@ impl RaftTransport {
             snapshots,
         };
         RaftTransport { shared: Arc::new(shared), links: Arc::default() }
-    }
-
-    /// Uses peer streams from when the gate allows them. Otherwise all messages go by gRPC.
-    ///
-    /// # Panics
-    /// If it is called twice, or the number of lanes is out of range.
-    pub fn enable_streams(&self, options: StreamOptions) {
-        assert!((1..=MAX_LANES).contains(&options.lanes), "{} lanes", options.lanes);
-        assert!(self.shared.streams.set(options).is_ok(), "a region's lane never changes");
     }
 
     /// How fast all snapshots together may be sent, from the next block on.

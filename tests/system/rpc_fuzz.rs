@@ -26,7 +26,6 @@ use esker_rpc::proto::esker::admin_client::AdminClient;
 use esker_rpc::proto::esker::command::RegionSnapshot;
 use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::proto::esker::snapshot_chunk::Part;
-use esker_rpc::proto::esker::transport_client::TransportClient;
 use esker_rpc::proto::esker::{
     AddMemberRequest, CancelOperatorRequest, ChangeReplicasRequest, ChangeSetting,
     CheckRegionRequest, Consensus, CreateRegionRequest, Gone, HandOverRequest, KeyBounds,
@@ -43,6 +42,7 @@ use esker_rpc::proto::metapb::{self, Peer, Region};
 use esker_rpc::proto::tikvpb::BatchCommandsRequest;
 use esker_rpc::proto::tikvpb::batch_commands_request::{Request as Batched, request::Cmd};
 use esker_rpc::proto::{keyspacepb, kvrpcpb, pdpb};
+use esker_rpc::transport::checked;
 use prost::Message;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -100,7 +100,18 @@ impl Decoder for Raw {
 }
 
 /// Sends messages to a method, and reads its responses. Each service may refuse them in its own way.
-async fn call(channel: Channel, path: &'static str, messages: Vec<Bytes>) -> Result<(), Status> {
+async fn call(
+    channel: Channel,
+    path: &'static str,
+    mut messages: Vec<Bytes>,
+) -> Result<(), Status> {
+    if path.starts_with("/esker.Transport/") {
+        for message in &mut messages {
+            let mut with_checksum = Vec::new();
+            checked::write(message, &mut with_checksum);
+            *message = with_checksum.into();
+        }
+    }
     let mut client = tonic::client::Grpc::new(channel);
     let talk = async {
         client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -775,8 +786,7 @@ async fn a_malformed_entry_from_a_real_leader_stops_no_store_neither_now_nor_at_
                     messages: vec![message],
                 };
                 let address = operator.address(to.store.0).await.expect("an address");
-                TransportClient::new(channel(&address))
-                    .raft(tokio_stream::once(batch))
+                checked::raft(channel(&address), tokio_stream::once(batch))
                     .await
                     .expect("the stream is taken");
             }

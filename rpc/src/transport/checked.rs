@@ -1,8 +1,7 @@
 //! The gRPC calls of the transport, with a checksum on every message.
 //!
-//! The sender puts the CRC32C of a message before it, as a field that the schema does not have. A
-//! store of an earlier release skips that field and sends none. Once a call has had a checksum, all
-//! its messages need one.
+//! The sender puts the CRC32C of a message before it, as a field that the schema does not have.
+//! The receiver refuses a message without one.
 
 use std::convert::Infallible;
 use std::marker::PhantomData;
@@ -32,8 +31,11 @@ const SNAPSHOT: &str = "/esker.Transport/Snapshot";
 /// The key of field 2047, a `fixed32`.
 const CHECKSUM_KEY: [u8; 2] = [0xfd, 0x7f];
 
-/// Calls `Raft`.
-pub(super) async fn raft(
+/// Calls `Raft`, as a node of release 0.2.0 does that sends on no peer stream.
+///
+/// # Errors
+/// The receiver's refusal, or the failure of the connection.
+pub async fn raft(
     channel: Channel,
     batches: impl Stream<Item = RaftBatch> + Send + 'static,
 ) -> Result<Response<RaftDone>, Status> {
@@ -41,7 +43,10 @@ pub(super) async fn raft(
 }
 
 /// Calls `Snapshot`.
-pub(super) async fn snapshot(
+///
+/// # Errors
+/// The receiver's refusal, or the failure of the connection.
+pub async fn snapshot(
     channel: Channel,
     chunks: impl Stream<Item = SnapshotChunk> + Send + 'static,
 ) -> Result<Response<SnapshotDone>, Status> {
@@ -109,40 +114,36 @@ fn serve<Out: Message + 'static, In: Message + Default + 'static>(
 }
 
 /// The codec of one call, and each of its halves.
-struct Checked<Out, In> {
-    has_checksums: bool,
-    messages: PhantomData<fn(Out) -> In>,
-}
+struct Checked<Out, In>(PhantomData<fn(Out) -> In>);
 
 impl<Out, In> Checked<Out, In> {
     fn new() -> Self {
-        Checked { has_checksums: false, messages: PhantomData }
+        Checked(PhantomData)
     }
 }
 
-impl<Out: Message, In: Message + Default> Checked<Out, In> {
-    fn write(message: &Out, buffer: &mut impl BufMut) {
-        let bytes = message.encode_to_vec();
-        buffer.put_slice(&CHECKSUM_KEY);
-        buffer.put_u32_le(crc32c(&bytes));
-        buffer.put_slice(&bytes);
-    }
+/// Appends an encoded message to `buffer`, behind its checksum.
+pub fn write(message: &[u8], buffer: &mut impl BufMut) {
+    buffer.put_slice(&CHECKSUM_KEY);
+    buffer.put_u32_le(crc32c(message));
+    buffer.put_slice(message);
+}
 
-    fn read(&mut self, mut bytes: Bytes) -> Result<In, Status> {
-        let length = bytes.len();
-        let corrupt =
-            || Status::data_loss(format!("a message of {length} bytes has the wrong checksum"));
-        if bytes.starts_with(&CHECKSUM_KEY) {
-            self.has_checksums = true;
-            bytes.advance(CHECKSUM_KEY.len());
-            if bytes.try_get_u32_le().ok() != Some(crc32c(&bytes)) {
-                return Err(corrupt());
-            }
-        } else if self.has_checksums {
-            return Err(corrupt());
-        }
-        In::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+/// Verifies the checksum that [`write()`] has added, and decodes the message.
+fn read<M: Message + Default>(mut bytes: Bytes) -> Result<M, Status> {
+    let length = bytes.len();
+    if !bytes.starts_with(&CHECKSUM_KEY) {
+        return Err(Status::data_loss(
+            "a message has no checksum; if its sender runs Esker 0.1.0, stop all nodes and upgrade \
+             them together",
+        ));
     }
+    bytes.advance(CHECKSUM_KEY.len());
+    if bytes.try_get_u32_le().ok() != Some(crc32c(&bytes)) {
+        let why = format!("a message of {length} bytes has the wrong checksum");
+        return Err(Status::data_loss(why));
+    }
+    M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
 impl<Out: Message + 'static, In: Message + Default + 'static> Codec for Checked<Out, In> {
@@ -165,7 +166,7 @@ impl<Out: Message, In: Message + Default> Encoder for Checked<Out, In> {
     type Error = Status;
 
     fn encode(&mut self, message: Out, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        Self::write(&message, buffer);
+        write(&message.encode_to_vec(), buffer);
         Ok(())
     }
 }
@@ -175,7 +176,7 @@ impl<Out: Message, In: Message + Default> Decoder for Checked<Out, In> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<In>, Status> {
-        self.read(buffer.copy_to_bytes(buffer.remaining())).map(Some)
+        read(buffer.copy_to_bytes(buffer.remaining())).map(Some)
     }
 }
 
@@ -184,33 +185,18 @@ mod tests {
     use super::*;
     use crate::proto::esker::RaftMessage;
 
-    type Batches = Checked<RaftBatch, RaftBatch>;
-
-    fn batch() -> (RaftBatch, Vec<u8>) {
+    #[test]
+    fn a_flipped_bit_or_a_missing_end_fails_the_call() {
         let messages = vec![RaftMessage { region_id: 77, ..Default::default() }; 3];
         let batch = RaftBatch { cluster_id: 7, from_store: 1, to_store: 2, messages };
         let mut bytes = Vec::new();
-        Batches::write(&batch, &mut bytes);
-        (batch, bytes)
-    }
-
-    #[test]
-    fn stores_with_and_without_checksums_read_each_other() {
-        let (batch, bytes) = batch();
-        assert_eq!(RaftBatch::decode(&bytes[..]).unwrap(), batch);
-        assert_eq!(Batches::new().read(batch.encode_to_vec().into()).unwrap(), batch);
-    }
-
-    #[test]
-    fn a_flipped_bit_or_a_missing_end_fails_the_call() {
-        let (batch, bytes) = batch();
-        let mut call = Batches::new();
-        assert_eq!(call.read(bytes.clone().into()).unwrap(), batch);
+        write(&batch.encode_to_vec(), &mut bytes);
+        assert_eq!(read::<RaftBatch>(bytes.clone().into()).unwrap(), batch);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             for corrupt in [flipped, bytes[..bit / 8].to_vec()] {
-                let status = call.read(corrupt.into()).expect_err("it is corrupt");
+                let status = read::<RaftBatch>(corrupt.into()).expect_err("it is corrupt");
                 assert_eq!(status.code(), tonic::Code::DataLoss, "bit {bit}");
             }
         }

@@ -1,26 +1,19 @@
-//! The link to one store: its task connects by peer streams or by gRPC, and again after a failure.
+//! The link to one store: its task opens the peer streams, and opens them again after a failure.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use esker_common::backoff::Backoff;
 use esker_common::repeat::Repeated;
-use esker_model::Feature;
-use futures_util::{Stream, stream};
 use parking_lot::RwLock;
 
 use super::queue::{Full, Overflow, Queue};
-use super::stream::hello::{Hello, Refusal};
+use super::stream::hello::Hello;
 use super::stream::outbound::Lanes;
-use super::{Outgoing, Shared, StreamOptions, checked};
-use crate::channel;
-use crate::proto::esker::RaftBatch;
+use super::{Outgoing, Shared};
 
-/// Messages in one batch on the wire.
+/// The most messages in one frame.
 pub const MAX_BATCH_MESSAGES: usize = 1024;
-
-/// Bytes of one gRPC batch, unless one message alone is larger.
-pub const MAX_BATCH_BYTES: usize = 4 << 20;
 
 /// The first wait after a failure to reach a store.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -34,9 +27,6 @@ const STABLE_STREAM_AGE: Duration = Duration::from_secs(5);
 
 /// A stream that lived this long shows that the store is back.
 const RECOVERED_STREAM_AGE: Duration = Duration::from_secs(1);
-
-/// How long gRPC is used for a store that did not speak peer streams, before they are tried again.
-const STREAM_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The way to one store. Dropping it ends its task.
 pub(super) struct Link(Arc<State>);
@@ -68,8 +58,8 @@ impl Link {
         let State { store, shared, queue, lanes } = &*self.0;
         let lanes = lanes.read();
         let limit = shared.queue_limit();
-        let pushed = match lanes.as_ref().zip(shared.streams.get()) {
-            Some((lanes, options)) => lanes.send(messages, &*options.lane_key, limit),
+        let pushed = match lanes.as_ref() {
+            Some(lanes) => lanes.send(messages, &*shared.streams.lane_key, limit),
             None => queue.push(messages.map(Outgoing::into_message).collect(), limit),
         };
         pushed.inspect_err(count_overflow).map_err(|Overflow { messages, bytes, .. }| Full {
@@ -153,70 +143,28 @@ impl State {
 
     /// Connects, and sends until the connection breaks or the queue is closed. Calls `on_recovered`
     /// once a connection has lived for a while.
-    async fn send_until_broken(
-        self: &Arc<Self>,
-        mut on_recovered: impl FnMut(),
-    ) -> Result<(), Broken> {
-        let address = self.shared.resolver.address(self.store).await;
+    async fn send_until_broken(&self, on_recovered: impl FnOnce()) -> Result<(), Broken> {
+        let Shared { resolver, streams, queued, .. } = &*self.shared;
+        let address = resolver.address(self.store).await;
         let address = address.map_err(|reason| format!("no address: {reason}"))?;
-        let dialer = self.shared.resolver.dialer();
-        let mut streams_from = Instant::now();
-        while !self.queue.is_closed() {
-            if let Some(options) = self.streams_due(streams_from) {
-                match Lanes::connect(&dialer, &address, self.hello(options), &self.shared.queued)
-                    .await
-                {
-                    Ok(lanes) => {
-                        self.count_connections(&address, options.lanes);
-                        let sending = self.send_on_lanes(lanes, options, &address);
-                        return while_connected(sending, &mut on_recovered).await;
-                    }
-                    Err(Refusal::Failed(reason)) => {
-                        return Err(format!("{address}: {reason}").into());
-                    }
-                    Err(Refusal::Unsupported) => {
-                        streams_from = Instant::now() + STREAM_RETRY_INTERVAL
-                    }
-                }
-            }
-            let connection = dialer.connect(&address).await?;
-            self.count_connections(&address, 1);
-            // The response shows that the store has taken every batch, so nothing overtakes them.
-            let call = checked::raft(connection.clone(), Arc::clone(self).batches(streams_from));
-            while_connected(call, &mut on_recovered)
-                .await
-                .map_err(|status| format!("{address}: {}", channel::describe(&status)))?;
-            if self.streams_due(streams_from).is_none() {
-                return Err(format!("{address}: the store ended the stream").into());
-            }
-        }
-        Ok(())
-    }
-
-    /// The options of peer streams, if they are allowed and the time to try them has come.
-    fn streams_due(&self, from: Instant) -> Option<&StreamOptions> {
-        let options = self.shared.streams.get()?;
-        (options.gate.allows(Feature::PeerStreams) && Instant::now() >= from).then_some(options)
-    }
-
-    /// The hello of the first lane.
-    fn hello(&self, options: &StreamOptions) -> Hello {
-        let Shared { cluster_id, self_store: from_store, .. } = *self.shared;
-        Hello { cluster_id, from_store, to_store: self.store, lane: 0, lanes: options.lanes as u8 }
-    }
-
-    fn count_connections(&self, address: &str, count: usize) {
-        metrics::counter!("esker_transport_connections_total").increment(count as u64);
+        let hello = Hello {
+            cluster_id: self.shared.cluster_id,
+            from_store: self.shared.self_store,
+            to_store: self.store,
+            lane: 0,
+            lanes: streams.lanes as u8,
+        };
+        let dialer = resolver.dialer();
+        let lanes = Lanes::connect(&dialer, &address, hello, queued).await;
+        let lanes = lanes.map_err(|reason| format!("{address}: {reason}"))?;
+        metrics::counter!("esker_transport_connections_total").increment(streams.lanes as u64);
         tracing::debug!(store = self.store, %address, "connected to a store");
+        while_connected(self.send_on_lanes(lanes, &address), on_recovered).await
     }
 
     /// Lets senders write to the lanes, until one of them breaks or the queue is closed.
-    async fn send_on_lanes(
-        &self,
-        lanes: Lanes,
-        options: &StreamOptions,
-        address: &str,
-    ) -> Result<(), Broken> {
+    async fn send_on_lanes(&self, lanes: Lanes, address: &str) -> Result<(), Broken> {
+        let options = &self.shared.streams;
         let lanes = Arc::new(lanes);
         {
             let mut current = self.lanes.write();
@@ -235,19 +183,6 @@ impl State {
         ended.map_err(|error| Broken {
             reason: format!("{address}: {error}"),
             unsent: lanes.unsent(),
-        })
-    }
-
-    /// The queue as a stream of gRPC batches, which ends when peer streams are due.
-    fn batches(self: Arc<Self>, streams_from: Instant) -> impl Stream<Item = RaftBatch> + Send {
-        stream::unfold(self, move |link| async move {
-            if link.streams_due(streams_from).is_some() {
-                return None;
-            }
-            let messages = link.queue.take(MAX_BATCH_MESSAGES, MAX_BATCH_BYTES).await?;
-            metrics::histogram!("esker_transport_batch_messages").record(messages.len() as f64);
-            let Shared { cluster_id, self_store: from_store, .. } = *link.shared;
-            Some((RaftBatch { cluster_id, from_store, to_store: link.store, messages }, link))
         })
     }
 }

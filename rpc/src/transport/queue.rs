@@ -1,6 +1,5 @@
-//! The bounded queue of messages that wait for one store.
+//! The bounded queue of messages that wait for the connection to one store.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use esker_common::quota::{Permit, Quota};
@@ -59,7 +58,7 @@ pub(super) struct Queue {
 
 #[derive(Default)]
 struct Waiting {
-    messages: VecDeque<(usize, RaftMessage)>,
+    messages: Vec<RaftMessage>,
     /// Holds the bytes of the messages.
     permit: Permit,
     /// No more messages will come, because the transport is gone.
@@ -84,7 +83,7 @@ impl Queue {
             for (size, message) in sizes.into_iter().zip(messages) {
                 if has_capacity(waiting.messages.len(), bytes, size, limit) {
                     bytes += size;
-                    waiting.messages.push_back((size, message));
+                    waiting.messages.push(message);
                 } else {
                     outcome = Err(Overflow::after(outcome, waiting.messages.len(), bytes));
                 }
@@ -93,27 +92,6 @@ impl Queue {
         }
         self.pushed.notify_one();
         outcome
-    }
-
-    /// Waits for messages and returns all that are ready, up to the bounds, but at least one.
-    /// `None` once the queue is closed and empty.
-    pub(super) async fn take(
-        &self,
-        max_messages: usize,
-        max_bytes: usize,
-    ) -> Option<Vec<RaftMessage>> {
-        loop {
-            {
-                let mut waiting = self.waiting.lock();
-                if !waiting.messages.is_empty() {
-                    return Some(waiting.take(max_messages, max_bytes));
-                }
-                if waiting.closed {
-                    return None;
-                }
-            }
-            self.pushed.notified().await;
-        }
     }
 
     /// Waits until there is something to send. Returns `false` once the queue is closed.
@@ -136,7 +114,7 @@ impl Queue {
     pub(super) fn drain(&self) -> impl ExactSizeIterator<Item = RaftMessage> + use<> {
         let mut waiting = self.waiting.lock();
         waiting.permit.resize(0);
-        std::mem::take(&mut waiting.messages).into_iter().map(|(_, message)| message)
+        std::mem::take(&mut waiting.messages).into_iter()
     }
 
     /// Completes when the queue is closed.
@@ -153,28 +131,6 @@ impl Queue {
 
     pub(super) fn is_closed(&self) -> bool {
         self.waiting.lock().closed
-    }
-}
-
-impl Waiting {
-    fn take(&mut self, max_messages: usize, max_bytes: usize) -> Vec<RaftMessage> {
-        let mut batch = Vec::with_capacity(self.messages.len().min(max_messages));
-        let mut bytes = 0;
-        while let Some((size, _)) = self.messages.front() {
-            let full = batch.len() >= max_messages || bytes + size > max_bytes;
-            if full && !batch.is_empty() {
-                break;
-            }
-            let Some((size, message)) = self.messages.pop_front() else {
-                break;
-            };
-            bytes += size;
-            batch.push(message);
-        }
-        let left = self.permit.bytes() - bytes;
-        self.permit.resize(left);
-        debug_assert!(!self.messages.is_empty() || left == 0, "an empty queue has no bytes");
-        batch
     }
 }
 
@@ -223,21 +179,5 @@ mod tests {
         assert!(total.used() < LIMIT);
         drop(queues);
         assert_eq!(total.used(), 0);
-    }
-
-    #[tokio::test]
-    async fn a_batch_keeps_the_order_and_stops_at_its_bounds() {
-        let queue = Queue::default();
-        queue
-            .push((1..=5).map(|region| message(region, 100)).collect(), MAX_QUEUED_BYTES)
-            .expect("they fit");
-        let regions = |batch: Option<Vec<RaftMessage>>| -> Vec<u64> {
-            batch.expect("open").iter().map(|message| message.region_id).collect()
-        };
-        assert_eq!(regions(queue.take(2, 1 << 20).await), [1, 2]);
-        assert_eq!(regions(queue.take(10, 250).await), [3, 4]);
-        assert_eq!(regions(queue.take(10, 1).await), [5], "one message always fits");
-        queue.close();
-        assert!(queue.take(10, 1).await.is_none());
     }
 }

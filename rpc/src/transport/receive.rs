@@ -7,7 +7,8 @@ use esker_model::StoreId;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{CheckedServer, SnapshotError};
+use super::SnapshotError;
+use super::checked::CheckedServer;
 use crate::auth::Access;
 use crate::proto::esker::snapshot_chunk::Part;
 use crate::proto::esker::transport_server::Transport;

@@ -21,8 +21,6 @@ use std::io::{Read, Write};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use esker_model::FeatureGate;
-
 use super::RaftHandler;
 
 /// The most connections on which one store sends messages to another.
@@ -43,8 +41,6 @@ pub trait ByteStream: Read + Write + AsFd + Send + 'static {
 
 /// How a transport uses peer streams.
 pub struct StreamOptions {
-    /// Until it allows peer streams, messages go by gRPC.
-    pub gate: FeatureGate,
     /// Connections to each store: 1 to [`MAX_LANES`].
     pub lanes: usize,
     /// A number for a region that never changes. Its remainder by `lanes` is the region's lane.

@@ -1,4 +1,4 @@
-//! Peer streams between a transport and a port: order, backlog, failures, and the fallback to gRPC.
+//! Peer streams between a transport and a port: order, backlog and failures. Also messages that come by gRPC.
 
 #[cfg(feature = "tls")]
 mod tls;
@@ -7,14 +7,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use esker_model::{ClusterVersion, FeatureGate};
 use esker_rpc::channel::Dialer;
-use esker_rpc::proto::esker::{Consensus, RaftMessage, SnapshotHead, raft_message};
+use esker_rpc::proto::esker::transport_client::TransportClient;
+use esker_rpc::proto::esker::{Consensus, RaftBatch, RaftMessage, SnapshotHead, raft_message};
 use esker_rpc::server::{ConnectionLimits, PortOptions};
 use esker_rpc::transport::{
     AddressResolver, InboundStream, MAX_QUEUED_BYTES, RaftHandler, RaftTransport, Received, Record,
     SentSnapshot, SnapshotError, SnapshotOutcome, SnapshotSink, StreamHandler, StreamOptions,
-    TransportEvents, TransportService,
+    TransportEvents, TransportService, checked,
 };
 use futures_util::future::BoxFuture;
 use prost::Message;
@@ -22,6 +22,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tonic::Status;
 use tonic::service::Routes;
 
 use crate::support::{Server, soon};
@@ -83,25 +84,18 @@ impl TransportEvents for Sender {
 
 struct Options {
     cluster: u64,
-    version: ClusterVersion,
     lanes: usize,
     port_speaks_streams: bool,
     connections: usize,
 }
 
-const USUAL: Options = Options {
-    cluster: CLUSTER,
-    version: ClusterVersion::LATEST,
-    lanes: 1,
-    port_speaks_streams: true,
-    connections: 16,
-};
+const USUAL: Options =
+    Options { cluster: CLUSTER, lanes: 1, port_speaks_streams: true, connections: 16 };
 
 /// The transport of store 1, and the port of the others.
 struct Pair {
     server: Server,
     transport: RaftTransport,
-    gate: FeatureGate,
     streams: UnboundedReceiver<InboundStream>,
     by_grpc: UnboundedReceiver<u64>,
     unreachable: UnboundedReceiver<u64>,
@@ -123,21 +117,29 @@ impl Pair {
         let (to_unreachable, unreachable) = unbounded_channel();
         let sender =
             Arc::new(Sender { address: server.address, dialer, unreachable: to_unreachable });
-        let transport =
-            RaftTransport::new(sender.clone(), 1, options.cluster, Handle::current(), sender);
-        let gate = FeatureGate::new(options.version);
-        let lane_key = Box::new(|region: u64| region as usize);
-        transport.enable_streams(StreamOptions {
-            gate: gate.clone(),
-            lanes: options.lanes,
-            lane_key,
-        });
-        Pair { server, transport, gate, streams, by_grpc, unreachable }
+        let lanes =
+            StreamOptions { lanes: options.lanes, lane_key: Box::new(|region| region as usize) };
+        let transport = RaftTransport::new(
+            sender.clone(),
+            1,
+            options.cluster,
+            Handle::current(),
+            sender,
+            lanes,
+        );
+        Pair { server, transport, streams, by_grpc, unreachable }
     }
 
     fn send(&self, to: u64, regions: impl Iterator<Item = u64>) {
         let messages = regions.map(|region| message(region, 0));
         self.transport.send(to, messages).expect("the queue is not full");
+    }
+
+    /// Sends to store 2 as a placement member of release 0.2.0 does.
+    async fn send_by_grpc(&self, dialer: &Dialer, batch: RaftBatch) -> Result<(), Status> {
+        let address = self.server.address.to_string();
+        let channel = dialer.connect(&address).await.map_err(Status::unavailable)?;
+        soon("a response", checked::raft(channel, tokio_stream::once(batch))).await.map(drop)
     }
 
     async fn stream(&mut self) -> InboundStream {
@@ -159,8 +161,13 @@ fn message(region_id: u64, size: usize) -> RaftMessage {
     RaftMessage { region_id, content, ..Default::default() }
 }
 
+fn batch(regions: std::ops::Range<u64>) -> RaftBatch {
+    let messages = regions.map(|region| message(region, 0)).collect();
+    RaftBatch { cluster_id: CLUSTER, from_store: 1, to_store: 2, messages }
+}
+
 /// The regions of the next messages, or of those before the stream's end.
-async fn read(stream: &mut InboundStream, count: usize) -> Vec<u64> {
+pub async fn read(stream: &mut InboundStream, count: usize) -> Vec<u64> {
     let mut regions = Vec::new();
     let reading = async {
         while regions.len() < count {
@@ -325,28 +332,23 @@ async fn an_unfinished_or_malformed_hello_keeps_nobody_out() {
 }
 
 #[tokio::test]
-async fn a_port_without_peer_streams_gets_every_message_by_grpc() {
+async fn a_port_without_peer_streams_is_unreachable() {
     let mut pair = Pair::start(Options { port_speaks_streams: false, ..USUAL }).await;
-    pair.send(2, 0..100);
-    for region in 0..100 {
-        assert_eq!(soon("a message", pair.by_grpc.recv()).await, Some(region));
-    }
-    assert!(pair.unreachable.is_empty());
+    pair.send(2, 0..1);
+    assert_eq!(soon("an event", pair.unreachable.recv()).await, Some(2));
+    assert!(pair.by_grpc.is_empty());
     pair.server.stop().await;
 }
 
 #[tokio::test]
-async fn messages_move_to_a_stream_when_the_cluster_version_rises_and_none_is_lost() {
-    let mut pair = Pair::start(Options { version: ClusterVersion::V0_1, ..USUAL }).await;
-    pair.send(2, 0..1);
-    assert_eq!(soon("a message", pair.by_grpc.recv()).await, Some(0));
-    assert!(pair.streams.is_empty());
-    pair.gate.advance(ClusterVersion::V0_2);
-    pair.send(2, 1..5_000);
-    let mut stream = pair.stream().await;
-    let mut regions: Vec<u64> = std::iter::from_fn(|| pair.by_grpc.try_recv().ok()).collect();
-    regions.extend(read(&mut stream, 4_999 - regions.len()).await);
-    assert!(regions.into_iter().eq(1..5_000));
-    assert!(pair.unreachable.is_empty());
+async fn messages_by_grpc_arrive_in_order_but_not_without_a_checksum() {
+    let mut pair = Pair::start(USUAL).await;
+    let mut unchecked = TransportClient::connect(pair.server.url()).await.expect("it listens");
+    let refusal = unchecked.raft(tokio_stream::once(batch(7..8))).await.expect_err("a refusal");
+    assert!(refusal.message().contains("Esker 0.1.0, stop all nodes"), "{refusal}");
+    pair.send_by_grpc(&Dialer::default(), batch(0..100)).await.expect("it has a checksum");
+    for region in 0..100 {
+        assert_eq!(soon("a message", pair.by_grpc.recv()).await, Some(region));
+    }
     pair.server.stop().await;
 }

@@ -1,7 +1,7 @@
 //! Servers that tests start, stop and start again.
 
 use std::future::Future;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +20,8 @@ use tonic::service::Routes;
 /// Far longer than anything here takes. A test that waits so long has failed.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
+pub const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
 /// Waits for something that must happen.
 pub async fn soon<T>(what: &str, event: impl Future<Output = T>) -> T {
     match tokio::time::timeout(TIMEOUT, event).await {
@@ -37,7 +39,7 @@ pub struct Server {
 
 impl Server {
     pub async fn start(routes: Routes) -> Self {
-        Self::start_at("127.0.0.1:0".parse().expect("an address"), routes).await
+        Self::start_at(ANY_PORT, routes).await
     }
 
     /// Starts a server at the address of an earlier one.
@@ -66,7 +68,11 @@ impl Server {
     }
 
     pub async fn start_with(options: PortOptions, routes: Routes) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        Self::start_with_at(ANY_PORT, options, routes).await
+    }
+
+    pub async fn start_with_at(address: SocketAddr, options: PortOptions, routes: Routes) -> Self {
+        let listener = TcpListener::bind(address).await.expect("a free port");
         let address = listener.local_addr().expect("a bound address");
         let (stop, stopped) = oneshot::channel();
         let (http, shutdown) = (axum::Router::new(), async { _ = stopped.await });

@@ -4,16 +4,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::snapshot_chunk::Part;
-use esker_rpc::proto::esker::transport_client::TransportClient;
 use esker_rpc::proto::esker::{
     RaftBatch, RaftMessage, SnapshotBlock, SnapshotChunk, SnapshotHead, SnapshotTail,
 };
 use esker_rpc::proto::metapb::Peer;
+use esker_rpc::server::PortOptions;
 use esker_rpc::transport::{
-    AddressResolver, MAX_CONCURRENT_SNAPSHOTS, MAX_QUEUED_MESSAGES, MAX_WAITING_SNAPSHOTS,
-    RaftHandler, RaftTransport, SentSnapshot, SnapshotBusy, SnapshotError, SnapshotOutcome,
-    SnapshotPart, SnapshotSink, SnapshotSource, TransportEvents, TransportService,
+    AddressResolver, InboundStream, MAX_CONCURRENT_SNAPSHOTS, MAX_QUEUED_MESSAGES,
+    MAX_WAITING_SNAPSHOTS, RaftHandler, RaftTransport, SentSnapshot, SnapshotBusy, SnapshotError,
+    SnapshotOutcome, SnapshotPart, SnapshotSink, SnapshotSource, StreamHandler, StreamOptions,
+    TransportEvents, TransportService, checked,
 };
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -22,7 +24,8 @@ use tokio::sync::mpsc;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
-use crate::support::{Server, soon};
+use crate::peer_streams::read;
+use crate::support::{ANY_PORT, Server, soon};
 
 const CLUSTER: u64 = 77;
 const SENDER: u64 = 1;
@@ -73,6 +76,19 @@ impl RaftHandler for Receiver {
     }
 }
 
+impl StreamHandler for Receiver {
+    fn take_stream(&self, mut stream: InboundStream) {
+        let (seen, from) = (self.seen.clone(), stream.hello().from_store);
+        tokio::spawn(async move {
+            while let regions @ [_, ..] = &read(&mut stream, 1).await[..] {
+                for &region in regions {
+                    let _ = seen.send(Seen::Raft { from, region });
+                }
+            }
+        });
+    }
+}
+
 struct Sink {
     seen: mpsc::UnboundedSender<Seen>,
     blocks: Vec<(u32, Bytes)>,
@@ -107,6 +123,15 @@ fn receiver(refuses: bool) -> (Routes, mpsc::UnboundedReceiver<Seen>) {
     (Routes::new(service.into_server()), sees)
 }
 
+/// A port that takes peer streams, too.
+async fn serve(address: SocketAddr) -> (Server, mpsc::UnboundedReceiver<Seen>) {
+    let (seen, sees) = mpsc::unbounded_channel();
+    let receiver = Arc::new(Receiver { seen, refuses: false });
+    let routes = Routes::new(TransportService::new(receiver.clone()).into_server());
+    let options = PortOptions { peers: Some(receiver), ..Default::default() };
+    (Server::start_with_at(address, options, routes).await, sees)
+}
+
 /// Knows one address, or none, or never responds, or does so for one store alone.
 enum Resolver {
     At(Mutex<SocketAddr>),
@@ -116,7 +141,7 @@ enum Resolver {
 }
 
 impl AddressResolver for Resolver {
-    fn dialer(&self) -> esker_rpc::channel::Dialer {
+    fn dialer(&self) -> Dialer {
         Default::default()
     }
 
@@ -163,7 +188,9 @@ fn sender(
     let resolver = Arc::new(resolver);
     let resolving: Arc<dyn AddressResolver> = resolver.clone();
     let events = Arc::new(Events(events));
-    let transport = RaftTransport::new(resolving, SENDER, cluster, Handle::current(), events);
+    let streams = StreamOptions { lanes: 1, lane_key: Box::new(|_| 0) };
+    let transport =
+        RaftTransport::new(resolving, SENDER, cluster, Handle::current(), events, streams);
     (transport, reported, resolver)
 }
 
@@ -202,8 +229,7 @@ async fn send_until_seen(
 
 #[tokio::test]
 async fn messages_of_many_regions_arrive_in_the_order_in_which_they_were_sent() {
-    let (routes, mut sees) = receiver(false);
-    let server = Server::start(routes).await;
+    let (server, mut sees) = serve(ANY_PORT).await;
     let (transport, _events, _) = sender(to(&server), CLUSTER);
     for region in 0..5_000 {
         transport.send(RECEIVER, vec![message(region)]).expect("the queue is not full");
@@ -217,26 +243,22 @@ async fn messages_of_many_regions_arrive_in_the_order_in_which_they_were_sent() 
 
 #[tokio::test]
 async fn a_peer_that_comes_back_is_reached_again_and_its_absence_is_reported() {
-    let (routes, mut sees) = receiver(false);
-    let server = Server::start(routes).await;
+    let (server, mut sees) = serve(ANY_PORT).await;
     let (transport, mut events, _) = sender(to(&server), CLUSTER);
     send_until_seen(&transport, &mut sees, 1).await;
     let address = server.stop().await;
     assert_eq!(soon("an event", events.recv()).await, Some(Event::Unreachable(RECEIVER)));
-    let (routes, mut sees) = receiver(false);
-    let server = Server::start_at(address, routes).await;
+    let (server, mut sees) = serve(address).await;
     send_until_seen(&transport, &mut sees, 2).await;
     server.stop().await;
 }
 
 #[tokio::test]
 async fn a_peer_that_moves_is_found_at_its_new_address() {
-    let (routes, mut sees) = receiver(false);
-    let server = Server::start(routes).await;
+    let (server, mut sees) = serve(ANY_PORT).await;
     let (transport, _events, resolver) = sender(to(&server), CLUSTER);
     send_until_seen(&transport, &mut sees, 1).await;
-    let (routes, mut sees) = receiver(false);
-    let moved = Server::start(routes).await;
+    let (moved, mut sees) = serve(ANY_PORT).await;
     if let Resolver::At(address) = &*resolver {
         *address.lock() = moved.address;
     }
@@ -269,8 +291,7 @@ async fn messages_for_an_unreachable_store_are_dropped_and_reported() {
 
 #[tokio::test]
 async fn messages_of_another_cluster_or_for_another_store_are_refused() {
-    let (routes, mut sees) = receiver(false);
-    let server = Server::start(routes).await;
+    let (server, mut sees) = serve(ANY_PORT).await;
     let (foreign, mut events, _) = sender(to(&server), CLUSTER + 1);
     foreign.send(RECEIVER, vec![message(1)]).expect("the queue is not full");
     assert_eq!(soon("an event", events.recv()).await, Some(Event::Unreachable(RECEIVER)));
@@ -278,14 +299,14 @@ async fn messages_of_another_cluster_or_for_another_store_are_refused() {
     lost.send(9, vec![message(2)]).expect("the queue is not full");
     assert_eq!(soon("an event", events.recv()).await, Some(Event::Unreachable(9)));
 
-    let mut client = TransportClient::connect(server.url()).await.expect("it listens");
+    let channel = Dialer::default().connect(&server.url()).await.expect("it listens");
     let batch = RaftBatch {
         cluster_id: CLUSTER + 1,
         from_store: SENDER,
         to_store: RECEIVER,
         messages: vec![message(3)],
     };
-    let status = client.raft(tokio_stream::once(batch)).await.expect_err("refused");
+    let status = checked::raft(channel, tokio_stream::once(batch)).await.expect_err("refused");
     assert_eq!(status.code(), Code::FailedPrecondition);
     assert!(status.message().contains("cluster 77, not to 78"), "{}", status.message());
 
@@ -421,10 +442,10 @@ async fn a_snapshot_that_is_refused_or_cannot_be_sent_has_failed() {
 
 /// Sends chunks as they are, right or wrong.
 async fn send_chunks(server: &Server, parts: Vec<Part>) -> Result<(), Status> {
-    let mut client = TransportClient::connect(server.url()).await.expect("it listens");
+    let channel = Dialer::default().connect(&server.url()).await.expect("it listens");
     let chunks = parts.into_iter().map(|part| SnapshotChunk { part: Some(part) });
     let chunks = tokio_stream::iter(chunks.collect::<Vec<_>>());
-    soon("a response", client.snapshot(chunks)).await.map(|_| ())
+    soon("a response", checked::snapshot(channel, chunks)).await.map(|_| ())
 }
 
 fn head(cluster_id: u64) -> Part {

@@ -4,7 +4,6 @@ use esker::{Credentials, Tls};
 use esker_model::StoreId;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::snapshot_chunk::Part;
-use esker_rpc::proto::esker::transport_client::TransportClient;
 use esker_rpc::proto::esker::{RaftBatch, SnapshotChunk, SnapshotHead};
 use esker_rpc::proto::kvrpcpb::ClosedTimestampsRequest;
 use esker_rpc::proto::pdpb::pd_client::PdClient;
@@ -12,6 +11,7 @@ use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use esker_rpc::proto::upgradepb::SyncStoreRequest;
 use esker_rpc::proto::upgradepb::upgrade_client::UpgradeClient;
 use esker_rpc::proto::{metapb, pdpb};
+use esker_rpc::transport::checked;
 use tokio_stream::iter;
 
 use super::{Secure, assert_denied};
@@ -33,18 +33,20 @@ async fn a_node_of_another_host_cannot_speak_as_a_store() {
         (placement.cluster_id(), secure.admin.store_at(secure.address()).await);
     let (from_store, to_store) = (store_id, store_id);
     let batch = RaftBatch { cluster_id, from_store, to_store, messages: Vec::new() };
-    TransportClient::new(secure.channel("node").await)
-        .raft(iter([batch.clone()]))
+    checked::raft(secure.channel("node").await, iter([batch.clone()]))
         .await
         .expect("its own store");
-    let mut transport = TransportClient::new(other.clone());
-    assert_denied(transport.raft(iter([batch.clone()])).await);
+    assert_denied(checked::raft(other.clone(), iter([batch.clone()])).await);
     let member = placement.get_members().await.expect("the members").members[0].member_id;
     assert_denied(
-        transport.raft(iter([RaftBatch { from_store: 1 << 63 | member, ..batch }])).await,
+        checked::raft(other.clone(), iter([RaftBatch { from_store: 1 << 63 | member, ..batch }]))
+            .await,
     );
     let head = SnapshotHead { cluster_id, from_store, to_store, message: None };
-    assert_denied(transport.snapshot(iter([SnapshotChunk { part: Some(Part::Head(head)) }])).await);
+    assert_denied(
+        checked::snapshot(other.clone(), iter([SnapshotChunk { part: Some(Part::Head(head)) }]))
+            .await,
+    );
     let closed = ClosedTimestampsRequest { store_id, ..Default::default() };
     assert_denied(TikvClient::new(other.clone()).get_closed_timestamps(closed).await);
 

@@ -3,8 +3,9 @@
 use std::fs;
 
 use esker_raft::{GroupId, LogIndex, Message, MessageBody, Stamp, Term};
-use esker_rpc::proto::esker::transport_client::TransportClient;
+use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::{Consensus, RaftBatch, RaftMessage, raft_message};
+use esker_rpc::transport::checked;
 
 use super::{all_there, put, refusal, start};
 use crate::common::process::MAX_WAIT;
@@ -45,10 +46,9 @@ async fn a_store_whose_log_has_diverged_waits_for_the_operator() {
             content: Some(raft_message::Content::Consensus(consensus)),
         }],
     };
-    let address = format!("http://{}", nodes[2].address);
-    let mut transport = TransportClient::connect(address).await.expect("a connection");
+    let channel = Dialer::default().connect(&nodes[2].address).await.expect("a connection");
     // The process may end before it responds.
-    let _ = transport.raft(tokio_stream::once(batch)).await;
+    let _ = checked::raft(channel, tokio_stream::once(batch)).await;
     let (status, log) = nodes[2].take_process().ended().await;
     assert!(!status.success() && log.contains("has another entry"), "{status}: {log}");
 

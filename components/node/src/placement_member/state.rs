@@ -53,8 +53,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// How a member's store runs.
 pub fn store_config() -> StoreConfig {
     StoreConfig {
-        // Nothing raises it. Peer streams fall back to gRPC by themselves, and placement's leader decides
-        // for each read whether a quorum can confirm it.
+        // Nothing raises it. Placement's leader decides for each read whether a quorum can confirm it.
         features: FeatureGate::new(ClusterVersion::V0_2),
         // No setting changes the members' election timeout.
         max_lease: ELECTION_TIMEOUT,

@@ -67,16 +67,16 @@ impl OpenStore {
         } = store_options;
         let events = Arc::new(Events::default());
         let runtime = tokio::runtime::Handle::current();
-        let transport = RaftTransport::new(addresses, store.0, cluster, runtime, events.clone());
-        transport.set_snapshot_rate(snapshot_rate);
-        transport.set_queue_limit(config.send_queue);
         let workers = config.workers.max(1);
-        transport.enable_streams(StreamOptions {
-            gate: config.features.clone(),
+        let streams = StreamOptions {
             lanes: workers.min(max_lanes).clamp(1, MAX_LANES),
             // So a worker has a lane to itself, and one worker of the receiver reads it.
             lane_key: Box::new(move |region| home_worker(RegionId(region), workers)),
-        });
+        };
+        let transport =
+            RaftTransport::new(addresses, store.0, cluster, runtime, events.clone(), streams);
+        transport.set_snapshot_rate(snapshot_rate);
+        transport.set_queue_limit(config.send_queue);
         let outbox = NodeOutbox {
             cluster,
             local_transport: local_transport.clone(),

@@ -26,7 +26,10 @@ const HELLO_BYTES: usize = MAGIC.len() + 1 + 3 * 8 + 2 + 4;
 /// The statuses of a response, which the length of a reason and the reason follow.
 const ACCEPTED: u8 = 0;
 const REFUSED: u8 = 1;
-const UNKNOWN_FORMAT: u8 = 2;
+
+/// The error when the other end closes the connection, or responds in another protocol.
+const NOT_ACCEPTED: &str = "it has not accepted the peer stream; if it runs Esker 0.1.0, stop all \
+                            nodes and upgrade them together";
 
 /// What a peer stream connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,14 +43,6 @@ pub struct Hello {
     pub lanes: u8,
 }
 
-/// Why a hello is not accepted.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
-    /// The other end does not speak this protocol, or not this version. It may speak gRPC.
-    Unsupported,
-    Failed(String),
-}
-
 impl Hello {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = [&MAGIC[..], &[FORMAT]].concat();
@@ -59,10 +54,10 @@ impl Hello {
         bytes
     }
 
-    fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, Refusal> {
-        let mut fields = bytes.strip_prefix(&MAGIC).ok_or(Refusal::Unsupported)?;
+    fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, String> {
+        let mut fields = bytes.strip_prefix(&MAGIC).ok_or("this is no hello of a peer stream")?;
         if fields.get_u8() != FORMAT {
-            return Err(Refusal::Unsupported);
+            return Err("the hello has an unknown format".into());
         }
         let hello = Hello {
             cluster_id: fields.get_u64_le(),
@@ -72,13 +67,11 @@ impl Hello {
             lanes: fields.get_u8(),
         };
         if fields.get_u32_le() != crc32c(&bytes[..HELLO_BYTES - 4]) {
-            return Err(Refusal::Failed("the hello has the wrong checksum".into()));
+            return Err("the hello has the wrong checksum".into());
         }
         let Hello { from_store, lane, lanes, .. } = hello;
         if from_store == 0 || lane >= lanes || usize::from(lanes) > MAX_LANES {
-            return Err(Refusal::Failed(format!(
-                "store {from_store} has no lane {lane} of {lanes}"
-            )));
+            return Err(format!("store {from_store} has no lane {lane} of {lanes}"));
         }
         Ok(hello)
     }
@@ -87,8 +80,8 @@ impl Hello {
     pub(super) async fn send(
         &self,
         socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    ) -> Result<(), Refusal> {
-        let failed = |error: io::Error| Refusal::Failed(error.to_string());
+    ) -> Result<(), String> {
+        let failed = |error: io::Error| error.to_string();
         socket.write_all(&self.encode()).await.map_err(failed)?;
         socket.flush().await.map_err(failed)?;
         let mut head = [0; MAGIC.len() + 2];
@@ -96,16 +89,16 @@ impl Hello {
         socket.read_exact(&mut head).await.map_err(|error| match error.kind() {
             // TLS has refused this node's certificate.
             io::ErrorKind::InvalidData => failed(error),
-            _ => Refusal::Unsupported,
+            _ => NOT_ACCEPTED.to_owned(),
         })?;
         match head.strip_prefix(&MAGIC) {
             Some(&[ACCEPTED, 0]) => Ok(()),
             Some(&[REFUSED, length]) => {
                 let mut reason = vec![0; usize::from(length)];
                 socket.read_exact(&mut reason).await.map_err(failed)?;
-                Err(Refusal::Failed(String::from_utf8_lossy(&reason).into_owned()))
+                Err(String::from_utf8_lossy(&reason).into_owned())
             }
-            _ => Err(Refusal::Unsupported),
+            _ => Err(NOT_ACCEPTED.to_owned()),
         }
     }
 
@@ -122,12 +115,11 @@ impl Hello {
         if let Ok(Hello { cluster_id, from_store, to_store, .. }) = hello {
             let checked = check_sender(from_store).await;
             let checked = checked.and_then(|()| check_receiver(handler, cluster_id, to_store));
-            hello = checked.map_err(Refusal::Failed).and(hello);
+            hello = checked.and(hello);
         }
         let response = match &hello {
             Ok(_) => response(ACCEPTED, ""),
-            Err(Refusal::Unsupported) => response(UNKNOWN_FORMAT, ""),
-            Err(Refusal::Failed(reason)) => refusal(reason),
+            Err(reason) => refusal(reason),
         };
         socket.write_all(&response).await.ok()?;
         socket.flush().await.ok()?;
@@ -151,7 +143,7 @@ mod tests {
 
     const HELLO: Hello = Hello { cluster_id: 7, from_store: 1, to_store: 2, lane: 1, lanes: 2 };
 
-    fn decode(bytes: &[u8]) -> Result<Hello, Refusal> {
+    fn decode(bytes: &[u8]) -> Result<Hello, String> {
         Hello::decode(bytes.try_into().expect("a hello has one length"))
     }
 
@@ -162,11 +154,11 @@ mod tests {
             let mut bytes = HELLO.encode();
             bytes[bit / 8] ^= 1 << (bit % 8);
             let refusal = decode(&bytes).expect_err("it is corrupt");
-            assert_eq!(refusal == Refusal::Unsupported, bit / 8 <= MAGIC.len(), "bit {bit}");
+            assert_eq!(refusal.contains("checksum"), bit / 8 > MAGIC.len(), "bit {bit}");
         }
         for (from_store, lane, lanes) in [(0, 0, 1), (1, 0, 0), (1, 2, 2), (1, 0, 9)] {
             let hello = Hello { from_store, lane, lanes, ..HELLO };
-            assert!(matches!(decode(&hello.encode()), Err(Refusal::Failed(_))), "{hello:?}");
+            assert!(decode(&hello.encode()).is_err_and(|why| why.contains("no lane")), "{hello:?}");
         }
     }
 }

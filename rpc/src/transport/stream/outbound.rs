@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::frame::{FrameBuilder, Outgoing};
-use super::hello::{Hello, Refusal};
+use super::hello::Hello;
 use super::{ByteStream, KEEPALIVE_INTERVAL};
 use crate::channel::{self, Dialer};
 use crate::tls::Protocol;
@@ -121,12 +121,11 @@ impl Lane {
         address: &str,
         target: impl ToSocketAddrs,
         hello: Hello,
-    ) -> Result<(Lane, SocketAddr), Refusal> {
+    ) -> Result<(Lane, SocketAddr), String> {
         let opened = dialer.open(address, target, Protocol::PeerStream).await;
-        let (mut socket, reached) = opened.map_err(|error| Refusal::Failed(error.to_string()))?;
+        let (mut socket, reached) = opened.map_err(|error| error.to_string())?;
         let response = timeout(HELLO_TIMEOUT, hello.send(&mut socket)).await;
-        response
-            .map_err(|_| Refusal::Failed(format!("no response within {HELLO_TIMEOUT:?}")))??;
+        response.map_err(|_| format!("no response within {HELLO_TIMEOUT:?}"))??;
         let (socket, resume) = socket.into_parts();
         let socket = Arc::new(socket);
         let writer = Writer { socket: resume(Box::new(Plain(Arc::clone(&socket)))), current: None };
@@ -152,8 +151,8 @@ impl Lanes {
         address: &str,
         first: Hello,
         total: &Arc<Quota>,
-    ) -> Result<Lanes, Refusal> {
-        dialer.endpoint(address).map_err(|it| Refusal::Failed(it.to_string()))?;
+    ) -> Result<Lanes, String> {
+        dialer.endpoint(address).map_err(|it| it.to_string())?;
         let (lane, reached) = Lane::open(dialer, address, channel::bare(address), first).await?;
         // A name may have several addresses, and all lanes must reach one process.
         let open = |lane| Lane::open(dialer, address, reached, Hello { lane, ..first });

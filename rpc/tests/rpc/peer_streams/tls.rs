@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use esker_model::{ClusterVersion, StoreId};
+use esker_model::StoreId;
 use esker_rpc::auth::{Directory, Guard};
 use esker_rpc::channel::Dialer;
 use esker_rpc::server::PortOptions;
@@ -10,7 +10,7 @@ use esker_rpc::tls::{Tls, TlsMode};
 use futures_util::future::BoxFuture;
 use tonic::Status;
 
-use super::{Options, Pair, USUAL, message, read};
+use super::{Options, Pair, USUAL, batch, message, read};
 use crate::pki::Ca;
 use crate::support::soon;
 
@@ -80,18 +80,17 @@ async fn only_the_node_at_a_stores_address_speaks_as_it_by_stream_or_grpc() {
         Dialer::with_tls(ca.issue("ops", "admin", &["127.0.0.1"], |_| {}).tls(&ca)),
         Dialer::with_tls(ca.issue("node", "node", &["db-2"], |_| {}).tls(&ca)),
     ];
-    for version in [ClusterVersion::V0_1, ClusterVersion::LATEST] {
-        for dialer in &impostors {
-            let mut pair = start(Options { version, ..USUAL }, dialer.clone(), &node).await;
-            pair.send(2, 0..1);
-            assert_eq!(soon("a refusal", pair.unreachable.recv()).await, Some(2));
-            assert!(pair.streams.is_empty() && pair.by_grpc.is_empty(), "{dialer:?}");
-            pair.server.stop().await;
-        }
+    for dialer in &impostors {
+        let mut pair = start(USUAL, dialer.clone(), &node).await;
+        pair.send(2, 0..1);
+        assert_eq!(soon("a refusal", pair.unreachable.recv()).await, Some(2));
+        pair.send_by_grpc(dialer, batch(0..1)).await.expect_err("a refusal");
+        assert!(pair.streams.is_empty() && pair.by_grpc.is_empty(), "{dialer:?}");
+        pair.server.stop().await;
     }
-    let options = Options { version: ClusterVersion::V0_1, ..USUAL };
-    let mut pair = start(options, Dialer::with_tls(node.clone()), &node).await;
-    pair.send(2, 7..8);
+    let dialer = Dialer::with_tls(node.clone());
+    let mut pair = start(USUAL, dialer.clone(), &node).await;
+    pair.send_by_grpc(&dialer, batch(7..8)).await.expect("it is the store's node");
     assert_eq!(soon("a message", pair.by_grpc.recv()).await, Some(7));
     pair.server.stop().await;
 }
