@@ -15,7 +15,6 @@ use std::io;
 use esker_mutants::bug;
 
 use crate::directory::{DataDir, DirError};
-use crate::ident::is_rollback_forbidden;
 use crate::log::{LogEngine, flushed_state};
 use crate::options::EngineOptions;
 use crate::wal::{self, Position, Scan, Tail};
@@ -80,13 +79,8 @@ impl DataDir {
         let loss = match self.judge_log(options)? {
             Verdict::Intact { scan, synced } => {
                 scan.truncate().map_err(self.io_error("dropping the torn tail of the WAL"))?;
-                // Release `256785e` takes a corrupt record of a recycled WAL for the end of the file.
-                let log = if is_rollback_forbidden(self.path())? {
-                    LogEngine::recover(&self.log(), options)?;
-                    LogEngine::open_recycling(&self.log(), options)?
-                } else {
-                    LogEngine::open(&self.log(), options)?
-                };
+                LogEngine::recover(&self.log(), options)?;
+                let log = LogEngine::open_recycling(&self.log(), options)?;
                 // In case RocksDB has recovered less than the scan found.
                 if log.sequence() >= synced {
                     return Ok(log);

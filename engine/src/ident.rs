@@ -2,9 +2,9 @@
 //!
 //! | format | written by | meaning |
 //! |---|---|---|
-//! | 1 | `1db0ae6` | opens only through a migration |
-//! | 2 | `256785e` and later | `256785e` can open it |
-//! | 3 | 0.2.0 and later | the layout of format 2, with content that `256785e` must not read |
+//! | 1 | early builds of 0.1.0 | opens only through a migration |
+//! | 2 | 0.1.0 and 0.2.0 | the first start raises it to format 3 |
+//! | 3 | 0.2.0 and later | the layout of format 2, with content that 0.1.0 must not read |
 //! | 4 | 0.3.0 and later | the same layout, with content that 0.2.0 must not read |
 //!
 //! The file consists of lines `name = value`. Every release ignores the lines that it does not know,
@@ -21,8 +21,11 @@ use crate::atomic_file::replace_file;
 use crate::directory::{DirError, IDENT};
 use crate::stamp::{Ident, Stamp};
 
-/// The format of a new directory: the oldest that opens without a migration.
-pub(crate) const BASE_FORMAT: u64 = 2;
+/// The oldest format that opens without a migration.
+const BASE_FORMAT: u64 = 2;
+/// The oldest format that this version leaves behind. Release 0.2.0 opens it after a rollback, and
+/// 0.1.0, which would misread the directory, refuses it.
+const MIN_WRITTEN_FORMAT: u64 = 3;
 /// The newest format that this version reads.
 pub(crate) const NEWEST_FORMAT: u64 = 4;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -112,11 +115,11 @@ pub(crate) fn identity(stamp: &Stamp) -> String {
     format!("cluster = {cluster_id}\nstore = {store_id}\nlineage = {lineage}\n")
 }
 
-/// Replaces the stamp durably, and keeps the format.
+/// Replaces the stamp durably. The format never goes back.
 pub(crate) fn write_stamp(directory: &Path, stamp: &Stamp) -> Result<(), DirError> {
     let _rewriting = REWRITE.lock();
     let format = IdentFile::read(directory)?.map_or(Ok(BASE_FORMAT), |file| file.format())?;
-    write(directory, format, stamp)
+    write(directory, format.max(MIN_WRITTEN_FORMAT), stamp)
 }
 
 fn write(directory: &Path, format: u64, stamp: &Stamp) -> Result<(), DirError> {
@@ -140,14 +143,6 @@ pub fn forbid_rollback(directory: &Path, format: u64) -> Result<(), DirError> {
     })?;
     let stamp = file.stamp()?;
     if file.format()? >= format { Ok(()) } else { write(directory, format, &stamp) }
-}
-
-/// Whether release `256785e` refuses the directory as too new.
-///
-/// # Errors
-/// When `IDENT` cannot be read.
-pub fn is_rollback_forbidden(directory: &Path) -> Result<bool, DirError> {
-    IdentFile::read(directory)?.map_or(Ok(false), |file| Ok(file.format()? > BASE_FORMAT))
 }
 
 /// The end of the message of [`DirError::UnknownFormat`]. That variant cannot gain a field without

@@ -83,7 +83,7 @@ pub use environment::{Environment, MemoryEnv};
 pub use error::{EngineError, EngineName};
 pub use family::{Cf, VERSION_BYTES};
 pub use files::LsmShape;
-pub use ident::{forbid_rollback, is_rollback_forbidden};
+pub use ident::forbid_rollback;
 pub use kv::{KvBatch, KvEngine};
 pub use log::{LogBatch, LogEngine};
 pub use migration::Migration;

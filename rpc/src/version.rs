@@ -3,7 +3,7 @@
 //! Clients choose their behaviour by a store's version, and read it as TiKV's. Below 4.0.0 the Java
 //! client resolves locks in a way that rolls back live transactions, and below 6.1.0 it refuses API v2.
 //! So `GetStore` and `GetAllStores` report the protocol level, with Esker's own version as the
-//! pre-release part: `7.5.0-esker-0.1.0`. Stored records, HTTP and commands have Esker's version alone.
+//! pre-release part: `7.5.0-esker-0.3.0`. Stored records, HTTP and commands have Esker's version alone.
 
 use std::time::Duration;
 
@@ -13,8 +13,7 @@ use crate::channel::{self, Dialer};
 use crate::proto::upgradepb::upgrade_client::UpgradeClient;
 use crate::proto::upgradepb::{SyncMemberRequest, SyncMemberResponse};
 
-/// The item of placement's global configuration that holds the cluster version back while it exists. It is kept
-/// there because release 0.1.0 stores such items, so the hold can be set before the first node is upgraded.
+/// The item of placement's global configuration that holds the cluster version back while it exists.
 pub const HOLD_PATH: &str = "/esker/";
 /// See [`HOLD_PATH`].
 pub const HOLD_NAME: &str = "cluster-version-hold";
@@ -36,8 +35,8 @@ pub fn own(advertised: &str) -> &str {
     advertised.strip_prefix(PREFIX).unwrap_or(advertised)
 }
 
-/// Asks the placement member at `address` which cluster version it supports. A member of release 0.1.0 lacks
-/// the call, and counts as having responded with zeros. Must be called within a runtime.
+/// Asks the placement member at `address` which cluster version it supports.
+/// Must be called within a runtime.
 ///
 /// # Errors
 /// One line about why there is no response.
@@ -47,9 +46,9 @@ pub async fn sync_member(dialer: &Dialer, address: &str) -> Result<SyncMemberRes
     match tokio::time::timeout(SYNC_MEMBER_TIMEOUT, client.sync_member(SyncMemberRequest {})).await
     {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            Ok(SyncMemberResponse::default())
-        }
+        Ok(Err(status)) if status.code() == Code::Unimplemented => Err(format!(
+            "{address} runs Esker 0.1.0, which cannot run beside this release: upgrade it"
+        )),
         Ok(Err(status)) => Err(format!("{address}: {}", channel::describe(&status))),
         Err(_) => Err(format!("{address}: no response within {SYNC_MEMBER_TIMEOUT:?}")),
     }

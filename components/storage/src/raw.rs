@@ -14,30 +14,22 @@ pub mod scan;
 pub(crate) mod ttl;
 
 use std::slice;
-use std::time::Duration;
 
 use bytes::Bytes;
 use esker_common::text::display_key;
 use esker_engine::Cf;
-use esker_model::Feature;
 use esker_mutants::bug;
 use esker_raftstore::raw_value::{MalformedRawValue, RawValue};
 use esker_raftstore::{CompareAndSwap, Mutation, RequestError, Swap, WriteResult};
 use esker_rpc::admission::responses::{ResponsePermit, SMALL_VALUE_BYTES};
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
-use tokio::time::{Instant, sleep};
 
 use self::repeat::{is_repeat, without_repeats};
 use self::ttl::PendingExpiry;
 use crate::target::Target;
 use crate::txn::raw_writes::RawWrite;
 use crate::{Storage, StorageError, time};
-
-/// How long a write waits for the cluster version to advance, which it does shortly after the last node
-/// of an upgraded cluster has started.
-const FEATURE_TIMEOUT: Duration = Duration::from_secs(3);
-const FEATURE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The column family that a request names. An empty name stands for the default family. `lock` and
 /// `write` are key spaces of their own, and not the families of transactions.
@@ -50,27 +42,6 @@ fn family(name: &str) -> Result<Cf, StorageError> {
             "unknown column family {other:?}; there are default, lock and write"
         ))),
     }
-}
-
-/// Like [`family`], for a write. Refuses a family that some node of the cluster may not know.
-async fn writable_family(storage: &Storage, name: &str) -> Result<Cf, StorageError> {
-    let cf = family(name)?;
-    await_family(storage, cf).await.map(|()| cf)
-}
-
-/// Waits a little for all nodes of the cluster to know the family.
-async fn await_family(storage: &Storage, cf: Cf) -> Result<(), StorageError> {
-    if cf.is_optional() {
-        let deadline = Instant::now() + FEATURE_TIMEOUT;
-        while let Err(unavailable) = storage.store().features().require(Feature::RawColumnFamilies)
-        {
-            if Instant::now() >= deadline {
-                return Err(StorageError::Refused(unavailable.to_string()));
-            }
-            Box::pin(sleep(FEATURE_POLL_INTERVAL)).await;
-        }
-    }
-    Ok(())
 }
 
 fn malformed(error: MalformedRawValue, key: &[u8]) -> StorageError {
@@ -190,7 +161,7 @@ async fn delete_keys(
     keys: &[Bytes],
 ) -> Result<u64, StorageError> {
     let target = storage.target(context)?;
-    let cf = writable_family(storage, cf).await?;
+    let cf = family(cf)?;
     let mutations = keys
         .iter()
         .map(|key| Ok(Mutation::Delete { cf, key: target.layout.stored(key)? }))
@@ -226,7 +197,7 @@ pub(crate) async fn compare_and_swap(
     caller: Caller,
 ) -> Result<(RawCasResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    let cf = writable_family(storage, &request.cf).await?;
+    let cf = family(&request.cf)?;
     let expected = (!request.previous_not_exist).then_some(request.previous_value);
     // The response to a swap that takes place has the expected value. A write cannot be taken back,
     // so its quota is reserved before.

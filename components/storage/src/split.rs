@@ -3,10 +3,6 @@
 //! Any byte string can be a boundary, because clients that decode boundaries get them rounded
 //! (`esker_rpc::boundaries`). The exception is one that extends an encoded key, since it could separate that key's
 //! lock and versions. It is allowed only among raw keys, and only while the encoded key has no record.
-//!
-//! Until the cluster version allows rounding, clients decode the stored boundaries. So splits are
-//! then made as release 0.1.0 makes them: never behind an encoded key, and with guard keys around
-//! raw boundaries.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +12,7 @@ use esker_common::backoff::Backoff;
 use esker_common::text::display_key;
 use esker_engine::{Cf, KvSnapshot};
 use esker_model::limits::{KEYS_TOP, MAX_SPLIT_KEYS, MAX_SPLIT_REQUEST_KEYS};
-use esker_model::{Epoch, Feature, KeyRange, NewRegion, Region, RegionId, StoreId, memcomparable};
+use esker_model::{Epoch, KeyRange, NewRegion, Region, RegionId, StoreId, memcomparable};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{RequestError, StoreHandle};
 use esker_rpc::proto::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
@@ -35,9 +31,6 @@ const NEXT_SPLIT_BACKOFF: (Duration, Duration) =
 
 /// The bytes of a key in one group of its encoded form.
 const GROUP_BYTES: usize = 8;
-
-/// The longest prefix of a raw key whose encoded form is a single group.
-const GUARDED_PREFIX_BYTES: usize = 7;
 
 /// The encoded key that a stored key extends, as the key of a version does.
 fn extended_key(key: &Bytes) -> Option<Bytes> {
@@ -63,45 +56,21 @@ fn is_raw_prefix(view: &KvSnapshot, encoded: &Bytes) -> bool {
     holds_raw_keys(view, &range) && !holds_records(view, &range)
 }
 
-/// Whether a boundary may extend this encoded key.
-fn may_extend(store: &StoreHandle, view: &KvSnapshot, encoded: &Bytes) -> bool {
-    store.features().allows(Feature::RoundedBoundaries) && is_raw_prefix(view, encoded)
-}
-
-/// Encoded keys just below and just above the raw keys that begin like this one. As boundaries, they keep
-/// `key` out of the regions that clients of transactions look up.
-fn guard_keys(key: &[u8]) -> impl Iterator<Item = Bytes> + use<> {
-    let prefix = &key[..key.len().min(GUARDED_PREFIX_BYTES)];
-    let mut shorter =
-        (0..=prefix.len()).rev().map(|length| memcomparable::encode(&prefix[..length]));
-    let below = shorter.find(|form| &form[..] < key);
-    let last = prefix.iter().rposition(|byte| *byte != 0xff);
-    let above =
-        last.map(|last| memcomparable::encode(&[&prefix[..last], &[prefix[last] + 1]].concat()));
-    below.into_iter().chain(above)
-}
-
 /// Where to split a region that is to be split at about these stored keys, which come from its data. A key among
 /// the versions of a transactional key moves down to that key.
 pub fn split_keys(store: &StoreHandle, region: &Region, keys: Vec<Bytes>) -> Vec<Bytes> {
     let view = store.engine().snapshot();
     let boundary = |key: Bytes| {
-        extended_key(&key).filter(|encoded| !may_extend(store, &view, encoded)).unwrap_or(key)
+        extended_key(&key).filter(|encoded| !is_raw_prefix(&view, encoded)).unwrap_or(key)
     };
-    let mut chosen: BTreeSet<_> = keys.into_iter().map(boundary).collect();
-    if !store.features().allows(Feature::RoundedBoundaries) && holds_records(&view, &region.range) {
-        let raw = chosen.iter().filter(|key| memcomparable::length(key).is_none());
-        let around: BTreeSet<_> = raw.flat_map(|key| guard_keys(key)).collect();
-        chosen.extend(around.into_iter().take(MAX_SPLIT_KEYS.saturating_sub(chosen.len())));
-    }
+    let chosen: BTreeSet<_> = keys.into_iter().map(boundary).collect();
     chosen.into_iter().filter(|key| key != region.range.start() && region.contains(key)).collect()
 }
 
 /// Checks that no boundary would separate a transactional key from its versions.
 fn check_split_keys(store: &StoreHandle, keys: &[Bytes]) -> Result<(), String> {
     let view = store.engine().snapshot();
-    let separates =
-        |key: &&Bytes| extended_key(key).is_some_and(|of| !may_extend(store, &view, &of));
+    let separates = |key: &&Bytes| extended_key(key).is_some_and(|of| !is_raw_prefix(&view, &of));
     keys.iter().find(separates).map_or(Ok(()), |key| {
         Err(format!("{} lies among the versions of a transaction's key", display_key(key)))
     })

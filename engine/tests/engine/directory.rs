@@ -5,7 +5,6 @@ use std::path::Path;
 
 use esker_engine::{
     Cf, DataDir, DirError, EngineOptions, Engines, Ident, Kind, KvBatch, LogBatch, forbid_rollback,
-    is_rollback_forbidden,
 };
 
 const OURS: Ident = Ident { cluster_id: 7_000_000_000_000_000_001, store_id: 4 };
@@ -343,22 +342,23 @@ fn a_crash_while_the_ident_is_written_leaves_a_directory_without_one() {
 }
 
 #[test]
-fn a_directory_keeps_format_2_until_a_rollback_is_forbidden() {
+fn a_start_leaves_format_3_until_a_rollback_is_forbidden() {
     let folder = folder();
     let (path, ident) = (folder.path(), folder.path().join("IDENT"));
     used(path, 2);
     let text = fs::read_to_string(&ident).expect("the ident");
-    assert!(text.starts_with("format = 2\n"), "{text}");
+    assert!(text.starts_with("format = 3\n"), "{text}");
     assert!(text.contains(concat!("version = ", env!("CARGO_PKG_VERSION"))), "{text}");
-    assert!(!is_rollback_forbidden(path).expect("the ident"));
-
-    let running = started(path).expect("a start");
-    forbid_rollback(path, 3).expect("a write");
-    forbid_rollback(path, 2).expect("a format never goes back");
-    drop(running);
+    fs::write(&ident, text.replace("format = 3", "format = 2")).expect("an older ident");
     used(path, 1);
     assert!(fs::read_to_string(&ident).expect("the ident").starts_with("format = 3\n"));
-    assert!(is_rollback_forbidden(path).expect("the ident"));
+
+    let running = started(path).expect("a start");
+    forbid_rollback(path, 4).expect("a write");
+    forbid_rollback(path, 3).expect("a format never goes back");
+    drop(running);
+    used(path, 1);
+    assert!(fs::read_to_string(&ident).expect("the ident").starts_with("format = 4\n"));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use esker_engine::{
-    DataDir, DirError, EngineOptions, Engines, Ident, Kind, LogBatch, WATERMARK, forbid_rollback,
+    DataDir, DirError, EngineOptions, Engines, Ident, Kind, LogBatch, LogEngine, WATERMARK,
     wal_bytes,
 };
 use tempfile::TempDir;
@@ -24,16 +24,6 @@ struct Stopped {
     header_bytes: usize,
 }
 
-fn start(path: &Path) -> Result<(DataDir, Engines), DirError> {
-    let mut directory = DataDir::open(path, Kind::Store)?;
-    let engines = directory.open_engines(&EngineOptions::default())?;
-    if directory.ident().is_none() {
-        directory.bootstrap(Ident { cluster_id: 7, store_id: 4 }, 9, &engines)?;
-    }
-    directory.begin(&engines)?;
-    Ok((directory, engines))
-}
-
 impl Stopped {
     fn new() -> Stopped {
         Stopped {
@@ -43,19 +33,34 @@ impl Stopped {
         }
     }
 
-    /// A directory that writes plain WALs, because it may be rolled back, and one that recycles them.
+    fn start(&self) -> Result<(DataDir, Engines), DirError> {
+        let (path, options) = (self.folder.path(), EngineOptions::default());
+        let mut directory = DataDir::open(path, Kind::Store)?;
+        let Engines { kv, mut log } = directory.open_engines(&options)?;
+        if self.header_bytes == 7 {
+            drop(log);
+            log = LogEngine::open(&path.join("log"), &options)?;
+        }
+        let engines = Engines { kv, log };
+        if directory.ident().is_none() {
+            directory.bootstrap(Ident { cluster_id: 7, store_id: 4 }, 9, &engines)?;
+        }
+        directory.begin(&engines)?;
+        Ok((directory, engines))
+    }
+
+    /// A directory with plain WALs, as earlier releases leave them, and one with recyclable WALs.
     fn of_both_formats() -> [Stopped; 2] {
         let (mut plain, mut recycling) =
             (Stopped { header_bytes: 7, ..Stopped::new() }, Stopped::new());
         plain.run(&[]);
         recycling.run(&[]);
-        forbid_rollback(recycling.folder.path(), 3).expect("a write");
         [plain, recycling]
     }
 
     /// One run with a synced write of each size. Returns the WAL's length before the first and after each.
     fn run(&mut self, sizes: &[usize]) -> Vec<usize> {
-        let (_directory, engines) = start(self.folder.path()).expect("a start");
+        let (_directory, engines) = self.start().expect("a start");
         let mut ends = vec![self.read_wal().len()];
         for size in sizes {
             self.last += 1;
@@ -69,7 +74,7 @@ impl Stopped {
 
     /// One run with so many synced writes to a new WAL, none of which the watermark has.
     fn run_ahead_of_watermark(&self, writes: u64, size: usize) {
-        let (directory, engines) = start(self.folder.path()).expect("a start");
+        let (directory, engines) = self.start().expect("a start");
         engines.log.reclaim();
         let stale = fs::read(self.watermark()).expect("a file");
         for index in 1..=writes {
@@ -137,13 +142,13 @@ impl Stopped {
     /// Twice, because a refusal must not destroy its evidence.
     fn assert_refused(&self) {
         for _ in 0..2 {
-            let line = start(self.folder.path()).err().expect("a refusal").to_string();
+            let line = self.start().err().expect("a refusal").to_string();
             assert!(line.contains("has lost synced writes") && !line.contains('\n'), "{line}");
         }
     }
 
     fn assert_starts_whole(&self) {
-        let (_directory, engines) = start(self.folder.path()).expect("a start");
+        let (_directory, engines) = self.start().expect("a start");
         let entries = engines.log.entries(GROUP, 1, self.last + 1, usize::MAX).expect("no gap");
         assert_eq!(entries.len() as u64, self.last);
         assert_eq!(engines.log.bounds(GROUP).expect("a read"), Some((1, self.last)));
@@ -213,7 +218,7 @@ fn an_acknowledged_record_that_only_rocksdb_cannot_read_is_refused() {
             data[tag_at] = tag;
             store.seal(&mut data[ends[1]..]);
             store.write_wal(&data);
-            assert!(start(store.folder.path()).is_err() && store.read_wal() == data, "tag {tag}");
+            assert!(store.start().is_err() && store.read_wal() == data, "tag {tag}");
         }
     }
 }
@@ -246,7 +251,7 @@ fn a_torn_unacknowledged_write_is_dropped() {
     for mut store in Stopped::of_both_formats() {
         for tear in tears {
             // The watermark is put back to where it was before the write in flight.
-            let (_directory, engines) = start(store.folder.path()).expect("a start");
+            let (_directory, engines) = store.start().expect("a start");
             store.last += 1;
             let mut batch = LogBatch::new();
             batch.append(GROUP, store.last, b"acknowledged");
@@ -270,7 +275,7 @@ fn a_torn_unacknowledged_write_is_dropped() {
 fn a_disk_block_of_unsynced_deletions_may_be_lost_before_later_ones() {
     for mut store in Stopped::of_both_formats() {
         store.run(&[10]);
-        let (directory, engines) = start(store.folder.path()).expect("a start");
+        let (directory, engines) = store.start().expect("a start");
         for record in 0..500 {
             engines.log.delete_journal_records(record, record + 1).expect("a write");
         }
@@ -393,7 +398,7 @@ fn without_a_watermark_only_a_last_record_that_looks_torn_is_dropped() {
 #[test]
 fn small_writes_do_not_grow_the_wal_and_its_padding_is_no_flaw() {
     for mut store in Stopped::of_both_formats() {
-        let (directory, engines) = start(store.folder.path()).expect("a start");
+        let (directory, engines) = store.start().expect("a start");
         let padded_bytes = fs::read(store.wal()).expect("the WAL").len();
         for index in 1..=40 {
             let mut batch = LogBatch::new();
@@ -434,7 +439,7 @@ fn a_padded_wal_is_continued_by_the_next_file() {
 fn deletions_at_the_end_of_a_flushed_memtable_leave_no_gap() {
     let mut store = Stopped::new();
     for deleted in [1, 1_000] {
-        let (directory, engines) = start(store.folder.path()).expect("a start");
+        let (directory, engines) = store.start().expect("a start");
         engines.log.delete_journal_records(0, deleted).expect("a write");
         // Flushes the memtable, and compacts the deletions away.
         engines.log.reclaim();

@@ -157,6 +157,7 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
         None => usual(shared.clock.wall_ms(), &shared.clocks().await),
     };
     facts.extend(upgrade::corrections(&known, begin_ms));
+    facts.extend(cluster_version::initial_raise(known.versions));
     let mut counters = Counters {
         timestamps: TimestampOracle::resume(timestamp_bound),
         clock_guard: ClockGuard::resume(begin_ms, Reading::of(&*shared.clock)),

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use esker_model::memcomparable::{ceiling, is_encoded};
-use esker_model::{Feature, KeyRange, RegionReport};
+use esker_model::{KeyRange, RegionReport};
 use esker_mutants::bug;
 use esker_rpc::boundaries::{LookupHistory, OWN_CLIENT, rounded};
 use esker_rpc::server::lookup_history;
@@ -15,7 +15,6 @@ use tonic::Request;
 use super::FORWARDED_HEADER;
 use super::grpc::headers::RequestWithHeader;
 use crate::cluster::Cluster;
-use crate::leader::LeaderState;
 use crate::map::Gap;
 
 const JAVA_AGENT: &str = "grpc-java";
@@ -58,7 +57,7 @@ impl Client {
     /// The view for a lookup of one key.
     pub fn view_of_key(&self, key: &[u8]) -> View {
         self.history.record(key);
-        // A client that is known to be raw needs no relay, which stores of older releases lack. And client-go
+        // A client that is known to be raw needs no relay. And client-go
         // could not use a rounded region while it has cached a later version of the overlapped neighbor.
         self.view(is_encoded(key) && !(self.has_single_kind && self.history.has_raw()))
     }
@@ -93,11 +92,6 @@ pub enum View {
 }
 
 impl View {
-    /// This view, if the cluster version allows it. A store that does not relay would skip keys in a raw scan.
-    pub fn or_stored(self, leader_state: &LeaderState) -> View {
-        if leader_state.features.allows(Feature::RoundedBoundaries) { self } else { View::Stored }
-    }
-
     /// A region in this view; `None` if the view leaves it out.
     pub fn show(self, report: &Arc<RegionReport>) -> Option<Arc<RegionReport>> {
         let View::Rounded { marks_leader_only } = self else { return Some(Arc::clone(report)) };

@@ -85,7 +85,7 @@ pub async fn get_region(
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
     bootstrapped(&leader_state)?;
     let key = request.region_key;
-    let view = client.view_of_key(&key).or_stored(&leader_state);
+    let view = client.view_of_key(&key);
     let report =
         poll_until(&leader_state, REQUEST_TIMEOUT, |cluster| view.show(cluster.region_of(&key)?))
             .await
@@ -101,7 +101,7 @@ pub async fn get_prev_region(
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
     bootstrapped(&leader_state)?;
     let key = request.region_key;
-    let view = client.view_of_key(&key).or_stored(&leader_state);
+    let view = client.view_of_key(&key);
     let report = poll_until(&leader_state, REQUEST_TIMEOUT, |cluster| view.previous(cluster, &key))
         .await
         .ok_or_else(|| {
@@ -120,7 +120,7 @@ pub async fn get_region_by_id(
     bootstrapped(&leader_state)?;
     let id = RegionId(request.region_id);
     poll_until(&leader_state, UNKNOWN_ID_TIMEOUT, |cluster| cluster.region(id).cloned()).await;
-    let view = client.view_without_key().or_stored(&leader_state);
+    let view = client.view_without_key();
     let cluster = leader_state.cluster.read();
     match cluster.region(id) {
         // A client that decodes boundaries never learns the id of a region that its view leaves out.
@@ -175,7 +175,7 @@ pub async fn scan_regions(
         // An empty range holds no region. Clients do ask for one.
         return Ok(pdpb::ScanRegionsResponse::default());
     };
-    let view = client.view_of_scan(range.start()).or_stored(&leader_state);
+    let view = client.view_of_scan(range.start());
     let reports = scan(&leader_state, view, &[range], limit_of(request.limit)).await?;
     Ok(pdpb::ScanRegionsResponse {
         region_metas: reports.iter().map(|report| (&report.region).into()).collect(),
@@ -208,9 +208,7 @@ pub async fn batch_scan_regions(
         return Err(Refusal::invalid("the ranges overlap or are not in key order"));
     }
     let limit = limit_of(request.limit);
-    let view = client
-        .view_of_scan(ranges.first().map_or(&[], |first| first.start()))
-        .or_stored(&leader_state);
+    let view = client.view_of_scan(ranges.first().map_or(&[], |first| first.start()));
     let reports = scan(&leader_state, view, &ranges, limit).await?;
     if request.contain_all_key_range {
         let cluster = leader_state.cluster.read();

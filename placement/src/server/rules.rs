@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use esker_model::labels::Constraint;
-use esker_model::{Feature, KeyRange, ReplicaKind};
+use esker_model::{KeyRange, ReplicaKind};
 use esker_rpc::proto::esker as wire;
 use prost::Message as _;
 use thiserror::Error;
@@ -289,14 +288,6 @@ impl Wanted {
         if commanded == self.layers { commanded.without_layers() } else { self.layers.clone() }
     }
 
-    /// Whether any constraint asks for a label to be absent. Layers that others override are stored, too.
-    fn has_absent_label(&self) -> bool {
-        let is_in = |constraints: &[Constraint]| constraints.iter().any(Constraint::is_absent);
-        let is_in_rule =
-            |rule: &Rule| is_in(&rule.leaders) || rule.parts.iter().any(|part| is_in(&part.on));
-        self.rules.iter().any(is_in_rule) || self.layers.iter().any(|layer| is_in(&layer.on))
-    }
-
     /// All of it as it is stored, if it makes sense together.
     fn message(&self) -> Result<wire::PlacementRules, SettingError> {
         let named = self.rules.iter().filter_map(|rule| rule.isolation.as_ref());
@@ -328,11 +319,6 @@ async fn change(
         Ok(planned) => planned,
         Err(refused) => return Ok(Some(refused.to_string())),
     };
-    if wanted.has_absent_label()
-        && let Err(unavailable) = leader_state.features.require(Feature::AbsentLabelConstraints)
-    {
-        return Ok(Some(unavailable.to_string()));
-    }
     let mut writes = vec![Fact::Rules(message)];
     let mut chosen = {
         let cluster = leader_state.cluster.read();

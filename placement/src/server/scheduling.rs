@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use esker_model::{Feature, StoreId, Time};
+use esker_model::{StoreId, Time};
 use esker_rpc::proto::esker as wire;
 use esker_rpc::proto::esker::scheduling_request::Change;
 
@@ -42,12 +42,6 @@ pub(super) async fn decide(
     {
         // Rules depend on it.
         return rules::set_voters(leader_state, value).await;
-    }
-    if let Decision::Store { change, .. } = decision
-        && [change.leader_weight, change.data_weight].contains(&Some(0))
-        && let Err(unavailable) = leader_state.features.require(Feature::ZeroStoreWeights)
-    {
-        return Ok(Some(unavailable.to_string()));
     }
     let now = leader_state.clock.awake();
     let decided = leader_state.cluster.write().decide(decision, now);

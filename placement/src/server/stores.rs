@@ -300,14 +300,10 @@ pub async fn store_heartbeat(
     let (state, unsaved) = {
         let mut cluster = leader_state.cluster.write();
         cluster.stores.check_start(id, &stats)?;
-        // Early builds of 0.1.0 report no start number. They cannot exchange Raft messages with later
-        // releases, so such a store must not count as up and be given replicas.
-        let is_first_release = |store: &Store| store.descriptor.version == "0.1.0";
-        if stats.start == 0 && cluster.stores.get(id).is_some_and(is_first_release) {
-            let why =
-                format!("store {id} runs release 1db0ae6: stop it, and start it with this version");
-            validation::log_foreign_caller(&why);
-            return Err(Refusal::header(pdpb::ErrorType::IncompatibleVersion, why));
+        // A store of 0.1.0 that still runs cannot exchange Raft messages with this release, so it must
+        // not count as up and be given replicas.
+        if let Some(store) = cluster.stores.get(id) {
+            upgrade::check_release(&leader_state, &store.descriptor)?;
         }
         let Some(store) = cluster.stores.heartbeat(id, stats, now, time_ms) else {
             validation::log_foreign_caller(&format_args!(

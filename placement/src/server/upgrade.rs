@@ -11,6 +11,8 @@
 //! So whatever a feature writes is never read by an older release. A node that is down blocks both steps,
 //! because it may be in the middle of a rollback. A new cluster has no data to protect, and takes both steps
 //! with its bootstrap.
+//!
+//! The one exception is the step from 0.1.0 to 0.2.0, which a leader takes at once: see [`initial_raise`].
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -38,6 +40,18 @@ const STEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a store counts as running after its report. It reports several times in this period.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The write that raises a cluster from version 0.1.0 to 0.2.0 before a leader of this release serves, even
+/// during a hold.
+///
+/// This release uses the features of 0.2.0 unconditionally. After the write, nodes of 0.1.0 are refused, and
+/// those of 0.2.0 use the features too. Otherwise a later leader of 0.2.0 would serve etcd's API from
+/// placement's own pairs, and miss the writes that were made meanwhile.
+pub(crate) fn initial_raise(stored: Versions) -> Option<Fact> {
+    let current = ClusterVersion::V0_2;
+    let raised = Versions { current, floor: stored.floor.max(current) };
+    (stored.current < current).then_some(Fact::Versions(raised))
+}
+
 /// Shows versions that have become durable.
 pub(super) fn show(leader_state: &LeaderState, versions: Versions) {
     *leader_state.upgrade.floor.lock() = versions.floor;
@@ -48,7 +62,7 @@ fn is_older(store: &StoreDescriptor, version: ClusterVersion) -> bool {
     ClusterVersion::of_release(&store.version).is_some_and(|series| series < version)
 }
 
-/// Refuses a store whose release is below the floor. The caller holds the write lock.
+/// Refuses a store whose release is below the floor. A caller that registers the store holds the write lock.
 pub(super) fn check_release(
     leader_state: &LeaderState,
     store: &StoreDescriptor,

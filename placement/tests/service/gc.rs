@@ -204,22 +204,6 @@ async fn a_barrier_that_is_set_during_an_automatic_round_holds() {
 }
 
 #[tokio::test]
-async fn automatic_collection_waits_for_the_cluster_version() {
-    let (_, clock, mut pd) = alone().await;
-    upgrade::bootstrap_old(&mut pd).await;
-    let mut worker = Worker::of(&pd);
-    clock.advance_moment(HOUR_MS);
-    clock.set_wall_ms(NOON + HOUR_MS);
-    assert_eq!(published(&mut pd).await, 0);
-    while status(&mut pd).await.held_by != "the cluster version, 0.1.0" {
-        assert!(worker.scans.is_empty(), "a round has begun");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    upgrade::upgrade(&mut pd).await;
-    assert_eq!(Timestamp(worker.scan().await.0).physical(), NOON + HOUR_MS - 600_000);
-}
-
-#[tokio::test]
 async fn automatic_collection_waits_for_the_pause_after_an_unsafe_recovery() {
     let (group, clock) = (Group::default(), TestClock::new(NOON));
     let until = [&[1][..], &(NOON + 2 * HOUR_MS).to_be_bytes()].concat();

@@ -7,14 +7,15 @@ use esker_rpc::proto::upgradepb::upgrade_client::UpgradeClient;
 use esker_rpc::proto::upgradepb::{
     GetClusterVersionRequest, GetClusterVersionResponse, SyncStoreRequest,
 };
-use esker_rpc::proto::{esker as wire, metapb, pdpb};
+use esker_rpc::proto::{metapb, pdpb};
 use esker_rpc::version::{HOLD_NAME, HOLD_PATH};
+use prost::Message;
 use tonic::transport::Channel;
 
 use crate::server::{Served, error_of, region_message, store_message};
-use crate::{alone, bootstrapped, pair, report, split_at_keys};
+use crate::{alone, bootstrapped, pair};
 
-const OLD: u32 = ClusterVersion::V0_1.to_bits();
+const OLD: u32 = ClusterVersion::V0_2.to_bits();
 const LATEST: u32 = ClusterVersion::LATEST.to_bits();
 const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,10 +26,10 @@ fn store(id: u64, release: &str) -> metapb::Store {
     metapb::Store { version: release.to_owned(), ..store_message(id) }
 }
 
-/// Bootstraps with store 1 of release 0.1.0.
-pub async fn bootstrap_old(pd: &mut Served) {
+/// Bootstraps with store 1 of release 0.2.0.
+async fn bootstrap_old(pd: &mut Served) {
     assert_eq!(pd.alloc(3).await, 3);
-    let (store, region) = (Some(store(1, "0.1.0")), Some(region_message(2, &[(3, 1)], 1)));
+    let (store, region) = (Some(store(1, "0.2.0")), Some(region_message(2, &[(3, 1)], 1)));
     let request = pdpb::BootstrapRequest { header: pd.header(), store, region };
     assert_eq!(error_of(&pd.client.bootstrap(request).await.unwrap().into_inner().header), None);
 }
@@ -64,7 +65,7 @@ async fn sync_until(pd: &Served, sealed: u32, expected: (u32, u32)) {
 }
 
 /// Upgrades store 1, and waits until the version has advanced.
-pub async fn upgrade(pd: &mut Served) {
+async fn upgrade(pd: &mut Served) {
     assert_eq!(pd.put_store(store(1, THIS_RELEASE)).await, None);
     sync_until(pd, OLD, (OLD, LATEST)).await;
     sync_until(pd, LATEST, (LATEST, LATEST)).await;
@@ -82,9 +83,9 @@ async fn a_new_cluster_starts_at_the_latest_version_and_refuses_an_older_store()
     let (_, _, mut pd) = bootstrapped().await;
     assert_eq!(status(&pd).await.version, LATEST);
     let id = pd.alloc(1).await;
-    let (kind, why) = pd.put_store(store(id, "0.1.0")).await.expect("a refusal");
+    let (kind, why) = pd.put_store(store(id, "0.2.0")).await.expect("a refusal");
     assert_eq!(kind, pdpb::ErrorType::IncompatibleVersion);
-    assert!(why.contains("runs Esker 0.1.0") && why.ends_with("or later"), "{why}");
+    assert!(why.contains("runs Esker 0.2.0") && why.ends_with("or later"), "{why}");
 }
 
 #[tokio::test]
@@ -92,7 +93,7 @@ async fn the_version_follows_the_floor_when_all_have_sealed_and_outlives_the_lea
     let (group, _, mut first, mut second) = pair().await;
     bootstrap_old(&mut first).await;
     assert_stays(&first, (OLD, OLD)).await;
-    assert!(status(&first).await.waiting_for[0].contains("store 1 at store-1:20160 runs 0.1.0"));
+    assert!(status(&first).await.waiting_for[0].contains("store 1 at store-1:20160 runs 0.2.0"));
     assert_eq!(first.put_store(store(1, THIS_RELEASE)).await, None);
     sync_until(&first, OLD, (OLD, LATEST)).await;
 
@@ -100,7 +101,7 @@ async fn the_version_follows_the_floor_when_all_have_sealed_and_outlives_the_lea
     second.server.serving().await;
     assert_stays(&second, (OLD, LATEST)).await;
     assert!(status(&second).await.waiting_for[0].contains("has not sealed"));
-    assert!(second.put_store(store(1, "0.1.0")).await.is_some(), "too late for a rollback");
+    assert!(second.put_store(store(1, "0.2.0")).await.is_some(), "too late for a rollback");
     sync_until(&second, LATEST, (LATEST, LATEST)).await;
 
     group.elect(1);
@@ -142,49 +143,34 @@ async fn a_hold_keeps_the_rollback_open_until_it_is_released() {
     hold(&mut pd, pdpb::EventType::Put).await;
     assert_eq!(pd.put_store(store(1, THIS_RELEASE)).await, None);
     assert_stays(&pd, (OLD, OLD)).await;
-    assert_eq!(pd.put_store(store(1, "0.1.0")).await, None);
+    assert_eq!(pd.put_store(store(1, "0.2.0")).await, None);
     hold(&mut pd, pdpb::EventType::Delete).await;
     upgrade(&mut pd).await;
 }
 
 #[tokio::test]
-async fn boundaries_are_rounded_only_when_the_version_has_advanced() {
-    const ENCODED_A: &[u8] = b"a\0\0\0\0\0\0\0\xf8";
-    const ENCODED_M: &[u8] = b"m\0\0\0\0\0\0\0\xf8";
+async fn a_store_of_release_0_1_is_refused_even_during_a_hold() {
     let (_, _, mut pd) = alone().await;
     bootstrap_old(&mut pd).await;
-    let first_id = pd.alloc(10).await - 5;
-    let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &["m".into()], first_id);
-    let _streams = (report(&mut pd, &parts[0]).await, report(&mut pd, &parts[1]).await);
-    while pd.region_of(ENCODED_A).await.region.unwrap().end_key.is_empty() {
-        tokio::task::yield_now().await;
-    }
-    assert_eq!(pd.region_of(ENCODED_A).await.region.unwrap().end_key, "m");
-    upgrade(&mut pd).await;
-    assert_eq!(pd.region_of(ENCODED_A).await.region.unwrap().end_key, ENCODED_M);
+    hold(&mut pd, pdpb::EventType::Put).await;
+    let (kind, why) = pd.put_store(store(1, "0.1.0")).await.expect("a refusal");
+    assert_eq!(kind, pdpb::ErrorType::IncompatibleVersion);
+    assert!(why.contains("runs Esker 0.1.0") && why.ends_with("or later"), "{why}");
 }
 
 #[tokio::test]
-async fn a_weight_of_zero_is_refused_until_the_version_has_advanced() {
-    let (_, _, mut pd) = alone().await;
-    bootstrap_old(&mut pd).await;
-    let change = wire::ChangeStore { store_id: 1, leader_weight: Some(0), ..Default::default() };
-    let change = Some(wire::scheduling_request::Change::Store(change));
-    let request = wire::SchedulingRequest { header: pd.header(), change };
-    let refusal = pd.admin.scheduling(request.clone()).await.unwrap().into_inner().refusal;
-    assert!(refusal.contains("needs cluster version 0.2.0"), "{refusal}");
-    upgrade(&mut pd).await;
-    assert_eq!(pd.admin.scheduling(request).await.unwrap().into_inner().refusal, "");
-}
-
-#[tokio::test]
-async fn a_store_of_format_1_does_not_count_as_up() {
-    let (_group, _clock, mut pd) = alone().await;
-    bootstrap_old(&mut pd).await;
-    for (esker_start, refusal) in [(0, Some(pdpb::ErrorType::IncompatibleVersion)), (7, None)] {
-        let stats = Some(pdpb::StoreStats { store_id: 1, esker_start, ..Default::default() });
-        let request = pdpb::StoreHeartbeatRequest { header: pd.header(), stats };
-        let response = pd.client.store_heartbeat(request).await.unwrap().into_inner();
+async fn a_store_of_release_0_1_that_still_runs_does_not_count_as_up() {
+    let (group, _, mut first, mut second) = pair().await;
+    bootstrap_old(&mut first).await;
+    let key = [&b"pd/store/"[..], &1_u64.to_be_bytes()].concat();
+    group.damage(&key, &[vec![1], store(1, "0.1.0").encode_to_vec()].concat());
+    group.elect(2);
+    second.server.serving().await;
+    for refusal in [Some(pdpb::ErrorType::IncompatibleVersion), None] {
+        let stats = Some(pdpb::StoreStats { store_id: 1, ..Default::default() });
+        let request = pdpb::StoreHeartbeatRequest { header: second.header(), stats };
+        let response = second.client.store_heartbeat(request).await.unwrap().into_inner();
         assert_eq!(error_of(&response.header).map(|(kind, _)| kind), refusal);
+        assert_eq!(second.put_store(store(1, THIS_RELEASE)).await, None);
     }
 }

@@ -15,7 +15,7 @@ const CLUSTER_HEADER: &str = "esker-cluster-id";
 #[doc(hidden)]
 pub const OTHER_CLUSTER_ADVICE: &str = "check the client's placement addresses";
 
-/// Names the only store that may serve a call. Stores of release 0.1.0 ignore it.
+/// Names the only store that may serve a call.
 #[doc(hidden)]
 pub fn set_recipient(metadata: &mut MetadataMap, cluster_id: u64, store: StoreId) {
     metadata.insert(STORE_HEADER, store.0.into());

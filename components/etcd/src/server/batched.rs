@@ -13,8 +13,8 @@ use futures_util::future::join_all;
 use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::calls::{self, Call, Stamp};
 use super::{Incoming, Leading, Shared, forward, grpc};
@@ -148,8 +148,7 @@ async fn call_leader(
     };
     let replies = match sent {
         Ok(response) => response.into_inner().replies,
-        // A leader of an earlier release does not know the method.
-        Err(status) if forward::is_unsent(&status) || status.code() == Code::Unimplemented => {
+        Err(status) if forward::is_unsent(&status) => {
             vec![Reply::default(); callers.len()]
         }
         Err(_) => return,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use esker_client::TxnClient;
 use esker_common::repeat::Repeated;
-use esker_model::{ClusterVersion, Feature, KeyRange, StoreId, memcomparable};
+use esker_model::{Feature, KeyRange, StoreId, memcomparable};
 use esker_placement::leader::LeaderState;
 use esker_placement::schedule::affinity::LeaderAffinity;
 use tokio::time::sleep;
@@ -66,18 +66,10 @@ impl Term for LeaderState {
     }
 }
 
-/// Checks that the keyspace can be used. A leader of an earlier release would serve placement's pairs instead.
+/// Checks that the keyspace can be used, which needs a store.
 pub fn check_usable(leader: &LeaderState) -> Result<()> {
-    let version = leader.features.version();
     if !leader.is_bootstrapped() {
         return Err(Error::Storage("no store has started yet".to_owned()));
-    }
-    if version < ClusterVersion::V0_2 {
-        return Err(Error::Precondition(format!(
-            "etcd's API needs cluster version {}, and the cluster is at {version}: finish the upgrade (see \
-             `esker cluster-version`)",
-            ClusterVersion::V0_2
-        )));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use esker_rpc::feed::Keys;
 use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, RawDeleteRangeResponse};
 
 use super::repeat::{is_repeat, without_repeats};
-use super::{malformed, writable_family, write_tagged};
+use super::{family, malformed, write_tagged};
 use crate::keys::KeyLayout;
 use crate::target::Target;
 use crate::time::is_live;
@@ -31,7 +31,7 @@ pub(crate) async fn delete_range(
 ) -> Result<RawDeleteRangeResponse, StorageError> {
     let RawDeleteRangeRequest { context, cf, start_key, end_key, esker_is_inner_only } = request;
     let target = storage.target(context.as_ref())?;
-    let cf = writable_family(storage, &cf).await?;
+    let cf = family(&cf)?;
     if !end_key.is_empty() && start_key == end_key {
         return Ok(RawDeleteRangeResponse::default());
     }

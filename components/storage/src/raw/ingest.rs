@@ -12,7 +12,7 @@ use esker_raftstore::raw_value::RawValue;
 use esker_rpc::proto::bulkpb::{Entry, Family, RawIngestRequest, RawIngestResponse};
 
 use super::export::family_of;
-use super::{writable_family, write_tagged};
+use super::write_tagged;
 use crate::keys::KeyLayout;
 use crate::target::Target;
 use crate::txn::holds_records;
@@ -25,12 +25,12 @@ pub(crate) async fn ingest(
 ) -> Result<RawIngestResponse, StorageError> {
     let RawIngestRequest { context, entries, family, ignores_key_modes } = request;
     let target = Target { layout: KeyLayout::Plain, ..storage.target(context.as_ref())? };
-    let name = match family_of(family)? {
-        Family::Default => "default",
-        Family::Lock => "lock",
-        Family::Write => "write",
+    let cf = match family_of(family)? {
+        Family::Default => Cf::Default,
+        Family::Lock => Cf::RawLock,
+        Family::Write => Cf::RawWrite,
     };
-    let (cf, now_s) = (writable_family(storage, name).await?, storage.now_s());
+    let now_s = storage.now_s();
     let (mut mutations, mut put_keys) = (Vec::with_capacity(entries.len()), Vec::new());
     let mut first_expiry = None;
     for Entry { key, value, is_deleted, expires_at_s, .. } in entries {

@@ -12,7 +12,7 @@ use esker_rpc::proto::kvrpcpb::{Context, RawBatchPutRequest, RawPutRequest};
 
 use super::repeat::{is_repeat, without_repeats};
 use super::ttl::PendingExpiry;
-use super::{await_family, expires_at, family};
+use super::{expires_at, family};
 use crate::target::Target;
 use crate::txn::raw_writes::RawWrite;
 use crate::{Storage, StorageError};
@@ -78,7 +78,6 @@ impl Put {
     /// Takes the steps of [`write_tagged`](super::write_tagged), and must change with it. A call would keep
     /// further copies of its arguments in the future.
     pub async fn write(mut self: Box<Self>, storage: &Storage) -> Result<u64, StorageError> {
-        await_family(storage, self.cf).await?;
         let registration = storage.begin_raw_write(self.cf, &self.target, &self.keys).await?;
         if self.is_repeat {
             let mutations = std::mem::take(&mut self.mutations);

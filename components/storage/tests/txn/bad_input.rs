@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use esker_model::Timestamp;
 use esker_model::limits::{MAX_COMMAND_BYTES, MAX_KEY_BYTES};
-use esker_model::{ClusterVersion, FeatureGate, Timestamp};
 
 use crate::harness::*;
 
@@ -72,17 +72,6 @@ fn a_raw_write_waits_for_a_transaction_in_flight_and_is_refused() {
     other.ok();
     assert!(raw.fails("abort").abort.contains("use a transaction"));
     assert_eq!(c.stored(1, Cf::Default), ["other"]);
-}
-
-#[test]
-fn raw_writes_to_lock_and_write_are_refused_while_an_older_node_may_run() {
-    let (_c, s) =
-        Stores::with(1, |config| config.features = FeatureGate::new(ClusterVersion::V0_1));
-    s.aborts(RawPutRequest { cf: "lock".into(), ..raw_put("k", 0) }, "cluster version");
-    s.aborts(RawDeleteRequest { cf: "write".into(), ..raw_delete("k") }, "cluster version");
-    let get = RawGetRequest { cf: "lock".into(), key: bytes("k"), ..Default::default() };
-    assert!(s.ok(get).not_found);
-    s.ok(raw_put("k", 0));
 }
 
 #[test]

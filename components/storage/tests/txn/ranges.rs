@@ -1,6 +1,6 @@
 //! Regions' bounds, ranges that are deleted, and what operators are shown.
 
-use esker_model::{ClusterVersion, FeatureGate, memcomparable};
+use esker_model::memcomparable;
 use esker_storage::split::{check_key_mode, split_keys};
 
 use crate::harness::*;
@@ -69,24 +69,6 @@ fn split_inside_orders(c: &Stores, whole: &Endpoint, tail: &[u8]) -> Endpoint {
     c.run(c.storage(1).split_at(whole.region.id, whole.region.epoch, vec![key])).unwrap();
     c.until("both parts are there", || c.storage(1).store().delegates().count() == 2);
     c.at("orders")
-}
-
-#[test]
-fn raw_boundaries_get_guard_keys_until_the_cluster_version_allows_rounding() {
-    let (c, s) = Stores::with(1, |config| config.features = FeatureGate::new(ClusterVersion::V0_1));
-    let (storage, raw) = (c.storage(1), keys(&["chunks/1", "chunks/2"]));
-    c.commit(&[put("a", "1"), put("z", "1")]);
-    let guarded = split_keys(storage.store(), &s.region, raw.clone());
-    assert_eq!(guarded[1..3], raw);
-    assert!([0, 3].iter().all(|at| memcomparable::is_encoded(&guarded[*at])), "{guarded:?}");
-    let extended = Bytes::from([&memcomparable::encode(b"orders")[..], b"2"].concat());
-    s.ok(RawPutRequest { key: extended.clone(), ..raw_put("", 0) });
-    let split = || c.run(storage.split_at(s.region.id, s.region.epoch, vec![extended.clone()]));
-    assert!(split().is_err());
-
-    storage.store().features().advance(ClusterVersion::V0_2);
-    assert_eq!(split_keys(storage.store(), &s.region, raw.clone()), raw);
-    assert_eq!(split().unwrap().len(), 2);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use esker_engine::{LogEngine, MemoryEnv};
+use esker_engine::MemoryEnv;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -56,7 +56,7 @@ impl Running {
     /// With a WAL that has recycled a file, and has written nothing yet.
     fn recycling() -> Running {
         let store = Stopped::new();
-        let (directory, engines) = start(store.folder.path()).expect("a start");
+        let (directory, engines) = store.start().expect("a start");
         let mut running = Running { engines, _directory: directory, store };
         // The first WAL begins with a stamp, so its fragments lie elsewhere.
         running.next_wal();
@@ -294,28 +294,6 @@ fn a_record_in_the_spare_does_not_stand_in_for_a_lost_one() {
     crashed.write_wal(&[]);
     assert!(crashed.has_loss());
     crashed.assert_refused();
-}
-
-/// As an earlier release does, after a rollback.
-#[test]
-fn a_log_without_the_scanner_reads_a_recycled_wal() {
-    let mut running = Running::recycling();
-    running.write(ENTRY_BYTES + 100);
-    let store = running.store.copy();
-    let log = LogEngine::open(&store.folder.path().join("log"), &EngineOptions::default()).unwrap();
-    assert_eq!(log.bounds(GROUP).unwrap(), Some((1, store.last)));
-}
-
-#[test]
-fn a_directory_that_may_be_rolled_back_writes_plain_wals_and_keeps_no_spare() {
-    for (store, recycles) in Stopped::of_both_formats().into_iter().zip([false, true]) {
-        let (directory, engines) = start(store.folder.path()).expect("a start");
-        let full = if recycles { 5 } else { 1 };
-        assert_eq!(store.read_wal()[6], full, "the type of the first fragment");
-        engines.log.reclaim();
-        drop((engines, directory));
-        assert!(recycles || store.wals().len() == 1);
-    }
 }
 
 #[test]

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_common::repeat::Repeated;
-use esker_model::{Feature, Timestamp};
+use esker_model::Timestamp;
 use esker_mutants::bug;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
@@ -89,11 +89,7 @@ pub(super) fn target(leader_state: &LeaderState, facts: &Facts) -> (u64, Option<
     let (life_time_ms, now_s) = (life_time_ms(leader_state), leader_state.time_s());
     let automatic = leader_state.gc.automatic.lock();
     let (mut point, mut held_by) = (automatic.goal(life_time_ms).unwrap_or_default().0, None);
-    if let Err(unavailable) = leader_state.features.require(Feature::AutomaticGc)
-        && point > 0
-    {
-        (point, held_by) = (0, Some(format!("the cluster version, {}", unavailable.version)));
-    } else if point > 0 && leader_state.time_ms() < leader_state.gc.paused_until_ms {
+    if point > 0 && leader_state.time_ms() < leader_state.gc.paused_until_ms {
         (point, held_by) = (0, Some("the day's pause after an unsafe recovery".to_owned()));
     } else if let Some(oldest) = automatic.oldest_hold().filter(|oldest| oldest.0 <= point) {
         // A transaction that began exactly at the safe point could not write.

@@ -24,7 +24,7 @@ use super::headers::ResponseWithHeader;
 use super::metered;
 use crate::leader::{CommandStream, Facts, LeaderState};
 use crate::map::RefusedReport;
-use crate::server::lookup::{Client, View};
+use crate::server::lookup::Client;
 use crate::server::validation::Malformed;
 use crate::server::{Refusal, Shared, convert, rights, validation};
 
@@ -173,9 +173,6 @@ fn query_regions(
             "{count} lookups in one message: at most {MAX_QUERIES} are served"
         )));
     }
-    let may_round =
-        View::Rounded { marks_leader_only: false }.or_stored(leader_state) != View::Stored;
-    let usable = |view: View| if may_round { view } else { View::Stored };
     let cluster = leader_state.cluster.read();
     let mut regions_by_id = HashMap::new();
     let mut take = |report: Option<Arc<RegionReport>>| {
@@ -196,17 +193,17 @@ fn query_regions(
     };
     let (mut key_id_map, mut prev_key_id_map) = (Vec::new(), Vec::new());
     for key in &request.keys {
-        let view = usable(client.view_of_key(key));
+        let view = client.view_of_key(key);
         key_id_map.push(take(cluster.region_of(key).and_then(|report| view.show(report))));
     }
     for key in &request.prev_keys {
-        let view = usable(client.view_of_key(key));
+        let view = client.view_of_key(key);
         prev_key_id_map.push(take(view.previous(&cluster, key).flatten()));
     }
     // The response has each region once, and a lookup by key knows better which view its client needs.
     let by_key: HashSet<u64> = key_id_map.iter().chain(&prev_key_id_map).copied().collect();
     for id in request.ids.iter().filter(|id| !by_key.contains(*id)) {
-        let view = usable(client.view_without_key());
+        let view = client.view_without_key();
         let stored = cluster.region(RegionId(*id));
         take(stored.map(|report| view.show(report).unwrap_or_else(|| Arc::clone(report))));
     }

@@ -41,8 +41,7 @@ pub(in crate::server) fn ranges_of(id: u32) -> [KeyRange; 2] {
 }
 
 async fn holds_keys(leader_state: &LeaderState, id: u32) -> Result<bool, Refusal> {
-    let can_look =
-        leader_state.is_bootstrapped() && leader_state.features.allows(Feature::BulkTransfer);
+    let can_look = leader_state.is_bootstrapped();
     let Some((link, address)) = leader_state.ownership.link.as_ref().filter(|_| can_look) else {
         return Ok(false);
     };
