@@ -1,80 +1,14 @@
 //! The schemas at run time: the messages of each method, and the fields of each message.
 //!
 //! They serve code that reads messages without their Rust types: the bound before decoding, and the
-//! audit log.
+//! audit log. The bound looks up every field of a request, so the descriptors are reduced to plain tables.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use prost::Message;
-
-/// The parts of protobuf's own descriptors that are needed here.
-#[derive(Message)]
-struct FileSet {
-    #[prost(message, repeated, tag = "1")]
-    files: Vec<File>,
-}
-
-#[derive(Message)]
-struct File {
-    #[prost(string, tag = "2")]
-    package: String,
-    #[prost(message, repeated, tag = "4")]
-    messages: Vec<MessageDescriptor>,
-    #[prost(message, repeated, tag = "6")]
-    services: Vec<ServiceDescriptor>,
-}
-
-#[derive(Message)]
-struct MessageDescriptor {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(message, repeated, tag = "2")]
-    fields: Vec<FieldDescriptor>,
-    #[prost(message, repeated, tag = "3")]
-    nested: Vec<MessageDescriptor>,
-}
-
-#[derive(Message)]
-struct FieldDescriptor {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(uint32, tag = "3")]
-    number: u32,
-    #[prost(uint32, tag = "4")]
-    label: u32,
-    #[prost(uint32, tag = "5")]
-    kind: u32,
-    #[prost(string, tag = "6")]
-    type_name: String,
-}
-
-#[derive(Message)]
-struct ServiceDescriptor {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(message, repeated, tag = "2")]
-    methods: Vec<MethodDescriptor>,
-}
-
-#[derive(Message)]
-struct MethodDescriptor {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(string, tag = "2")]
-    input: String,
-    #[prost(string, tag = "3")]
-    output: String,
-    #[prost(bool, tag = "5")]
-    client_streaming: bool,
-}
-
-/// Values of a field's label and kind.
-const LABEL_REPEATED: u32 = 3;
-const KIND_BOOL: u32 = 8;
-const KIND_STRING: u32 = 9;
-const KIND_MESSAGE: u32 = 11;
-const KIND_BYTES: u32 = 12;
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
 /// The type of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,52 +50,52 @@ struct Schemas {
 
 static SCHEMAS: LazyLock<Schemas> = LazyLock::new(|| {
     let descriptors: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
-    let files = FileSet::decode(descriptors).expect("the build script wrote descriptors").files;
+    let files = FileDescriptorSet::decode(descriptors).expect("the build script wrote them").file;
     let mut messages = Vec::new();
     for file in &files {
-        flatten(&format!(".{}", file.package), &file.messages, &mut messages);
+        flatten(&format!(".{}", file.package()), &file.message_type, &mut messages);
     }
     let types: HashMap<&str, usize> =
         messages.iter().enumerate().map(|(at, (name, _))| (name.as_str(), at)).collect();
     let named = |name: &str| MessageType(types[name]);
-    let field = |field: &FieldDescriptor| Field {
-        name: field.name.clone(),
-        kind: match field.kind {
-            KIND_MESSAGE => Kind::Message(named(&field.type_name)),
-            KIND_BYTES => Kind::Bytes,
-            KIND_STRING => Kind::String,
-            KIND_BOOL => Kind::Bool,
+    let field = |field: &FieldDescriptorProto| Field {
+        name: field.name().to_owned(),
+        kind: match field.r#type() {
+            Type::Message => Kind::Message(named(field.type_name())),
+            Type::Bytes => Kind::Bytes,
+            Type::String => Kind::String,
+            Type::Bool => Kind::Bool,
             _ => Kind::Number,
         },
-        is_repeated: field.label == LABEL_REPEATED,
-        number: field.number,
+        is_repeated: field.label() == Label::Repeated,
+        number: field.number().cast_unsigned(),
     };
     let mut methods = HashMap::new();
     for file in &files {
-        for service in &file.services {
-            for method in &service.methods {
-                let path = format!("/{}.{}/{}", file.package, service.name, method.name);
-                let (request, response) = (named(&method.input), named(&method.output));
+        for service in &file.service {
+            for method in &service.method {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                let (request, response) = (named(method.input_type()), named(method.output_type()));
                 methods.insert(
                     path,
-                    Method { request, response, is_streaming: method.client_streaming },
+                    Method { request, response, is_streaming: method.client_streaming() },
                 );
             }
         }
     }
-    let fields = messages.iter().map(|(_, message)| message.fields.iter().map(field).collect());
+    let fields = messages.iter().map(|(_, message)| message.field.iter().map(field).collect());
     Schemas { fields: fields.collect(), methods }
 });
 
 /// Adds messages and those inside them to `all`, with their full names.
 fn flatten<'a>(
     scope: &str,
-    messages: &'a [MessageDescriptor],
-    all: &mut Vec<(String, &'a MessageDescriptor)>,
+    messages: &'a [DescriptorProto],
+    all: &mut Vec<(String, &'a DescriptorProto)>,
 ) {
     for message in messages {
-        let name = format!("{scope}.{}", message.name);
-        flatten(&name, &message.nested, all);
+        let name = format!("{scope}.{}", message.name());
+        flatten(&name, &message.nested_type, all);
         all.push((name, message));
     }
 }

@@ -1,47 +1,31 @@
 //! Hash tables for keys that consist of integers. A write passes a dozen of them, and SipHash would
 //! cost more than the lookups.
 //!
-//! Each table has a random seed, as those of the standard library have: stores visit their regions
-//! in different orders, and no pattern of ids collides everywhere.
+//! Each table has a random seed, so that stores visit their regions in different orders. The seed
+//! comes from the standard library, whose randomness the simulator makes deterministic. `foldhash`
+//! would derive one from memory addresses, which differ when a simulation is replayed.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, Hasher, RandomState};
+use std::hash::{BuildHasher, RandomState};
 
-use esker_raft::mix;
+use foldhash::fast::{FixedState, FoldHasher};
 
 pub type IdMap<K, V> = HashMap<K, V, IdHasher>;
 
-/// The seed of a table, and the state of one hash.
-#[derive(Clone, Copy, Debug)]
-pub struct IdHasher(u64);
+#[derive(Clone, Debug)]
+pub struct IdHasher(FixedState);
 
 impl Default for IdHasher {
     fn default() -> Self {
-        // The simulator makes this source of randomness deterministic.
-        IdHasher(RandomState::new().hash_one(()))
+        IdHasher(FixedState::with_seed(RandomState::new().hash_one(())))
     }
 }
 
 impl BuildHasher for IdHasher {
-    type Hasher = IdHasher;
-
-    fn build_hasher(&self) -> IdHasher {
-        *self
-    }
-}
-
-impl Hasher for IdHasher {
-    #[inline]
-    fn write_u64(&mut self, word: u64) {
-        self.0 = mix::splitmix64(self.0 ^ word);
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
-    }
+    type Hasher = FoldHasher<'static>;
 
     #[inline]
-    fn finish(&self) -> u64 {
-        self.0
+    fn build_hasher(&self) -> Self::Hasher {
+        self.0.build_hasher()
     }
 }
