@@ -57,9 +57,9 @@ pub struct ImportArguments {
     /// The column or field of times to live [default: ttl]
     #[arg(long, value_name = "COLUMN", value_parser = column)]
     ttl_column: Option<Column>,
-    /// The character set of files without a byte order mark [default: utf-8]
-    #[arg(long, value_parser = choice::<CharsetName>())]
-    charset: Option<CharsetName>,
+    /// The character set of files without a byte order mark, such as windows-1252 [default: utf-8]
+    #[arg(long)]
+    charset: Option<Charset>,
     /// Where the pairs are sorted; it needs space for all of them [default: $TMPDIR]
     #[arg(long, value_name = "DIR")]
     temp_dir: Option<PathBuf>,
@@ -149,14 +149,6 @@ enum EncodingName {
     Base64,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum CharsetName {
-    #[value(name = "utf-8", alias = "utf8")]
-    Utf8,
-    #[value(name = "windows-1252", aliases = ["cp1252", "latin1", "latin-1", "iso-8859-1"])]
-    Windows1252,
-}
-
 impl PairArguments {
     pub fn format(&self) -> Option<Format> {
         self.format.map(|name| match name {
@@ -242,9 +234,7 @@ impl ImportArguments {
         let read = &mut options.read;
         read.format = self.pairs.format();
         [read.key_encoding, read.value_encoding] = self.pairs.encodings();
-        if let Some(CharsetName::Windows1252) = self.charset {
-            read.charset = Charset::Windows1252;
-        }
+        read.charset = self.charset.unwrap_or_default();
         read.delimiter = self.delimiter;
         read.header = (self.header || self.no_header).then_some(self.header);
         read.key_column.clone_from(&self.key_column);

@@ -64,6 +64,11 @@ impl fmt::Display for Inert<'_> {
     }
 }
 
+/// Removes the UTF-8 byte order mark with which Windows programs begin a text file.
+pub fn without_bom(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix("\u{FEFF}".as_bytes()).unwrap_or(bytes)
+}
+
 /// Removes a byte order mark, and converts UTF-16, which Windows writes, to UTF-8. Without a mark,
 /// UTF-16 is recognised by the zero byte of a first character that is ASCII. Other bytes stay.
 pub fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {

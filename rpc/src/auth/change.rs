@@ -12,7 +12,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::{Buf as _, Bytes};
-use esker_common::text::{display_key, to_utf8};
+use esker_common::text::{display_key, without_bom};
 use flate2::bufread::GzDecoder;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
@@ -132,12 +132,12 @@ impl Drop for Change {
     }
 }
 
-/// The parameters in an HTTP body. The handlers read more than strict JSON, and a truncated body is none,
-/// so a body that may have changed something is otherwise quoted as text.
+/// The parameters in an HTTP body. A body that was truncated for the log is not valid JSON, so it is
+/// quoted as text if the request may have changed something.
 fn quote_json(body: &[u8], may_have_effect: bool) -> Option<Value> {
-    let body = to_utf8(body);
-    let as_text = || json!({ "body": String::from_utf8_lossy(&body) });
-    serde_json::from_slice(&body)
+    let body = without_bom(body);
+    let as_text = || json!({ "body": String::from_utf8_lossy(body) });
+    serde_json::from_slice(body)
         .ok()
         .or_else(|| (may_have_effect && !body.is_empty()).then(as_text))
 }
@@ -345,10 +345,7 @@ mod tests {
     #[test]
     fn a_body_that_is_not_strict_json_is_quoted_if_it_may_have_had_an_effect() {
         let sent = "\u{FEFF}{\"max-replicas\":1}";
-        let utf16: Vec<u8> = sent.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for body in [sent.as_bytes(), &utf16] {
-            assert_eq!(quote_json(body, true), Some(json!({ "max-replicas": 1 })));
-        }
+        assert_eq!(quote_json(sent.as_bytes(), true), Some(json!({ "max-replicas": 1 })));
         for body in ["{\"max-replicas\":\u{A0}1}", "[{\"id\":\"trunc"] {
             assert_eq!(quote_json(body.as_bytes(), true), Some(json!({ "body": body })));
             assert_eq!(quote_json(body.as_bytes(), false), None);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use esker_common::text::{Inert, to_utf8};
+use esker_common::text::Inert;
 
 use super::grant::{Grant, GrantError, Role, SCHEME, Tenant, unescape};
 
@@ -190,9 +190,9 @@ impl RoleTable {
     /// # Errors
     /// At the first mistake, with its line or the name of its row.
     pub fn parse(file: &[u8]) -> Result<RoleTable, RoleTableError> {
-        let file = to_utf8(file);
-        let text = std::str::from_utf8(&file)
-            .map_err(|_| RoleTableError("the role table is not UTF-8 text".to_owned()))?;
+        let text = str::from_utf8(file).map_err(|_| {
+            RoleTableError("the role table is not UTF-8 text: save it as UTF-8".to_owned())
+        })?;
         let rows: BTreeMap<String, toml::Value> = toml::from_str(text).map_err(|error| {
             let before = error.span().map_or(0, |span| span.start);
             let line = 1 + text.bytes().take(before).filter(|byte| *byte == b'\n').count();
@@ -317,6 +317,8 @@ mod tests {
             assert!(error.contains(expected), "{error}");
         }
         assert!(RoleTable::parse("\u{FEFF}# roles\r\na = \"admin\"\r\n".as_bytes()).is_ok());
+        let utf16 = RoleTable::parse(b"\xFF\xFEa\0").unwrap_err().to_string();
+        assert!(utf16.contains("save it as UTF-8"), "{utf16}");
     }
 
     #[test]

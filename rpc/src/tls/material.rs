@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use esker_common::text::to_utf8;
+use esker_common::text::without_bom;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
@@ -37,11 +37,13 @@ impl Pair {
             return Err(TlsError(format!("{name} {}", trust::VERSION_1)));
         }
         let pem = contents.key.bytes.as_ref().map_err(TlsError::clone)?;
-        let key = PrivateKeyDer::from_pem_slice(&to_utf8(pem)).map_err(|_| {
+        let key = PrivateKeyDer::from_pem_slice(without_bom(pem)).map_err(|_| {
             TlsError(if pem.windows(9).any(|word| word == b"ENCRYPTED") {
                 format!("{key_name} is encrypted; decrypt it with `openssl pkey`")
             } else {
-                format!("{key_name} has no private key in PEM (PKCS#8, PKCS#1 or SEC1)")
+                format!(
+                    "{key_name} has no private key in PEM (PKCS#8, PKCS#1 or SEC1, saved as UTF-8)"
+                )
             })
         })?;
         let key = provider.key_provider.load_private_key(key).map_err(|_| {

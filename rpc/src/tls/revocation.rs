@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use esker_common::text::to_utf8;
+use esker_common::text::without_bom;
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
@@ -110,14 +110,16 @@ impl Revocations {
     /// error continues a sentence about the file.
     pub(super) fn parse(bytes: &[u8], authorities: &Authorities) -> Result<Self, String> {
         let blocks: Result<Vec<_>, _> =
-            CertificateRevocationListDer::pem_slice_iter(&to_utf8(bytes)).collect();
+            CertificateRevocationListDer::pem_slice_iter(without_bom(bytes)).collect();
         let blocks = blocks.map_err(|_| "is malformed or incomplete PEM".to_owned())?;
         let decoded: Vec<u8> = blocks.iter().flat_map(|der| der.iter().copied()).collect();
         let mut remainder = if blocks.is_empty() { bytes } else { &decoded[..] };
         let mut all = Revocations::default();
         while all.0.is_empty() || !remainder.is_empty() {
-            let (after, list) = CertificateRevocationList::from_der(remainder)
-                .map_err(|_| "is no certificate revocation list (CRL) in PEM or DER".to_owned())?;
+            let (after, list) = CertificateRevocationList::from_der(remainder).map_err(|_| {
+                "is no certificate revocation list (CRL) in PEM or DER; save PEM as UTF-8"
+                    .to_owned()
+            })?;
             let issuer = Issuer::of(list.issuer(), list.extensions());
             if has_wrong_signature(&list, &issuer, authorities) {
                 return Err("has a revocation list with a wrong signature; copy it again".into());

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-use esker_common::text::to_utf8;
+use esker_common::text::without_bom;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
@@ -131,13 +131,15 @@ impl Certificate {
 /// The certificates of a PEM file: at least one. An error continues a sentence about the file.
 pub(super) fn certificates(pem: &[u8]) -> Result<Vec<(CertificateDer<'static>, Parsed)>, String> {
     let mut all = Vec::new();
-    for der in CertificateDer::pem_slice_iter(&to_utf8(pem)) {
+    for der in CertificateDer::pem_slice_iter(without_bom(pem)) {
         let der = der.map_err(|_| "is malformed or incomplete PEM".to_owned())?;
         let parsed = Parsed::new(&der)?;
         all.push((der, parsed));
     }
     if all.is_empty() {
-        return Err("has no certificate in PEM (`-----BEGIN CERTIFICATE-----`)".into());
+        return Err(
+            "has no certificate in PEM (`-----BEGIN CERTIFICATE-----`, saved as UTF-8)".into()
+        );
     }
     Ok(all)
 }

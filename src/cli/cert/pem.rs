@@ -1,13 +1,12 @@
 //! PEM files as lists of blocks, each with its text and its bytes, so that a file can be written
-//! again with some of its blocks as they were.
+//! again with only some of its blocks.
 
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use esker_common::text::to_utf8;
+use ::pem::{EncodeConfig, LineEnding, Pem};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::pem::parse_x509_pem;
 
 use super::failure;
 use crate::cli::error::CliError;
@@ -40,28 +39,20 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
 /// The blocks whose label ends with `label`. There is at least one.
 pub(super) fn blocks(path: &Path, label: &str) -> Result<Vec<Block>, CliError> {
     let bytes = read(path)?;
-    let text = String::from_utf8_lossy(&to_utf8(&bytes)).into_owned();
     let failed = |why: &str| failure(format!("{} {why}", path.display()));
-    let (mut found, mut open) = (Vec::new(), None::<String>);
-    let lines = text.split(['\n', '\r']).map(|line| line.trim_start_matches('\u{FEFF}').trim());
-    for line in lines.filter(|line| !line.is_empty()) {
-        let begins = line.starts_with("-----BEGIN ") && line.trim_end_matches('-').ends_with(label);
-        if begins && open.replace(String::new()).is_some() {
-            return Err(failed("is cut short"));
-        }
-        let Some(text) = &mut open else { continue };
-        text.extend([line, "\n"]);
-        if line.starts_with("-----END ") {
-            let text = open.take().unwrap_or_default();
-            let parsed = parse_x509_pem(text.as_bytes()).map(|(_, pem)| pem.contents);
-            found.push(Block { der: parsed.map_err(|_| failed("is malformed"))?, text });
-        }
+    let all = ::pem::parse_many(&bytes).map_err(|_| failed("is malformed: copy it again"))?;
+    // The parser ignores a last block without an end, which a rewrite of the file would then drop.
+    if String::from_utf8_lossy(&bytes).matches("-----BEGIN ").count() > all.len() {
+        return Err(failed("is cut short: copy it again"));
     }
-    match open {
-        Some(_) => Err(failed("is cut short")),
-        None if found.is_empty() => Err(failed(&format!("has no {label} in PEM format"))),
-        None => Ok(found),
+    let style = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    let block = |it: Pem| Block { text: ::pem::encode_config(&it, style), der: it.into_contents() };
+    let found: Vec<Block> =
+        all.into_iter().filter(|it| it.tag().ends_with(label)).map(block).collect();
+    if found.is_empty() {
+        return Err(failed(&format!("has no {label} in PEM format, saved as UTF-8")));
     }
+    Ok(found)
 }
 
 /// The certificates in a file. There is at least one.

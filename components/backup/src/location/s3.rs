@@ -333,13 +333,16 @@ fn authorities(file: Option<PathBuf>) -> Result<RootCertStore> {
     })?;
     let pem = std::fs::read(&file)
         .map_err(|error| Error::io(format_args!("read {}", file.display()), &error))?;
-    let pem = esker_common::text::to_utf8(&pem);
+    let pem = esker_common::text::without_bom(&pem);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(
-        CertificateDer::pem_slice_iter(&pem).map_while(std::result::Result::ok),
+        CertificateDer::pem_slice_iter(pem).map_while(std::result::Result::ok),
     );
     if roots.is_empty() {
-        return Err(Error::invalid(format!("{} holds no certificate in PEM", file.display())));
+        return Err(Error::invalid(format!(
+            "{} holds no certificate in PEM: save it as UTF-8 text with `-----BEGIN CERTIFICATE-----`",
+            file.display()
+        )));
     }
     Ok(roots)
 }

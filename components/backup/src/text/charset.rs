@@ -1,19 +1,13 @@
 //! Character sets. A file's bytes flow in, and UTF-8 without a byte order mark flows out.
-//!
-//! Malformed UTF-16 becomes a byte that is not UTF-8, so that the error names its line.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::str::FromStr;
 
-/// The bytes that are read, and converted, at once.
-const CHUNK_BYTES: usize = 64 << 10;
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_io::DecodeReaderBytesBuilder;
 
-const NOT_UTF8: u8 = 0xFF;
-
-/// The characters of Windows-1252 from 0x80 to 0x9F. The others are Unicode's first 256.
-const WINDOWS_1252: [char; 32] = [
-    '€', '\u{81}', '‚', 'ƒ', '„', '…', '†', '‡', 'ˆ', '‰', 'Š', '‹', 'Œ', '\u{8D}', 'Ž', '\u{8F}',
-    '\u{90}', '‘', '’', '“', '”', '•', '–', '—', '˜', '™', 'š', '›', 'œ', '\u{9D}', 'ž', 'Ÿ',
-];
+/// The size of the buffer for decoded text.
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// The first bytes of files that are mistaken for text, and what to do about each.
 const SIGNATURES: [(&[u8], &str); 7] = [
@@ -26,101 +20,44 @@ const SIGNATURES: [(&[u8], &str); 7] = [
     (b"\0\0\xFE\xFF", "it is UTF-32: read it through `iconv -f UTF-32 -t UTF-8`"),
 ];
 
-/// The character set of a file without a byte order mark. A mark always decides.
+/// The character set of a file without a byte order mark. The default is UTF-8.
+///
+/// It is parsed from a label of the WHATWG Encoding Standard, such as `windows-1252`, `utf-16le` or
+/// `shift_jis`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Charset {
-    /// UTF-8, or UTF-16 if the first character is ASCII beside a zero byte.
-    #[default]
-    Unicode,
-    /// What Excel's plain "CSV" is in western Europe and the Americas. It includes Latin-1.
-    Windows1252,
+pub struct Charset(Option<&'static Encoding>);
+
+impl FromStr for Charset {
+    type Err = &'static str;
+
+    fn from_str(label: &str) -> Result<Charset, &'static str> {
+        let encoding = Encoding::for_label_no_replacement(label.as_bytes())
+            .ok_or("give a character set such as utf-8, windows-1252, utf-16le or shift_jis")?;
+        Ok(Charset((encoding != UTF_8).then_some(encoding)))
+    }
 }
 
-pub(super) type Utf8Stream<'a> = Box<dyn BufRead + 'a>;
+/// An input as UTF-8.
+pub(super) struct Decoded<R> {
+    pub text: R,
+    /// Whether it was converted, which turns malformed bytes into U+FFFD. UTF-8 passes unchanged.
+    pub is_converted: bool,
+}
 
-/// The input as UTF-8. Fails if it is a known kind of binary file.
-pub(super) fn to_utf8<'a>(
-    mut input: impl Read + 'a,
-    charset: Charset,
-) -> io::Result<Utf8Stream<'a>> {
+/// Decodes an input by its byte order mark, or else as `charset`. Fails for a known binary format.
+pub(super) fn decode(mut input: impl Read, charset: Charset) -> io::Result<Decoded<impl BufRead>> {
     let mut head = Vec::new();
     input.by_ref().take(4).read_to_end(&mut head)?;
     if let Some((_, advice)) = SIGNATURES.iter().find(|(start, _)| head.starts_with(start)) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, *advice));
     }
-    let (mark, source) = match (&head[..], charset) {
-        ([0xEF, 0xBB, 0xBF, ..], _) => (3, None),
-        ([0xFF, 0xFE, ..], _) => (2, Some(Source::Utf16(u16::from_le_bytes))),
-        ([0xFE, 0xFF, ..], _) => (2, Some(Source::Utf16(u16::from_be_bytes))),
-        ([1..=0x7F, 0, ..], _) => (0, Some(Source::Utf16(u16::from_le_bytes))),
-        ([0, 1..=0x7F, ..], _) => (0, Some(Source::Utf16(u16::from_be_bytes))),
-        (_, Charset::Windows1252) => (0, Some(Source::Windows1252)),
-        (_, Charset::Unicode) => (0, None),
-    };
-    let input = Cursor::new(head.split_off(mark)).chain(input);
-    Ok(match source {
-        None => Box::new(BufReader::with_capacity(CHUNK_BYTES, input)),
-        Some(source) => {
-            let (pending, text) = Default::default();
-            Box::new(BufReader::new(Converter { input, source, pending, text }))
-        }
-    })
-}
-
-#[derive(Clone, Copy)]
-enum Source {
-    Utf16(fn([u8; 2]) -> u16),
-    Windows1252,
-}
-
-struct Converter<R> {
-    input: R,
-    source: Source,
-    /// The beginning of a character whose end is in the next chunk.
-    pending: Vec<u8>,
-    text: Cursor<Vec<u8>>,
-}
-
-impl<R: Read> Read for Converter<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.text.fill_buf()?.is_empty() {
-            self.convert_chunk()?;
-        }
-        self.text.read(buffer)
-    }
-}
-
-impl<R: Read> Converter<R> {
-    /// Leaves no text only at the end of the input.
-    fn convert_chunk(&mut self) -> io::Result<()> {
-        let mut bytes = std::mem::take(&mut self.pending);
-        let read = self.input.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut bytes)?;
-        let mut text = Vec::with_capacity(bytes.len());
-        let mut push = |character: Option<char>| match character {
-            Some(character) => text.extend(character.encode_utf8(&mut [0; 4]).as_bytes()),
-            None => text.push(NOT_UTF8),
-        };
-        match self.source {
-            Source::Windows1252 => bytes.iter().for_each(|&byte| match byte {
-                0x80..=0x9F => push(Some(WINDOWS_1252[usize::from(byte - 0x80)])),
-                _ => push(Some(char::from(byte))),
-            }),
-            Source::Utf16(unit) => {
-                let (mut units, odd) = bytes.as_chunks::<2>();
-                if let [others @ .., last] = units
-                    && read == CHUNK_BYTES
-                    && (0xD800..0xDC00).contains(&unit(*last))
-                {
-                    (self.pending, units) = (last.to_vec(), others);
-                }
-                char::decode_utf16(units.iter().copied().map(unit)).for_each(|c| push(c.ok()));
-                if !odd.is_empty() {
-                    push(None);
-                }
-            }
-        }
-        self.text = Cursor::new(text);
-        Ok(())
-    }
+    let marked = Encoding::for_bom(&head).map(|(encoding, _)| encoding);
+    let encoding = marked.or(charset.0).filter(|encoding| *encoding != UTF_8);
+    let text = DecodeReaderBytesBuilder::new()
+        .encoding(encoding)
+        .bom_sniffing(false)
+        .strip_bom(true)
+        .build(Cursor::new(head).chain(input));
+    let text = BufReader::with_capacity(BUFFER_BYTES, text);
+    Ok(Decoded { text, is_converted: encoding.is_some() })
 }

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use esker_common::setting::{Unit, parse_number};
-use esker_common::text::{Printable, is_odd_space};
+use esker_common::text::Printable;
 
 /// The longest time to live, as in `esker kv put`: a hundred years.
 const MAX_TTL_S: u64 = 36_500 * 86_400;
@@ -155,7 +155,7 @@ pub(super) fn normal(name: &str) -> Cow<'_, str> {
     if name.split('_').all(is_plain) {
         return name.into();
     }
-    let is_gap = |c: char| c.is_whitespace() || is_odd_space(c) || "_-:()[]#*'".contains(c);
+    let is_gap = |c: char| c.is_whitespace() || "\u{200B}\u{2060}\u{FEFF}_-:()[]#*'".contains(c);
     let words: Vec<&str> = name.split(is_gap).filter(|word| !word.is_empty()).collect();
     words.join("_").to_lowercase().into()
 }

@@ -13,7 +13,7 @@ use esker_model::memcomparable;
 use esker_rpc::feed::Keys;
 use esker_rpc::ownership::{Owner, Ownership};
 
-use super::charset::{Charset, to_utf8};
+use super::charset::{Charset, Decoded, decode};
 use super::field::{Encoding, Role, normal, parse_expiry, parse_ttl};
 use super::pair_size::max_value_bytes;
 use super::scope::KEYSPACE_PREFIX_BYTES;
@@ -233,11 +233,25 @@ fn parse(
     stream: impl Read,
     options: &ReadOptions,
     notes: &mut Notes,
-    emit: impl FnMut(u64, Fields<'_>) -> Result<(), Problem>,
+    mut emit: impl FnMut(u64, Fields<'_>) -> Result<(), Problem>,
 ) -> Result<(), Problem> {
-    let mut text = to_utf8(stream, options.charset)?;
+    let Decoded { mut text, is_converted } = decode(stream, options.charset)?;
     let mut head = Vec::new();
     text.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut head)?;
+    if head.iter().take(4).any(|byte| *byte == 0) {
+        let why = "the file has zero bytes, so it is not UTF-8: save it as UTF-8, or give \
+                   --charset utf-16le or utf-16be";
+        return Err(Problem::at(1, why));
+    }
+    let emit = |line: u64, fields: Fields<'_>| {
+        let is_replaced = |field: &Field<'_>| field.text.contains(char::REPLACEMENT_CHARACTER);
+        if is_converted && fields.iter().flatten().any(is_replaced) {
+            let why = "the row is not valid in the file's character set: check --charset, or save \
+                       the file as UTF-8";
+            return Err(Problem::at(line, why));
+        }
+        emit(line, fields)
+    };
     let whole = Cursor::new(&head).chain(text);
     match options.format.unwrap_or_else(|| format_of(&head)) {
         Format::JsonLines => json::read(whole, options, notes, emit),
@@ -262,20 +276,20 @@ pub(super) fn text(bytes: &[u8]) -> Result<&str, &'static str> {
                     data in hex or base64");
     }
     str::from_utf8(bytes).map_err(|_| {
-        "is not valid Unicode: save the file as UTF-8, give --charset windows-1252, or convert \
-         it with `iconv`"
+        "is not valid UTF-8: save the file as UTF-8, or name its character set, as in --charset \
+         windows-1252"
     })
 }
 
 fn row(fields: Fields<'_>, options: &ReadOptions, rules: Rules<'_>) -> Result<Row, String> {
     let [key, value, ttl, expiry] = fields;
-    let decode = |field: Option<Field<'_>>, name: &str, encoding: Encoding| {
+    let bytes_of = |field: Option<Field<'_>>, name: &str, encoding: Encoding| {
         let field = field.ok_or_else(|| format!("the row has no {name}"))?;
         let decoded = field.encoding.unwrap_or(encoding).decode(&field.text);
         decoded.map_err(|why| format!("the {name} {why}"))
     };
-    let key = decode(key, "key", options.key_encoding)?;
-    let value = decode(value, "value", options.value_encoding)?;
+    let key = bytes_of(key, "key", options.key_encoding)?;
+    let value = bytes_of(value, "value", options.value_encoding)?;
     let most = MAX_KEY_BYTES - if rules.has_keyspace { KEYSPACE_PREFIX_BYTES } else { 0 };
     if key.is_empty() && !rules.has_keyspace {
         return Err("the key is empty".into());

@@ -5,6 +5,8 @@
 
 use std::io::BufRead;
 
+use esker_common::text::without_bom;
+
 use super::field::{Encoding, Role, normal, quoted};
 use super::read::{Column, Field, Fields, HEAD_BYTES, Notes, Problem, ReadOptions};
 use super::records::{Record, Records};
@@ -57,10 +59,8 @@ pub(super) fn read(
 
 /// Whether a row is the header again, as in files that were joined.
 fn repeats(header: &Record, record: &Record) -> bool {
-    let is_same = |index| match (header.cell(index), record.cell(index)) {
-        (Some(name), Some(cell)) => {
-            cell.strip_prefix("\u{FEFF}".as_bytes()).unwrap_or(cell) == name
-        }
+    let is_same = |index| match (header.cells.get(index), record.cells.get(index)) {
+        (Some(name), Some(cell)) => without_bom(cell) == name,
         _ => false,
     };
     (0..header.width()).all(is_same)
@@ -83,7 +83,7 @@ impl Layout {
         for role in Role::ALL {
             let Some((index, encoding)) = self.columns[role as usize] else { continue };
             let name = role.name();
-            let cell = match (record.cell(index), role) {
+            let cell = match (record.cells.get(index), role) {
                 (Some(cell), _) => cell,
                 (None, Role::Ttl | Role::Expiry) => continue,
                 (None, Role::Key | Role::Value) => {
@@ -168,7 +168,7 @@ fn find_layout(
     }
     let used = columns.iter().flatten().map(|(index, _)| index + 1).max().unwrap_or(0);
     let is_chosen = Role::ALL.iter().any(|role| options.column(*role).is_some());
-    let width = if is_chosen { used.max(first.cells().len()) } else { used };
+    let width = if is_chosen { used.max(first.cells.len()) } else { used };
     Ok(Some(Layout { delimiter, is_padded, header: None, first_line, columns, width }))
 }
 
@@ -210,7 +210,7 @@ fn sample(head: &[u8], delimiter: u8, first_line: u64) -> Vec<Record> {
 }
 
 fn names(row: &Record) -> Vec<String> {
-    row.cells().map(|cell| normal(&String::from_utf8_lossy(cell)).into_owned()).collect()
+    row.cells.iter().map(|cell| normal(&String::from_utf8_lossy(cell)).into_owned()).collect()
 }
 
 /// Whether a row names the key's and the value's columns, as far as they are not given by number.
@@ -231,8 +231,8 @@ fn skip_titles(
     notes: &mut Notes,
 ) -> Result<(), Problem> {
     let is_title = |row: &&Record| {
-        row.cells().filter(|cell| !cell.is_empty()).count() < 2
-            || row.cell(0).is_some_and(|cell| cell.starts_with(b"#"))
+        row.cells.iter().filter(|cell| !cell.is_empty()).count() < 2
+            || row.cells.get(0).is_some_and(|cell| cell.starts_with(b"#"))
     };
     if let Some(row) = above.iter().find(|row| !is_title(row)).filter(|_| options.header.is_none())
     {
@@ -283,7 +283,7 @@ fn with_header(
             (None, None) if index < 2 => role.name(),
             _ => continue,
         };
-        let found: Vec<String> = header.cells().take(width.min(8)).map(quoted).collect();
+        let found: Vec<String> = header.cells.iter().take(width.min(8)).map(quoted).collect();
         let why = format!(
             "the header has no column `{missing}`, but {}: name one with --key-column, \
              --value-column or --ttl-column",
@@ -291,7 +291,7 @@ fn with_header(
         );
         return Err(Problem::at(header.line, why));
     }
-    for (index, cell) in header.cells().enumerate().filter(|(_, cell)| !cell.is_empty()) {
+    for (index, cell) in header.cells.iter().enumerate().filter(|(_, cell)| !cell.is_empty()) {
         if !columns.iter().flatten().any(|(taken, _)| *taken == index) {
             notes.add(format!("the column {} was ignored", quoted(cell)));
         }
@@ -317,7 +317,7 @@ fn choose_delimiter<'a>(
 ) -> Result<(u8, &'a [Record]), Problem> {
     let is_chosen = Role::ALL.iter().any(|role| options.column(*role).is_some());
     let score = |rows: &[Record]| {
-        let divided = || rows.iter().filter(|row| row.cells().len() > 1);
+        let divided = || rows.iter().filter(|row| row.cells.len() > 1);
         let is_pair = |row: &&Record| is_chosen || row.width() <= 2;
         (divided().count(), divided().filter(is_pair).count())
     };

@@ -64,7 +64,7 @@ fn every_way_to_save_a_table_gives_the_same_pairs() {
         "\n;;\nkey;value;;\na;é, 😀;;\n;;;\n  \nb;;;\nc;x\"y;;\n;;;\n\x1A",
         "a;é, 😀;\nb;;\nc;x\"y;\n",
         "Our pairs;\n#TYPE System.Object\n\nkey;value\na;é, 😀\nb;\nc;x\"y\n",
-        "key , value\na   , \"é, 😀\" \nb   ,\nc   , x\"y\n",
+        "key , value\na   ,\"é, 😀\"\nb   ,\nc   , x\"y\n",
         "key;value\na;é, 😀\n\u{FEFF}key;value\nb;\nc;x\"y\n",
         "key,value,ttl\na,\"é, 😀\",\nb,,0\nc,x\"y\n",
     ];
@@ -75,7 +75,6 @@ fn every_way_to_save_a_table_gives_the_same_pairs() {
             let forms = [
                 utf16(&marked, u16::to_le_bytes),
                 utf16(&marked, u16::to_be_bytes),
-                utf16(&plain, u16::to_le_bytes),
                 marked.into_bytes(),
                 plain.into_bytes(),
             ];
@@ -120,7 +119,11 @@ fn a_malformed_or_ambiguous_file_is_refused_with_its_line_and_cause() {
         (b"{\"key\":\"a\",\"value\":null}", "line 1", "`value` is missing"),
         (b"{\"key\":\"a\",\"key_hex\":\"61\",\"value\":1}", "line 1", "two fields"),
         (b"[\n  {\"key\":\"a\",\"value\":\"1\"}\n]", "line 1", "jq -c"),
-        (b"\xFF\xFEa\0,\0b\0\n\0c\0,\0\x00\xD8", "line 2", "not valid Unicode"),
+        (b"\xFF\xFEa\0,\0b\0\n\0c\0,\0\x00\xD8", "line 2", "not valid in the file's character set"),
+        (b"a\0,\0b\0\n\0", "line 1", "--charset utf-16le"),
+        (b"key, value\na, \"1\"\n", "line 2", "remove the spaces around quoted cells"),
+        (b"key,value\ra,1\r\r\"b\" ,2\r", "line 4", "follows a closing quote"),
+        (b"key,value\na,\"1\"\"", "line 2", "never closed"),
         (b"PK\x03\x04", "cannot read f", "save it as CSV"),
         (b"\x1F\x8B\x08", "cannot read f", "gzip"),
     ];
@@ -160,7 +163,10 @@ fn options_settle_what_a_file_leaves_open() {
     assert_eq!(read_with("0x31,YW5u", &hex), pair);
     let without = ReadOptions { header: Some(false), ..default() };
     assert_eq!(read_with("key,value", &without), Ok(vec![row("key", "value", None)]));
-    let western = ReadOptions { charset: Charset::Windows1252, ..default() };
+    let charset = |label: &str| ReadOptions { charset: label.parse().expect(label), ..default() };
+    assert_eq!(read_with(utf16("1,ann", u16::to_le_bytes), &charset("utf-16le")), pair);
+    let western = charset("windows-1252");
+    assert_eq!(read_with("\u{FEFF}é;€", &western), Ok(vec![row("é", "€", None)]), "a mark decides");
     assert_eq!(read_with(b"caf\xE9;3 \x80", &western), Ok(vec![row("café", "3 €", None)]));
 }
 
