@@ -56,23 +56,6 @@ impl fmt::Display for ClusterVersion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Feature {
-    /// Clients are shown rounded region boundaries, so raw keys are split anywhere. An older store does not
-    /// relay, and would skip keys in a raw scan of a rounded region.
-    RoundedBoundaries,
-    /// Raw writes to the column families `lock` and `write`, which an older store can neither apply nor open.
-    RawColumnFamilies,
-    /// The safe point follows `gc-life-time`. An older placement leader does not take clients' reports of
-    /// their live transactions.
-    AutomaticGc,
-    /// Rules with `!label`, for which an older placement leader finds no store.
-    AbsentLabelConstraints,
-    /// A store weight of 0, which an older placement leader rewrites to 1.
-    ZeroStoreWeights,
-    /// Raft messages on peer streams, which an older store takes for malformed HTTP.
-    PeerStreams,
-    /// Bulk export and ingest, which an older store does not serve. It also deletes ranges without the record
-    /// that an incremental backup needs.
-    BulkTransfer,
     /// Rounds that confirm a leader for its reads, to which an older store does not reply.
     QuorumReads,
     /// A restore of etcd's keys through the sequencer. An older one would serve keys that are fenced.
@@ -86,13 +69,6 @@ impl Feature {
     /// The cluster version from which the feature may be used.
     pub const fn since(self) -> ClusterVersion {
         match self {
-            Feature::RoundedBoundaries
-            | Feature::RawColumnFamilies
-            | Feature::AutomaticGc
-            | Feature::AbsentLabelConstraints
-            | Feature::ZeroStoreWeights
-            | Feature::BulkTransfer
-            | Feature::PeerStreams => ClusterVersion::V0_2,
             Feature::QuorumReads | Feature::EtcdRestore | Feature::KeyOwnership => {
                 ClusterVersion::V0_3
             }
@@ -103,14 +79,7 @@ impl Feature {
 impl fmt::Display for Feature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Feature::RoundedBoundaries => "rounding region boundaries",
-            Feature::RawColumnFamilies => "a raw write to the column family `lock` or `write`",
-            Feature::AutomaticGc => "automatic garbage collection",
-            Feature::AbsentLabelConstraints => "a constraint that a label is absent",
-            Feature::ZeroStoreWeights => "a store weight of 0",
             Feature::EtcdRestore => "a restore of etcd's keys",
-            Feature::PeerStreams => "a peer stream",
-            Feature::BulkTransfer => "a backup, restore, import or export",
             Feature::QuorumReads => "confirming a read with a quorum",
             Feature::KeyOwnership => "the fence of a restore",
         })
@@ -192,12 +161,12 @@ mod tests {
 
     #[test]
     fn a_gate_opens_for_all_its_clones_and_never_closes() {
-        let gate = FeatureGate::new(ClusterVersion::V0_1);
+        let gate = FeatureGate::new(ClusterVersion::V0_2);
         let clone = gate.clone();
-        let refusal = clone.require(Feature::AutomaticGc).unwrap_err().to_string();
-        assert!(refusal.contains("needs cluster version 0.2.0, and the cluster is at 0.1.0"));
+        let refusal = clone.require(Feature::QuorumReads).unwrap_err().to_string();
+        assert!(refusal.contains("needs cluster version 0.3.0, and the cluster is at 0.2.0"));
+        gate.advance(ClusterVersion::V0_3);
         gate.advance(ClusterVersion::V0_2);
-        gate.advance(ClusterVersion::V0_1);
-        assert!(clone.allows(Feature::AutomaticGc));
+        assert!(clone.allows(Feature::QuorumReads));
     }
 }
