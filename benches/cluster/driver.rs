@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker::{
-    Bytes, ClientError, Cluster, ClusterOptions, KvClient, NodeConfig, PlacementClient, TxnClient,
-    TxnOptions,
+    Bytes, ClientError, Cluster, ClusterOptions, KvClient, NodeSettings, PlacementClient,
+    TxnClient, TxnOptions,
 };
 use esker_model::KeyRange;
 use esker_ycsb::{
@@ -114,8 +114,8 @@ async fn connect_and_drive(job: &Job) -> Outcome<()> {
         }
         Target::Etcd(members) => drive(connect_to_etcd(members).await?, job).await,
         Target::Embedded { directory, settings } => {
-            let (data_dir, config) = (Some(directory.clone()), NodeConfig::read(settings)?);
-            let options = ClusterOptions { data_dir, config, ..ClusterOptions::default() };
+            let (data_dir, settings) = (Some(directory.clone()), NodeSettings::read(settings)?);
+            let options = ClusterOptions { data_dir, settings, ..ClusterOptions::default() };
             let cluster = Cluster::start(options).await?;
             let driven = drive(cluster.local_client().await?, job).await;
             cluster.stop().await;

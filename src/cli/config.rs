@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use esker_client::AdminClient;
 use esker_common::setting::canonical_name;
-use esker_node::node::NodeSettings;
+use esker_node::NodeSettings;
 use esker_placement::gc::life_time;
 use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::proto::esker::{self as wire, ChangeSetting};
@@ -66,17 +66,13 @@ enum ConfigCommand {
 
 fn check(file: &Path, json: bool) -> Result<(), CliError> {
     let settings = NodeSettings::read(file).map_err(|error| CliError::Server(error.into()))?;
-    let (values, warnings) = (settings.effective(), settings.config.warnings());
-    let numbers = values.into_iter().map(|(name, value)| (name, Value::from(value)));
-    let texts = settings.texts().into_iter().map(|(name, value)| (name, Value::from(value)));
-    let values = numbers.chain(texts);
+    let (values, warnings) = (settings.effective(), settings.warnings());
     if json {
-        let values: std::collections::BTreeMap<_, _> = values.collect();
         return print_json(&serde_json::json!({ "settings": values, "warnings": warnings }));
     }
     warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
     let cell = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let rows = values.map(|(name, value)| vec![name.to_owned(), cell(value)]);
+    let rows = values.into_iter().map(|(name, value)| vec![name, cell(value)]);
     print(&table(&[("SETTING", Align::Left), ("VALUE", Align::Right)], rows))
 }
 

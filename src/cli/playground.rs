@@ -58,16 +58,10 @@ pub fn run(options: PlaygroundOptions) -> Result<(), Error> {
             placements: options.placements,
             data_dir: options.data_dir.clone(),
             port: options.port,
-            config: settings.config.clone(),
+            settings: settings.clone(),
         };
-        // One node can have the probe port.
-        let mut of_others = settings.clone();
-        of_others.probe_listen = None;
-        let starting = Cluster::start_with(cluster_options, |number, node| {
-            node.added_settings(if number == 0 { &settings } else { &of_others })
-        });
         let cluster = tokio::select! {
-            cluster = starting => cluster?,
+            cluster = Cluster::start(cluster_options) => cluster?,
             signal = stop.recv() => {
                 tracing::info!("stopped during the start: received {signal}");
                 return Ok(());

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 
 use esker_common::repeat::Repeated;
 use esker_node::node::descriptors::{self, MAX_DESCRIPTORS, MIN_DESCRIPTORS, Share};
-use esker_node::node::{Node, NodeSettings, Roles};
 use esker_node::store::http;
-use esker_node::{Error, ErrorKind};
+use esker_node::{Error, ErrorKind, Node, NodeSettings, Roles};
 use futures_util::FutureExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

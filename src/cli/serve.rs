@@ -8,8 +8,9 @@ use std::str::FromStr;
 use clap::builder::TypedValueParser;
 use clap::{Args, ValueEnum};
 use esker_model::labels::{canonical_key, parse_label};
+use esker_node::NodeSettings;
 use esker_node::cluster::MAX_STORES;
-use esker_node::node::{Address, AddressError, NodeSettings, Roles};
+use esker_node::node::{Address, AddressError, Roles};
 
 use super::error::CliError;
 use super::log::LogArguments;

@@ -162,9 +162,9 @@ async fn a_setting_out_of_its_range_is_refused_and_nothing_is_created() {
     is_refused(&command, 1, &[text(&file), "No such file"]).await;
     assert!(!data_dir.exists(), "a data directory was created");
 
-    let config =
-        esker_node::node::NodeConfig { heartbeat_interval_ms: Some(0), ..Default::default() };
-    let options = ClusterOptions { config, data_dir: Some(data_dir.clone()), ..Default::default() };
+    let settings = esker::NodeSettings { heartbeat_interval_ms: 0, ..Default::default() };
+    let options =
+        ClusterOptions { settings, data_dir: Some(data_dir.clone()), ..Default::default() };
     let refused = Cluster::start(options).await.err().expect("an interval of nothing").to_string();
     assert!(refused.contains("heartbeat-interval-ms = 0"), "{refused}");
     assert!(!data_dir.exists(), "a data directory was created");

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use crate::common::operator::Operator;
 use crate::common::{eventually, in_own_process};
-use esker::{Cluster, ClusterOptions, KvClient, Node};
+use esker::{Cluster, ClusterOptions, KvClient, Node, NodeSettings, Roles};
 use esker_model::KeyRange;
-use esker_node::node::{NodeConfig, Roles};
 use futures_util::FutureExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::task::JoinSet;
@@ -60,18 +59,18 @@ async fn a_nodes_own_client_needs_no_socket_and_its_data_outlives_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_missed_more_than_the_log_keeps_comes_back_by_snapshot() {
-    let config = NodeConfig {
-        log_gc_threshold: Some(20),
-        log_gc_max_lag: Some(40),
-        log_gc_interval_ms: Some(100),
+    let settings = NodeSettings {
+        log_gc_threshold: 20,
+        log_gc_max_lag: 40,
+        log_gc_interval_ms: 100,
         // The log keeps what a crash could take from the data.
-        flush_after_ms: Some(1_000),
-        ..NodeConfig::default()
+        flush_after_ms: 1_000,
+        ..NodeSettings::default()
     };
     let folder = tempfile::tempdir().expect("a folder");
     let options = ClusterOptions {
         data_dir: Some(folder.path().to_owned()),
-        config: config.clone(),
+        settings: settings.clone(),
         ..ClusterOptions::default()
     };
     let mut cluster = Cluster::start(options).await.expect("a cluster");
@@ -106,7 +105,7 @@ async fn a_replica_that_missed_more_than_the_log_keeps_comes_back_by_snapshot() 
         .listen(address)
         .join([cluster.placement_address()])
         .roles(Roles { placement: false, store: true })
-        .config(config)
+        .settings(settings)
         .start()
         .await
         .expect("the node again");
@@ -155,9 +154,8 @@ async fn an_empty_store_and_an_empty_member_take_a_few_megabytes() {
 async fn a_load_in_key_order_ends_with_regions_of_the_right_size_led_by_all_stores() {
     const VALUE: usize = 16 << 10;
     const VALUES: usize = 24 << 6;
-    let config =
-        NodeConfig { region_mib: Some(1), region_max_mib: Some(2), ..NodeConfig::default() };
-    let options = ClusterOptions { config, ..ClusterOptions::default() };
+    let settings = NodeSettings { region_mib: 1, region_max_mib: 2, ..NodeSettings::default() };
+    let options = ClusterOptions { settings, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await.expect("a cluster");
     let client = cluster.client().await.expect("a client");
     let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
@@ -203,8 +201,8 @@ async fn a_small_region_that_everybody_reads_is_split_and_its_parts_are_led_by_d
         const KEYS: usize = 1_000;
         const READERS: usize = 16;
         let key = |number: usize| format!("k{number:03}");
-        let config = NodeConfig { hot_region_requests: Some(500), ..NodeConfig::default() };
-        let options = ClusterOptions { config, ..ClusterOptions::default() };
+        let settings = NodeSettings { hot_region_requests: 500, ..NodeSettings::default() };
+        let options = ClusterOptions { settings, ..ClusterOptions::default() };
         let cluster = Cluster::start(options).await.expect("a cluster");
         let client = cluster.client().await.expect("a client");
         let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;

@@ -158,7 +158,8 @@ async fn help_version_and_config_check_need_no_cluster() {
     assert_eq!(run(&["version"]).await.output, run(&["--version"]).await.output);
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     let path = file.path().to_str().expect("a plain name");
-    std::fs::write(path, "\u{FEFF}block-cache-mib = 64MiB\r\nworkers = 128").expect("written");
+    let text = "\u{FEFF}block-cache-mib = '64MiB'\r\nworkers = 64\r\nlog-gc-max-lag = 1";
+    std::fs::write(path, text).expect("written");
     let checked = run(&["config", "check", path, "--json"]).await;
     let checked: Value = serde_json::from_str(&checked.output).expect("JSON");
     assert_eq!(

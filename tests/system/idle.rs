@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::common::{alone, eventually, in_own_process};
-use esker::{AdminClient, Bytes, Cluster, ClusterOptions, KvClient, Node, TxnClient};
+use esker::{AdminClient, Bytes, Cluster, ClusterOptions, KvClient, Node, NodeSettings, TxnClient};
 use esker_client::RegionInfo;
 use esker_client::admin::SplitAt;
-use esker_node::node::NodeConfig;
 use esker_rpc::proto::esker::admin_client::AdminClient as StoreAdmin;
 use esker_rpc::proto::esker::{StoreDetailRequest, StoreDetailResponse};
 use parking_lot::Mutex;
@@ -225,8 +224,8 @@ async fn regions_that_nobody_uses_cost_next_to_nothing_and_have_leaders_soon_aft
     let data_dir = Some(folder.path().to_owned());
     // A cluster for tests checks its regions more often than others do.
     let schedule_interval_ms = is_long.then_some(500);
-    let config = NodeConfig { schedule_interval_ms, ..NodeConfig::default() };
-    let options = ClusterOptions { data_dir, config, ..ClusterOptions::default() };
+    let settings = NodeSettings { schedule_interval_ms, ..NodeSettings::default() };
+    let options = ClusterOptions { data_dir, settings, ..ClusterOptions::default() };
     let mut cluster = Cluster::start(options).await.expect("a cluster");
     let client = cluster.local_client().await.expect("a client");
     let mut stores = Stores::of(cluster.nodes()).await;

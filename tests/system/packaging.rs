@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use esker_node::node::SETTINGS;
+use esker::NodeSettings;
 
 use crate::common::process::run;
 
@@ -45,14 +45,13 @@ async fn manual_pages_name_a_directory_that_cannot_be_written() {
 
 #[test]
 fn the_packaged_settings_file_shows_the_defaults() {
-    let defaults: Vec<_> =
-        SETTINGS.iter().map(|setting| format!("#{} = {}", setting.name, setting.default)).collect();
-    let shown: Vec<_> = include_str!("../../packaging/esker.toml")
-        .lines()
-        .filter(|line| line.contains('='))
-        .collect();
+    let lines = include_str!("../../packaging/esker.toml").lines().filter(|it| it.contains('='));
+    let shown: Vec<_> = lines.map(|line| line.strip_prefix('#').expect(line)).collect();
     assert!(!shown.is_empty());
-    for line in shown {
-        assert!(defaults.iter().any(|default| default == line), "`{line}` is not a default");
-    }
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(&file, shown.join("\n")).expect("it is writable");
+    let shown = NodeSettings::read(file.path()).expect("every example is valid");
+    // These three follow the machine, so the file has only examples of them.
+    let fixed = NodeSettings { memory_mib: None, workers: None, apply_workers: None, ..shown };
+    assert_eq!(fixed, NodeSettings::default());
 }

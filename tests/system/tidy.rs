@@ -22,9 +22,9 @@ const DIALECT: &str = "
 /// Names that a release made public, that are on the wire, or that another crate defines. They stay.
 const RELEASED: &str = "
     Absorb absorbed Beat esker_absorbed esker_rests founders Founding founding_client
-    founding_server FoundingClient FoundingServer Halve hand_over HandOverRequest idle_regions_rest
+    founding_server FoundingClient FoundingServer Halve hand_over HandOverRequest
     remembered RememberedEntry resting_count rests
-    retire_store RetireStoreRequest RetireStoreResponse run_upkeep stands_by unread_answers_mib
+    retire_store RetireStoreRequest RetireStoreResponse run_upkeep stands_by
 ";
 
 /// Every Rust source with its text.

@@ -67,8 +67,6 @@ impl Unit {
 pub struct Spec {
     /// As operators type it. Its end names the unit of a bare number: `-mib`, `-ms`, `-percent`.
     pub name: &'static str,
-    /// Deprecated names that are still read.
-    pub aliases: &'static [&'static str],
     pub unit: Unit,
     /// The supported values.
     pub range: RangeInclusive<u64>,
@@ -90,8 +88,14 @@ pub struct OutOfRange {
     pub high: u64,
 }
 
-/// The end of an error about a setting whose value was typed with a unit. Its name tells its own.
-pub fn unit_hint(name: &str, typed: &str) -> &'static str {
+/// Typed text for an error message: truncated, and on one line.
+pub fn echoed(typed: &str) -> String {
+    let printable = |typed: char| if typed.is_control() { ' ' } else { typed };
+    typed.chars().take(MAX_ECHOED_CHARS).map(printable).collect()
+}
+
+/// The forms that a setting accepts, if the rejected value had a unit. The setting's name ends in its unit.
+fn unit_hint(name: &str, typed: &str) -> &'static str {
     let unit = match name.rsplit('-').next() {
         Some("mib") => Unit::Mib,
         Some("ms") => Unit::Millis,
@@ -116,7 +120,6 @@ pub fn canonical_name(typed: &str) -> String {
 }
 
 impl Spec {
-    /// A setting without aliases.
     pub const fn new(
         name: &'static str,
         unit: Unit,
@@ -124,24 +127,7 @@ impl Spec {
         description: &'static str,
     ) -> Spec {
         assert!(*range.start() <= *range.end(), "a setting accepts some value");
-        Spec { name, aliases: &[], unit, range, description }
-    }
-
-    /// The setting with these deprecated names.
-    #[must_use]
-    pub const fn with_aliases(mut self, aliases: &'static [&'static str]) -> Spec {
-        self.aliases = aliases;
-        self
-    }
-
-    /// The entry of this setting's name and aliases that equals `name`.
-    pub fn spelling(&self, name: &str) -> Option<&'static str> {
-        self.aliases.iter().copied().chain([self.name]).find(|known| *known == name)
-    }
-
-    /// Whether `name` is this setting's name or one of its aliases.
-    pub fn is_named(&self, name: &str) -> bool {
-        self.spelling(name).is_some()
+        Spec { name, unit, range, description }
     }
 
     /// The value of `text`.
@@ -150,18 +136,8 @@ impl Spec {
     /// When it is malformed or outside the range.
     pub fn parse(&self, text: &str) -> Result<u64, OutOfRange> {
         let value = self.unit.parse(text).filter(|value| self.range.contains(value));
-        value.ok_or_else(|| self.out_of_range(text))
-    }
-
-    /// The error for `text`.
-    pub fn out_of_range(&self, text: &str) -> OutOfRange {
-        let printable = |typed: char| if typed.is_control() { ' ' } else { typed };
-        OutOfRange {
-            name: self.name,
-            value: text.chars().take(MAX_ECHOED_CHARS).map(printable).collect(),
-            low: *self.range.start(),
-            high: *self.range.end(),
-        }
+        let (low, high) = (*self.range.start(), *self.range.end());
+        value.ok_or_else(|| OutOfRange { name: self.name, value: echoed(text), low, high })
     }
 
     /// This setting's row in the manual's reference, against which tests check that table.
@@ -281,9 +257,8 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_has_aliases_and_reports_its_range_on_one_line() {
-        let spec = Spec::new("wait-ms", Unit::Millis, 1..=1_000, "").with_aliases(&["old-ms"]);
-        assert!(spec.is_named("wait-ms") && spec.is_named("old-ms") && !spec.is_named("wait"));
+    fn a_setting_reports_its_range_on_one_line() {
+        let spec = Spec::new("wait-ms", Unit::Millis, 1..=1_000, "");
         assert_eq!(spec.parse("1s"), Ok(1_000));
         assert_eq!(
             spec.parse("2s\n").map_err(|error| error.to_string()),

@@ -23,10 +23,9 @@ pub(crate) use self::size::FILE as SIZE_FILE;
 use self::size::Size;
 use crate::node::migration::{self, Folder};
 use crate::node::security::make_private_if_dedicated;
-use crate::node::{
-    Node, NodeBuilder, NodeConfig, PLACEMENT_FOLDER, Roles, STORE_FOLDER, descriptors, tag_of,
-};
+use crate::node::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, descriptors, tag_of};
 use crate::placement_member::members::Members;
+use crate::settings::NodeSettings;
 use crate::store::local_transport::LocalTransport;
 use crate::{Error, ErrorKind};
 
@@ -54,8 +53,8 @@ pub struct ClusterOptions {
     /// other nodes always do.
     pub port: u16,
     /// The settings of all nodes. `schedule_interval_ms` is 100 unless it is set, so that a test
-    /// need not wait for replicas.
-    pub config: NodeConfig,
+    /// need not wait for replicas. Only the first node opens `probe_listen`.
+    pub settings: NodeSettings,
 }
 
 impl Default for ClusterOptions {
@@ -65,7 +64,7 @@ impl Default for ClusterOptions {
             placements: 1,
             data_dir: None,
             port: 0,
-            config: NodeConfig::default(),
+            settings: NodeSettings::default(),
         }
     }
 }
@@ -89,7 +88,7 @@ impl ClusterOptions {
                  at most one member for each store"
             );
         }
-        self.config.check()?;
+        self.settings.check()?;
         let size = Size { stores, placements };
         if let Some(directory) = &self.data_dir {
             size.check(directory)?;
@@ -232,9 +231,10 @@ impl Cluster {
         });
         let folders = store_folders.chain(member_folders).collect();
         migration::run(folders).await?;
-        let config = NodeConfig {
-            schedule_interval_ms: options.config.schedule_interval_ms.or(Some(100)),
-            ..options.config.clone()
+        let settings_of = |number: usize| NodeSettings {
+            schedule_interval_ms: options.settings.schedule_interval_ms.or(Some(100)),
+            probe_listen: options.settings.probe_listen.clone().filter(|_| number == 0),
+            ..options.settings.clone()
         };
         let local_transport = LocalTransport::default();
         let starts = listeners.into_iter().enumerate().map(|(number, (listener, address))| {
@@ -245,7 +245,7 @@ impl Cluster {
                 .max_descriptors(descriptors)
                 .nodes_in_process(stores)
                 .local_transport(&local_transport)
-                .config(config.clone());
+                .settings(settings_of(number));
             let join = addresses[..placements].to_vec();
             builder = if number < placements {
                 builder.members(members(number), join)

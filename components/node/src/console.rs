@@ -66,7 +66,7 @@ pub struct Parts {
     /// The addresses at which the node first looks for placement.
     pub join: Vec<String>,
     /// The node's settings, with the values in effect.
-    pub settings: Vec<(&'static str, u64)>,
+    pub settings: BTreeMap<String, u64>,
     /// Those of its security, which are text.
     pub security: BTreeMap<String, String>,
     pub tls: Option<Tls>,

@@ -10,7 +10,7 @@ pub use esker_client::ErrorKind;
 use esker_engine::{DirError, EngineError};
 use esker_raftstore::{Failure, StoreError};
 
-use crate::node::{AddressesError, ConfigError, SettingError};
+use crate::node::AddressesError;
 
 /// Why a node or a cluster did not start, or why a node has stopped itself.
 ///
@@ -160,10 +160,8 @@ macro_rules! from_lower_layers {
 
 from_lower_layers! {
     AddressesError => |_| ErrorKind::InvalidInput,
-    ConfigError => |_| ErrorKind::InvalidInput,
     DirError => kind_of_directory,
     EngineError => kind_of_engine,
-    SettingError => |_| ErrorKind::InvalidInput,
     StoreError => kind_of_store,
 }
 

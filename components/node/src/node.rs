@@ -2,11 +2,10 @@
 //!
 //! A [`NodeBuilder`] flows in. A [`Node`] that serves flows out, or one [`Error`], after which
 //! nothing keeps running. The types beside it are what a builder is given, and why it is refused:
-//! [`Roles`], the settings in [`NodeConfig`], and an [`Address`] as it was typed.
+//! [`Roles`], the settings in [`NodeSettings`], and an [`Address`] as it was typed.
 
 pub(crate) mod address;
 mod catch_up;
-mod config;
 mod corruption;
 mod critical_task;
 pub mod descriptors;
@@ -38,16 +37,15 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::Error;
 use crate::monitoring::Monitor;
 use crate::node::health::Health;
 use crate::placement_member::members::Members;
 use crate::store::local_transport::LocalTransport;
 use crate::store::raft_ingress::RaftIngress;
 use crate::store::store_slot::StoreSlot;
+use crate::{Error, NodeSettings};
 
 pub use address::AddressesError;
-pub use config::{ConfigError, NodeConfig, NodeSettings, SETTINGS, Setting, SettingError};
 pub use esker_rpc::address::{Address, AddressError};
 pub use security::MANAGED_STEM;
 
@@ -97,18 +95,16 @@ pub struct NodeBuilder {
     advertise: Option<String>,
     listener: Option<TcpListener>,
     max_descriptors: Option<u64>,
-    has_volatile_locks: bool,
     /// The nodes of this process that share the machine, this one included.
     nodes_in_process: usize,
     join: Vec<String>,
     roles: Option<Roles>,
     labels: Vec<(String, String)>,
     members: Option<Members>,
-    config: NodeConfig,
+    settings: NodeSettings,
     replace: bool,
     tls: Option<Tls>,
     tls_mode: TlsMode,
-    security: security::SecurityOptions,
     local_transport: LocalTransport,
 }
 
@@ -118,12 +114,12 @@ pub struct NodeBuilder {
 ///
 /// ```no_run
 /// # use esker_node as esker;
-/// use esker::{Node, NodeConfig};
+/// use esker::{Node, NodeSettings};
 ///
 /// # async fn example() -> Result<(), esker::Error> {
 /// // One node, which is a cluster of its own, with more memory for blocks than by default.
-/// let config = NodeConfig { block_cache_mib: Some(1_024), ..NodeConfig::default() };
-/// let node = Node::builder().data_dir("data").config(config).start().await?;
+/// let settings = NodeSettings { block_cache_mib: Some(1_024), ..NodeSettings::default() };
+/// let node = Node::builder().data_dir("data").settings(settings).start().await?;
 /// println!("TiKV's clients find it at {}", node.address());
 ///
 /// let client = node.client().await?;
@@ -136,7 +132,7 @@ pub struct NodeBuilder {
 /// What a program that embeds a node should know:
 ///
 /// - A node is started and used within a tokio runtime whose time and I/O are enabled. Besides
-///   tasks of that runtime it has threads of its own: see [`NodeConfig`].
+///   tasks of that runtime it has threads of its own: see [`NodeSettings`].
 /// - It never ends the process. A node that must not go on stops itself: see [`Node::failed`].
 ///   On a full disk the store waits for free space, and the node lives on. A store whose data does
 ///   not match its checksums is another matter: it stops serving, the node lives on to report that,
@@ -176,17 +172,15 @@ impl Node {
             advertise: None,
             listener: None,
             max_descriptors: None,
-            has_volatile_locks: false,
             nodes_in_process: 1,
             join: Vec::new(),
             roles: None,
             labels: Vec::new(),
             members: None,
-            config: NodeConfig::default(),
+            settings: NodeSettings::default(),
             replace: false,
             tls: None,
             tls_mode: TlsMode::default(),
-            security: security::SecurityOptions::default(),
             local_transport: LocalTransport::default(),
         }
     }
@@ -395,27 +389,25 @@ impl NodeBuilder {
         self
     }
 
-    /// All settings, as a configuration file has them. Replaces what [`config`](Self::config) has set.
-    pub fn settings(mut self, settings: NodeSettings) -> Self {
-        self = self.security_settings(&settings);
-        let NodeSettings { config, max_descriptors, pessimistic_locks_in_memory, .. } = settings;
-        let has_volatile_locks = pessimistic_locks_in_memory.unwrap_or(false);
-        let max_descriptors =
-            max_descriptors.map(|most| most.min(descriptors::current())).or(self.max_descriptors);
-        NodeBuilder { config, max_descriptors, has_volatile_locks, ..self }
-    }
-
-    /// As [`settings`](Self::settings), but those of [`SETTINGS`] stay as they are.
-    #[doc(hidden)]
-    pub fn added_settings(self, settings: &NodeSettings) -> Self {
-        let config = self.config.clone();
-        self.settings(NodeSettings { config, ..settings.clone() })
-    }
-
-    /// The settings of [`SETTINGS`]; all at their defaults without this.
-    pub fn config(mut self, config: NodeConfig) -> Self {
-        self.config = config;
-        self
+    /// Replaces the node's settings. A security setting that `settings` leaves unset keeps the value that
+    /// an earlier call gave it, such as [`certs_dir`](Self::certs_dir).
+    pub fn settings(self, settings: NodeSettings) -> Self {
+        let earlier = self.settings;
+        let descriptors = settings.max_descriptors.map(|most| most.min(descriptors::current()));
+        NodeBuilder {
+            max_descriptors: descriptors.or(self.max_descriptors),
+            tls_mode: settings.tls_mode.unwrap_or(self.tls_mode),
+            settings: NodeSettings {
+                certs_dir: settings.certs_dir.or(earlier.certs_dir),
+                insecure: settings.insecure || earlier.insecure,
+                tls_mode: settings.tls_mode.or(earlier.tls_mode),
+                role_table: settings.role_table.or(earlier.role_table),
+                audit_log: settings.audit_log.or(earlier.audit_log),
+                probe_listen: settings.probe_listen.or(earlier.probe_listen),
+                ..settings
+            },
+            ..self
+        }
     }
 
     /// Lets a store with an empty directory take the place of the store that had its address and

@@ -164,8 +164,8 @@ async fn a_reverse_scan_over_several_regions_is_refused_where_the_client_begins_
 async fn a_response_that_is_too_large_is_an_error_and_not_a_pair() {
     let _lock = undisturbed().await;
     const VALUE: usize = 5 << 20;
-    let config = esker::NodeConfig { unread_answers_mib: Some(64), ..Default::default() };
-    let options = esker::ClusterOptions { stores: 1, config, ..Default::default() };
+    let settings = esker::NodeSettings { response_quota_mib: Some(64), ..Default::default() };
+    let options = esker::ClusterOptions { stores: 1, settings, ..Default::default() };
     let cluster = Cluster::start(options).await.expect("the cluster starts");
     let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
     let config = Config::default().with_grpc_max_decoding_message_size(256 << 20);

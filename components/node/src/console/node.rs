@@ -65,7 +65,7 @@ pub(super) fn info(console: &Console) -> NodeInfo {
         is_member: parts.member.is_some(),
         members: known_members(console),
         store,
-        settings: parts.settings.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect(),
+        settings: parts.settings.clone(),
         security: parts.security.clone(),
         certificate: parts.tls.as_ref().map(OwnCertificate::of),
     }

@@ -126,6 +126,7 @@ pub(super) fn check(
     listen: &str,
     advertise: Option<&str>,
     join: &[String],
+    was_member: bool,
 ) -> Result<Addresses, AddressesError> {
     let malformed = |option| move |source| AddressesError::Malformed { option, source };
     let parse = |option, text: &str| {
@@ -138,7 +139,12 @@ pub(super) fn check(
     };
     let listen = Address::to_listen_on(listen).map_err(malformed("--listen"))?;
     let advertise = advertise.map(|text| parse("--advertise", text)).transpose()?;
-    if listen.is_unspecified() && advertise.is_none() {
+    // Earlier releases could bootstrap the members of one machine at 0.0.0.0. Their directories record
+    // that address, so a node that `was_member` must still start with it.
+    let is_recorded = was_member
+        && listen.is_unspecified()
+        && join.iter().any(|text| text.parse::<Address>().is_ok_and(|listed| listed == listen));
+    if listen.is_unspecified() && advertise.is_none() && !is_recorded {
         return Err(AddressesError::Everywhere { listen });
     }
     if !listen.is_unspecified() && !is_unicast(&listen) {
@@ -146,7 +152,14 @@ pub(super) fn check(
     }
     let mut members: Vec<Address> = Vec::new();
     for text in join {
-        let address = parse("--join", text)?;
+        let address = match parse("--join", text) {
+            Err(AddressesError::Nowhere { address, .. })
+                if is_recorded && address.is_unspecified() =>
+            {
+                address
+            }
+            parsed => parsed?,
+        };
         if members.contains(&address) {
             tracing::warn!("--join lists {address} twice: it counts once");
         } else {
@@ -245,7 +258,7 @@ mod tests {
         join: &[&str],
     ) -> Result<Addresses, AddressesError> {
         let join: Vec<String> = join.iter().map(ToString::to_string).collect();
-        check(listen, advertise, &join)
+        check(listen, advertise, &join, false)
     }
 
     #[test]
@@ -262,6 +275,11 @@ mod tests {
                 let refused = checked(listen, None, &[on_this_machine]);
                 assert!(matches!(refused, Err(AddressesError::Everywhere { .. })), "{refused:?}");
             }
+            assert!(
+                check(listen, None, &[listen.to_owned()], true).is_ok(),
+                "its directory has it"
+            );
+            assert!(check(listen, None, &["a:1".to_owned()], true).is_err());
             let refused = checked("a:1", None, &[listen]);
             assert!(matches!(refused, Err(AddressesError::Nowhere { .. })), "{refused:?}");
         }
@@ -290,9 +308,15 @@ mod tests {
     fn a_group_has_any_number_of_members_and_each_counts_once() {
         let all: Vec<String> = (0..=MAX_PEERS).map(|number| format!("a{number}:1")).collect();
         for count in 1..=MAX_PEERS {
-            assert_eq!(check("a0:1", None, &all[..count]).expect("a group").join.len(), count);
+            assert_eq!(
+                check("a0:1", None, &all[..count], false).expect("a group").join.len(),
+                count
+            );
         }
-        assert_eq!(check("a0:1", None, &all), Err(AddressesError::Count { count: MAX_PEERS + 1 }));
+        assert_eq!(
+            check("a0:1", None, &all, false),
+            Err(AddressesError::Count { count: MAX_PEERS + 1 })
+        );
         for again in ["a:1", "A:1", "a.:1", " a:1"] {
             let join = checked("a:1", None, &["a:1", "b:1", again]).expect("a group").join;
             assert_eq!(join, [address("a:1"), address("b:1")]);

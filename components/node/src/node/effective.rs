@@ -1,6 +1,9 @@
 //! The settings that are in effect on a node, for its log and its console.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+
+use serde_json::Value;
 
 use super::{NodeBuilder, Roles, descriptors};
 
@@ -23,19 +26,23 @@ pub(super) fn log_start(builder: &NodeBuilder, directory: &Path, address: &str, 
         labels = (!labels.is_empty()).then(|| tracing::field::display(labels.join(","))),
         "starting a node"
     );
-    let settings = effective_settings(builder);
-    let settings = settings.iter().map(|(name, value)| format!("{name}={value}"));
+    let settings = numbers_and_switches(builder).map(|(name, value)| format!("{name}={value}"));
     let security = builder.effective_security(directory).into_iter();
     let settings: Vec<_> =
         settings.chain(security.map(|(name, value)| format!("{name}={value}"))).collect();
     tracing::info!("effective settings: {}", settings.join(" "));
 }
 
-/// Every setting of the node, with the value in effect.
-pub(super) fn effective_settings(builder: &NodeBuilder) -> Vec<(&'static str, u64)> {
-    let mut settings = builder.config.effective();
-    settings
-        .push(("max-descriptors", builder.max_descriptors.unwrap_or_else(descriptors::current)));
-    settings.push(("pessimistic-locks-in-memory", builder.has_volatile_locks.into()));
-    settings
+/// The values in effect, except for the security settings.
+fn numbers_and_switches(builder: &NodeBuilder) -> impl Iterator<Item = (String, Value)> {
+    let descriptors = builder.max_descriptors.unwrap_or_else(descriptors::current);
+    let values = builder.settings.resolved(descriptors).values().into_iter();
+    values.filter(|(name, value)| !value.is_string() && name != "insecure")
+}
+
+/// The values in effect for the node's report, with switches as 0 or 1. Other nodes read that report,
+/// and during an upgrade those of release 0.2.0 accept only numbers.
+pub(super) fn effective_settings(builder: &NodeBuilder) -> BTreeMap<String, u64> {
+    let number = |value: Value| value.as_u64().or(value.as_bool().map(u64::from));
+    numbers_and_switches(builder).filter_map(|(name, value)| Some((name, number(value)?))).collect()
 }

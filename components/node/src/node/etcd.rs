@@ -10,7 +10,7 @@ use esker_rpc::server::InlineService;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
-use super::NodeConfig;
+use crate::NodeSettings;
 
 #[cfg(feature = "etcd")]
 pub(super) struct Etcd(esker_etcd::EtcdServer);
@@ -23,9 +23,9 @@ impl Etcd {
         placement: &PlacementServer,
         member: Arc<dyn ReplicatedState>,
         dialer: Dialer,
-        config: &NodeConfig,
+        settings: &NodeSettings,
     ) -> (Routes, Etcd) {
-        let bytes = config.etcd_bytes();
+        let bytes = settings.etcd_bytes();
         let server = esker_etcd::EtcdServer::new(placement.clone(), member, dialer, bytes);
         (routes.into_axum_router().merge(server.router()).into(), Etcd(server))
     }
@@ -51,7 +51,7 @@ impl Etcd {
         placement: &PlacementServer,
         _: Arc<dyn ReplicatedState>,
         _: Dialer,
-        _: &NodeConfig,
+        _: &NodeSettings,
     ) -> (Routes, Etcd) {
         let routes = routes.add_service(placement.etcd_kv_service());
         (routes.add_service(placement.etcd_cluster_service()), Etcd)

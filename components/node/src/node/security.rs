@@ -13,10 +13,10 @@ use esker_rpc::auth::AuditLog;
 use esker_rpc::channel::Dialer;
 use esker_rpc::tls::{Credentials, Tls, TlsError, TlsMode};
 
-use super::{NodeBuilder, NodeSettings, PLACEMENT_FOLDER, STORE_FOLDER};
-use crate::Error;
+use super::{NodeBuilder, PLACEMENT_FOLDER, STORE_FOLDER};
 use crate::cluster::PORT_FILE;
 use crate::error::ErrorKind;
+use crate::{Error, NodeSettings};
 
 /// The stem of the files that cert-manager and Kubernetes write: `tls.crt` and `tls.key`.
 pub const MANAGED_STEM: &str = "tls";
@@ -28,72 +28,43 @@ const AUDIT_FILE: &str = "audit.log";
 const REVOCATIONS_FILE: &str = "REVOKED";
 
 /// The value of `audit-log` that turns it off.
-pub(super) const OFF: &str = "off";
-
-/// The settings of [`NodeSettings`] with these names.
-#[derive(Clone, Debug, Default)]
-pub(super) struct SecurityOptions {
-    certs_dir: Option<PathBuf>,
-    role_table: Option<PathBuf>,
-    audit_log: Option<PathBuf>,
-    pub(super) probe_listen: Option<String>,
-    /// Only if a setting named it.
-    tls_mode: Option<TlsMode>,
-    insecure: Option<bool>,
-}
+pub(crate) const OFF: &str = "off";
 
 impl NodeBuilder {
     /// Turns on mutual TLS with the files that `esker cert` makes in this folder: `ca.crt`,
     /// `node.crt` and `node.key`, and if present `*.crl` and `roles.toml`. They are reloaded when
     /// they change. [`tls`](Self::tls) takes other files, or bytes, and wins over this.
     pub fn certs_dir(mut self, folder: impl Into<PathBuf>) -> Self {
-        self.security.certs_dir = Some(folder.into());
+        self.settings.certs_dir = Some(folder.into());
         self
     }
 
     /// Lets a node without certificates listen beyond loopback. Whoever reaches its port can then
     /// read, change and delete everything. Without this, such a node does not start.
     pub fn insecure(mut self, insecure: bool) -> Self {
-        self.security.insecure = Some(insecure);
+        self.settings.insecure = insecure;
         self
     }
 
     /// The file to which administrative changes and refusals are appended, or `off`. By default a
     /// node with certificates writes `audit.log` in its data directory, and one without has none.
     pub fn audit_log(mut self, file: impl Into<PathBuf>) -> Self {
-        self.security.audit_log = Some(file.into());
+        self.settings.audit_log = Some(file.into());
         self
     }
 
     /// `host:port` of a second port, which serves `/healthz`, `/readyz` and `/metrics` over plain
     /// HTTP to anybody, and nothing else.
     pub fn probe_listen(mut self, address: impl Into<String>) -> Self {
-        self.security.probe_listen = Some(address.into());
+        self.settings.probe_listen = Some(address.into());
         self
-    }
-
-    /// Takes the security settings that are set, and keeps the others.
-    pub(super) fn security_settings(mut self, settings: &NodeSettings) -> Self {
-        let (own, new) = (self.security, settings.clone());
-        self.security = SecurityOptions {
-            certs_dir: new.certs_dir.or(own.certs_dir),
-            role_table: new.role_table.or(own.role_table),
-            audit_log: new.audit_log.or(own.audit_log),
-            probe_listen: new.probe_listen.or(own.probe_listen),
-            tls_mode: new.tls_mode.or(own.tls_mode),
-            insecure: new.insecure.or(own.insecure),
-        };
-        match new.tls_mode {
-            Some(mode) => self.tls_mode(mode),
-            None => self,
-        }
     }
 
     /// Loads the certificates of the folder, unless the node has some.
     pub(super) fn load_certificates(&mut self) -> Result<(), Error> {
         if self.tls.is_none() {
-            self.tls = self.security.load()?;
-        } else if self.security.role_table.is_some() {
+            self.tls = self.settings.load_tls()?;
+        } else if self.settings.role_table.is_some() {
             let advice = "role-table goes with certs-dir: give `Credentials` their own table";
             return Err(invalid(advice.to_owned()));
         }
@@ -105,7 +76,7 @@ impl NodeBuilder {
         if self.tls.is_some() || bound.ip().to_canonical().is_loopback() {
             return Ok(());
         }
-        if self.security.insecure != Some(true) {
+        if !self.settings.insecure {
             return Err(invalid(format!(
                 "{bound} is open to other machines, and this node has no certificates: add \
                  --certs-dir (see `esker cert --help`), or --insecure to let in anybody who reaches it"
@@ -123,7 +94,7 @@ impl NodeBuilder {
         let mode = self.tls_mode;
         if mode.allows_plain() {
             tracing::warn!("tls-mode is {mode}: callers without TLS are served, with all rights");
-        } else if self.security.insecure == Some(true) {
+        } else if self.settings.insecure {
             // Left in place, it would open the node on the day that its certificates are left out.
             let advice =
                 "--insecure contradicts certificates, which are required: remove one of the two";
@@ -147,7 +118,7 @@ impl NodeBuilder {
 
     /// How a client with this node's certificate reaches the cluster.
     pub(crate) fn client_dialer(&self) -> Result<Dialer, Error> {
-        let tls = self.tls.clone().map_or_else(|| self.security.load(), |tls| Ok(Some(tls)))?;
+        let tls = self.tls.clone().map_or_else(|| self.settings.load_tls(), |tls| Ok(Some(tls)))?;
         Ok(tls.map_or_else(Dialer::default, Dialer::with_tls))
     }
 
@@ -159,27 +130,25 @@ impl NodeBuilder {
 
     fn audit_path(&self, directory: &Path) -> Option<PathBuf> {
         let by_default = self.tls.as_ref().map(|_| directory.join(AUDIT_FILE));
-        self.security.audit_log.clone().or(by_default).filter(|path| path != Path::new(OFF))
+        self.settings.audit_log.clone().or(by_default).filter(|path| path != Path::new(OFF))
     }
 
     /// The security settings in effect, for the log and the debug bundle. It has paths, and nothing
     /// of their contents.
     pub(super) fn effective_security(&self, directory: &Path) -> BTreeMap<String, String> {
         let settings = NodeSettings {
-            certs_dir: self.security.certs_dir.clone(),
             tls_mode: self.tls.as_ref().map(|_| self.tls_mode),
-            role_table: self.security.role_table.clone(),
             audit_log: self.audit_path(directory),
-            probe_listen: self.security.probe_listen.clone(),
-            insecure: self.security.insecure,
-            ..NodeSettings::default()
+            ..self.settings.clone()
         };
-        settings.texts().into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+        let values = settings.values().into_iter();
+        let texts = values.filter_map(|(name, value)| Some((name, value.as_str()?.to_owned())));
+        texts.chain(settings.insecure.then(|| ("insecure".to_owned(), true.to_string()))).collect()
     }
 }
 
-impl SecurityOptions {
-    fn load(&self) -> Result<Option<Tls>, Error> {
+impl NodeSettings {
+    fn load_tls(&self) -> Result<Option<Tls>, Error> {
         let Some(folder) = &self.certs_dir else {
             let given =
                 [("tls-mode", self.tls_mode.is_some()), ("role-table", self.role_table.is_some())];

@@ -32,7 +32,6 @@ use self::directories::Directories;
 use self::member::{SharedMember, StartingMember};
 use self::sockets::Sockets;
 use self::store::SharedStore;
-use super::config::Machine;
 use super::descriptors::{self, Share};
 use super::directory::ClusterDirectory;
 use super::effective::log_start;
@@ -43,6 +42,7 @@ use super::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, critical_task};
 use crate::monitoring::Monitor;
 use crate::placement_member::bootstrap::USUAL_START_TIME;
 use crate::placement_member::join::MemberSlot;
+use crate::settings::Machine;
 use crate::store::raft_ingress::RaftIngress;
 use crate::store::store_slot::StoreSlot;
 use crate::{Error, ErrorKind, cluster};
@@ -69,8 +69,8 @@ pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Error> {
 async fn start_in_scope(mut builder: NodeBuilder, registry: Registry) -> Result<Node, Error> {
     let directory = check_settings(&mut builder)?;
     let typed_join = builder.join.clone();
-    let sockets = Sockets::bind(&mut builder).await?;
     let was_member = directory.join(PLACEMENT_FOLDER).join(IDENT).is_file();
+    let sockets = Sockets::bind(&mut builder, was_member).await?;
     let members = builder.placement_members(&sockets.address, was_member);
     let runs_store = builder.roles.is_none_or(|roles| roles.store);
     if members.is_none() && !runs_store {
@@ -136,11 +136,12 @@ fn check_settings(builder: &mut NodeBuilder) -> Result<PathBuf, Error> {
     let directory = builder.data_dir.clone().ok_or_else(|| {
         Error::new(ErrorKind::InvalidInput, "no data directory given; a node needs one of its own")
     })?;
-    builder.config.check()?;
-    for warning in builder.config.warnings() {
+    builder.settings.check()?;
+    for warning in builder.settings.warnings() {
         tracing::warn!("{warning}");
     }
-    builder.config = builder.config.clone().sized_for(Machine::shared_by(builder.nodes_in_process));
+    builder.settings =
+        builder.settings.clone().sized_for(Machine::shared_by(builder.nodes_in_process));
     if directory.join(cluster::SIZE_FILE).is_file() {
         let message = format!(
             "{0} holds a playground of several nodes: start it with `esker playground --data-dir {0}`",
@@ -154,7 +155,7 @@ fn check_settings(builder: &mut NodeBuilder) -> Result<PathBuf, Error> {
 /// Divides the file descriptors that remain after the store's workers have taken theirs.
 fn descriptor_share(builder: &NodeBuilder) -> Share {
     let available = builder.max_descriptors.unwrap_or_else(descriptors::current);
-    let of_workers = builder.config.store().workers as u64 * descriptors::WORKER_DESCRIPTORS;
+    let of_workers = builder.settings.store().workers as u64 * descriptors::WORKER_DESCRIPTORS;
     Share::of(available.saturating_sub(of_workers))
 }
 

@@ -49,10 +49,10 @@ pub(super) fn serve(
     member: Option<Arc<MemberSlot>>,
     builder: &NodeBuilder,
 ) {
-    let config = &builder.config;
+    let settings = &builder.settings;
     let store = starting.store_service.clone();
     let admin = AdminService { store: store.clone(), directory: directory.to_owned() };
-    let requests = config.requests();
+    let requests = settings.requests();
     let decoded = requests.decode_quota().clone();
     let service = TikvService::new(starting.requests.clone()).with_request_quota(requests);
     let mut routes = Routes::new(service.into_server())
@@ -114,21 +114,22 @@ fn serve_placement(
     state: Arc<MemberSlot>,
     builder: &NodeBuilder,
 ) -> (Routes, PlacementServer) {
-    let config = &builder.config;
+    let settings = &builder.settings;
     let mut placement = PlacementConfig::new(state.name());
     placement.dialer = starting.dialer.clone();
     let link = ClientLink::new(starting.dialer.clone())
         .with_local_store(starting.address.clone(), starting.requests.clone());
     placement.store_link = Some(Arc::new(link.clone()));
-    placement.schedule = config.schedule();
-    placement.schedule_interval = config.schedule_interval();
+    placement.schedule = settings.schedule();
+    placement.schedule_interval = settings.schedule_interval();
     starting
         .tasks
         .push(tokio::spawn(metrics::scoped(follow(state.leadership(), starting.health.clone()))));
     let clock = Arc::new(SystemClock::new());
     let state = state as Arc<dyn ReplicatedState>;
     let placement = PlacementServer::new(placement, state.clone(), clock);
-    let (with_etcd, etcd) = Etcd::serve(routes, &placement, state, starting.dialer.clone(), config);
+    let (with_etcd, etcd) =
+        Etcd::serve(routes, &placement, state, starting.dialer.clone(), settings);
     starting.etcd = Some(etcd);
     let routes = with_etcd
         .add_service(placement.pd_service())

@@ -20,9 +20,13 @@ pub(super) struct Sockets {
 
 impl Sockets {
     /// Binds the sockets, and rewrites the builder's addresses in their canonical spelling.
-    pub async fn bind(builder: &mut NodeBuilder) -> Result<Sockets, Error> {
-        let addresses =
-            address::check(&builder.listen, builder.advertise.as_deref(), &builder.join)?;
+    pub async fn bind(builder: &mut NodeBuilder, was_member: bool) -> Result<Sockets, Error> {
+        let addresses = address::check(
+            &builder.listen,
+            builder.advertise.as_deref(),
+            &builder.join,
+            was_member,
+        )?;
         builder.listen = addresses.listen.to_string();
         builder.join = addresses.join.iter().map(Address::to_string).collect();
         // If the caller gave a socket, or the system chooses the port, no other node can know the
@@ -34,7 +38,7 @@ impl Sockets {
         let address = addresses.own(bound).to_string();
         builder.load_certificates()?;
         let dialer = builder.secure(&address, bound)?;
-        let probes = match builder.security.probe_listen.clone() {
+        let probes = match builder.settings.probe_listen.clone() {
             Some(listen) => Some(ProbePort::bind(&listen, &address, builder).await?),
             None => None,
         };

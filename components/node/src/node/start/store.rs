@@ -33,7 +33,7 @@ pub(super) async fn open(
 ) -> Result<(), Error> {
     let (placement, is_restart) = (node.placement.clone(), data.was_started());
 
-    let options = EngineOptions { max_open_files: share.engine_files, ..builder.config.engine() };
+    let options = EngineOptions { max_open_files: share.engine_files, ..builder.settings.engine() };
     let registration = bootstrap::Registration {
         address: &node.address,
         labels: &builder.labels,
@@ -50,9 +50,9 @@ pub(super) async fn open(
         config: StoreConfig {
             features: versions.gate(),
             failure: critical_task::failure(),
-            ..builder.config.store()
+            ..builder.settings.store()
         },
-        snapshot_rate: builder.config.snapshot_rate(),
+        snapshot_rate: builder.settings.snapshot_rate(),
         max_lanes: share.lanes,
         addresses: Arc::new(PlacementAddresses(placement.clone())),
         report_sink,
@@ -62,8 +62,8 @@ pub(super) async fn open(
     node.tasks.push(critical_task::spawn("following the cluster version", versions.run()));
     let handle = store.handle().clone();
     let with_oracle = placement.with_local_oracles(node.local_oracle());
-    let storage = open_storage(handle.clone(), with_oracle, builder.config.reads())
-        .with_volatile_locks(builder.has_volatile_locks);
+    let storage = open_storage(handle.clone(), with_oracle, builder.settings.reads())
+        .with_volatile_locks(builder.settings.pessimistic_locks_in_memory);
     // The command watchdog must run before the service opens. Without it, a command ends with its caller's runtime.
     let maintenance = critical_task::start(
         "the maintenance of the store's data",
@@ -96,7 +96,7 @@ pub(super) async fn open(
     *node.shutdown.store.lock() = Some(store);
     node.tasks.push(critical_task::spawn("reporting to placement", reports));
     if is_restart {
-        let report_interval = builder.config.store().region_report_interval;
+        let report_interval = builder.settings.store().region_report_interval;
         node.tasks.push(catch_up::begin(&node.health, &node.placement, id, report_interval).await);
     }
     node.health.set(Part::Store, true).await;
