@@ -43,7 +43,7 @@ fn log_append(c: &mut Criterion) {
     group.finish();
 }
 
-/// An outbox that drops everything, for a store that is alone.
+/// An outbox that drops every message, for a store without peers.
 struct Nobody;
 
 impl Outbox for Nobody {
@@ -91,7 +91,7 @@ fn region(c: &mut Criterion) {
     let write_all = |keys: std::ops::Range<u64>, tag: &mut Option<WriteTag>| {
         runtime.block_on(async {
             let writes = keys.map(|key| {
-                // As with our client, no two writes have the same tag.
+                // Give each write a unique tag, as Esker's client does.
                 let tag = tag.as_mut().map(|tag| {
                     tag.sequence += 1;
                     *tag

@@ -1,10 +1,8 @@
 //! The throughput of the timestamp oracle on one placement leader.
 //!
-//! The clients ask as published ones do: each has one stream, on which it sends requests without
-//! waiting for the responses to earlier ones. A request is for as many timestamps as the client's
-//! callers want at that moment. Clients and members share this machine, and this process.
-//!
-//! The goals are 100,000 requests a second, and 1,000,000 timestamps a second for clients that ask for many at once.
+//! The clients behave like the published ones: each has one stream, and sends requests on it
+//! without waiting for earlier responses. Each request asks for as many timestamps as the client's
+//! callers need at that moment. Clients and members run in this one process.
 
 use std::time::{Duration, Instant};
 
@@ -48,7 +46,7 @@ async fn main() {
     cluster.stop().await;
 }
 
-/// Keeps a stream full until then, and returns how many requests completed.
+/// Keeps a stream full of requests until `until`, and returns how many completed.
 async fn run_client(address: String, cluster_id: u64, count: u32, until: Instant) -> u64 {
     let header = RequestHeader { cluster_id, ..RequestHeader::default() };
     let request = TsoRequest { header: Some(header), count, ..TsoRequest::default() };

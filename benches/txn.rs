@@ -1,12 +1,12 @@
 //! The cost of transactions compared with raw requests, on one cluster of three stores in this
 //! process.
 //!
-//! All kinds of request take turns in short rounds, with the same clients, so that a machine whose
-//! speed drifts treats them alike. A ratio is the median of those of the rounds. Each client has
-//! keys of its own: this measures the protocol, not conflicts.
+//! All kinds of request take turns in short rounds, with the same clients, so that a drift in the
+//! machine's speed affects them alike. Each reported ratio is the median of the rounds' ratios.
+//! Each client has its own keys, so this measures the protocol and not conflicts.
 //!
-//! `cargo bench --bench txn -- --clients 4` has fewer clients, which leave the processors of a small
-//! machine time to spare.
+//! `cargo bench --bench txn -- --clients 4` runs fewer clients, so that a small machine is not
+//! saturated.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use esker::{Bytes, ClientError, Cluster, ClusterOptions, TxnClient, TxnOptions};
 use esker_model::memcomparable;
 use futures_util::future::join_all;
 
-/// That of the binary `esker`, for RocksDB, too.
+/// The allocator of the `esker` binary. RocksDB uses it too.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -25,10 +25,11 @@ static CLIENTS: LazyLock<usize> = LazyLock::new(|| {
 });
 const ROUNDS: usize = 9;
 const DURATION: Duration = Duration::from_millis(500);
-/// Keys of one client, in each of the ranges that are written.
+/// The number of keys for each client, in each range that is written.
 const KEYS: usize = 100;
-/// Rows of the ranges that are read, and of one scan.
+/// The number of rows in each range that is read.
 const ROWS: usize = 10_000;
+/// The number of rows in one scan.
 const SCANNED: usize = 1_000;
 static VALUE: [u8; 100] = [b'7'; 100];
 
@@ -46,19 +47,18 @@ enum Kind {
     Scan,
 }
 
-/// Each kind with its name, what it is compared with, and the least ratio of throughputs that is
-/// aimed at. A cost of 1.5 raw puts is 0.67 of their throughput.
-const KINDS: [(Kind, &str, Kind, &str); 10] = [
-    (Kind::RawPut, "raw put", Kind::RawPut, ""),
-    (Kind::Put, "one key, one phase: put", Kind::RawPut, "0.67"),
-    (Kind::BeginPutCommit, "one key, one phase: begin, put, commit", Kind::RawPut, "0.67"),
-    (Kind::WriteTwo, "two regions, async commit: 2 puts", Kind::RawPut, ""),
-    (Kind::Transfer, "two regions, async commit: transfer", Kind::RawPut, "0.35"),
-    (Kind::RawGet, "raw get", Kind::RawGet, ""),
-    (Kind::Get, "get of a snapshot", Kind::RawGet, "0.70"),
-    (Kind::FreshGet, "timestamp, then get", Kind::RawGet, ""),
-    (Kind::RawScan, "raw scan of 1,000", Kind::RawScan, ""),
-    (Kind::Scan, "scan of 1,000 of a snapshot", Kind::RawScan, "0.50"),
+/// Each kind of request, with its name and the kind that it is compared with.
+const KINDS: [(Kind, &str, Kind); 10] = [
+    (Kind::RawPut, "raw put", Kind::RawPut),
+    (Kind::Put, "one key, one phase: put", Kind::RawPut),
+    (Kind::BeginPutCommit, "one key, one phase: begin, put, commit", Kind::RawPut),
+    (Kind::WriteTwo, "two regions, async commit: 2 puts", Kind::RawPut),
+    (Kind::Transfer, "two regions, async commit: transfer", Kind::RawPut),
+    (Kind::RawGet, "raw get", Kind::RawGet),
+    (Kind::Get, "get of a snapshot", Kind::RawGet),
+    (Kind::FreshGet, "timestamp, then get", Kind::RawGet),
+    (Kind::RawScan, "raw scan of 1,000", Kind::RawScan),
+    (Kind::Scan, "scan of 1,000 of a snapshot", Kind::RawScan),
 ];
 
 /// Each range is a region: `a` and `b` are written by transactions and `c` is read by them, `p` and
@@ -105,16 +105,13 @@ async fn measure(title: &str, client: &TxnClient) {
             rates[round] = rate(client, kind).await;
         }
     }
-    println!(
-        "\n{title:<40} {:>10} {:>7} {:>14} {:>6}",
-        "a second", "of raw", "least to most", "goal"
-    );
-    for (own, (_, name, base, goal)) in rates.iter().zip(KINDS) {
+    println!("\n{title:<40} {:>10} {:>7} {:>14}", "a second", "of raw", "least to most");
+    for (own, (_, name, base)) in rates.iter().zip(KINDS) {
         let base = KINDS.iter().position(|(kind, ..)| *kind == base).expect("it is measured");
         let ratios = sorted(std::array::from_fn(|round| own[round] / rates[base][round]));
         let (rate, ratio) = (sorted(*own)[ROUNDS / 2], ratios[ROUNDS / 2]);
         let spread = format!("{:.2} to {:.2}", ratios[0], ratios[ROUNDS - 1]);
-        println!("{name:<40} {rate:>10.0} {ratio:>7.2} {spread:>14} {goal:>6}");
+        println!("{name:<40} {rate:>10.0} {ratio:>7.2} {spread:>14}");
     }
 }
 
@@ -123,7 +120,7 @@ fn sorted(mut rounds: [f64; ROUNDS]) -> [f64; ROUNDS] {
     rounds
 }
 
-/// Requests a second of all clients together, with the work that they leave in the background.
+/// The requests a second of all clients together, including the background work that they cause.
 async fn rate(client: &TxnClient, kind: Kind) -> f64 {
     let began = Instant::now();
     let clients =

@@ -1,4 +1,5 @@
-//! What processes cost the machine, as Linux counts it. A figure that the system does not give is `None`.
+//! The resource usage of processes, as Linux counts it. A figure that the system does not provide
+//! is `None`.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -13,7 +14,7 @@ use tokio::process::{Child, Command};
 const TICK_US: f64 = 10_000.0;
 const SECTOR_BYTES: u64 = 512;
 
-/// What a process or a thread has used since its start.
+/// The resources that a process or thread has used since it started.
 #[derive(Clone, Debug, Default)]
 struct Stat {
     name: String,
@@ -33,12 +34,12 @@ fn stat(folder: &str) -> Option<Stat> {
     })
 }
 
-/// The number in the line of a `status` file that begins so.
+/// The number after `name`, in the line of a `status` file that begins with `name`.
 fn status(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
 
-/// The line of `/proc/meminfo` that begins so.
+/// The value in the line of `/proc/meminfo` that begins with `name`.
 pub fn memory_mib(name: &str) -> Option<u64> {
     Some(status(&std::fs::read_to_string("/proc/meminfo").ok()?, name)? >> 10)
 }
@@ -61,7 +62,7 @@ fn threads(processes: &[u32]) -> BTreeMap<String, (Stat, u64)> {
     processes.iter().filter_map(tasks).flatten().flatten().filter_map(read).collect()
 }
 
-/// What anybody has written to a block device.
+/// The writes of all processes to a block device.
 #[derive(Clone, Copy)]
 pub struct DiskCounters {
     pub writes: u64,
@@ -71,7 +72,7 @@ pub struct DiskCounters {
 }
 
 impl DiskCounters {
-    /// Of the device that holds `directory`.
+    /// Reads the counters of the device that holds `directory`.
     pub fn read(directory: &Path) -> Option<DiskCounters> {
         let device = std::fs::metadata(directory).ok()?.dev() as rustix::fs::Dev;
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -108,7 +109,7 @@ impl SyscallCounter {
             .kill_on_drop(true)
             .spawn()
             .ok()?;
-        // The echo shows that the counters run.
+        // When `cat` echoes the line, the counters are running.
         perf.stdin.as_mut()?.write_all(b"\n").await.ok()?;
         perf.stdout.as_mut()?.read_u8().await.ok()?;
         Some(SyscallCounter(perf))
@@ -121,7 +122,7 @@ impl SyscallCounter {
     }
 }
 
-/// What the servers used, all together, for one operation.
+/// The resources that all servers together used for one operation.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct Costs {
     pub processor_us: Option<f64>,
@@ -130,9 +131,9 @@ pub struct Costs {
     pub system_calls: Option<f64>,
     pub page_faults: Option<f64>,
     pub disk_bytes: Option<f64>,
-    /// For each name of a thread, the processor time of the busiest thread of that name.
+    /// For each thread name, the processor time of the busiest thread with that name.
     pub threads_us: BTreeMap<String, f64>,
-    /// Of the largest server, since its start.
+    /// The peak resident memory of the largest server, since it started.
     pub peak_resident_mib: Option<u64>,
 }
 
@@ -194,8 +195,8 @@ impl<'a> Meter<'a> {
     }
 }
 
-/// Waits until the processes use less than a fifth of a core, so that what a start or a load left to
-/// do is not measured. Ends after some time in any case.
+/// Waits until the processes use less than a fifth of a core, so that background work from a start
+/// or an earlier load is not measured. Gives up after a timeout.
 pub async fn wait_until_idle(processes: &[u32]) {
     const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
     const IDLE_TICKS: u64 = 3;

@@ -20,12 +20,12 @@ use crate::meter::memory_mib;
 
 const CHUNK_MIB: u64 = 8;
 const PAGE_BYTES: usize = 4 << 10;
-/// So many stay free for the allocations between two polls.
+/// The number of chunks that stay free for allocations between two polls.
 const SLACK_CHUNKS: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Twice what the servers take in a measurement of 1,000-byte values.
+/// Twice the memory that the servers use in a measurement of 1,000-byte values.
 const MAX_DEFAULT_MIB: u64 = 6 << 10;
-/// The place of `VIRTIO_BALLOON_F_REPORTING` in a device's features.
+/// The position of `VIRTIO_BALLOON_F_REPORTING` in a device's feature bits.
 const REPORTING_BIT: usize = 5;
 
 /// Zero unless the machine has a virtio balloon with free page reporting.
@@ -39,7 +39,7 @@ pub fn default_mib() -> u64 {
     free_mib().filter(|_| is_needed).map_or(0, |free| (free / 2).min(MAX_DEFAULT_MIB))
 }
 
-/// Runs a measurement beside so much prefaulted memory.
+/// Runs a measurement while holding `mib` of prefaulted memory.
 pub async fn around<T>(mib: u64, measurement: impl Future<Output = Outcome<T>>) -> Outcome<T> {
     if mib == 0 {
         return measurement.await;
@@ -72,20 +72,20 @@ fn hold(mut chunks: Vec<MmapMut>, stopped: Receiver<()>) -> io::Result<()> {
             chunks.push(touched_chunk()?);
             free -= 1;
         }
-        // The floor moves where the chunks could not make up for a change.
+        // If the chunks could not compensate for a change, accept the new level of free memory.
         floor = floor.clamp(free.saturating_sub(SLACK_CHUNKS), free);
     }
     Ok(())
 }
 
-/// Without the page cache.
+/// The free memory, not counting the page cache.
 fn free_mib() -> Option<u64> {
     memory_mib("MemFree:")
 }
 
 fn touched_chunk() -> io::Result<MmapMut> {
     let mut chunk = MmapMut::map_anon((CHUNK_MIB << 20) as usize)?;
-    // Memtables take huge pages. A kernel without them refuses the advice.
+    // Memtables use huge pages. A kernel without them rejects the advice, which is harmless.
     #[cfg(target_os = "linux")]
     let _ = chunk.advise(memmap2::Advice::HugePage);
     chunk.iter_mut().step_by(PAGE_BYTES).for_each(|byte| *byte = 1);

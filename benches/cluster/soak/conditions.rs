@@ -1,5 +1,5 @@
-//! The state of the machine and of the stores in each window of the soak. It tells a window that a busy
-//! host or disk has slowed from one that Esker has.
+//! The state of the machine and the stores in each window of the soak test. It shows whether a slow
+//! window was caused by Esker, or by a busy host or disk.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -21,29 +21,30 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_METRICS_BYTES: usize = 4 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A figure that the system or any of the nodes did not give is `None`.
+/// The conditions in one window. A figure is `None` if the system or any node did not provide it.
 #[derive(Debug, Serialize)]
 pub struct Conditions {
-    /// The part of all processor time for which the hypervisor ran something else.
+    /// The share of all processor time in which the hypervisor ran something else.
     pub steal_percent: Option<f64>,
-    /// See [`MemoryProbe`]. The mean of the window's two ends.
+    /// The mean of the [`MemoryProbe`]'s readings at the start and the end of the window.
     pub memory_latency_ns: Option<f64>,
-    /// With the time in which a processor only waited for the disk.
+    /// Includes the time in which a processor only waited for the disk.
     pub idle_percent: Option<f64>,
     /// The mean latency of the block device's writes.
     pub disk_write_ms: Option<f64>,
-    /// The mean of a store's log write with its fsync.
+    /// The mean duration of a store's log write, including its fsync.
     pub log_write_ms: Option<f64>,
-    /// This and the following are sums over the stores.
+    /// This field and the following ones are summed over the stores.
     pub write_stall_seconds: Option<f64>,
     pub throttled_entries: Option<f64>,
-    /// With the first leader of each region that a split made.
+    /// Includes the first leader of each region that a split created.
     pub leader_changes: Option<f64>,
-    /// Those that ended in the window.
+    /// The compactions that ended in the window.
     pub dead_data_compactions: Option<f64>,
-    /// At the end of the window.
+    /// The debt at the end of the window.
     pub compaction_debt_mib: Option<f64>,
-    /// Of the one disk. A store on a disk that is nearly full deletes files without pacing.
+    /// The free space of the shared disk. When it is nearly full, stores delete files without
+    /// pacing.
     pub available_gib: Option<f64>,
 }
 
@@ -69,7 +70,7 @@ struct Counters {
     ticks: Option<[u64; 8]>,
     disk: Option<DiskCounters>,
     memory_latency_ns: Option<f64>,
-    /// Of each node, in Prometheus' text format.
+    /// Each node's metrics, in Prometheus' text format.
     metrics: Vec<Option<String>>,
 }
 
@@ -80,7 +81,8 @@ impl Counters {
         Counters { ticks, disk, memory_latency_ns: probe.latency_ns(), metrics }
     }
 
-    /// The sum of a metric's series. A node with a slow disk leaves out those of its engines.
+    /// The sum of a metric's series over all nodes. A node with a slow disk omits its engine
+    /// metrics.
     fn metric(&self, name: &str) -> Option<f64> {
         let value = |line: &str| {
             let rest = line.strip_prefix(name).filter(|rest| rest.starts_with([' ', '{']))?;

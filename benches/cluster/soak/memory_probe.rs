@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use crate::results::median;
 
-/// 64 MiB of them, which is more than a guest has of the processor's caches.
+/// The slots fill 64 MiB, which is more than a guest's share of the processor's caches.
 const SLOTS: u32 = 16 << 20;
 /// A burst is much shorter than a time slice, so few are interrupted.
 const LOADS_PER_BURST: u32 = 500;
@@ -25,7 +25,8 @@ impl MemoryProbe {
         MemoryProbe { next: (0..SLOTS).map(after).collect(), at: 0 }
     }
 
-    /// The nanoseconds of a load that depends on the last one, in the median burst.
+    /// The median latency, in nanoseconds, of a memory load whose address depends on the previous
+    /// load.
     pub fn latency_ns(&mut self) -> Option<f64> {
         median((0..BURSTS).map(|_| {
             let began = Instant::now();

@@ -17,8 +17,8 @@ pub use self::etcd::EtcdClient;
 #[cfg(feature = "tikv-target")]
 pub use self::tikv::TikvClient;
 
-/// A request that failed, or a response that is not what the load phase stored. Records are named
-/// by their keys, which are plain text.
+/// A failed request, or a response that differs from what the load phase stored. Messages name a
+/// record by its key, which is plain text.
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
     #[error("record {} is not there: run `esker ycsb load` with the same --records and --mode first", text(.key))]

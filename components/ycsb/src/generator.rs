@@ -1,14 +1,14 @@
 //! The number generators of YCSB: which records are requested, and how often.
 //!
-//! A generator takes a source of randomness at each call and holds none itself. So one generator,
-//! whose set-up costs a sum over all records, is built once and cloned for every client.
+//! A generator holds no source of randomness, and takes one at each call. So a generator, whose
+//! setup sums over all records, can be built once and cloned for every client.
 
 use std::hash::Hasher;
 
 use fnv::FnvHasher;
 use rand::{Rng, RngExt};
 
-/// YCSB's zipfian constant: the larger, the more of the requests go to the head.
+/// YCSB's zipfian constant. The larger it is, the more requests go to the most popular records.
 pub const THETA: f64 = 0.99;
 
 /// The item space that [`ScrambledZipfian`] draws ranks from before it hashes them
@@ -43,9 +43,9 @@ impl Uniform {
     }
 }
 
-/// Ranks `0..items` with rank 0 the most likely: Gray et al., "Quickly Generating Billion-Record
-/// Synthetic Databases" (SIGMOD 1994). Ranks 0 and 1 have exactly their share. The others follow a
-/// closed form that comes near theirs.
+/// Ranks `0..items`, with rank 0 the most likely, after Gray et al., "Quickly Generating
+/// Billion-Record Synthetic Databases" (SIGMOD 1994). Ranks 0 and 1 have their exact probabilities.
+/// A closed form approximates the others.
 #[derive(Debug, Clone)]
 pub struct Zipfian {
     items: u64,
@@ -54,7 +54,7 @@ pub struct Zipfian {
 }
 
 impl Zipfian {
-    /// Computes one power for each item.
+    /// Costs one exponentiation for each item.
     pub fn new(items: u64) -> Self {
         Self::with_zeta(items, zeta(0, items, 0.0))
     }
@@ -72,8 +72,8 @@ impl Zipfian {
         (1.0 - tail) / (1.0 - zeta(0, 2, 0.0) / self.zeta)
     }
 
-    /// Extends the ranks to `items`, with one power for each new item. Records are only ever added,
-    /// so a lower number changes nothing.
+    /// Extends the ranks to `items`, at one exponentiation for each new item. Records are never
+    /// removed, so a lower number changes nothing.
     pub fn grow(&mut self, items: u64) {
         if items > self.items {
             self.zeta = zeta(self.items, items, self.zeta);
@@ -195,7 +195,7 @@ mod tests {
         // The tolerance is three standard deviations of the first two shares, which are exact.
         assert_near(share(counts[0]), 1.0 / all, 0.003);
         assert_near(share(counts[1]), 0.5_f64.powf(THETA) / all, 0.002);
-        // The closed form overstates the middle a little, in YCSB as here.
+        // The closed form slightly overstates the middle ranks, as it does in YCSB.
         for head in [10, 100, 1_000] {
             let measured = share(counts[..head as usize].iter().sum());
             assert_near(measured, zeta(0, head, 0.0) / all, 0.02);

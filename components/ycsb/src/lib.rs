@@ -1,12 +1,12 @@
-//! YCSB, the Yahoo! Cloud Serving Benchmark (Cooper et al., SoCC 2010), against any [`Database`]. It
-//! is what `esker ycsb` runs, and no promise is made to other programs.
+//! YCSB, the Yahoo! Cloud Serving Benchmark (Cooper et al., SoCC 2010), against any [`Database`].
+//! `esker ycsb` runs it. It is not a stable interface for other programs.
 //!
 //! [`Options`] and a database flow in. A [`PhaseReport`] for each phase flows out. The load phase
 //! inserts records `0..records`, and the run phase makes the requests of a [`Workload`] on them.
 //! Keys, distributions and shares are those of the original: hashed keys, scrambled zipfian or
 //! latest popularity with constant 0.99, scans of 1 to 100 records.
 //!
-//! Where a plain key-value store forces a choice:
+//! A plain key-value store needs these adaptations:
 //! - A record is one value that holds all the fields, and a read reads all of them.
 //! - An update writes the whole record, as YCSB does with `writeallfields=true`, because writing
 //!   one field of a value would need a read first. A read-modify-write does read, and changes one

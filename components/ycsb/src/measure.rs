@@ -9,13 +9,13 @@ use hdrhistogram::Histogram;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
-/// The longest latency that is distinguished from longer ones.
+/// Longer latencies are recorded as this value.
 const MAX_LATENCY: Duration = Duration::from_secs(600);
 
 /// Significant decimal digits of a recorded latency.
 const PRECISION: u8 = 3;
 
-/// More threads share their histograms, each of which takes about 100 KiB.
+/// Threads beyond this number share shards. Each histogram takes about 100 KiB.
 const SHARDS: usize = 64;
 
 /// A kind of request, as the report names it.
@@ -54,7 +54,7 @@ impl Kind {
     }
 }
 
-/// The requests of one kind.
+/// The measurements of one kind of request.
 #[derive(Debug)]
 pub struct Tally {
     /// Latencies of the requests that succeeded, in microseconds.
@@ -64,7 +64,7 @@ pub struct Tally {
 
 impl Tally {
     fn new() -> Self {
-        // It grows as needed: most of its range stays empty.
+        // The histogram grows on demand, because most of its range stays empty.
         let latencies = Histogram::new(PRECISION).expect("the histogram accepts this precision");
         Tally { latencies, errors: 0 }
     }
@@ -75,20 +75,20 @@ impl Tally {
     }
 }
 
-/// What some clients, or all of them together, measured.
+/// The measurements of one or more clients.
 #[derive(Debug, Default)]
 pub struct Measurements {
-    /// By kind. Only kinds that were requested have a tally.
+    /// Indexed by kind. Only kinds that were requested have a tally.
     tallies: [Option<Box<Tally>>; Kind::ALL.len()],
-    /// Operations of the workload, successful or not. A read-modify-write counts as one, and a
-    /// batch of inserts as many as it has records.
+    /// The workload's operations, successful or not. A read-modify-write counts as one, and a batch
+    /// of inserts counts once for each record.
     pub operations: u64,
     pub failed_operations: u64,
     first_error: Option<(Instant, String)>,
 }
 
 impl Measurements {
-    /// Records the outcome of a request that took this time, and returns its result.
+    /// Records the outcome and latency of a request, and returns its result.
     pub fn record<T, E: std::fmt::Display>(
         &mut self,
         kind: Kind,
@@ -116,7 +116,7 @@ impl Measurements {
         self.first_error.as_ref().map(|(_, error)| error.as_str())
     }
 
-    /// Adds what other clients measured.
+    /// Adds the measurements of other clients.
     pub fn add(&mut self, other: Measurements) {
         assert!(other.failed_operations <= other.operations, "failures count as operations");
         self.operations += other.operations;
@@ -138,10 +138,10 @@ impl Measurements {
     }
 }
 
-/// Where the clients of one phase record.
+/// The measurements of one phase, sharded by thread.
 pub(crate) struct Shards([Shard; SHARDS]);
 
-/// No two share a cache line.
+/// Aligned so that no two shards share a cache line.
 #[derive(Default)]
 #[repr(align(128))]
 struct Shard(Mutex<Measurements>);

@@ -21,12 +21,12 @@ use super::workload::{InsertSequence, Transaction, Transactions, Workload, strea
 /// that of the measured clients, so that a run makes the same requests with and without a warm-up.
 const WARMUP_CLIENTS: u64 = 1 << 32;
 
-/// How long no request may succeed before a phase ends: the database is gone. It is longer than an
-/// election, and than the deadline of a single request of ours.
+/// A phase ends if no request succeeds for this long, because the database is presumably gone. It
+/// is longer than an election, and longer than the deadline of one request of Esker's client.
 pub const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
-/// How long a client waits after a request that failed, so that a database which refuses everything
-/// is not asked a million times.
+/// How long a client waits after a failed request, so that it does not flood a database that
+/// refuses everything.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(5);
 
 /// How often the phase checks whether a request has succeeded.
@@ -53,11 +53,11 @@ pub struct Options {
     pub warmup: Option<Duration>,
     /// Records in one request of the load phase.
     pub batch: usize,
-    /// How long no request may succeed before a phase ends early.
+    /// A phase ends early if no request succeeds for this long.
     pub give_up_after: Duration,
 }
 
-/// How many operations have ended, for a task that draws the progress.
+/// The number of finished operations, for a task that displays progress.
 #[derive(Debug, Default)]
 pub struct Progress {
     failed: AtomicU64,
@@ -117,8 +117,8 @@ pub async fn run<D: Database>(
 ) -> PhaseReport {
     let expected = match options.length {
         Length::Operations(operations) => operations,
-        // The number is not known. As many as there are records is a guess that keeps the
-        // popularity of the records even when many are added.
+        // The number of operations is unknown. Guessing one for each record keeps the popularity of
+        // records stable even when many are inserted.
         Length::Time(_) => options.records,
     };
     let inserts = Arc::new(InsertSequence::new(options.records));
@@ -139,7 +139,7 @@ pub async fn run<D: Database>(
     report(Phase::Run, options, start, &measured, cut_short)
 }
 
-/// Runs all clients to their end. They have the randomness of the clients from number `first` on.
+/// Runs all clients to completion. Their random streams are numbered from `first`.
 async fn clients<D: Database>(
     database: &Arc<D>,
     options: &Options,
@@ -170,7 +170,8 @@ async fn clients<D: Database>(
                 {
                     break;
                 }
-                // In its place: it is large, and would be moved for every operation.
+                // Pin the future in place: it is large, and would otherwise be moved for every
+                // operation.
                 let outcome = stop.or(pin!(client.transact(&mut transactions))).await;
                 client.end(1, outcome.is_ok());
                 back_off_after(&outcome, &stop).await;
@@ -231,7 +232,7 @@ fn share(all: u64, clients: usize, number: usize) -> Range<u64> {
     start..start + each + u64::from(number < remainder)
 }
 
-/// Waits a little after a request that failed.
+/// Pauses briefly after a failed request.
 async fn back_off_after(outcome: &Result<(), DatabaseError>, stop: &Stop) {
     if outcome.is_err() && !stop.is_requested() {
         tokio::time::sleep(FAILURE_BACKOFF).await;
@@ -268,12 +269,12 @@ impl<D: Database> Client<D> {
         start: Instant,
         outcome: Result<T, DatabaseError>,
     ) -> Result<T, DatabaseError> {
-        // A wait for the lock is no part of the latency.
+        // Read the clock first, so that waiting for the lock does not count as latency.
         let during = start..Instant::now();
         self.shards.of_thread().record(kind, during, outcome)
     }
 
-    /// Counts operations that ended.
+    /// Counts finished operations.
     fn end(&mut self, operations: u64, successful: bool) {
         let mut measured = self.shards.of_thread();
         measured.operations += operations;
@@ -332,7 +333,7 @@ impl<D: Database> Client<D> {
 
     async fn insert_next(&mut self, transactions: &mut Transactions) -> Result<(), DatabaseError> {
         let Some(number) = transactions.inserts().begin() else {
-            // A client that has to wait for the others lets them run meanwhile.
+            // Yield, so that the clients whose inserts this one waits for can run.
             tokio::task::yield_now().await;
             return self.record(Kind::Insert, Instant::now(), Err(DatabaseError::InsertsAhead));
         };
@@ -345,7 +346,7 @@ impl<D: Database> Client<D> {
     async fn insert(&mut self, mut records: Vec<(Bytes, Bytes)>) -> Result<(), DatabaseError> {
         let start = Instant::now();
         if records.len() > 1 {
-            // What is rare is in a box: the future of every operation would be as large.
+            // Box this rare future. Otherwise it would enlarge the future of every operation.
             let outcome = Box::pin(self.database.write_batch(records)).await;
             return self.record(Kind::InsertBatch, start, outcome);
         }
@@ -366,8 +367,8 @@ impl<D: Database> Client<D> {
         self.record(Kind::Scan, start, outcome)
     }
 
-    /// A scan starts at a record that exists, and every record has all its fields. A scan has no
-    /// end, so it may also find keys that are no records.
+    /// Checks that a scan starts at an existing record, and that every record has all its fields. A
+    /// scan has no end key, so it may also return keys that are not records.
     fn check_scan(
         &self,
         start: &Bytes,

@@ -1,7 +1,6 @@
 //! The form of a record: a hashed key and a value of fields of one size.
 //!
-//! A plain key-value store has no fields, so the fields are one after the other in the value of the
-//! record's key.
+//! A plain key-value store has no fields, so a record's value is the concatenation of its fields.
 
 use std::fmt::Write as _;
 
@@ -20,7 +19,7 @@ pub fn key(number: u64) -> Bytes {
     key.into()
 }
 
-/// Whether a key has the form of a record's. The cluster may hold other data, too.
+/// Whether a key has the form of a record's key. The cluster may hold other data too.
 pub fn is_key(key: &[u8]) -> bool {
     let digits = key.strip_prefix(b"user");
     digits.is_some_and(|digits| !digits.is_empty() && digits.iter().all(u8::is_ascii_digit))
@@ -38,7 +37,7 @@ impl RecordShape {
         self.fields * self.field_size
     }
 
-    /// A record with all its fields new.
+    /// A record with random values in all its fields.
     pub fn fill<R: Rng + ?Sized>(&self, random: &mut R) -> Bytes {
         let mut value = BytesMut::zeroed(self.value_size());
         fill_printable(&mut value, random);

@@ -24,11 +24,11 @@ impl Phase {
     }
 }
 
-/// Why a phase ended before its time. What it measured until then is in its report.
+/// Why a phase ended early. Its report has the measurements up to that point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CutShort {
-    /// No request succeeded for so many seconds.
+    /// No request succeeded for this many seconds.
     Silent { seconds: u64 },
 }
 
@@ -71,7 +71,7 @@ pub struct PhaseReport {
     pub errors: u64,
     pub throughput: f64,
     pub first_error: Option<String>,
-    /// Why the phase ended before its time, if it did.
+    /// Why the phase ended early, if it did.
     pub cut_short: Option<String>,
     pub requests: Vec<RequestReport>,
 }
@@ -126,7 +126,7 @@ impl RequestReport {
     }
 }
 
-/// A count per second; zero in no time.
+/// A count per second, or zero if no time has passed.
 fn rate(count: u64, seconds: f64) -> f64 {
     if seconds > 0.0 { count as f64 / seconds } else { 0.0 }
 }

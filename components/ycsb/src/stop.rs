@@ -13,18 +13,18 @@ use super::report::CutShort;
 #[derive(Default)]
 pub(crate) struct Stop {
     reason: OnceLock<CutShort>,
-    /// One for each client.
+    /// One waker for each client.
     tasks: Mutex<Vec<Waker>>,
 }
 
 impl Stop {
-    /// Has the calling task woken by [`request`](Self::request).
+    /// Registers the calling task, so that [`request`](Self::request) wakes it.
     pub async fn register(&self) {
         let task = poll_fn(|task| Poll::Ready(task.waker().clone())).await;
         self.tasks.lock().push(task);
     }
 
-    /// The first reason stays.
+    /// Stops the phase. Only the first reason is kept.
     pub fn request(&self, reason: CutShort) {
         self.reason.get_or_init(|| reason);
         self.tasks.lock().drain(..).for_each(Waker::wake);
@@ -38,7 +38,8 @@ impl Stop {
         self.reason().is_some()
     }
 
-    /// Waits for `request`, but no longer than until the phase is stopped. The task has registered.
+    /// Waits until `request` completes or the phase is stopped. The calling task must have
+    /// registered.
     pub fn or(
         &self,
         mut request: Pin<&mut impl Future<Output = Result<(), DatabaseError>>>,

@@ -1,5 +1,5 @@
-//! The six core workloads of YCSB, and one of updates alone: which kinds of request, in which
-//! shares, for which records.
+//! YCSB's six core workloads, and one with only updates. A workload defines the mix of requests and
+//! the popularity of records.
 //!
 //! [`Transactions`] turns a seed into the sequence of one client's requests. Given the seed, the
 //! client's number and the records that exist, the sequence is the same on every platform.
@@ -106,14 +106,14 @@ pub enum Transaction {
 #[derive(Debug)]
 pub struct InsertSequence {
     unacknowledged: Mutex<Unacknowledged>,
-    /// How many records exist without a gap.
+    /// The number of records that exist, up to the first gap.
     acknowledged: AtomicU64,
 }
 
 #[derive(Debug)]
 struct Unacknowledged {
     next: u64,
-    /// Numbers that are acknowledged, with a gap below.
+    /// Acknowledged numbers above the first gap.
     above_gap: BTreeSet<u64>,
 }
 
@@ -129,8 +129,8 @@ impl InsertSequence {
         }
     }
 
-    /// The number of a new record; `None` when [`MAX_INSERTS_AHEAD`] others were given out since
-    /// the oldest one that is still in flight.
+    /// The number of a new record. Returns `None` if [`MAX_INSERTS_AHEAD`] numbers have been issued
+    /// since the oldest insert that is still in flight.
     pub fn begin(&self) -> Option<u64> {
         let mut state = self.unacknowledged.lock();
         if state.next - self.records() >= MAX_INSERTS_AHEAD {
@@ -178,9 +178,9 @@ pub struct Transactions {
 }
 
 impl Transactions {
-    /// `operations` is how many requests all clients together are expected to make. The popular
-    /// records are spread over the records at the end, not at the start, so that inserts do not
-    /// change which records are popular.
+    /// `operations` is the expected number of requests of all clients together. Popularity is
+    /// spread over the records that will exist at the end of the run, so that inserts do not change
+    /// which records are popular.
     pub fn new(
         workload: Workload,
         inserts: Arc<InsertSequence>,
@@ -193,7 +193,8 @@ impl Transactions {
             Workload::D => Popularity::Latest(SkewedLatest::new(records)),
             Workload::U => Popularity::Uniform(Uniform::new(0, records.saturating_sub(1))),
             _ => {
-                // Twice what the shares give, as in YCSB, because chance may give more.
+                // Allow for twice the expected number of inserts, as YCSB does, because the actual
+                // number is random.
                 let new_records = operations.saturating_mul(u64::from(mix.insert)) / 100 * 2;
                 Popularity::Zipfian(ScrambledZipfian::new(records.saturating_add(new_records)))
             }
@@ -207,12 +208,12 @@ impl Transactions {
         }
     }
 
-    /// The same distributions with the randomness of client number `client`.
+    /// A copy with the same distributions, and the random stream of client number `client`.
     pub fn for_client(&self, seed: u64, client: u64) -> Self {
         Transactions { random: stream(seed, client), ..self.clone() }
     }
 
-    /// The randomness of this client, for the values that it writes.
+    /// This client's random stream, for the values that it writes.
     pub fn random(&mut self) -> &mut Xoshiro256PlusPlus {
         &mut self.random
     }
@@ -246,7 +247,7 @@ impl Transactions {
         }
     }
 
-    /// A record that exists, by popularity.
+    /// Picks an existing record by popularity.
     fn record(&mut self) -> u64 {
         let records = self.inserts.records();
         match &mut self.popularity {
@@ -262,7 +263,7 @@ impl Transactions {
     }
 }
 
-/// A stream of randomness of its own for each client of one seed.
+/// An independent random stream for each client of one seed.
 pub fn stream(seed: u64, client: u64) -> Xoshiro256PlusPlus {
     Xoshiro256PlusPlus::seed_from_u64(seed ^ fnv_hash(client))
 }

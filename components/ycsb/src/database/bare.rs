@@ -1,4 +1,4 @@
-//! RocksDB alone as YCSB's table: what one synced copy on this machine costs.
+//! A plain RocksDB as YCSB's table. It shows the cost of one synced copy on this machine.
 
 use std::path::Path;
 
@@ -13,33 +13,32 @@ use super::{Database, DatabaseError};
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// What a RocksDB may take in memory.
+/// RocksDB's memory limits.
 #[derive(Clone, Copy, Debug)]
 pub struct BareMemory {
-    /// For blocks that were read.
+    /// The size of the block cache.
     pub cache_bytes: usize,
-    /// For one memtable.
+    /// The size of one memtable.
     pub write_buffer_bytes: usize,
 }
 
 impl Default for BareMemory {
-    /// As a store, unless its settings say otherwise.
+    /// The defaults of a store.
     fn default() -> Self {
         BareMemory { cache_bytes: 256 << 20, write_buffer_bytes: 64 << 20 }
     }
 }
 
-/// A RocksDB in a directory, each of whose writes is synced before it returns.
+/// A RocksDB instance that syncs each write before returning.
 ///
-/// Its requests block the thread that makes them, as RocksDB's do: it wants a runtime with a thread
-/// for each client.
+/// Its requests block the calling thread, so it needs a runtime with a thread for each client.
 pub struct BareRocksDb(DB);
 
 impl BareRocksDb {
-    /// Opens the RocksDB in `directory`, or makes an empty one there.
+    /// Opens the RocksDB in `directory`, or creates an empty one there.
     ///
     /// # Errors
-    /// What RocksDB says, as one line.
+    /// RocksDB's error message, as one line.
     pub fn open(directory: &Path, memory: BareMemory) -> Result<BareRocksDb, String> {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&Cache::new_lru_cache(memory.cache_bytes));

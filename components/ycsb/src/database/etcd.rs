@@ -14,21 +14,22 @@ use tonic::transport::Channel;
 
 use super::{Database, DatabaseError};
 
-/// Connections to the leader. With one, requests of many clients wait for each other in HTTP/2;
-/// with one for each client, etcd takes more processor time for the same requests.
+/// The number of connections to the leader. With only one, requests of different clients wait for
+/// each other in HTTP/2. With one for each client, etcd needs more processor time for the same
+/// requests.
 const CONNECTIONS: usize = 8;
 
-/// How long a request may take, as long as one of Esker's client.
+/// The timeout of a request, equal to that of Esker's client.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// The most operations of one transaction, which is etcd's own default.
+/// The maximum number of operations in one transaction. It is etcd's default.
 const MAX_OPERATIONS: usize = 128;
 
-/// The largest response: that of a scan of long records.
+/// The maximum size of a response. Scans of large records have the largest.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// A client of etcd. It sends everything to the leader, which spares a follower to pass it on, as
-/// etcd's own benchmark does when it is told to (`--target-leader`). Reads are linearizable.
+/// A client of etcd. It sends every request to the leader, so that no follower has to forward it,
+/// as etcd's own benchmark does with `--target-leader`. Reads are linearizable.
 pub struct EtcdClient {
     connections: Vec<KvClient<Channel>>,
     next: AtomicUsize,
@@ -36,7 +37,8 @@ pub struct EtcdClient {
 }
 
 impl EtcdClient {
-    /// Connects to the leader, if one of `endpoints` is, or else to the first that responds.
+    /// Connects to the leader if it is among `endpoints`, and otherwise to the first endpoint that
+    /// responds.
     ///
     /// # Errors
     /// One line for each endpoint that was tried, if none responds.
@@ -44,10 +46,10 @@ impl EtcdClient {
         EtcdClient::connect_with_dialer(&Dialer::default(), endpoints).await
     }
 
-    /// As [`connect`](Self::connect), by another way than plain TCP.
+    /// Like [`connect`](Self::connect), but opens connections with a dialer, for example for TLS.
     ///
     /// # Errors
-    /// The same.
+    /// One line for each endpoint that was tried, if none responds.
     pub async fn connect_with_dialer(
         dialer: &Dialer,
         endpoints: &[String],
@@ -76,7 +78,7 @@ impl EtcdClient {
         Ok(EtcdClient { connections, next: AtomicUsize::new(0), is_at_leader })
     }
 
-    /// Whether it is the leader that it connected to. A follower passes everything on, which is
+    /// Whether the client is connected to the leader. A follower forwards every request, which is
     /// slower.
     pub fn is_at_leader(&self) -> bool {
         self.is_at_leader

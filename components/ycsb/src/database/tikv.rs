@@ -1,4 +1,4 @@
-//! TiKV as YCSB's table, by way of its own client, unmodified. Esker speaks the same protocol.
+//! TiKV as YCSB's table, through TiKV's unmodified client. Esker speaks the same protocol.
 
 use std::path::PathBuf;
 
@@ -11,10 +11,10 @@ use super::{Database, DatabaseError};
 pub struct TikvClient(RawClient);
 
 impl TikvClient {
-    /// Connects to a cluster by its placement driver.
+    /// Connects to a cluster through its placement driver.
     ///
     /// # Errors
-    /// What the client says, as one line.
+    /// The client's error message, as one line.
     pub async fn connect(endpoints: Vec<String>) -> Result<TikvClient, String> {
         TikvClient::connect_with_files(endpoints, None).await
     }
@@ -22,7 +22,7 @@ impl TikvClient {
     /// As [`connect`](Self::connect), with the files of a CA, a certificate and a key for TLS.
     ///
     /// # Errors
-    /// The same.
+    /// The client's error message, as one line.
     pub async fn connect_with_files(
         endpoints: Vec<String>,
         files: Option<[PathBuf; 3]>,

@@ -5,12 +5,13 @@ use esker_client::{ClientError, Snapshot, TxnClient};
 
 use super::{Database, DatabaseError, failed};
 
-/// What the keys begin with. A key is raw or transactional, so the records of the two modes must
-/// differ. These lie before the raw ones, whose scans have no end.
+/// The prefix of all transactional records. A key is either raw or transactional, so the two modes
+/// need different keys. These sort before the raw records, because raw scans have no end key.
 const PREFIX: &[u8] = b"txn/";
 const PREFIX_END: &[u8] = b"txn0";
 
-/// How often a write is run that loses against others. Popular records are written by many at once.
+/// The maximum number of attempts of a write that conflicts. Many clients write a popular record at
+/// once.
 const MAX_RUNS: usize = 1000;
 
 fn stored(key: &[u8]) -> Bytes {
@@ -21,7 +22,8 @@ async fn now(client: &TxnClient) -> Result<Snapshot, DatabaseError> {
     Ok(client.snapshot(client.timestamp().await.map_err(failed)?))
 }
 
-/// Runs a transaction until it does not lose. That is safe, because these have read nothing.
+/// Runs a transaction again after each conflict. That is safe, because these transactions read
+/// nothing.
 async fn retry_conflicts<T, F>(run: impl Fn() -> F) -> Result<(), DatabaseError>
 where
     F: Future<Output = Result<T, ClientError>>,

@@ -175,7 +175,7 @@ fn shares_cover_everything_once() {
     }
 }
 
-/// Serves this many requests, and never another one.
+/// A table that serves a fixed number of requests, and then never responds again.
 struct Silent {
     table: Memory,
     max_responses: u64,
@@ -219,7 +219,7 @@ async fn a_database_that_goes_away_ends_the_phase_with_what_was_measured() {
     let database = Arc::new(Silent { table: Memory::default(), max_responses: 500 });
     let loaded = load(&database, &options, &progress).await;
     assert_eq!(loaded.operations - loaded.errors, 500);
-    // One request of each client that had not loaded its share yet.
+    // One request fails for each client that had not finished loading its share.
     assert!((1..=7).contains(&loaded.errors), "{}", loaded.errors);
     let reason = loaded.cut_short.expect("it did not load all");
     assert!(reason.starts_with("no request succeeded for "), "{reason}");
@@ -229,7 +229,7 @@ async fn a_database_that_goes_away_ends_the_phase_with_what_was_measured() {
     let ran = run(&database, &options, &progress).await;
     assert!(ran.cut_short.is_some());
 
-    // Refusals alone do not keep it running either.
+    // A phase also ends if every request is refused.
     let length = Length::Time(Duration::from_secs(600));
     let options = Options { warmup: None, length, ..options };
     let database = Arc::new(Memory { fails: Some(1), ..Memory::default() });
