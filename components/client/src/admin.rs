@@ -1,16 +1,13 @@
 //! The admin client: inspection and changes of regions, stores and placement's members.
 //!
-//! Queries and changes flow in. Placement's leader serves queries from its own state. What only one
-//! store knows or can do is asked of that store's `Admin` service, at the address that placement
-//! has for the store. A change of a region goes to the store that leads it. The store may respond
-//! that it does not lead, or that the region has changed. Then the client's view of the region was
-//! only outdated, and the change is sent again. So it is when the store is busy. Merges and changes
-//! of replicas are asked of placement, which plans them.
+//! Placement's leader answers queries from its own state, and plans merges and replica changes.
+//! Requests that concern one store go to that store's `Admin` service, and a change of a region
+//! goes to the region's leader. If that store no longer leads, has a newer epoch or is busy, the
+//! client looks the region up again and retries.
 //!
-//! It guarantees that every call ends: connecting to a store within 3 s, the store's response
-//! within 10 s (within 310 s for the check of a region, which reads all of it), and a change within
-//! the attempts or the time that its method names. An ambiguous change is reported as such, never
-//! as a refusal.
+//! Every call ends. A store has 3 s to accept a connection and 10 s to respond, or 310 s for a
+//! consistency check, which reads the whole region. Each method states the limit of its own change.
+//! A change whose outcome is unknown is never reported as a refusal.
 
 mod decommission;
 mod members;
@@ -41,7 +38,7 @@ pub use replicas::Scattered;
 pub use store::StoreAdmin;
 pub use unsafe_recovery::{LostMajority, Recovered, UnsafeRecoveryPlan};
 
-/// Regions asked for in one request.
+/// The page size when listing regions.
 const MAX_REGIONS_PER_PAGE: u32 = 1_024;
 
 /// A store as placement knows it.
@@ -56,9 +53,9 @@ pub struct StoreInfo {
     pub is_up: bool,
 }
 
-/// A client of one cluster for its operators: it lists regions and members, splits and merges
-/// regions, moves their replicas and leaders, and adds, removes and replaces members. Cheap to clone: clones
-/// share the connections to placement. A connection to a store is made for each call.
+/// A client for cluster administration: it lists regions and stores, splits and merges regions, and
+/// moves their replicas and leaders. Clones are cheap, and share the connections to placement. Each
+/// call to a store opens its own connection.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -101,9 +98,9 @@ impl AdminClient {
         &self.placement
     }
 
-    /// All regions that placement knows, in the order of their keys, each once. They are asked for
-    /// in pages of 1,024. Regions may change between two pages. Soon after placement has changed
-    /// its leader, regions may be missing whose leaders have not reported yet.
+    /// All regions that placement knows, in key order and without duplicates. The client fetches
+    /// them in pages of 1,024, so regions may change between two pages. A new placement leader may
+    /// lack regions whose leaders have not reported to it yet.
     pub async fn regions(&self) -> Result<Vec<RegionInfo>, ClientError> {
         let mut regions: Vec<RegionInfo> = Vec::new();
         loop {
@@ -118,8 +115,7 @@ impl AdminClient {
             let range = KeyRange::from(start.clone());
             let page = self.placement.scan_regions(&range, MAX_REGIONS_PER_PAGE).await?;
             let before = regions.len();
-            // A region that does not begin where the last page ended or behind it was already
-            // returned.
+            // Skip regions that begin before this page, because the previous page returned them.
             regions.extend(
                 page.into_iter()
                     .filter(|found| before == 0 || *found.region.range.start() >= start),
@@ -176,7 +172,7 @@ impl AdminClient {
         self.store_with_timeout(store, store::RESPONSE_TIMEOUT).await
     }
 
-    /// The same, for a request that may take another time.
+    /// Like [`store`](Self::store), with another response timeout.
     async fn store_with_timeout(
         &self,
         store: StoreId,
@@ -186,8 +182,8 @@ impl AdminClient {
         StoreAdmin::connect(self.placement.dialer(), store, address, max_wait).await
     }
 
-    /// What the replica of `region` on `store` reports of itself and, if it leads, of the others.
-    /// For a checksum the store reads all that the region holds.
+    /// The state of the replica of `region` on `store`. A leader also reports its followers'
+    /// progress. A checksum makes the store read the whole region.
     ///
     /// # Errors
     /// Those of [`AdminClient::store`], `OutcomeUnknown` if the response takes longer than

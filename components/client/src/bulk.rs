@@ -6,10 +6,11 @@
 //! | `raw` | raw pairs, from one view of each region or one cut of the cluster |
 //! | `ingest` | many writes at once, through Raft |
 //! | `regions` | the parts of a range, and splits before a load |
-//! | `state` | what placement keeps: metadata, deleted ranges, the last backup, unfinished restores |
+//! | `state` | placement's records: metadata, deleted ranges, the last backup, unfinished restores |
 //!
-//! Transactional keys are those of clients, with the prefix of their keyspace. Raw keys are *stored* keys: those of a
-//! keyspace are in memcomparable form. [`keyspace_range`] gives either range.
+//! Transactional keys are given as clients write them, with the prefix of their keyspace. Raw keys
+//! are *stored* keys: those of a keyspace are in memcomparable form. [`keyspace_range`] gives
+//! either range.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -62,14 +63,15 @@ pub use state::{BackupStatus, Bypass, LastBackup, Metadata, UnfinishedRestore};
 /// The size of a chunk of an export, unless [`BulkClient::with_chunk_bytes`] sets another.
 const DEFAULT_CHUNK_BYTES: u32 = 1 << 20;
 
-/// How long the cluster version is waited for. It advances shortly after the last node has been upgraded.
+/// How long to wait for the cluster version, which advances shortly after the last node is
+/// upgraded.
 const FEATURE_TIMEOUT: Duration = Duration::from_secs(3);
 const FEATURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often what expires is renewed. Pins last 30 s, and holds on merges a minute.
+/// How often pins and merge holds are renewed. A pin lasts 30 s, and a merge hold a minute.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The waits for the locks of transactions that are alive.
+/// The backoff while a live transaction holds a lock.
 const MIN_LOCK_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_LOCK_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -93,21 +95,22 @@ pub enum BulkError {
         safe_point: Timestamp,
     },
 
-    /// A store no longer has a view of raw keys. What was read of it is not consistent with any other.
+    /// A store has lost a view of raw keys. Pairs already read from it are not consistent with any
+    /// other view.
     #[error("a view of the raw keys was lost: {reason}")]
     ViewLost {
-        /// What became of the store.
+        /// What happened to the store.
         reason: String,
     },
 
-    /// Some node of the cluster runs a release without these operations.
+    /// The cluster version does not allow the operation yet.
     #[error("{reason}")]
     Unsupported {
         /// The cluster version, and what to do.
         reason: String,
     },
 
-    /// The operation is not possible as it was asked for.
+    /// The operation is impossible with these arguments.
     #[error("{reason}")]
     Declined {
         /// Why, for the user.
@@ -140,13 +143,13 @@ impl Entry {
         Entry { key: key.into(), value: None, commit_ts: Timestamp::ZERO, expires_at_s: None }
     }
 
-    /// The same with this commit timestamp.
+    /// Sets the commit timestamp.
     #[must_use]
     pub fn with_commit_ts(self, commit_ts: Timestamp) -> Entry {
         Entry { commit_ts, ..self }
     }
 
-    /// The same with this expiry.
+    /// Sets the expiry.
     #[must_use]
     pub fn with_expiry(self, expires_at_s: Option<u64>) -> Entry {
         Entry { expires_at_s, ..self }
@@ -185,10 +188,10 @@ pub enum Family {
 }
 
 impl Family {
-    /// In the order in which a [`RawView`] returns them.
+    /// All families, in the order in which a [`RawView`] returns them.
     pub const ALL: [Family; 3] = [Family::Default, Family::Lock, Family::Write];
 
-    /// As clients name it.
+    /// The family's name in the protocol.
     pub const fn name(self) -> &'static str {
         match self {
             Family::Default => "default",
@@ -217,7 +220,7 @@ pub enum Space {
 }
 
 impl Space {
-    /// Together they have all data of a cluster.
+    /// All spaces, which together hold all data of a cluster.
     pub const ALL: [Space; 4] = [
         Space::Txn,
         Space::Raw(Family::Default),
@@ -230,7 +233,7 @@ impl Space {
         if self == Space::Txn { Keys::Transactional } else { Keys::Raw }
     }
 
-    /// A bound as it is compared with those of regions.
+    /// A bound in its stored form, which can be compared with region boundaries.
     fn stored(self, bound: &Bytes) -> Bytes {
         if self == Space::Txn && !bound.is_empty() {
             memcomparable::encode(bound)
@@ -275,20 +278,21 @@ impl BulkClient {
         BulkClient { txn, chunk_bytes: DEFAULT_CHUNK_BYTES, keyspace: None }
     }
 
-    /// The same client with exports in chunks of about this size: 1 MiB by default, and 4 MiB at most. A chunk has
-    /// at least one whole entry.
+    /// Sets the approximate size of an export's chunks: 1 MiB by default, and at most 4 MiB. A
+    /// chunk always has at least one whole entry.
     #[must_use]
     pub fn with_chunk_bytes(self, chunk_bytes: u32) -> Self {
         BulkClient { chunk_bytes, ..self }
     }
 
-    /// The same client for a restore. It reads all keys, and writes only those inside its fence.
+    /// Makes this a client for a restore, which reads all keys and writes only inside the restore's
+    /// fence.
     #[must_use]
     pub fn for_restore(self) -> Self {
         BulkClient { txn: self.txn.on_behalf_of(Requester::Restore), ..self }
     }
 
-    /// The same client for ingests into the keyspace with this id. It writes no other keys.
+    /// Makes this client ingest into the keyspace with this id, and into no other keys.
     #[must_use]
     pub fn in_keyspace(self, id: u32) -> Self {
         BulkClient { keyspace: Some(id), ..self }
@@ -328,7 +332,7 @@ impl BulkClient {
         client.first_raw_key(family, range).await
     }
 
-    /// Waits a little for the cluster version to allow a feature.
+    /// Waits briefly for the cluster version to allow a feature.
     async fn await_feature(&self, feature: Feature) -> Result<(), BulkError> {
         let until = Instant::now() + FEATURE_TIMEOUT;
         loop {
@@ -346,12 +350,12 @@ fn bounds(range: &KeyRange) -> KeyBounds {
     KeyBounds { start_key: range.start().clone(), end_key: end_key(range) }
 }
 
-/// The end of a region, unless no key can lie behind it.
+/// The end of a region, or `None` if no key can lie beyond it.
 fn inner_bound(end: &Bytes) -> Option<&Bytes> {
     Some(end).filter(|end| !end.is_empty() && end[..] < KEYS_TOP[..])
 }
 
-/// How long an operation has been kept from making progress by locks.
+/// Tracks how long locks have blocked an operation.
 struct LockWait {
     since: Instant,
     backoff: Backoff,
@@ -381,13 +385,14 @@ impl LockWait {
             });
         }
         let passed = client.resolve_for_bulk(locks, reader).await?;
-        // Also when all have ended: a lock in a store's memory stays for as long as its write takes.
+        // Pause even if all these transactions have ended: an in-memory lock stays until its write
+        // completes.
         sleep(self.backoff.step()).await;
         Ok(passed)
     }
 }
 
-/// Keeps something from expiring until this is dropped.
+/// Renews a pin or a hold in the background, until this value is dropped.
 struct Renewal {
     _dropped: oneshot::Sender<()>,
 }

@@ -7,13 +7,13 @@
 //! same process are function calls. Requests to other stores share one `BatchCommands` stream for
 //! each store.
 //!
-//! It guarantees that an operation ends by its deadline (`kv/deadline.rs`), with one of three outcomes: it
-//! happened, it did not and will not, or [`ClientError::OutcomeUnknown`]. An operation on many keys
-//! also ends with the third when only a part of it happened. Reads, puts and deletes are repeated
-//! until they succeed. A write whose outcome is unknown is repeated under a tag that its region
-//! recognises. So the write happens once, however often it arrives and in whatever order
-//! (`kv/dedup.rs`). Where a store does not deduplicate writes, the write is not repeated. A
-//! compare-and-swap is never repeated once it may have been applied.
+//! An operation ends by its deadline (`kv/deadline.rs`) with one of three outcomes: it happened, it
+//! did not and never will, or [`ClientError::OutcomeUnknown`]. An operation on many keys that
+//! happened only in part also has the third outcome. Reads, puts and deletes are retried until they
+//! succeed. A write whose outcome is unknown is retried under a tag that its region recognises, so
+//! it is applied once, however often and in whatever order it arrives (`kv/dedup.rs`). A write to a
+//! store that does not deduplicate is not retried, and neither is a compare-and-swap that may have
+//! been applied.
 
 mod attempt;
 mod batch;
@@ -69,16 +69,16 @@ pub use ops::{KeyTtl, Pair, Swap};
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The longest wait while a region's peers are asked in turn who leads it, in the time that an
-/// election may take: the operation ends soon after the election does.
+/// The longest delay between attempts while the client asks a region's peers for their leader
+/// during an election. It is short, so that the operation ends soon after the election does.
 const MAX_LEADER_SEARCH_DELAY: Duration = Duration::from_millis(50);
 const MAX_ELECTION_TIME: Duration = Duration::from_secs(3);
 
-/// Attempts that are repeated at once, because a store named another store. Further ones wait, so
-/// that two stores that name each other are not asked in a fast loop.
+/// The most retries without a delay after a store has named another leader. Later retries wait, so
+/// that two stores that name each other cause no busy loop.
 const MAX_IMMEDIATE_RETRIES: u32 = 2;
 
-/// Regions that one operation asks at the same time.
+/// The most regions to which one operation sends requests concurrently.
 const MAX_CONCURRENT_REGIONS: usize = 16;
 
 /// A client of one cluster's keys. Cheap to clone: clones share the cache and the connections.
@@ -136,13 +136,12 @@ const MAX_CONCURRENT_REGIONS: usize = 16;
 /// [`with_deadline`](Self::with_deadline) sets. It fails
 ///
 /// - with [`ClientError::Deadline`] if there was no response by then;
-/// - with `Refused` or [`ClientError::TooLarge`] if a store refuses it, for an empty
-///   key, say, or for a key of more than 8 KiB. The request is to be corrected;
+/// - with the kind `Refused`, or with [`ClientError::TooLarge`], if a store refuses it, for example
+///   for an empty key or a key of more than 8 KiB;
 /// - with [`ClientError::TooLarge`] before anything is sent, if one request would have more than 8
 ///   MiB of keys and values. Operations on many keys are split into smaller requests;
-/// - with `Unavailable`, or [`ClientError::PlacementRefused`] with
-///   [`ErrorType::NotBootstrapped`], in a cluster in which no store has started yet;
-/// - with an error of placement's if placement cannot be asked;
+/// - with the kind `Unavailable` if no store has started in the cluster yet;
+/// - with [`ClientError::PlacementUnreachable`] if placement does not respond;
 /// - with [`ClientError::OutcomeUnknown`] if a write may have happened. Each other error of a write
 ///   means that the write has not happened and will not.
 #[derive(Clone)]
@@ -154,14 +153,14 @@ pub struct KvClient {
     pub(crate) scan_page: u32,
     /// The keyspace that requests name, in API v2. Keys carry its prefix already.
     pub(crate) keyspace: Option<u32>,
-    /// On whose behalf requests are made.
+    /// The part of Esker on whose behalf requests are made.
     pub(crate) requester: Requester,
 }
 
 struct Shared {
     placement: PlacementClient,
     cache: cache::RegionCache,
-    /// The permits of lookups at placement.
+    /// Limits concurrent region lookups at placement.
     lookups: Semaphore,
     /// The regions that are being looked up in the background.
     refreshing: Mutex<FnvHashSet<RegionId>>,
@@ -200,10 +199,10 @@ impl KvClient {
         }
     }
 
-    /// The same client, each of whose calls ends within `deadline`, whatever it waits for: lookups of
-    /// regions, retries and all pages of a scan. In a [`TxnClient`](crate::TxnClient) that is made of
-    /// it, that includes timestamps, the locks of others and all phases of a commit. Clones that were
-    /// made before keep their deadline.
+    /// Returns a client whose calls each end within `deadline`, including region lookups, retries
+    /// and all pages of a scan. In a [`TxnClient`](crate::TxnClient) made from it, the deadline
+    /// also covers timestamps, waits for locks and all phases of a commit. Earlier clones keep
+    /// their own deadline.
     ///
     /// Watches, bulk transfers and the sweeps of garbage collection may run for hours, and apply the
     /// deadline to each of their steps.
@@ -212,8 +211,8 @@ impl KvClient {
         self
     }
 
-    /// The same client that asks for at most so many pairs at a time in a scan. The nearest of 1 to
-    /// 1,024 is taken, and 1,024 is the default. A page also ends once it has 1 MiB.
+    /// Sets the most pairs that a scan fetches in one request, clamped to 1 to 1,024. The default
+    /// is 1,024. A page also ends once it has 1 MiB.
     pub fn with_scan_page(mut self, pairs: u32) -> Self {
         self.scan_page = pairs.clamp(1, ops::MAX_SCAN_PAGE);
         self
@@ -224,20 +223,21 @@ impl KvClient {
         &self.shared.placement
     }
 
-    /// The same client, with a cache and connections that it shares with no other.
+    /// A copy of this client with its own region cache and connections.
     pub(crate) fn with_own_connections(&self) -> KvClient {
         let own = KvClient::new(self.placement().clone(), self.shared.local.values().cloned());
         KvClient { shared: own.shared, ..self.clone() }
     }
 
-    /// The attempts of a request that is a step of the running operation, or an operation by itself.
+    /// The retry state of one request, which is a step of the running operation or an operation by
+    /// itself.
     fn attempts(&self, call: &'static str, key: Bytes) -> Attempts {
         let attempts = Attempts::new(call, key, self.deadline_start(), self.deadline);
         Attempts { is_deadline_fixed: self.is_deadline_fixed, ..attempts }
     }
 
-    /// Waits before the next attempt, or returns why there will be none. Regions are looked up again in
-    /// the background, so no attempt's reason tells that placement is down as well.
+    /// Waits before the next attempt, or returns the final error. That error also says whether
+    /// placement is down, which no attempt notices because regions are looked up in the background.
     async fn prepare_retry(
         &self,
         attempts: &mut Attempts,
@@ -257,14 +257,14 @@ impl KvClient {
 struct Attempts {
     call: &'static str,
     key: Bytes,
-    /// From when the deadline counts.
+    /// When the deadline started to count.
     started: Instant,
     deadline: Duration,
     is_deadline_fixed: bool,
     backoff: Backoff,
     search: Backoff,
     immediate_retries: u32,
-    /// Why the last attempt failed that had a useful reason.
+    /// The most recent informative reason for a failure.
     last_reason: Option<String>,
 }
 
@@ -283,14 +283,14 @@ impl Attempts {
         }
     }
 
-    /// The timeout of the next attempt, which carries so many bytes.
+    /// The timeout of the next attempt, whose request has this many bytes.
     fn timeout_for(&self, bytes: usize) -> Timeout {
         let left = self.deadline.saturating_sub(self.started.elapsed());
         let total = if self.is_deadline_fixed { left } else { Duration::MAX };
         Timeout { silence: attempt_timeout(bytes).silence.min(left), total }
     }
 
-    /// Notes that one of many requests has succeeded. The default deadline begins anew then.
+    /// Records that one of many requests has succeeded, which restarts the default deadline.
     fn note_progress(&mut self) {
         if !self.is_deadline_fixed {
             self.started = Instant::now();
@@ -323,8 +323,8 @@ impl Attempts {
             Wait::None | Wait::Search | Wait::Backoff => self.backoff.step(),
             Wait::AtLeast(asked) => self.backoff.step().max(asked.min(MAX_RETRY_DELAY)),
         };
-        // The failure of an attempt that the deadline interrupted is no useful reason, nor is it
-        // that a store named another one.
+        // Keep the earlier reason if the deadline interrupted this attempt, or if the store only
+        // named another leader.
         let is_uninformative =
             self.started.elapsed() >= self.deadline || matches!(retry.wait, Wait::None);
         let reason = self.last_reason.take().filter(|_| is_uninformative).unwrap_or(retry.reason);
@@ -354,7 +354,7 @@ struct Retry {
 
 #[derive(Clone, Copy, Debug)]
 enum Wait {
-    /// The store named the place to go to.
+    /// The store named the leader, so retry at once.
     None,
     /// The store cannot be reached, and another peer of the region is asked.
     Search,

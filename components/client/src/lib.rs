@@ -8,7 +8,7 @@
 //! | [`placement`] | calls | responses of the member that leads |
 //! | [`admin`] | queries and changes of an operator | responses of placement and of single stores |
 //! | [`bulk`] | ranges, and many entries at once | chunks of an export, and the steps of a restore |
-//! | [`error`] | | what a client can fail with, one line each |
+//! | [`error`] | | the client's errors, and their kinds |
 //!
 //! ```no_run
 //! # use esker_client::{ClientError, PlacementClient};
@@ -27,13 +27,13 @@
 //! # }
 //! ```
 //!
-//! The crate decides what the wire (`esker-rpc`) only carries: which server to ask, when to ask
-//! again, and what a response means. It guarantees that
+//! `esker-rpc` only carries messages. This crate decides which server to ask, when to retry, and
+//! what a response means. It guarantees that
 //!
 //! - every call ends, with a result or with a [`ClientError`] that gives the reason in one line;
 //! - a write of keys which ends with any error but [`ClientError::OutcomeUnknown`] has not happened
 //!   and never will;
-//! - what it keeps in memory is within the bounds that its modules name.
+//! - its memory use stays within the bounds that its modules name.
 //!
 //! Clients are cheap to clone, and must be made and used within a tokio runtime whose time and I/O
 //! are enabled.
@@ -53,7 +53,8 @@ pub mod watch;
 
 pub use admin::AdminClient;
 pub use error::{ClientError, ErrorKind};
-/// How a client opens its connections: over TCP by default, and in a simulation in another way.
+/// Opens a client's connections: over TCP by default, and over the simulated network in a
+/// simulation.
 pub use esker_rpc::channel::Dialer;
 pub use esker_rpc::tls::{Certificate, Credentials, Tls, TlsError};
 pub use kv::KvClient;

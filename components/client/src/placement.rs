@@ -1,11 +1,10 @@
 //! A client of the placement driver.
 //!
-//! Calls flow in as methods, and each goes to the member that leads. The client finds that member
-//! by asking the members it knows. It searches again when a call fails, or when the leader is
-//! silent, and changes over when another member has taken the leader's place. It guarantees that a
-//! call ends within [`CALL_DEADLINE`], and that it never makes a call on members of another cluster
-//! than the one it connected to. Calls are repeated when their outcome is unknown, because every
-//! call is either a read or harmless to repeat (an id or a timestamp more is lost).
+//! Each call goes to the leader, which the client finds by asking the members that it knows. It
+//! searches again when a call fails or the leader is silent. A call ends within [`CALL_DEADLINE`],
+//! and never reaches another cluster than the one that the client connected to. A call whose
+//! outcome is unknown is retried, because every call is a read or is harmless to repeat: at worst
+//! an id or a timestamp goes unused.
 
 mod calls;
 mod heartbeat;
@@ -36,12 +35,12 @@ pub use timestamps::{LocalOracle, MAX_TIMESTAMPS_PER_REQUEST};
 /// How long one call may take, retries included.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How long one attempt may take before it is abandoned, even if no other member is known to lead:
-/// a little longer than the leader lets a lookup wait. The connection may be dead at one end.
+/// The timeout of one attempt, even if no other member is known to lead, because the connection may
+/// be dead at one end. It is a little longer than the leader lets a lookup wait.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The least time that an attempt gets. An attempt that the deadline shortens further would fail
-/// with nothing but that as its reason, and hide what the attempts before it found.
+/// The shortest time that an attempt gets. A shorter one would only time out, and hide the reason
+/// for which the earlier attempts failed.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long `connect` searches for a leader.
@@ -50,8 +49,8 @@ pub const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How a member that does not lead refuses a call: the message of the header's error, or of a gRPC
-/// status, begins with this.
+/// The prefix of the error with which a follower refuses a call, in a response header or a gRPC
+/// status.
 pub const NOT_LEADER: &str = "not leader";
 
 /// A client of one cluster's placement driver. Cheap to clone: clones share connections.
@@ -72,9 +71,8 @@ pub const NOT_LEADER: &str = "not leader";
 /// # Errors
 ///
 /// Every call ends within [`CALL_DEADLINE`]. It fails with [`ClientError::PlacementUnreachable`] if
-/// no leading member has responded until then, and with [`ClientError::PlacementRefused`] or
-/// `Internal` if a member returned an error that a retry would not change.
-/// Other errors are named at the methods that return them.
+/// no leader has responded by then. A refusal that a retry would not change is returned at once.
+/// Methods name their other errors.
 #[derive(Clone)]
 pub struct PlacementClient {
     shared: Arc<Shared>,
@@ -94,16 +92,15 @@ impl PlacementClient {
     /// address of a member that runs is enough, because it names the others.
     ///
     /// # Errors
-    /// `InvalidInput` or `InvalidInput` for endpoints that cannot be asked,
-    /// `InvalidInput` if no address is that of a member,
-    /// `IdentityMismatch` if the endpoints belong to different clusters, and
-    /// [`ClientError::PlacementUnreachable`] if no leader is found in time.
+    /// `InvalidInput` if an endpoint is malformed or none is a placement member, `IdentityMismatch`
+    /// if the endpoints belong to different clusters, and [`ClientError::PlacementUnreachable`] if
+    /// no leader is found in time.
     pub async fn connect(endpoints: Vec<String>) -> Result<Self, ClientError> {
         Self::connect_within(endpoints, CONNECT_DEADLINE).await
     }
 
-    /// As [`connect`](Self::connect), by mutual TLS. Every client that is made of this one uses the
-    /// same certificate.
+    /// As [`connect`](Self::connect), over mutual TLS. Every client that is made from this one uses
+    /// the same certificate.
     ///
     /// ```no_run
     /// # use esker_client::{Credentials, PlacementClient, Tls};
@@ -115,12 +112,13 @@ impl PlacementClient {
     /// ```
     ///
     /// # Errors
-    /// The same. If a certificate is refused, [`ClientError::PlacementUnreachable`] says why.
+    /// Those of [`connect`](Self::connect). If a certificate is refused,
+    /// [`ClientError::PlacementUnreachable`] says why.
     pub async fn connect_with(endpoints: Vec<String>, tls: Tls) -> Result<Self, ClientError> {
         Self::connect_with_dialer(Dialer::with_tls(tls), endpoints, None, CONNECT_DEADLINE).await
     }
 
-    /// As [`connect`](Self::connect), with a deadline of the caller's.
+    /// Like [`connect`](Self::connect), with the caller's deadline.
     pub async fn connect_within(
         endpoints: Vec<String>,
         deadline: Duration,
@@ -128,10 +126,10 @@ impl PlacementClient {
         Self::connect_with_dialer(Dialer::default(), endpoints, None, deadline).await
     }
 
-    /// As [`connect_within`](Self::connect_within), for a caller that has belonged to a cluster
-    /// before. The caller names that cluster to the members, so a member that has lost its durable
-    /// state learns that there was one. The members that respond may belong to another cluster all
-    /// the same.
+    /// Like [`connect_within`](Self::connect_within), for a caller that already belongs to a
+    /// cluster. It sends that cluster's id, so a member that has lost its durable state learns that
+    /// a cluster existed. The caller must still check the id, because the members may belong to
+    /// another cluster.
     #[doc(hidden)]
     pub async fn connect_with_dialer(
         dialer: Dialer,
@@ -150,7 +148,7 @@ impl PlacementClient {
         Ok(PlacementClient { shared, local: Arc::default() })
     }
 
-    /// The same client, which gets its timestamps by a function call while one of these members leads.
+    /// A clone that gets its timestamps by a function call while one of these members leads.
     #[must_use]
     #[doc(hidden)]
     pub fn with_local_oracles(
@@ -160,7 +158,7 @@ impl PlacementClient {
         PlacementClient { shared: Arc::clone(&self.shared), local: members.into_iter().collect() }
     }
 
-    /// The way in which the client reaches servers.
+    /// The dialer with which the client opens connections.
     #[doc(hidden)]
     pub fn dialer(&self) -> &Dialer {
         self.shared.leader.dialer()
@@ -193,11 +191,12 @@ impl PlacementClient {
         self.shared.leader.address()
     }
 
-    /// The same after a check of who leads, for a caller that connects to the leader itself.
+    /// The leader's address after checking that it still leads, for a caller that connects to the
+    /// leader itself.
     #[doc(hidden)]
     pub async fn find_leader(&self) -> Result<String, ClientError> {
         self.tso(1).await?;
-        // A forwarded call succeeds whoever leads.
+        // A forwarded call succeeds whichever member leads, so it does not confirm the address.
         let current = self.shared.leader.current();
         if current.has_forwarder() {
             self.shared.leader.probe(current.generation).await;

@@ -1,7 +1,7 @@
 //! Transactions over any keys of a cluster, with snapshot isolation. The client is their coordinator.
 //!
-//! Reads flow in and are served from the snapshot at the transaction's start. Writes flow in and
-//! are kept here until the commit. Requests flow out by the routes and attempts of [`KvClient`].
+//! Reads are served from the snapshot at the transaction's start. Writes are buffered here until
+//! the commit. Requests use the routes and retries of [`KvClient`].
 //!
 //! | module | what it does |
 //! |---|---|
@@ -10,10 +10,10 @@
 //! | `autocommit` | writes of one key that are whole transactions |
 //! | `snapshot`, `cursor` | reads at a timestamp, and the position of a scan among the regions |
 //! | `pessimistic` | locks that are taken before the commit, and the heartbeat that keeps them |
-//! | `commit` | the three kinds of commit, and what is known when one fails |
+//! | `commit` | the three commit protocols, and the outcome of a failed commit |
 //! | `second_phase` | the commit of secondaries, shared among transactions under load |
-//! | `resolve` | what to do about the locks of others |
-//! | `background` | what is left to do when the caller has its result, or has gone |
+//! | `resolve` | the resolution of other transactions' locks |
+//! | `background` | cleanup after the caller has its result, or has gone |
 //! | `inspect`, `gc` | inspection of locks and versions, and garbage collection |
 //!
 //! It guarantees that
@@ -65,8 +65,8 @@ pub use resolve::Resolved;
 pub use snapshot::{Page, Snapshot};
 pub use transaction::Transaction;
 
-/// What a key counts for in the size of a request, beside its bytes. It bounds the keys of one
-/// request, also when they are short.
+/// The size counted for each key on top of its bytes. It bounds the number of short keys in one
+/// request.
 const KEY_OVERHEAD: usize = 128;
 
 /// How a transaction locks and commits.
@@ -80,11 +80,11 @@ pub struct TxnOptions {
     pub async_commit: bool,
     /// Whether a transaction that fits into one request commits by that request. On by default.
     pub one_phase: bool,
-    /// Whether an async or one-phase commit does without a fresh timestamp, which saves a request
-    /// to placement. The commit still comes after all that ended before the transaction *began*.
-    /// But a snapshot that was taken while it ran may contain it. Off by default.
+    /// Whether an async or one-phase commit skips the fresh timestamp, which saves a request to
+    /// placement. The commit is still ordered after every commit that ended before the transaction
+    /// *began*. But a snapshot taken while the transaction ran may contain it. Off by default.
     pub causal: bool,
-    /// How long the locks stay when this client is no longer heard of. Others wait so long for a
+    /// How long locks outlive this client's last heartbeat. Other transactions wait this long for a
     /// client that has died. 3 s by default.
     pub lock_ttl: Duration,
     /// How long one call waits for the locks of others before it locks a key or commits. 10 s by
@@ -149,17 +149,20 @@ impl TxnClient {
         }
     }
 
-    /// The same client, acting for a part of Esker that may use the keys of other owners. Stores check the right.
+    /// Makes this client act for a part of Esker that may use other owners' keys. Stores check that
+    /// right.
     #[doc(hidden)]
     #[must_use]
     pub fn on_behalf_of(mut self, requester: Requester) -> Self {
         self.kv.requester = requester;
-        // What is gathered is sent by any one of the clients that share it.
+        // Gathered commits are sent by any client that shares them, so clients with different
+        // rights must not share them.
         self.gathering = Arc::default();
         self
     }
 
-    /// The same client on connections of its own, so that its large responses do not delay this one's requests.
+    /// A clone with its own connections, so that its large responses do not delay this client's
+    /// requests.
     #[must_use]
     pub fn with_own_connections(&self) -> Self {
         TxnClient { kv: self.kv.with_own_connections(), gathering: Arc::default(), ..self.clone() }
@@ -177,8 +180,8 @@ impl TxnClient {
         Ok(now)
     }
 
-    /// Ensures that placement's oracle has passed a timestamp that is to be read at. That of a
-    /// commit may be the one which placement hands out next, and another transaction could still
+    /// Ensures that placement's oracle has passed a timestamp before reading at it. A commit
+    /// timestamp may be one that placement has not issued yet, and another transaction could still
     /// commit at it.
     async fn sync_with_oracle(&self, at: Timestamp) -> Result<(), ClientError> {
         // The snapshot may have been made outside of a runtime.
@@ -204,14 +207,14 @@ impl TxnClient {
         Ok(Transaction::new(self.snapshot(self.timestamp().await?), options))
     }
 
-    /// The keys as they were at a timestamp, which lies between the safe point and now.
+    /// A snapshot of all keys at a timestamp, which must lie between the GC safe point and now.
     pub fn snapshot(&self, at: Timestamp) -> Snapshot {
         Snapshot::new(self.clone(), at)
     }
 
-    /// Waits until nothing is left to do in the background: the second phase of commits that have
-    /// returned, and the cleanup after transactions and calls that failed or were dropped. A process
-    /// calls this before it ends. Otherwise others wait for those locks to expire.
+    /// Waits for all background work: the second phase of commits that have returned, and the
+    /// cleanup after failed or dropped calls. Call this before the process exits, or other clients
+    /// must wait for the remaining locks to expire.
     ///
     /// That work gives up after [`DEFAULT_DEADLINE`](crate::kv::DEFAULT_DEADLINE) without progress,
     /// whatever the client's own deadline.
@@ -219,8 +222,8 @@ impl TxnClient {
         self.background.idle().await;
     }
 
-    /// Sends a request for keys to each of their regions. Returns the keys of each with its
-    /// response.
+    /// Sends a request to each region that holds some of the keys. Returns each region's keys with
+    /// its response.
     async fn for_keys<R: RegionRequest>(
         &self,
         keys: Vec<Bytes>,
@@ -237,7 +240,7 @@ impl TxnClient {
         }
     }
 
-    /// The same for a request whose response is an error or nothing.
+    /// Like [`for_keys`](Self::for_keys), for a request whose response holds at most an error.
     async fn send_for_keys<R: RegionRequest>(
         &self,
         keys: Vec<Bytes>,
@@ -257,7 +260,7 @@ fn key_size(key: &Bytes) -> usize {
     key.len() + KEY_OVERHEAD
 }
 
-/// What the error of a key means for the caller. `key` is named if the error names none.
+/// Converts a key error of the protocol. `key` is used if the error names no key.
 fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
     let rolled_back = |key: &[u8], reason: &str| ClientError::RolledBack {
         key: Bytes::copy_from_slice(key),
@@ -279,7 +282,7 @@ fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
         }
         KeyError { txn_lock_not_found: Some(lost), .. } => rolled_back(&lost.key, EXPIRED),
         KeyError { retryable, .. } if !retryable.is_empty() => rolled_back(key, &retryable),
-        // The protocol has only a text for these two.
+        // The protocol reports these two cases only as text.
         KeyError { abort, .. } if LOCK_LOST_MESSAGES.iter().any(|name| abort.contains(name)) => {
             rolled_back(key, EXPIRED)
         }
@@ -290,7 +293,8 @@ fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
     }
 }
 
-/// How a store says that a pessimistic transaction has lost a lock, or was rolled back.
+/// The texts with which a store reports that a pessimistic transaction has lost a lock, or was
+/// rolled back.
 const LOCK_LOST_MESSAGES: [&str; 2] = ["PessimisticLockNotFound", "is rolled back"];
 
 /// A time in whole milliseconds, as the protocol counts it.

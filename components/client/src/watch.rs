@@ -83,7 +83,7 @@ impl Default for WatchOptions {
 }
 
 impl WatchOptions {
-    /// The options of a plain `watch`.
+    /// The default options, which `watch` uses.
     pub const fn new() -> Self {
         WatchOptions {
             since: None,
@@ -132,18 +132,19 @@ pub enum Event {
     Change(Change),
     /// In [commit order](WatchOptions::commit_order): a transaction has committed.
     Transaction(Commit),
-    /// Of transactional keys: every commit up to this timestamp has been delivered. Later commits may
-    /// have been, too, unless the watch is in commit order. The first one ends a snapshot.
+    /// For transactional keys: every commit up to this timestamp has been delivered. Later commits
+    /// may have been, too, unless the watch is in commit order. The first one ends a snapshot.
     Resolved(Timestamp),
     /// All keys of the range were deleted. A deletion over several regions comes in parts.
     ///
-    /// For transactional keys it is no commit: it destroys their history. After a reconnection it may
-    /// come again, followed by the commits that the range has had since the deletion.
+    /// For transactional keys this is not a commit: it destroys their history. After a reconnection
+    /// it may come again, followed by the range's commits since the deletion.
     RangeDeleted(KeyRange),
-    /// Of raw keys: changes in this range may have been missed. Forget its keys. Their present state
-    /// follows, unless the watch has no [snapshot](WatchOptions::snapshot): then read them now.
+    /// For raw keys: changes in this range may have been missed, so discard what you know of its
+    /// keys. Their present state follows. If the watch has no [snapshot](WatchOptions::snapshot),
+    /// read them yourself.
     Gap(KeyRange),
-    /// Of raw keys: the present state has been delivered, after the start or after gaps.
+    /// For raw keys: the present state has been delivered, after the start or after gaps.
     Synced,
 }
 
@@ -151,7 +152,7 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ChangeKind {
-    /// Nothing: the pair belongs to a snapshot.
+    /// The key has not changed. The pair belongs to a snapshot.
     Existing,
     /// It was written.
     Put,
@@ -185,9 +186,9 @@ pub struct Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Commit {
-    /// It identifies the transaction.
+    /// The start timestamp, which identifies the transaction.
     pub start_ts: Timestamp,
-    /// Transactions on different keys may share one.
+    /// The commit timestamp. Transactions on different keys may share one.
     pub commit_ts: Timestamp,
     /// In key order.
     pub changes: Vec<Change>,
@@ -207,7 +208,8 @@ impl std::fmt::Debug for Watch {
 }
 
 impl Watch {
-    /// Begins a watch: of transactional keys after the snapshot in `txn`, and otherwise of raw keys.
+    /// Opens a watch of transactional keys after the snapshot in `txn`, or of raw keys if there is
+    /// none.
     pub(crate) async fn open(
         kv: KvClient,
         txn: Option<(TxnClient, Snapshot)>,
@@ -230,9 +232,9 @@ impl Watch {
     /// Waits for the next event. No event is lost if the future is dropped, as in a `select!` or a timeout.
     ///
     /// # Errors
-    /// When the safe point was moved past the watch, keys may have been lost in an unsafe recovery, a
-    /// transaction exceeds its buffer, or a store refuses it.
-    /// The watch has ended then, and returns the same error again.
+    /// Fails if the safe point was moved past the watch, if keys may have been lost in an unsafe
+    /// recovery, if a transaction exceeds the buffer, or if a store refuses the watch. The watch
+    /// has then ended, and returns the same error again.
     pub async fn next(&mut self) -> Result<Event, ClientError> {
         poll_fn(|context| self.poll_event(context)).await
     }

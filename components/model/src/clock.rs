@@ -1,8 +1,8 @@
-//! The one clock.
+//! The single source of time.
 //!
-//! Code whose behaviour depends on the time asks a [`Clock`], so that a test can steer it.
-//! Asynchronous code waits by `tokio::time`, which a test can pause and advance. Nothing else
-//! reads the time, except to measure how long a disk took, or to hold back a line in a log.
+//! Code whose behaviour depends on the time asks a [`Clock`], so that a test can control it.
+//! Asynchronous code waits with `tokio::time`, which a test can pause and advance. Nothing else
+//! reads the time, except to measure disk latency or to limit the rate of log lines.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -11,13 +11,13 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// Monotonic time and wall time.
 pub trait Clock: Send + Sync + 'static {
-    /// The time of leases and promises. It never goes back, and it goes on while the machine
-    /// sleeps. The other members do not sleep with it, so a leader that slept through its lease
-    /// must find the lease over when it wakes.
+    /// The time for leases and vote promises. It never goes back, and keeps running while the
+    /// machine is suspended. The other members keep running too, so a leader that slept through its
+    /// lease must find it expired.
     fn now(&self) -> Time;
 
-    /// The time of silences: for how long others have not been heard. It never goes back, and it
-    /// stops while the machine sleeps, because a sleeping machine cannot hear anything.
+    /// The time for measuring how long other nodes have been silent. It never goes back, and stops
+    /// while the machine is suspended, because a suspended machine cannot hear them.
     fn awake(&self) -> Time {
         self.now()
     }

@@ -1,6 +1,7 @@
-//! Ids above one Raft group. Placement hands them out and never gives one twice.
+//! The ids of regions, stores and placement members. Placement allocates them, and never reuses
+//! one.
 //!
-//! The number inside is what tools print and what the protocol carries. 0 is no id.
+//! Tools print the number inside, and the protocol carries it. 0 is not a valid id.
 
 use std::fmt;
 

@@ -47,8 +47,8 @@ impl KeyRange {
     /// The keys from `start` up to `end`, or all from `start` on where `end` is `None`.
     ///
     /// # Errors
-    /// [`EmptyRange`] when the end is not above the start. An empty end is such an end, and not "no
-    /// end".
+    /// [`EmptyRange`] if the end is not above the start. That includes an empty end: pass `None`
+    /// for a range without an end.
     pub fn new(start: Bytes, end: Option<Bytes>) -> Result<KeyRange, EmptyRange> {
         match &end {
             Some(end) if *end <= start => Err(EmptyRange),
@@ -67,8 +67,8 @@ impl KeyRange {
         KeyRange { start, end: end.unwrap_or_default() }
     }
 
-    /// The same range with copies of its bounds. A bound may be a slice of a message, and holds all of
-    /// that message's memory for as long as the range lives.
+    /// A copy that owns its bounds. A bound may be a slice of a message, and would otherwise keep
+    /// the whole message in memory.
     #[must_use]
     pub fn detached(&self) -> KeyRange {
         let own = |bound: &Bytes| Bytes::copy_from_slice(bound);

@@ -3,8 +3,8 @@
 
 use std::fmt;
 
-/// Whether two names of labels, or two values, are the same. ASCII case and the spaces around them
-/// do not count.
+/// Whether two label names, or two label values, are equal. ASCII case and surrounding spaces are
+/// ignored.
 pub fn is_same(one: &str, other: &str) -> bool {
     one.trim().eq_ignore_ascii_case(other.trim())
 }
@@ -27,10 +27,9 @@ fn unquoted(text: &str) -> &str {
     inside('"').or_else(|| inside('\'')).unwrap_or(text)
 }
 
-/// What one label of a store must be like.
+/// A condition on one label of a store.
 ///
-/// An operator writes several of them with commas between them. Values of the same label belong
-/// together:
+/// Users write constraints as a comma-separated list. Values of the same label are alternatives:
 ///
 /// ```
 /// use esker_model::labels::Constraint;
@@ -54,13 +53,13 @@ pub enum Test {
     /// One of these: `zone=a,zone=b`. The empty value stands for a store without the label: see
     /// [`Constraint::absent`].
     In(Vec<String>),
-    /// None of these: `zone!=a,zone!=b`. A store without the label will do.
+    /// None of these: `zone!=a,zone!=b`. A store without the label matches.
     NotIn(Vec<String>),
-    /// Any: `zone`.
+    /// Any value: `zone`.
     Exists,
 }
 
-/// A text that is no condition for a label.
+/// A text that is not a valid label constraint.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is no condition for a label: write zone=a, zone!=a, zone or !zone, with commas between several"
@@ -78,7 +77,8 @@ impl Constraint {
         matches!(&self.test, Test::In(values) if values[..] == [""])
     }
 
-    /// Whether a store will do for which the label has this value. `None` if the store does not have the label.
+    /// Whether a store matches if its label has this value. `None` means that the store lacks the
+    /// label.
     pub fn is_met(&self, value: Option<&str>) -> bool {
         match &self.test {
             Test::In(values) => values.iter().any(|one| is_same(one, value.unwrap_or_default())),
@@ -89,10 +89,10 @@ impl Constraint {
         }
     }
 
-    /// Reads several, as an operator writes them.
+    /// Parses a comma-separated list of constraints.
     ///
     /// # Errors
-    /// For a part without a name or a value.
+    /// Fails for a constraint without a name or a value.
     pub fn parse_all(text: &str) -> Result<Vec<Constraint>, MalformedConstraint> {
         let mut all: Vec<Constraint> = Vec::new();
         for part in text.split(',').map(str::trim) {
@@ -134,7 +134,7 @@ impl Constraint {
         Ok(all)
     }
 
-    /// Several as an operator writes them.
+    /// Formats constraints as the list that [`parse_all`](Self::parse_all) reads.
     pub fn list(constraints: &[Constraint]) -> String {
         let all: Vec<_> = constraints.iter().map(Constraint::to_string).collect();
         all.join(",")

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`id`] | regions, stores, members; peers, terms and indexes come from the consensus core |
 //! | [`key`] | [`KeyRange`], whose end may be open |
-//! | [`memcomparable`] | the form in which keys of transactions and of key spaces are stored |
+//! | [`memcomparable`] | the stored form of transactional keys and of keys in a keyspace |
 //! | [`region`] | [`Region`], its [`Epoch`] and its [`Peer`]s with their roles |
 //! | [`report`] | the region heartbeat, [`RegionReport`] |
 //! | [`scheduling`] | placement's commands to a region's leader |
@@ -12,12 +12,12 @@
 //! | [`replicas`] | replica kinds, counts and manual changes |
 //! | [`timestamp`] | a point in the cluster's order of transactions |
 //! | [`version`] | the [`ClusterVersion`], and the [`FeatureGate`] for what older nodes would misread |
-//! | [`clock`] | the one clock: monotonic time and wall time |
+//! | [`clock`] | monotonic time and wall time |
 //! | [`limits`] | the largest key, region and epoch that any part of the system accepts |
 //!
-//! A value of one of these types is possible: its ids are not zero, its range is not empty, its
-//! epoch is not absent. A message from the wire becomes such a value, or a typed error, in
-//! `esker_rpc::convert` and in no other place.
+//! Values of these types are valid: ids are not zero, ranges are not empty, and epochs are present.
+//! `esker_rpc::convert` is the only place that turns a wire message into such a value, or into a
+//! typed error.
 //!
 //! This crate does no I/O apart from reading the clock, and depends on nothing of Esker but the
 //! ids of `esker-raft`.

@@ -1,25 +1,26 @@
-//! The limits that more than one part of the system enforces. What one part refuses because of such
-//! a limit, no other part accepts.
+//! The limits that several parts of the system enforce. They are defined once, so that all parts
+//! accept the same input.
 
 pub use esker_raft::MAX_PEERS;
 
 /// The longest key that a client may use, in bytes: the same as TiKV's limit. The four bytes that
-/// name a key space count, too.
+/// name a keyspace count, too.
 pub const MAX_KEY_BYTES: usize = 8 << 10;
-/// The longest memcomparable form of a client's key: one more byte for each eight, and up to nine.
+/// The longest memcomparable form of a client's key: a marker for every eight bytes, and up to nine
+/// bytes for the last group.
 const MAX_MEMCOMPARABLE_BYTES: usize = MAX_KEY_BYTES / 8 * 9 + 9;
 /// The longest key that is stored: a key in its memcomparable form, and a version of eight bytes.
 pub const MAX_STORED_KEY_BYTES: usize = MAX_MEMCOMPARABLE_BYTES + 8;
 /// The longest bound of a range: the length of [`KEYS_TOP`], which is longer than any key.
 pub const MAX_BOUND_BYTES: usize = KEYS_TOP.len();
 
-/// A key above every key that can be stored. The last region begins here, and is empty for ever.
+/// A key above every key that can be stored. The last region begins here, and is empty forever.
 ///
-/// The published `tikv-client` 0.4 takes a region without an end for "go on at the beginning" when
-/// its scan has an upper bound, and stops at the first region's end when its scan has none. With
-/// this bound both are right: the region before it has an end, and nothing can be behind that end.
-/// The bound is the memcomparable form of a key, because clients in a key space, and transactional
-/// clients, decode the bounds of regions.
+/// This works around `tikv-client` 0.4. In a scan with an upper bound, it takes a region without an
+/// end as "continue at the beginning". In a scan without one, it stops at the first region's end.
+/// With this boundary both scans are right: the last region with data has an end, and no key lies
+/// beyond it. The boundary is in memcomparable form, because transactional clients and clients in a
+/// keyspace decode region boundaries.
 pub static KEYS_TOP: [u8; MAX_MEMCOMPARABLE_BYTES + 9] = {
     let mut top = [0xff; MAX_MEMCOMPARABLE_BYTES + 9];
     let mut at = MAX_MEMCOMPARABLE_BYTES;
@@ -34,15 +35,16 @@ pub static KEYS_TOP: [u8; MAX_MEMCOMPARABLE_BYTES + 9] = {
 
 /// The largest single write command, in bytes: its keys and values, and 32 bytes for each mutation.
 pub const MAX_COMMAND_BYTES: usize = 8 << 20;
-/// Keys of one split command.
+/// The most keys in one split command.
 pub const MAX_SPLIT_KEYS: usize = 256;
-/// Keys of one split request, which takes as many commands as it needs. client-go sends about half as many.
+/// The most keys in one split request, which takes as many commands as it needs. client-go sends
+/// about half as many.
 pub const MAX_SPLIT_REQUEST_KEYS: usize = 4_096;
 
 /// The longest name of a store's label, and the longest value, in bytes.
 pub const MAX_LABEL_BYTES: usize = 256;
 
-/// The highest id of a region, a store of data or a peer. Placement counts up from one.
+/// The highest id of a region, a data store or a peer. Placement counts up from one.
 pub const MAX_ID: u64 = u64::MAX >> 1;
 /// The highest version or `conf_ver` that a region can have.
 pub const MAX_EPOCH: u64 = 1 << 48;

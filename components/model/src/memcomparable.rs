@@ -1,9 +1,9 @@
 //! The memcomparable encoding: a form of keys that sorts as the keys do, also when a suffix follows it.
 //!
-//! Keys of transactions, and all keys in a key space, are stored in this form. Their clients see the bounds
-//! of regions in it too. The form has groups of eight bytes, each followed by a marker: 255
-//! less the number of padding bytes in the group. The last group has at least one. So no form begins
-//! with another one, and the versions of a key, which follow its form, lie together.
+//! Transactional keys, and all keys in a keyspace, are stored in this form, and their clients see
+//! region boundaries in it too. The form has groups of eight bytes, each followed by a marker: 255
+//! minus the number of padding bytes in the group. The last group has at least one padding byte. So
+//! no encoded key is a prefix of another, and a key's versions, which are suffixes, sort together.
 //!
 //! ```
 //! use esker_model::memcomparable::{decode, encode};
@@ -30,7 +30,7 @@ pub fn encode(key: &[u8]) -> Bytes {
     out.into()
 }
 
-/// The length of the memcomparable form with which `stored` begins; `None` if it begins with none.
+/// The length of the encoded key at the start of `stored`, or `None` if there is none.
 pub fn length(stored: &[u8]) -> Option<usize> {
     let mut groups = stored.as_chunks::<{ GROUP + 1 }>().0.iter().enumerate();
     let (before, last) = groups.find(|(_, group)| group[GROUP] != 0xFF)?;
@@ -38,7 +38,7 @@ pub fn length(stored: &[u8]) -> Option<usize> {
     last[used..GROUP].iter().all(|byte| *byte == 0).then_some((before + 1) * (GROUP + 1))
 }
 
-/// The key whose memcomparable form `stored` is; `None` if it is not such a form.
+/// Decodes a key, or returns `None` if `stored` is not in memcomparable form.
 pub fn decode(stored: &[u8]) -> Option<Vec<u8>> {
     let mut key = Vec::with_capacity(stored.len());
     decode_into(stored, &mut key).then_some(key)
@@ -61,7 +61,8 @@ pub fn is_encoded(stored: &[u8]) -> bool {
     length(stored) == Some(stored.len())
 }
 
-/// The least memcomparable form that is not below `bound`. It separates all forms as `bound` does.
+/// The smallest encoded key that is not below `bound`. As a boundary, it divides the encoded keys
+/// exactly as `bound` does.
 pub fn ceiling(bound: &[u8]) -> Bytes {
     encode(&first_key_from(bound))
 }

@@ -8,8 +8,8 @@ use crate::id::{RegionId, StoreId};
 use crate::key::KeyRange;
 use crate::limits::MAX_EPOCH_JUMP;
 
-/// How often a region changed. A command carries the epoch that it was made for, so a store notices
-/// that the region has changed since. Neither number ever falls.
+/// A region's change counters. A command carries the epoch that it was made for, so a store notices
+/// if the region has changed since. Neither counter ever decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Epoch {
     /// Counts changes of the region's peers.
@@ -34,9 +34,9 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// What a peer may do in its group. In a joint configuration an `IncomingVoter` votes in the new
-/// majority alone, and a `DemotingVoter` in the old one alone. So the roles of a region's peers
-/// carry the whole Raft configuration.
+/// A peer's role in its Raft group. In a joint configuration an `IncomingVoter` votes only in the
+/// new majority, and a `DemotingVoter` only in the old one. So the roles of a region's peers
+/// describe its whole Raft configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Role {
     /// Votes, may lead, and counts for the majority that commits an entry.
@@ -46,18 +46,18 @@ pub enum Role {
     Learner,
     /// Becomes a voter when the joint configuration ends.
     IncomingVoter,
-    /// Becomes a learner when the joint configuration ends. A witness cannot be one: it has left the
-    /// region then.
+    /// Becomes a learner when the joint configuration ends. A witness cannot be a learner, so it
+    /// leaves the region instead.
     DemotingVoter,
 }
 
 impl Role {
-    /// Whether the group is between two configurations because of this peer.
+    /// Whether this role exists only in a joint configuration.
     pub fn is_joint(self) -> bool {
         matches!(self, Role::IncomingVoter | Role::DemotingVoter)
     }
 
-    /// The role's name in the literature, for messages.
+    /// The role's standard name, for messages.
     pub fn name(self) -> &'static str {
         match self {
             Role::Voter => "voter",
@@ -106,15 +106,15 @@ impl fmt::Display for Peer {
     }
 }
 
-/// A region's descriptor: what the region is at one epoch.
+/// A region's descriptor: its range and its peers at one epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Region {
     /// Never changes. After a split the right-most part keeps it.
     pub id: RegionId,
     /// The keys that the region holds.
     pub range: KeyRange,
-    /// Rises with every change of `range` or `peers`, so of two descriptors of one region the later
-    /// is known.
+    /// Increases with every change of `range` or `peers`, which orders the descriptors of one
+    /// region.
     pub epoch: Epoch,
     /// No two peers have the same id or the same store. Empty where the holder of the descriptor
     /// does not know the peers: see [`Region::uninitialized`].
@@ -155,7 +155,7 @@ impl Region {
         self.peer_on(store).is_some_and(|peer| peer.witness)
     }
 
-    /// Whether the group is between two configurations.
+    /// Whether the group is in a joint configuration.
     pub fn in_joint(&self) -> bool {
         self.peers.iter().any(|peer| peer.role.is_joint())
     }
@@ -170,17 +170,16 @@ pub struct NewRegion {
     pub peers: Vec<PeerId>,
 }
 
-/// Whether `newer` can have come from `known`: the region itself later, or another region that has a
-/// part of its range by a split, or all of it by a merge.
+/// Whether `newer` can be a successor of `known`: the same region at a later epoch, or another
+/// region that got part of its range by a split, or all of it by a merge.
 ///
-/// A region keeps its range until its version rises. At a later version it may have any range,
-/// because it may have been split, and others merged into it, in between. It may also have the same
-/// range. A region that is to be merged takes no more requests under its next version, and goes on
-/// under the one after that if nothing comes of the merge. Another region that took something over
-/// has a higher version than `known` had.
+/// A region keeps its range until its version increases. At a later version it may have any range,
+/// after splits and merges. It may even have the same range, because preparing a merge and rolling
+/// it back each increase the version. Another region that took over some of its keys has a higher
+/// version than `known`.
 ///
-/// So much is possible, and more must be known where a false description could do harm. Placement
-/// wants to hear which regions were merged into one that has grown.
+/// This checks only what is possible. Where a false descriptor could do harm, callers need more
+/// evidence: placement also requires the list of regions that were merged into one that has grown.
 pub fn may_follow(known: &Region, newer: &Region) -> bool {
     let advances = |old: u64, new: u64| old <= new && new - old <= MAX_EPOCH_JUMP;
     let (old, new) = (known.epoch, newer.epoch);

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::id::StoreId;
 use crate::region::{Peer, Role};
 
-/// What a replica is for.
+/// The kind of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicaKind {
     /// Votes, and has all data of the region.
@@ -17,7 +17,7 @@ pub enum ReplicaKind {
 }
 
 impl ReplicaKind {
-    /// The kind's name in the literature, for messages.
+    /// The kind's standard name, for messages.
     pub fn name(self) -> &'static str {
         match self {
             ReplicaKind::Voter => "voter",
@@ -26,7 +26,7 @@ impl ReplicaKind {
         }
     }
 
-    /// So many replicas of this kind, in words.
+    /// A count of replicas of this kind, in words.
     pub fn counted(self, count: usize) -> String {
         let plural = match (count, self) {
             (1, _) => "",
@@ -44,7 +44,7 @@ impl fmt::Display for ReplicaKind {
 }
 
 impl From<&Peer> for ReplicaKind {
-    /// What the peer is when the change of members in progress has ended.
+    /// The peer's kind once the current membership change has ended.
     fn from(peer: &Peer) -> ReplicaKind {
         match peer.role {
             Role::Learner | Role::DemotingVoter => ReplicaKind::Learner,
@@ -108,24 +108,24 @@ impl fmt::Display for ReplicaCounts {
     }
 }
 
-/// A replica that a region is to get.
+/// A replica to be added to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct NewReplica {
     /// The store that is to hold it.
     pub store: StoreId,
-    /// What it is to be. A learner that is there already can become a voter.
+    /// The replica's kind. An existing learner on that store can be promoted to a voter.
     pub kind: ReplicaKind,
 }
 
-/// What is to change of a region's replicas, all together.
+/// Changes to a region's replicas that are applied together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ReplicaChanges {
     /// The new replicas.
     pub added: Vec<NewReplica>,
-    /// The stores whose replicas go.
+    /// The stores whose replicas are removed.
     pub removed: Vec<StoreId>,
-    /// Replicas that move, each from the first store to the second. Each stays what it is when the change
-    /// begins.
+    /// Replicas that move, each from the first store to the second. A replica keeps the kind that
+    /// it has when the change begins.
     pub moved: Vec<(StoreId, StoreId)>,
     /// The store that is to lead the region afterwards. `None` where it does not matter.
     pub leader: Option<StoreId>,

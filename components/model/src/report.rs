@@ -6,8 +6,8 @@ use esker_raft::{PeerId, Term};
 use crate::id::RegionId;
 use crate::region::{Peer, Region};
 
-/// For how many milliseconds placement prefers the heartbeat of a quiescent region to other reports of
-/// the same keys, if nobody repeats it. Leaders repeat it every five minutes.
+/// For how many milliseconds placement prefers a quiescent region's last heartbeat to other reports
+/// of the same keys. Leaders repeat that heartbeat every five minutes.
 pub const QUIESCENT_REPORT_TTL_MS: u64 = 900_000;
 
 /// The reads and writes of a region since its last report.
@@ -21,9 +21,9 @@ pub struct Traffic {
     pub keys_written: u64,
     /// Keys that were read to serve clients.
     pub keys_read: u64,
-    /// Requests a second, on average over about the last ten seconds. A key that is read or written is
-    /// one, and so is a scan. Each counts for more where it is large. `None` where that is not known,
-    /// as for some seconds after a split: then the region may be in use as much as any.
+    /// Requests a second, averaged over about the last ten seconds. Each key that is read or
+    /// written counts as one, and so does a scan. Large ones count for more. `None` if the rate is
+    /// unknown, as for some seconds after a split; the region may then be arbitrarily busy.
     pub requests_per_second: Option<u64>,
     /// The requests that were served, counted once each however large they are.
     pub requests: u64,
@@ -33,7 +33,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Whether the region is known to have fewer requests a second than so many.
+    /// Whether the region is known to have fewer requests a second than this.
     pub fn is_below(&self, requests_per_second: u64) -> bool {
         self.requests_per_second.is_some_and(|requests| requests < requests_per_second)
     }
@@ -62,14 +62,14 @@ pub struct RegionReport {
     pub down: Vec<DownPeer>,
     /// Replicas that are not caught up with the leader.
     pub pending: Vec<PeerId>,
-    /// What the region was used for since the last report.
+    /// The region's traffic since the last report.
     pub traffic: Traffic,
     /// Bytes that the region holds, as the leader estimates them.
     pub approximate_size: u64,
     /// Keys that the region holds, as the leader estimates them. Esker's stores do not count keys,
     /// and report 0.
     pub approximate_keys: u64,
-    /// Regions whose ranges this one took over, by merges that its leader has applied lately.
+    /// The regions that were recently merged into this one.
     pub absorbed: Vec<RegionId>,
     /// Whether the region is quiescent, so that its leader sends no heartbeat for minutes unless
     /// something changes.

@@ -9,7 +9,7 @@ use esker_raft::PeerId;
 use crate::id::{RegionId, StoreId};
 use crate::region::{Epoch, Peer, Role};
 
-/// A replica's id and its store. What a [`Peer`] is apart from its role.
+/// A replica's id and its store: a [`Peer`] without its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PeerLocation {
     /// The replica. A new replica has an id that was never used before.
@@ -43,10 +43,10 @@ impl fmt::Display for PeerLocation {
     }
 }
 
-/// One change of a region's membership. A peer that is new gets an id that was drawn from placement
-/// when the region's epoch was known, and the change names that epoch. So its id is larger than
-/// those of all peers that the region has had: a store takes no peer with a smaller id than one
-/// that has left it.
+/// One change of a region's membership. A new peer's id is allocated after the region's epoch is
+/// read, and the change names that epoch. So the id is larger than that of every peer that the
+/// region has had. Stores rely on this: they refuse a peer whose id is smaller than that of a peer
+/// that they have removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PeerChange {
     /// Adds a voter, or promotes a learner that is already there.
@@ -72,7 +72,7 @@ impl PeerChange {
     }
 }
 
-/// What is to be done to a region.
+/// A change that placement asks of a region's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Makes all changes at once, by joint consensus where more than one voter changes. Without
@@ -84,15 +84,15 @@ pub enum Action {
     Split(Vec<Bytes>),
     /// Splits the region by size, into two parts that are about equal.
     Halve,
-    /// Splits the region by load, if a key separates its requests into two fair parts.
+    /// Splits the region by load, if some key divides its requests into two reasonably even parts.
     Divide,
     /// Merges the region into this neighbour.
     Merge(RegionId),
 }
 
-/// An action for the leader of a region, made for the epoch that the leader reported last. A command
-/// is advice. A command that no longer fits the region is dropped, and placement sees the region's
-/// state in the next report.
+/// An action for the leader of a region, made for the epoch that the leader reported last. A
+/// command is only advice: one that no longer fits the region is dropped, and placement sees the
+/// region's state in the next report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SchedulingCommand {
     /// The region to change.

@@ -4,12 +4,13 @@ use std::fmt;
 
 /// Bits of the logical part.
 pub const LOGICAL_BITS: u32 = 18;
-/// Timestamps within one millisecond.
+/// The number of timestamps in one millisecond.
 pub const LOGICAL_LIMIT: u64 = 1 << LOGICAL_BITS;
 /// The largest physical part that 64 bits hold.
 pub const MAX_PHYSICAL: u64 = (1 << (64 - LOGICAL_BITS)) - 1;
 
-/// One timestamp: milliseconds `<< 18 |` a counter within the millisecond.
+/// A point in the cluster's order of events: milliseconds since 1970, shifted left by 18 bits, plus
+/// a counter within the millisecond.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub u64);
 
@@ -34,7 +35,7 @@ impl Timestamp {
     /// Puts the two parts together.
     ///
     /// # Panics
-    /// When a part does not fit, because the result would be out of order.
+    /// If a part does not fit, because the result would be out of order.
     pub fn new(physical: u64, logical: u64) -> Self {
         assert!(
             physical <= MAX_PHYSICAL && logical < LOGICAL_LIMIT,

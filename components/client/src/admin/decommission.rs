@@ -11,15 +11,15 @@ use super::AdminClient;
 use super::region::POLL_INTERVAL;
 use crate::error::ClientError;
 
-/// For how long placement is asked again when the reason for its refusal may pass. A new leader has yet to hear of
-/// all regions.
+/// How long to retry a transient refusal. A new placement leader refuses until all regions have
+/// reported to it.
 const TRANSIENT_REFUSAL_TIMEOUT: Duration = Duration::from_secs(12);
 
 #[doc(hidden)]
 impl AdminClient {
-    /// Starts or cancels the decommissioning of a store, and returns when that is decided. Returns
-    /// the store that takes its place, if one does. Unless its disk is gone, the store serves until
-    /// its replicas are elsewhere. [`store_state`](Self::store_state) shows how far it is.
+    /// Starts or cancels the decommissioning of a store, and returns once placement has decided.
+    /// Returns the store's successor, if it has one. Unless its disk is lost, the store serves
+    /// until its replicas have moved. [`store_state`](Self::store_state) shows the progress.
     ///
     /// # Errors
     /// `Refused` with the reason, if nothing was changed.
@@ -44,7 +44,7 @@ impl AdminClient {
         }
     }
 
-    /// A store as placement knows it, with what is left on it.
+    /// A store's state in placement, including the replicas that it still has.
     ///
     /// # Errors
     /// `NotFound` if placement knows no store with this id.

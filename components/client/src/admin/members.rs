@@ -1,6 +1,5 @@
 //! Placement membership: the members' states, membership changes, leader transfer and unsafe
-//! recovery. Changes go to the leader. One whose response is lost returns
-//! `OutcomeUnknown`.
+//! recovery. Changes go to the leader. A change whose response is lost fails with `OutcomeUnknown`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use super::store::connect;
 use crate::error::{ClientError, ErrorKind};
 use crate::placement::NOT_LEADER;
 
-/// For how long, and how often, the client asks again to change the members, when the leader has changed.
+/// The timeout and the retry interval of a membership change while the leader changes.
 const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const MEMBER_CHANGE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -36,16 +35,16 @@ pub struct MemberInfo {
     pub leads: bool,
     /// Whether it is a learner, with all data and no vote yet.
     pub stands_by: bool,
-    /// What it is doing.
+    /// The member's own report of its state.
     pub state: MemberState,
 }
 
-/// What a placement member is doing, as the member itself reports.
+/// The state of a placement member, as the member itself reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
     /// It takes part in the group.
     Up,
-    /// It runs, and waits to be let in. Its directory is empty, or is being checked.
+    /// It is running, and waits to be admitted. Its directory is empty, or is being checked.
     Waiting,
     /// It does not respond.
     Silent,
@@ -72,7 +71,7 @@ pub struct ChangedMember {
     /// Whether it is a learner, with all data and no vote yet. It gets its vote together with the
     /// next member that is added, because an even number of votes would tolerate no more failures.
     pub stands_by: bool,
-    /// How many members vote now. More than half of them have to live.
+    /// The number of voters after the change. A majority of them must stay up.
     pub voters: u32,
 }
 
@@ -86,13 +85,13 @@ pub struct SurvivingMember {
 }
 
 /// Unsafe recovery of placement: one member continues alone after the quorum is permanently lost.
-/// Those at `endpoints` (`host:port`) are asked one after the other, until one accepts. `lost` are
-/// the names of all members that do not respond. Without `carry_out`, nothing is changed: the
-/// member only lists them. The member leads a moment later. The call may be repeated.
+/// The members at `endpoints` (`host:port`) are tried in turn until one accepts, and that one leads
+/// a moment later. `lost` must name every member that does not respond. Without `carry_out`, the
+/// member only lists the silent members and changes nothing. The call is safe to repeat.
 ///
 /// # Errors
-/// `Refused` with the reason: a majority responds, or other members than `lost`
-/// are silent, or no member can be asked.
+/// `Refused` if a majority responds, if the silent members differ from `lost`, or if no member can
+/// be reached.
 pub async fn recover_placement(
     endpoints: &[String],
     lost: &[String],
@@ -104,7 +103,7 @@ pub async fn recover_placement(
 /// As [`recover_placement`], with a dialer that may use TLS.
 ///
 /// # Errors
-/// The same.
+/// Those of [`recover_placement`].
 pub async fn recover_placement_with(
     dialer: &Dialer,
     endpoints: &[String],
@@ -153,17 +152,17 @@ async fn state_of(dialer: &Dialer, member: &pdpb::Member) -> MemberState {
     }
 }
 
-/// A call by which the member that leads changes the group.
+/// A membership change, as errors describe it.
 struct Change<'a> {
     /// The member's name.
     name: &'a str,
-    /// What is to become of it: "added", "removed" or "replaced".
+    /// The intended result: "added", "removed" or "replaced".
     what: &'static str,
 }
 
 impl Change<'_> {
-    /// `unknown`: a leader was asked whose response did not arrive, or that was deposed before it
-    /// was done.
+    /// The error of a failed change. `unknown` means that a leader's response was lost, or that the
+    /// leader was deposed before it finished.
     fn failed(&self, unknown: bool, reason: String) -> ClientError {
         let (name, change) = (self.name, self.what);
         if unknown {
@@ -180,8 +179,8 @@ impl Change<'_> {
 
 #[doc(hidden)]
 impl AdminClient {
-    /// All members of the placement driver. Each is asked for its state, all at once. A member that
-    /// does not respond within 1 s is silent.
+    /// All members of the placement driver, each queried concurrently for its state. A member that
+    /// does not respond within 1 s counts as silent.
     pub async fn members(&self) -> Result<Vec<MemberInfo>, ClientError> {
         let response = self.placement.get_members().await?;
         let leader = response.leader;
@@ -195,7 +194,7 @@ impl AdminClient {
         Ok(join_all(infos).await)
     }
 
-    /// The ids of the members that have no vote yet, as the leader knows. None if it does not say.
+    /// The ids of the learners, according to the leader. Empty if the leader does not respond.
     async fn learner_ids(&self, leader: Option<&pdpb::Member>) -> BTreeSet<u64> {
         let asked = async {
             let address = leader?.client_urls.first()?;
@@ -209,15 +208,15 @@ impl AdminClient {
         group.members.iter().filter(|member| member.stands_by).map(|member| member.id).collect()
     }
 
-    /// Makes the node at `address` (`host:port`) a member of the placement driver, under a name that no
-    /// other member has. The node must run with the role of a placement member, an empty directory for it,
-    /// and a list that has at least one present member. It gets all that the others have first. So the
-    /// leader may take as long as it needs. When the leader cannot be asked, another one is asked, for up to
-    /// 10 s. The call may be repeated.
+    /// Adds the node at `address` (`host:port`) to the placement driver, under an unused name. The
+    /// node must run with the placement role, an empty placement directory, and at least one
+    /// current member in its join list. It first copies the group's state, so the call has no time
+    /// limit. If the leader is unreachable, the client looks for another for up to 10 s. The call
+    /// is safe to repeat.
     ///
     /// # Errors
-    /// `Refused` if the leader refuses, or cannot be asked;
-    /// `OutcomeUnknown` if a leader was asked whose response did not arrive.
+    /// `Refused` if the leader refuses or is unreachable, and `OutcomeUnknown` if a leader's
+    /// response was lost.
     pub async fn add_member(
         &self,
         name: &str,
@@ -235,8 +234,8 @@ impl AdminClient {
     /// a learner, it becomes a voter. The call may be repeated.
     ///
     /// # Errors
-    /// As for [`add_member`](Self::add_member). The leader refuses if those that would be left could not
-    /// decide.
+    /// As for [`add_member`](Self::add_member). The leader refuses if the remaining members would
+    /// have no quorum.
     pub async fn remove_member(&self, name: &str) -> Result<ChangedMember, ClientError> {
         let request = wire::RemoveMemberRequest { name: name.to_owned() };
         let remove = |mut leader: FoundingClient<Channel>| {
@@ -269,8 +268,8 @@ impl AdminClient {
 
     /// Lets the placement member of this name (`placement-1`, as [`members`](Self::members) shows
     /// it) join again under a new id, after it lost its directory. Its node must run, with an empty
-    /// directory and the same addresses as before. The leader may take as long as it needs. When
-    /// the leader cannot be asked, another one is asked, for up to 10 s.
+    /// directory and the same addresses as before. The call has no time limit. If the leader is
+    /// unreachable, the client looks for another for up to 10 s.
     ///
     /// # Errors
     /// As for [`add_member`](Self::add_member).
@@ -318,7 +317,7 @@ impl AdminClient {
         }
     }
 
-    /// Sends a membership change to the leader. Asks the next one while that is needed.
+    /// Sends a membership change to the leader, and follows leader changes.
     async fn call_leader<T, F, Fut>(
         &self,
         change: &Change<'_>,
@@ -340,13 +339,14 @@ impl AdminClient {
                         return if refusal.is_empty() {
                             Ok(response)
                         } else {
-                            // Also the refusal to do again what an earlier attempt may have done.
+                            // After a lost response, the leader may refuse because that attempt
+                            // succeeded.
                             Err(change.failed(unknown, refusal))
                         };
                     }
                     Err(status) => {
                         unknown |= !status.message().starts_with(NOT_LEADER);
-                        // What the leader was busy with until then does not count against the
+                        // The time that the leader spent on the change does not count against the
                         // timeout.
                         began += asked.elapsed();
                         status.message().to_owned()

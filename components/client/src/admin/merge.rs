@@ -1,5 +1,5 @@
 //! Region merges. Placement plans them, because the replicas of both regions must first be on the
-//! same stores, and the stores carry them out. A merge whose end is not known returns
+//! same stores, and the stores carry them out. A merge whose outcome is unknown fails with
 //! `OutcomeUnknown`.
 
 use std::time::Duration;
@@ -14,15 +14,14 @@ use crate::error::ClientError;
 use crate::placement::RegionInfo;
 
 impl AdminClient {
-    /// Merges a region into a neighbour, which takes over its keys, and returns that one when it has
-    /// them. It may take minutes if the region is on other stores than its neighbour, because its data is
-    /// copied first. Where something else is being done to one of the two, placement is asked up to
-    /// [`CHANGE_ATTEMPTS`] times.
+    /// Merges a region into a neighbour, and returns the merged region. If the two are on different
+    /// stores, the region's data is copied first, which may take minutes. While either region has
+    /// another change in progress, the client tries up to [`CHANGE_ATTEMPTS`] times.
     ///
     /// # Errors
-    /// `Refused` with the reason, if nothing was done or the merge was aborted,
-    /// `NotFound`, and `OutcomeUnknown` when `max_wait` has ended,
-    /// or when it cannot be learnt what became of the merge. Then it may happen yet.
+    /// `NotFound` if a region does not exist. `Refused` if placement refused or aborted the merge.
+    /// `OutcomeUnknown` if `max_wait` has passed or placement's leader has changed; the merge may
+    /// still happen then.
     pub async fn merge_region(
         &self,
         region: RegionId,
@@ -58,8 +57,8 @@ impl AdminClient {
                 break;
             }
             if !response.is_passing || attempts == CHANGE_ATTEMPTS {
-                // The call is repeated where its response is lost, and the region may be gone by
-                // then.
+                // A call whose response was lost is retried, so the first attempt may have merged
+                // the region already.
                 let found = self.placement.region_by_id(into).await?.filter(covers_source);
                 return found.ok_or_else(|| not_merged(region, into, &response.refusal));
             }
@@ -67,7 +66,7 @@ impl AdminClient {
             sleep(POLL_INTERVAL).await;
         }
         loop {
-            // Asked before the map is read, which then shows what a merge that has ended did.
+            // Fetch the progress first, so that the region lookup reflects a merge that has ended.
             let progress = self.placement.merge_progress(region).await?;
             let found = self.placement.region_by_id(into).await?;
             match (progress.state(), found) {

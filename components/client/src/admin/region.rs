@@ -15,14 +15,14 @@ use super::store::CHECK_TIMEOUT;
 use crate::error::{ClientError, ErrorKind};
 use crate::placement::RegionInfo;
 
-/// How often a change is sent to the leader that the placement driver names, when the store
-/// responds that it does not lead, that the region has changed since, or that it is busy.
+/// The most attempts of a change. The client retries when the store does not lead the region, has a
+/// newer epoch, or is busy.
 pub const CHANGE_ATTEMPTS: usize = 20;
 
 /// The interval at which a pending change is polled.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// How long a split that is done waits for placement to know its parts.
+/// How long a completed split waits for placement to learn of its parts.
 const SPLIT_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where a region is to be split.
@@ -30,22 +30,21 @@ const SPLIT_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum SplitAt {
     /// Each of these keys begins a region afterwards: 1 to 256 keys, in any order.
     Keys(Vec<Bytes>),
-    /// As many keys as split the region into so many parts of about equal size: 2 to 128.
+    /// Split into this many parts of about equal size: 2 to 128.
     Parts(u32),
 }
 
 impl AdminClient {
-    /// Splits one region, and returns the parts in the order of their keys. The last part keeps the
-    /// region's id. The leader that placement names is asked up to [`CHANGE_ATTEMPTS`] times, until
-    /// the view of the region is the latest. When the region is split, the call waits until placement
-    /// knows the parts, so that it finds them for whoever asks next, but for 5 s at most.
+    /// Splits one region, and returns the parts in key order. The last part keeps the region's id.
+    /// While its view of the region is outdated, the client tries up to [`CHANGE_ATTEMPTS`] times.
+    /// It then waits up to 5 s for placement to learn of the parts, so that the next lookup finds
+    /// them.
     ///
     /// # Errors
-    /// `InvalidInput` for a key that leaves nothing on one side,
-    /// `InvalidInput`, `NotFound`, `Unavailable` after the last attempt,
-    /// `Refused` with the leader's reason, also if it was busy in the last
-    /// attempt, and those of [`AdminClient::store`]. After `OutcomeUnknown` and
-    /// `OutcomeUnknown` the region may be split, or may be split later.
+    /// `NotFound` if the region does not exist. `InvalidInput` for a key that is not strictly
+    /// inside the region, or for the top region. `Unavailable` if the region has no leader, and
+    /// `Refused` if the leader refuses or stays busy. After `OutcomeUnknown` the split may have
+    /// happened, or may still happen.
     pub async fn split_region(
         &self,
         region: RegionId,
@@ -78,7 +77,7 @@ impl AdminClient {
             };
             let response = self.store(leader.store).await?.split_region(request).await?;
             match response.region_error {
-                // A part that cannot be read is treated as one that the response leaves out.
+                // Malformed parts are left out of the result.
                 None => {
                     let parts = response.regions.into_iter();
                     let parts: Vec<Region> =
@@ -93,15 +92,15 @@ impl AdminClient {
         Err(attempts_exhausted(region, busy))
     }
 
-    /// Runs a consistency check: the region's leader compares the replicas' checksums. Each reads
-    /// its data at a limited rate, so this takes some seconds, and 5 minutes at most. A replica
-    /// that is found corrupt is removed from the region, and placement makes another one. The
-    /// leader that placement names is asked up to [`CHANGE_ATTEMPTS`] times, until it leads and is
-    /// not busy. A replica that leaves the region between two attempts is reported as missing.
+    /// Runs a consistency check: the region's leader compares the replicas' checksums. Each replica
+    /// reads its data at a limited rate, so this takes some seconds, and 5 minutes at most. A
+    /// replica that is found corrupt is removed from the region, and placement makes another one.
+    /// While the leader changes or is busy, the client tries up to [`CHANGE_ATTEMPTS`] times. A
+    /// replica that leaves the region between two attempts is reported as missing.
     ///
     /// # Errors
-    /// `NotFound`, `Unavailable` after the last attempt,
-    /// `Refused` with the leader's reason, and those of [`AdminClient::store`].
+    /// `NotFound` if the region does not exist, `Unavailable` if it has no leader, `Refused` with
+    /// the leader's reason, and those of [`AdminClient::store`].
     #[doc(hidden)]
     pub async fn check_region(
         &self,
@@ -130,7 +129,7 @@ impl AdminClient {
         Err(attempts_exhausted(region, busy))
     }
 
-    /// Returns when placement knows these regions as they are, or newer ones with their ids.
+    /// Waits until placement knows each of these regions at this epoch or a later one.
     async fn wait_until_reported(&self, parts: &[Region]) {
         for part in parts {
             loop {
@@ -148,19 +147,16 @@ impl AdminClient {
     /// replica leads already.
     ///
     /// # Errors
-    /// `OutcomeUnknown` when the time is over, `NotFound` if store
-    /// `to` has no replica, `Unavailable` if its replica is known to be silent,
-    /// `Refused` if it is a witness,
-    /// `NotFound`, `Refused` with the leader's reason, and
-    /// those of [`AdminClient::store`]. After `OutcomeUnknown` and
-    /// `OutcomeUnknown` the replica may become the leader.
+    /// `NotFound` if the region or its replica on `to` does not exist. `Unavailable` if that
+    /// replica is down. `Refused` if it is a witness, or if the leader refuses. After
+    /// `OutcomeUnknown`, as when `max_wait` has passed, the replica may still become the leader.
     pub async fn transfer_leader(
         &self,
         region: RegionId,
         to: StoreId,
         max_wait: Duration,
     ) -> Result<(), ClientError> {
-        // None if it never comes.
+        // `None` if `max_wait` is too long to represent, which means no deadline.
         let deadline = Instant::now().checked_add(max_wait);
         let mut is_requested = false;
         loop {
@@ -239,7 +235,7 @@ impl AdminClient {
     }
 }
 
-/// After the last attempt, of which a leader that was busy may have given the reason.
+/// The error after the last attempt. `busy` is the leader's reason, if it was busy.
 fn attempts_exhausted(region: RegionId, busy: Option<String>) -> ClientError {
     match busy {
         Some(reason) => ClientError::RegionRefused { region, reason },
@@ -253,14 +249,14 @@ fn attempts_exhausted(region: RegionId, busy: Option<String>) -> ClientError {
     }
 }
 
-/// For how long the region's leader has not heard of its replica on a store, if that is long.
+/// How long the replica on a store has been silent, if its leader reports it as down.
 fn down_time(found: &RegionInfo, store: StoreId) -> Option<Duration> {
     let peer = found.region.peer_on(store)?.id;
     let down = found.down.iter().find(|down| down.peer == peer)?;
     Some(Duration::from_secs(down.seconds))
 }
 
-/// A key outside the region is the caller's mistake only while the region is as the caller saw it.
+/// Checks that each key lies strictly inside the region, as the region is now.
 fn check_split_keys(region: &Region, keys: &[Bytes]) -> Result<(), ClientError> {
     match keys.iter().find(|key| !is_split_by(region, key)) {
         None => Ok(()),
@@ -278,15 +274,15 @@ fn is_split_by(region: &Region, key: &Bytes) -> bool {
     region.contains(key) && key != region.range.start()
 }
 
-/// Waits if the placement driver's view was only outdated, or if the store is busy, and returns what
-/// a busy store said. Any other error of a change is returned, one that leaves open whether the
-/// change was made as `OutcomeUnknown`.
+/// Handles the region error of a change. If the view of the region was outdated or the store is
+/// busy, waits and returns a busy store's reason. Any other error is final, and an undetermined
+/// result becomes `OutcomeUnknown`.
 async fn wait_to_retry(
     change: &'static str,
     region: RegionId,
     error: errorpb::Error,
 ) -> Result<Option<String>, ClientError> {
-    // Asked first, because such an error promises nothing, whatever else is in it.
+    // Check this first: an undetermined result overrides every other field of the error.
     if let Some(undetermined) = &error.undetermined_result {
         let reason = first_non_empty([&error.message, &undetermined.message]);
         return Err(ClientError::change_unknown(change, region, &reason));
@@ -301,8 +297,8 @@ async fn wait_to_retry(
     Ok(busy)
 }
 
-/// Adds those of the `earlier` replicas that the response lacks, as missing. The check of a deposed
-/// leader may have had one removed as corrupt, and the others then compare equal.
+/// Reports each replica in `earlier` that the response lacks as missing. A deposed leader's check
+/// may have removed a corrupt replica, and the remaining ones would then compare equal.
 fn with_departed(
     mut response: wire::CheckRegionResponse,
     earlier: &[Peer],

@@ -1,8 +1,8 @@
 //! Changes of a region's replicas. Placement plans them, because data may have to be copied first, and the
 //! stores carry them out.
 //!
-//! Placement does not remember its plans when it changes its leader. The client does: it has the next leader
-//! go on from where the region is.
+//! Placement forgets its operators when its leader changes. The client then asks the new leader to
+//! resume the change from the region's current state.
 
 use std::time::Duration;
 
@@ -16,24 +16,24 @@ use super::region::{CHANGE_ATTEMPTS, POLL_INTERVAL};
 use crate::error::{ClientError, ErrorKind};
 use crate::placement::RegionInfo;
 
-/// How often a new leader of placement is asked to go on with a change. It has yet to hear of the stores,
-/// which takes some seconds.
+/// The most attempts to resume a change. A new placement leader needs some seconds to hear from the
+/// stores.
 const MAX_RESUME_ATTEMPTS: usize = 100;
-/// Regions that are changed at the same time when many are spread. Placement lets a store take part
-/// in twice as many changes, and repairs need some of that limit, too.
+/// The most regions that a scatter changes concurrently. Placement allows a store twice as many
+/// changes, which leaves some for repairs.
 const MAX_CONCURRENT_SCATTERS: usize = 4;
-/// How long it waits before that until all regions have their replicas.
+/// How long a scatter waits for all its regions to have their full number of replicas.
 const SCATTER_PLAN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What has come of spreading some regions over the stores.
+/// The result of scattering regions over the stores.
 #[derive(Clone, Debug)]
 pub struct Scattered {
     /// The regions as they are now, in the order in which they were given.
     pub regions: Vec<RegionInfo>,
-    /// Those of them whose replicas or leaders have moved.
+    /// The regions whose replicas or leaders have moved.
     pub moved: Vec<RegionId>,
-    /// Why others were not changed that were to be. All that are left are where they should be, could not lie
-    /// better, or were moved by placement meanwhile.
+    /// The errors of regions that should have moved and did not. Every other region is already well
+    /// placed, or was moved by placement meanwhile.
     pub failures: Vec<ClientError>,
 }
 
@@ -67,12 +67,12 @@ impl AdminClient {
         self.change_replicas(region, &changes, max_wait).await
     }
 
-    /// Changes the replicas of a region, all together, and returns the region when that is done. It takes
-    /// as long as it takes to copy the region's data to the new ones. Where something else is being done
-    /// to the region, placement is asked up to [`CHANGE_ATTEMPTS`] times.
+    /// Applies all changes to a region's replicas together, and returns the region afterwards. This
+    /// takes as long as copying the region's data to the new replicas. While the region has another
+    /// change in progress, the client tries up to [`CHANGE_ATTEMPTS`] times.
     ///
-    /// The region keeps the number of replicas that it has then, and gets one that it lacked before:
-    /// placement replaces those that are lost, and removes none.
+    /// The resulting number of replicas, plus any that the region already lacked, becomes the
+    /// region's target. Placement replaces lost replicas to keep that number, and removes none.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -90,11 +90,9 @@ impl AdminClient {
     /// ```
     ///
     /// # Errors
-    /// `Refused` with the reason, if nothing was done or the change was aborted,
-    /// `Refused` if placement would move a replica again,
-    /// `NotFound`, and `OutcomeUnknown` when `max_wait` has ended,
-    /// or when placement cannot be asked what became of the change. Then placement may go on with
-    /// it.
+    /// `NotFound` if the region does not exist. `Refused` if placement refused or aborted the
+    /// change, or would move a replica again. `OutcomeUnknown` if `max_wait` has passed or
+    /// placement is unreachable; placement may still finish the change then.
     #[doc(hidden)]
     pub async fn change_replicas(
         &self,
@@ -124,12 +122,11 @@ impl AdminClient {
         }
     }
 
-    /// What is to change of a region for its replicas to move, each from the first of two stores to the
-    /// second. Each stays what it is.
+    /// The changes that move replicas, each from the first store of a pair to the second. A replica
+    /// keeps its kind.
     ///
     /// # Errors
-    /// `NotFound` and `NotFound` for a store from which nothing can move,
-    /// and `NotFound`.
+    /// `NotFound` if the region does not exist, or has no replica on a source store.
     #[doc(hidden)]
     pub async fn plan_moves(
         &self,
@@ -143,13 +140,14 @@ impl AdminClient {
         Ok(ReplicaChanges { moved: moves.to_vec(), ..ReplicaChanges::default() })
     }
 
-    /// Spreads the replicas and the leaders of up to 1,024 regions over the stores, and returns what has come of it
-    /// when that is done. With `reset`, the regions also have as many replicas as all others again. A region
-    /// that lacks a replica gets it first. No replica goes to where rules and labels want it less than where it is.
+    /// Spreads the replicas and leaders of up to 1,024 regions over the stores, and waits for the
+    /// result. With `reset`, the regions also return to the default number of replicas. A region
+    /// that lacks a replica is repaired first. No replica moves to a store that fits the rules and
+    /// labels worse than its current one.
     ///
     /// # Errors
-    /// `NotFound`, and `Refused` if nothing could be planned. Why a single region
-    /// was not changed is in [`Scattered::failures`]. The others are spread all the same.
+    /// `NotFound` if a region does not exist, and `Refused` if placement could make no plan. The
+    /// failure of a single region goes into [`Scattered::failures`], and does not stop the others.
     pub async fn scatter_regions(
         &self,
         regions: &[RegionId],
@@ -179,8 +177,8 @@ impl AdminClient {
         Ok(Scattered { regions: scattered, moved, failures })
     }
 
-    /// Carries out what was planned for one region. Returns false where the plan is out of date: the region stays
-    /// as it is then.
+    /// Carries out the plan for one region. Returns false, and changes nothing, if the plan is
+    /// outdated.
     async fn scatter_one(
         &self,
         region: RegionId,
@@ -190,10 +188,10 @@ impl AdminClient {
         let mut stage = Stage::Requested;
         match self.change_with_timeout(region, planned, max_wait, &mut stage).await {
             Ok(_) => Ok(true),
-            // The stores or the rules are others by now.
+            // The stores or the rules have changed since the plan was made.
             Err(_) if stage == Stage::Misplaced => Ok(false),
-            // Placement may have moved a replica. A change that was aborted halfway would look the
-            // same.
+            // Placement may have moved a replica since the plan was made. Check this only if the
+            // change never began, because one that was aborted halfway would look the same.
             Err(refused) if stage == Stage::Requested && refused.kind() == ErrorKind::Refused => {
                 match self.region(region).await {
                     Ok(found) if is_outdated(planned, &found.region) => Ok(false),
@@ -204,7 +202,7 @@ impl AdminClient {
         }
     }
 
-    /// What is to change of each region, as soon as all have their replicas.
+    /// Plans the change of each region, once all regions have their full number of replicas.
     async fn plan_scatter(
         &self,
         regions: &[RegionId],
@@ -290,8 +288,8 @@ impl AdminClient {
     }
 }
 
-/// Whether a region's replicas are not where they were when placement planned to spread it. A learner on a store
-/// that is to get a voter says nothing: it may be left of this very change.
+/// Whether a region's replicas have moved since placement planned its scatter. A learner on a store
+/// that is to get a voter does not count, because this same change may have added it.
 fn is_outdated(planned: &ReplicaChanges, region: &Region) -> bool {
     let votes = |store: StoreId| {
         region.peer_on(store).is_some_and(|peer| ReplicaKind::from(peer) != ReplicaKind::Learner)
@@ -302,7 +300,7 @@ fn is_outdated(planned: &ReplicaChanges, region: &Region) -> bool {
     added.any(votes) || !known.all(votes)
 }
 
-/// What is to change of one region, as placement has planned it.
+/// Converts placement's plan for one region.
 fn read(change: RegionChange) -> Result<(RegionId, ReplicaChanges), ClientError> {
     let region = RegionId(change.region_id);
     match ReplicaChanges::try_from(change.changes.unwrap_or_default()) {

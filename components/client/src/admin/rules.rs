@@ -25,11 +25,11 @@ impl AdminClient {
         accepted(format!("store {store} was not changed"), response.refusal)
     }
 
-    /// Adds a rule for replicas, or replaces the one of its name. See
+    /// Adds a rule for replicas, or replaces the rule with the same name. See
     /// [`PlacementClient::set_rule`](crate::PlacementClient::set_rule).
     ///
     /// # Errors
-    /// `Refused` with the reason, if the rule makes no sense or cannot be met.
+    /// `Refused` with the reason, if the rule is invalid or cannot be met.
     pub async fn set_rule(
         &self,
         rule: PlacementRule,

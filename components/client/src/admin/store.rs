@@ -14,7 +14,7 @@ use crate::error::ClientError;
 /// How long a store may take to accept a connection, and to respond.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for the check of a region, which is over after 5 minutes.
+/// The response timeout of a consistency check, which the store ends after 5 minutes.
 pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(310);
 
 /// Connects to one of the cluster's servers, or returns why that failed.
@@ -67,7 +67,7 @@ impl StoreAdmin {
         Err(ClientError::StoreUnreachable { store: self.store, address: self.address, reason })
     }
 
-    /// Splits a region that the store leads, once.
+    /// Asks the store to split a region that it leads, without retrying.
     pub async fn split_region(
         mut self,
         request: wire::SplitRegionRequest,
@@ -76,8 +76,8 @@ impl StoreAdmin {
         self.unwrap_response(response)
     }
 
-    /// Asks the store to transfer the leadership of a region, once. Placement knows whether another
-    /// store leads then.
+    /// Asks the store to transfer a region's leadership, without retrying. Only placement's map
+    /// shows whether the transfer succeeded.
     pub async fn transfer_leader(
         mut self,
         request: wire::TransferLeaderRequest,
@@ -86,7 +86,7 @@ impl StoreAdmin {
         self.unwrap_response(response)
     }
 
-    /// What the store's replica of a region reports of itself.
+    /// The state of the store's replica of a region.
     pub async fn region_detail(
         mut self,
         request: wire::RegionDetailRequest,
@@ -125,7 +125,7 @@ impl StoreAdmin {
         Ok((term > 0).then_some(Term(term)))
     }
 
-    /// Removes from a region without a leader all permanently lost replicas.
+    /// Removes all permanently lost replicas from a region that has no leader.
     pub async fn recover_region(
         mut self,
         request: wire::RecoverRegionRequest,
@@ -134,7 +134,7 @@ impl StoreAdmin {
         self.unwrap_response(response)
     }
 
-    /// Removes witnesses of regions of which nothing else is left.
+    /// Removes the witnesses of regions that have no other replica left.
     pub async fn remove_witnesses(
         mut self,
         request: wire::RemoveWitnessesRequest,
@@ -143,7 +143,7 @@ impl StoreAdmin {
         self.unwrap_response(response)
     }
 
-    /// Makes a region that holds nothing.
+    /// Creates an empty region.
     pub async fn create_region(
         mut self,
         request: wire::CreateRegionRequest,

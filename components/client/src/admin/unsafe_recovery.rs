@@ -1,10 +1,9 @@
 //! Unsafe recovery of regions that have permanently lost their quorum. The failed stores flow in. A
 //! plan, and the requests that carry it out, flow out.
 //!
-//! A region that has lost the majority of its voters has no leader, so placement knows nothing of
-//! it. So every store that is left is asked for all its replicas. Of the replicas of one region,
-//! the one with the most complete log is to go on: see [`source`]. All survivors stay members
-//! of the region, and get that log.
+//! A region that has lost its quorum has no leader to report it to placement. So the client asks
+//! every surviving store for all its replicas. The region continues from the replica with the most
+//! complete log: see [`source`]. All survivors stay members of the region, and receive that log.
 
 mod plan;
 mod source;
@@ -24,16 +23,16 @@ use super::store::RESPONSE_TIMEOUT;
 use super::{AdminClient, StoreAdmin};
 use crate::error::ClientError;
 
-/// A store that was heard of so recently is not lost: twice the time between two heartbeats.
+/// A store must be silent for two heartbeat intervals before it may count as lost.
 const MIN_FAILED_STORE_SILENCE: Duration = Duration::from_secs(10);
-/// For how long, and how often, placement is asked to take lost stores out of the cluster. It waits
-/// until it has not heard of them for 10 s.
+/// The timeout and the retry interval of removing lost stores. Placement refuses until they have
+/// been silent for 10 s.
 const REMOVE_STORES_TIMEOUT: Duration = Duration::from_secs(15);
 const REMOVE_STORES_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Regions that are recovered at the same time.
+/// The most regions that are recovered concurrently.
 const MAX_CONCURRENT_RECOVERIES: usize = 16;
-/// How often the stores are asked what is left to do. A region that was split just before the loss
-/// has parts that show only when it has gone on.
+/// The most rounds of planning and recovering. If a region split just before the loss, its parts
+/// appear only after the region itself has been recovered.
 const MAX_RECOVERY_ROUNDS: usize = 8;
 /// A region counts as lost when two checks say so, with a few election timeouts between them.
 const QUORUM_LOSS_CONFIRM_DELAY: Duration = Duration::from_secs(3);
@@ -41,46 +40,46 @@ const QUORUM_LOSS_CONFIRM_DELAY: Duration = Duration::from_secs(3);
 /// A region that has lost the majority of its voters permanently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostMajority {
-    /// The region, as the newest of the replicas that are left has it.
+    /// The newest descriptor that a surviving replica has.
     pub region: Region,
-    /// The store whose replica has the most complete log. The region goes on from there.
+    /// The store whose replica has the most complete log. The region continues from that log.
     pub store: StoreId,
     /// The term of the last entry of that log.
     pub last_term: Term,
     /// The index of that entry.
     pub last_index: LogIndex,
-    /// How far that replica has applied its log. It applies the remainder when the region goes on.
+    /// The applied index of that replica. It applies the rest of its log after the recovery.
     pub applied: LogIndex,
     /// All stores that still have a replica, in ascending order.
     pub survivors: Vec<StoreId>,
-    /// The stores of witnesses whose logs continue that of no survivor with data, or are older than their descriptors,
-    /// or that are leaving the region. Nobody can use such a log, so these witnesses are removed, and are not among
-    /// the survivors.
+    /// The stores of witnesses that the recovery removes, and that do not count as survivors. Such
+    /// a witness is leaving the region, or its log is older than its descriptor, or its log
+    /// continues that of no survivor with data.
     pub useless_witnesses: Vec<StoreId>,
 }
 
-/// The regions that unsafe recovery would recover after a loss of stores, and the keys that it
-/// cannot.
+/// What unsafe recovery would do after a loss of stores: the regions that it recovers, and the keys
+/// that are lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnsafeRecoveryPlan {
     /// The regions that have lost their majority, in the order of their keys.
     pub regions: Vec<LostMajority>,
-    /// The keys of which no replica is left, in their order.
+    /// The ranges of which no replica survives, in key order.
     pub keys: Vec<KeyRange>,
-    /// The regions of which witnesses are left, and no data.
+    /// The regions of which only witnesses survive.
     pub witnessed: Vec<RegionId>,
-    /// The stores that are left.
+    /// The surviving stores.
     pub stores: Vec<StoreId>,
 }
 
-/// What the recovery of all regions has come to.
+/// The result of recovering all regions.
 #[derive(Clone, Debug)]
 pub struct Recovered {
-    /// The regions that go on, as they were before.
+    /// The recovered regions, as they were before the recovery.
     pub regions: Vec<LostMajority>,
-    /// What is lost now. If regions are among it, the recovery is to be repeated.
+    /// What is still lost. If it lists regions, run the recovery again.
     pub left: UnsafeRecoveryPlan,
-    /// Why the last region was refused of which a store refused the recovery.
+    /// The last refusal of a region's recovery by a store.
     pub refusal: Option<ClientError>,
 }
 
@@ -90,14 +89,14 @@ struct Replica {
     store: StoreId,
     region: Region,
     first: LogIndex,
-    /// Of the entry before the first.
+    /// The term of the last truncated entry.
     truncated_term: Term,
     last: (Term, LogIndex),
     applied: LogIndex,
 }
 
 impl Replica {
-    /// Whether this is no witness.
+    /// Whether the replica holds data, which a witness does not.
     fn has_data(&self) -> bool {
         !self.region.has_witness_on(self.store)
     }
@@ -118,13 +117,14 @@ impl Replica {
 
 #[doc(hidden)]
 impl AdminClient {
-    /// What is left if the stores `lost` never come back. Stores that were removed from the cluster
-    /// earlier count as lost, too. All others are asked, and must respond. Changes nothing.
+    /// Plans the recovery from the permanent loss of the stores in `lost`, and changes nothing.
+    /// Stores that were removed from the cluster earlier also count as lost. Every other store must
+    /// respond.
     ///
     /// # Errors
-    /// `Refused` for a lost store that was heard of within the last 10 s,
-    /// `NotFound` for one that does not exist, or for another store that has peers and that placement
-    /// does not know, and `OutcomeUnknown` if one of the other stores does not respond.
+    /// `Refused` if a lost store was heard from within the last 10 s. `NotFound` if a lost store
+    /// does not exist, or if a region has a peer on a store that placement does not know.
+    /// `OutcomeUnknown` if a surviving store does not respond.
     pub async fn plan_unsafe_recovery(
         &self,
         lost: &[StoreId],
@@ -165,8 +165,9 @@ impl AdminClient {
         Ok((plan, replicas))
     }
 
-    /// Checks the stores that placement does not list. After its own recovery it may have missed some that have
-    /// replicas. They may live, so they count as lost only if the operator says so.
+    /// Checks the stores that have peers but that placement does not list, which can happen after
+    /// placement's own recovery. They may be alive, so they count as lost only if the operator
+    /// names them.
     async fn check_unlisted(
         &self,
         listed: &BTreeSet<StoreId>,
@@ -194,7 +195,7 @@ impl AdminClient {
         Ok(())
     }
 
-    /// Corrects the plan where the ends of the logs do not tell enough.
+    /// Corrects the plan where the last log entries are not enough to choose the source.
     async fn verify_sources(
         &self,
         regions: &mut [LostMajority],
@@ -221,7 +222,8 @@ impl AdminClient {
         loop {
             let dialer = self.placement.dialer();
             let asked = StoreAdmin::connect(dialer, id, address.clone(), RESPONSE_TIMEOUT).await?;
-            // With another store's list, a region that has its quorum would seem to have lost it.
+            // If another store answered at this address, healthy regions would seem to have lost
+            // their quorum.
             let asked = asked.check_identity(self.placement.cluster_id()).await?;
             let page = asked.replicas(wire::ReplicasRequest { after_region }).await?;
             for replica in page.replicas {
@@ -249,7 +251,7 @@ impl AdminClient {
     }
 
     /// Removes permanently lost stores from the cluster, so that none of them can come back. Waits
-    /// for up to 15 s until placement has not heard of them for long enough.
+    /// up to 15 s for them to have been silent long enough.
     ///
     /// # Errors
     /// [`ClientError::PlacementRefused`] if one of them lives, or if no store would be left.
@@ -268,9 +270,10 @@ impl AdminClient {
     }
 
     /// Removes the permanently lost stores `lost` from the cluster, and recovers every region that
-    /// has lost its quorum with them. `before` is what [`AdminClient::plan_unsafe_recovery`] found
-    /// of them. The regions have leaders a few election timeouts later, and placement gives them
-    /// new replicas. Takes some seconds at least. The call may be repeated.
+    /// has lost its quorum with them. `before` is the plan from
+    /// [`AdminClient::plan_unsafe_recovery`]. The regions have leaders a few election timeouts
+    /// later, and placement gives them new replicas. The call takes at least a few seconds, and may
+    /// be repeated.
     ///
     /// # Errors
     /// Those of [`AdminClient::remove_failed_stores`] and [`AdminClient::plan_unsafe_recovery`].
@@ -287,7 +290,7 @@ impl AdminClient {
             regions.iter().map(|lost| lost.region.id).collect()
         };
         let (mut regions, mut refusal) = (Vec::new(), None);
-        // A region that was being split or moved when the stores were asked only looked lost.
+        // A region that was splitting or moving during the first check may only have looked lost.
         sleep(QUORUM_LOSS_CONFIRM_DELAY).await;
         let mut known = ids(&before.regions);
         let (mut left, mut replicas) = self.plan_with_replicas(lost).await?;
@@ -324,9 +327,10 @@ impl AdminClient {
         Ok(Recovered { regions, left, refusal })
     }
 
-    /// Recovers a region without its lost replicas. `stores` are all that are not lost. The lost
-    /// ones must have been [removed](Self::remove_failed_stores) before. The region has a leader a
-    /// few election timeouts later, and placement gives it new replicas. The call may be repeated.
+    /// Recovers a region without its lost replicas. `stores` lists the surviving stores. The lost
+    /// stores must have been [removed](Self::remove_failed_stores) before. The region has a leader
+    /// a few election timeouts later, and placement gives it new replicas. The call may be
+    /// repeated.
     ///
     /// # Errors
     /// `Refused` with the store's reason, and those of [`AdminClient::store`].
@@ -351,8 +355,8 @@ impl AdminClient {
         }
     }
 
-    /// Removes what is left of regions that have only witnesses left, from all of these stores. New regions
-    /// could not have their keys there otherwise.
+    /// Removes, from all of these stores, the witnesses of regions that have no other replica. They
+    /// would otherwise block new regions with the same keys.
     ///
     /// # Errors
     /// Those of [`AdminClient::store`]. The call may be repeated.
@@ -372,8 +376,8 @@ impl AdminClient {
         Ok(())
     }
 
-    /// Makes a region that holds nothing, for keys of which no replica is left, on the first of
-    /// `stores` that accepts it. Returns the region's id. Placement gives it more replicas.
+    /// Creates an empty region for a range that has lost all replicas, on the first of `stores`
+    /// that accepts it. Returns the region's id. Placement then adds replicas.
     ///
     /// # Errors
     /// `Refused` with the reason of the last store, and those of
@@ -386,7 +390,7 @@ impl AdminClient {
         let mut reason = "no store is left".to_owned();
         let mut id = RegionId(0);
         for &store in stores {
-            // The last is the replica's, and so the highest.
+            // The peer takes the last of the three ids, so that its id is the highest.
             let ids = self.placement.alloc_id(3).await?;
             id = RegionId(ids.start + 1);
             let peers = vec![Peer::voter(PeerId(ids.start + 2), store)];

@@ -1,6 +1,7 @@
 //! The export of transactional keys: chunks of committed versions, region after region.
 //!
-//! A timestamp fixes what is read, so no store keeps anything between two chunks, and any leader serves the next.
+//! A timestamp fixes the data that is read, so stores keep no state between chunks, and any leader
+//! can serve the next one.
 
 use bytes::Bytes;
 use esker_model::{KeyRange, Timestamp};
@@ -9,7 +10,8 @@ use esker_rpc::proto::bulkpb::{ExportRequest, TxnId};
 
 use super::{BulkClient, BulkError, Entry, LockWait};
 
-/// Transactions that an export names to the stores as no obstacle. Then it begins the list anew.
+/// The most transactions whose locks an export tells the stores to ignore. At this limit the list
+/// starts over.
 const MAX_PASSED_TXNS: usize = 256;
 
 /// Which versions an export returns.
@@ -106,8 +108,8 @@ impl TxnExport {
     }
 
     async fn begin(&mut self) -> Result<(), BulkError> {
-        // A commit's own timestamp may be the one that placement hands out next, and another transaction could
-        // still commit at it.
+        // A commit timestamp may be one that placement has not issued yet, so another transaction
+        // could still commit at it.
         let now = self.client.txn.timestamp().await?;
         if self.until > now {
             let reason =

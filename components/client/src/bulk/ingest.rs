@@ -1,6 +1,7 @@
 //! The ingest of many keys: ordinary log entries of up to 3 MiB, for several regions at a time.
 //!
-//! A region gets one after another, in the order of their keys, so that its stores flush files that do not overlap.
+//! Each region receives its entries one at a time and in key order, so that its stores flush files
+//! that do not overlap.
 
 use bytes::Bytes;
 use esker_model::limits::MAX_COMMAND_BYTES;
@@ -10,10 +11,11 @@ use super::{BulkClient, BulkError, Entry, Family, LockWait, Space};
 use crate::error::ClientError;
 use crate::kv::{KvClient, MAX_INGEST_BYTES};
 
-/// What an entry counts for beside its key and value. It bounds the keys of one request.
+/// The size counted for each entry on top of its key and value. It bounds the number of keys in a
+/// request.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// How often raw entries are sent anew when their region cannot tell whether it has them.
+/// How often raw entries are resent when their region cannot tell whether it has applied them.
 const MAX_RAW_ROUNDS: usize = 4;
 
 /// Whether an ingest checks that no key is both raw and transactional.
@@ -21,7 +23,7 @@ const MAX_RAW_ROUNDS: usize = 4;
 pub enum KeyModes {
     /// A key that has a value of the other kind is refused, as it is by a put.
     Check,
-    /// For data that was in a cluster as it is.
+    /// No check, for data that comes unchanged from a cluster.
     Ignore,
 }
 
@@ -29,15 +31,15 @@ fn key(entry: &bulkpb::Entry) -> &Bytes {
     &entry.key
 }
 
-/// The overhead must not make an entry too large that a put accepts.
+/// The overhead must not push an entry that a put would accept over the limit.
 fn size(entry: &bulkpb::Entry) -> usize {
     let bytes = entry.key.len() + entry.value.len();
     bytes + ENTRY_OVERHEAD_BYTES.min(MAX_COMMAND_BYTES.saturating_sub(bytes))
 }
 
 impl BulkClient {
-    /// Writes entries in any order. Of those with the same key the last one counts. The fastest load is one
-    /// call after another, each of about 2 MiB of keys that are above those before.
+    /// Writes entries, which may come in any order. If a key appears twice, the last entry wins. A
+    /// load is fastest as a sequence of calls of about 2 MiB each, in ascending key order.
     ///
     /// The call is not atomic, and may be repeated. Transactional entries become ordinary versions at fresh
     /// timestamps. They wait for the locks of transactions, and overwrite whatever those have committed.
@@ -46,7 +48,7 @@ impl BulkClient {
     /// should write their keys during a load.
     ///
     /// # Errors
-    /// After any error some of the entries may be written, also later.
+    /// After any error, some entries may have been written, or may still be written.
     pub async fn ingest(
         &self,
         space: Space,
@@ -86,8 +88,9 @@ impl BulkClient {
         mut left: Vec<bulkpb::Entry>,
         ignores_key_modes: bool,
     ) -> Result<(), BulkError> {
-        // All attempts have the same start, by which a store knows the keys that it has written. The snapshot
-        // keeps automatic garbage collection from passing it.
+        // All attempts share one start timestamp, by which a store recognises the keys that it has
+        // already written. The snapshot keeps automatic garbage collection from passing that
+        // timestamp.
         let (mut start, mut wait) =
             (self.txn.snapshot(self.txn.timestamp().await?), LockWait::new());
         let kv = self.writer();
@@ -132,7 +135,8 @@ impl BulkClient {
         loop {
             let sent = kv.fan_out(entries.clone(), key, size, request).await;
             let Some(error) = sent.error else { return Ok(()) };
-            // A tag stands for one request to one region, and its keys may be in others by now.
+            // A write tag covers one request to one region, and the keys may have moved to other
+            // regions since.
             let is_unknown =
                 !sent.lost.is_empty() || matches!(error, ClientError::OutcomeUnknown { .. });
             if !is_unknown || rounds == MAX_RAW_ROUNDS {

@@ -1,8 +1,9 @@
 //! The export of raw pairs, which have no versions: from views that the stores pin.
 //!
-//! A [`RawView`] is one region at one moment. A [`RawCut`] is all regions at the same moment: every store holds new
-//! raw writes back, and when all do, each pins views of the regions that it leads and lets the writes go on.
-//! A timestamp is taken during that pause, so the transactional keys can be read as of the same moment.
+//! A [`RawView`] is one region at one moment. A [`RawCut`] is all regions at the same moment. To
+//! take a cut, every store pauses new raw writes. Once all have paused, each pins views of the
+//! regions that it leads, and resumes writes. A timestamp is taken during the pause, so that
+//! transactional keys can be read as of the same moment.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -32,7 +33,8 @@ const PAUSE_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long the store of a single view may be unreachable. Then it is faster to read the region again elsewhere.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The waits between two attempts at a cut, each of which may hold writes up, and between two at a chunk.
+/// The backoff between attempts at a cut, each of which may delay writes, and between attempts at a
+/// chunk.
 const CUT_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 const CHUNK_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
@@ -43,7 +45,7 @@ pub struct RawView {
     remainder: Option<KeyRange>,
     store: StoreId,
     pin: u64,
-    /// A chunk that came with the view.
+    /// The first chunk, which arrived with the view.
     first: Option<(Family, Vec<Entry>)>,
     /// Where the next chunk begins.
     position: Option<(Family, Bytes)>,
@@ -70,7 +72,7 @@ struct PinRenewal {
     _task: Renewal,
 }
 
-/// The part of a range up to the end of a region, and the part behind it.
+/// Divides a range at a region's end, into the part inside the region and the rest.
 fn divide(range: &KeyRange, region_end: Option<&Bytes>) -> (KeyRange, Option<KeyRange>) {
     let end = region_end.and_then(inner_bound).filter(|end| range.contains(end));
     let Some(Ok(part)) = end.map(|end| KeyRange::new(range.start().clone(), Some(end.clone())))
@@ -110,7 +112,8 @@ fn next_position(response: &RawExportResponse) -> Result<Option<(Family, Bytes)>
     }
 }
 
-/// Sends one step to stores at the same time. Returns those that took it, and the regions that they named, in order.
+/// Sends one step of a cut to all stores concurrently. Returns the stores that accepted it, and
+/// their regions in key order.
 async fn step(
     kv: &KvClient,
     stores: &[StoreId],
@@ -147,14 +150,15 @@ fn renew(kv: KvClient, stores: Vec<StoreId>, pin: u64) -> Arc<PinRenewal> {
 }
 
 impl BulkClient {
-    /// A view of the part of a range that lies in its first region. It has every write that was acknowledged before
-    /// this call. Go on with its [`remainder`](RawView::remainder).
+    /// A view of the part of a range that lies in its first region. It has every write that was
+    /// acknowledged before this call. Continue with its [`remainder`](RawView::remainder).
     pub async fn raw_view(&self, range: KeyRange) -> Result<RawView, BulkError> {
         self.view_from(Family::Default, range).await
     }
 
     async fn view_from(&self, family: Family, range: KeyRange) -> Result<RawView, BulkError> {
-        // Each attempt has a pin of its own, so that a late one cannot be taken for the one that is read.
+        // Each attempt has its own pin, so that a late attempt cannot be mistaken for the one being
+        // read.
         let request = |_: &Route| RawExportRequest {
             range: Some(bounds(&range)),
             pin: rand::random(),
@@ -204,8 +208,9 @@ impl BulkClient {
     /// A cut of the raw keys of a range. It has every write that was acknowledged before its
     /// [timestamp](RawCut::timestamp) was issued, and none that began after that.
     ///
-    /// Raw writes to the range wait meanwhile: for some milliseconds as a rule, and never for more than 800. Reads
-    /// and transactions go on. Stores that lead none of the range may be down.
+    /// Raw writes to the range wait meanwhile, usually for a few milliseconds and never for more
+    /// than 800. Reads and transactions continue. Stores that lead no part of the range may be
+    /// down.
     pub async fn raw_cut(&self, range: KeyRange) -> Result<RawCut, BulkError> {
         let (started, mut backoff) = (Instant::now(), Backoff::new(CUT_BACKOFF.0, CUT_BACKOFF.1));
         loop {
@@ -237,7 +242,8 @@ impl BulkClient {
             ..Default::default()
         };
         let stores = self.stores().await?;
-        // No write is held up for a store that is down, or for a cut that cannot succeed.
+        // Prepare first, so that no write is paused for a store that is down or for a cut that
+        // cannot succeed.
         let (stores, led) = step(kv, &stores, request(Step::Prepare), STORE_TIMEOUT).await;
         if let Some(gap) = first_gap(&led, range) {
             return Ok(Err(gap));
@@ -256,7 +262,7 @@ impl BulkClient {
         Ok(Ok(RawCut { client: self.clone(), pin, timestamp, regions: regions.into(), renewal }))
     }
 
-    /// What the stores still have of a cut that was [kept](RawCut::keep_for), which may be nothing.
+    /// Reopens a cut that was [kept](RawCut::keep_for). The stores may have lost part or all of it.
     pub async fn resume_cut(&self, id: u64, timestamp: Timestamp) -> Result<RawCut, BulkError> {
         let request = RawPinRequest { pin: id, step: Step::Resume.into(), ..Default::default() };
         let (stores, regions) =
@@ -272,7 +278,7 @@ impl BulkClient {
 }
 
 impl RawCut {
-    /// What [`BulkClient::resume_cut`] finds the cut by.
+    /// The id that [`BulkClient::resume_cut`] takes.
     pub fn id(&self) -> u64 {
         self.pin
     }
@@ -287,14 +293,14 @@ impl RawCut {
         first_gap(&self.regions, range).is_none()
     }
 
-    /// Has the stores keep the cut for so long after it is dropped or this process dies: 30 s at least, and a day
-    /// at most.
+    /// Makes the stores keep the cut for this long after it is dropped or this process dies: from
+    /// 30 s to a day.
     pub async fn keep_for(&self, time: Duration) {
         let ttl_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         self.send(Step::Renew, ttl_ms).await;
     }
 
-    /// Ends the cut now, for all who read it.
+    /// Releases the cut now, for all its readers.
     pub async fn release(&self) {
         self.send(Step::Release, 0).await;
     }
@@ -336,7 +342,7 @@ impl RawView {
         &self.range
     }
 
-    /// The part of the requested range behind them.
+    /// The rest of the requested range, beyond this view.
     pub fn remainder(&self) -> Option<KeyRange> {
         self.remainder.clone()
     }

@@ -1,4 +1,5 @@
-//! Regions, as far as bulk work needs them: the parts of a range for work in parallel, and splits before a load.
+//! Region operations for bulk work: partitioning a range for parallel work, and splitting before a
+//! load.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,19 +13,19 @@ use super::{BulkClient, BulkError, Renewal, Space, bounds, inner_bound};
 use crate::AdminClient;
 use crate::error::{ClientError, ErrorKind};
 
-/// Regions that one call lists.
+/// The most regions that one call lists.
 const MAX_PARTS: u32 = 4_096;
 
-/// Keys of one split request, and regions that are scattered together.
+/// The most keys in one split request, and the most regions that are scattered together.
 const MAX_SPLIT_KEYS: usize = 64;
 
-/// How often a split is asked for whose outcome is unknown.
+/// The most attempts of a split whose outcome is unknown.
 const MAX_SPLIT_ATTEMPTS: usize = 3;
 
-/// How long a group of new regions is waited for. A load can begin while they still move.
+/// How long to wait for a group of new regions to scatter. A load can begin while they still move.
 const SCATTER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The waits until placement has heard of new regions.
+/// The backoff while placement has not heard of new regions.
 const REPORT_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(10), Duration::from_millis(200));
 
@@ -34,8 +35,8 @@ pub struct MergeHold {
 }
 
 impl BulkClient {
-    /// The first parts of a range, about one for each region and at most `limit`. They follow each other without a
-    /// gap from its start, whatever placement knows. Go on from the end of the last.
+    /// Divides the beginning of a range into at most `limit` parts, about one for each region. The
+    /// parts have no gaps, even if placement's map does. Call again from the end of the last part.
     pub async fn partition(
         &self,
         space: Space,
@@ -66,13 +67,15 @@ impl BulkClient {
         Ok(parts)
     }
 
-    /// Splits regions at keys, and spreads the new ones over the stores. It may be repeated. A load works without
-    /// it, so a split that a store refuses is left out, and regions that do not move in time go on moving.
+    /// Splits regions at keys, and spreads the new regions over the stores. The call is safe to
+    /// repeat. A load also works without it, so a refused split is skipped, and regions that are
+    /// slow to move finish in the background.
     pub async fn split_and_scatter(&self, space: Space, keys: Vec<Bytes>) -> Result<(), BulkError> {
         let mut keys: Vec<Bytes> = keys.iter().map(|key| boundary(space, key)).collect();
         keys.sort_unstable();
         keys.dedup();
-        // By their starts. The last region of one request is split again by the next.
+        // The new regions by start key, because the next request splits the last region of this one
+        // again.
         let mut made = BTreeMap::new();
         for part in keys.chunks(MAX_SPLIT_KEYS) {
             let mut attempts = 1;
@@ -104,7 +107,7 @@ impl BulkClient {
             match timeout(SCATTER_TIMEOUT, self.scatter(group)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::warn!(%error, "new regions were not scattered"),
-                // The next ones would take as long. Balance spreads them.
+                // Later groups would be as slow, so leave them to the balancer.
                 Err(_) => break,
             }
         }
@@ -144,8 +147,8 @@ impl BulkClient {
     }
 }
 
-/// The boundary for a key. One that extends an encoded key would lie among the versions of that key, and keep
-/// transactions from writing it.
+/// The region boundary for a key. A boundary that extends an encoded key would fall among that
+/// key's versions, and keep transactions from writing it.
 fn boundary(space: Space, key: &Bytes) -> Bytes {
     let stored = space.stored(key);
     stored.slice(..memcomparable::length(&stored).unwrap_or(stored.len()))

@@ -1,5 +1,5 @@
-//! What placement keeps for backups and restores: its metadata, the ranges whose versions were deleted, the last
-//! good backup, and the marks of unfinished restores.
+//! Placement's records for backups and restores: its metadata, the ranges whose versions were
+//! deleted, the last good backup, and the marks of unfinished restores.
 
 use bytes::Bytes;
 use esker_model::{Feature, KeyRange, Timestamp};
@@ -15,13 +15,13 @@ use prost::Message;
 use super::{BulkClient, BulkError, Space};
 use crate::error::ClientError;
 
-/// Rules, or settings that clients share, in one request. Placement makes each durable by itself.
+/// The most rules or shared settings in one request. Placement persists each one separately.
 const MAX_ITEMS_PER_REQUEST: usize = 16;
 
 /// A range of transactional keys whose versions `KvDeleteRange` or `UnsafeDestroyRange` may have removed.
 ///
-/// No deletion shows that in an export. The range and the time may be wider than they were, so a backup copies the
-/// range again instead of clearing it.
+/// An export shows no deletion for these versions. The recorded range and interval may be wider
+/// than the real ones, so a backup copies the range again instead of clearing it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Bypass {
@@ -31,7 +31,7 @@ pub struct Bypass {
     pub began: Timestamp,
     /// Nothing was removed after this. It is in the future while the store has not reported the end.
     pub ended: Timestamp,
-    /// No version that was removed had been committed between this and `began`.
+    /// No removed version was committed between this timestamp and `began`.
     pub newest_lost: Timestamp,
 }
 
@@ -49,9 +49,9 @@ pub struct LastBackup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnfinishedRestore {
-    /// As it was given to [`BulkClient::begin_restore`].
+    /// The id given to [`BulkClient::begin_restore`].
     pub id: String,
-    /// What is restored.
+    /// The backup that is being restored.
     pub source: String,
     /// When it first began.
     pub began: Timestamp,
@@ -61,7 +61,8 @@ pub struct UnfinishedRestore {
 }
 
 impl UnfinishedRestore {
-    /// Whether it may write keys of this range. A restore of release 0.2.0 did not say which it writes.
+    /// Whether the restore may write keys of this range. A restore of release 0.2.0 did not record
+    /// its ranges.
     pub fn overlaps(&self, space: Space, range: &KeyRange) -> bool {
         self.fence.is_empty()
             || self
@@ -71,7 +72,7 @@ impl UnfinishedRestore {
     }
 }
 
-/// What a cluster knows of its backups and restores.
+/// A cluster's last backup and its unfinished restores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupStatus {
@@ -86,7 +87,7 @@ pub struct BackupStatus {
 pub struct Metadata(bulkpb::Metadata);
 
 impl Metadata {
-    /// A form that every later release reads.
+    /// Encodes the metadata in a form that every later release reads.
     pub fn encode(&self) -> Bytes {
         self.0.encode_to_vec().into()
     }
@@ -98,18 +99,18 @@ impl Metadata {
         })
     }
 
-    /// By id, from `DEFAULT` on.
+    /// The keyspaces in order of their ids, beginning with `DEFAULT`.
     pub fn keyspaces(&self) -> &[KeyspaceMeta] {
         &self.0.keyspaces
     }
 
-    /// Drops the other keyspaces.
+    /// Keeps only the keyspaces for which `is_kept` is true.
     pub fn retain_keyspaces(&mut self, is_kept: impl Fn(&KeyspaceMeta) -> bool) {
         self.0.keyspaces.retain(is_kept);
     }
 }
 
-/// Placement's refusal of a request's content, in its own words.
+/// Converts placement's refusal of a request's content, and keeps its message.
 fn declined(error: ClientError) -> BulkError {
     match error {
         ClientError::PlacementRefused { kind: ErrorType::InvalidValue, message, .. } => {
@@ -120,8 +121,9 @@ fn declined(error: ClientError) -> BulkError {
 }
 
 impl BulkClient {
-    /// The ranges that may have lost versions after a timestamp. Ask *after* an export: a deletion that it has met
-    /// was recorded before.
+    /// The ranges that may have lost versions after a timestamp. Call this *after* an export: a
+    /// deletion is recorded before it takes effect, so the result covers every deletion that the
+    /// export saw.
     ///
     /// # Errors
     /// [`BulkError::TooOld`] below the safe point, where records are dropped.
@@ -133,7 +135,7 @@ impl BulkClient {
         let read = |bypass: bulkpb::Bypass| {
             let keys = bypass.range.unwrap_or_default();
             Some(Bypass {
-                // Bounds between which no key lies have lost nothing.
+                // An empty range has lost nothing.
                 range: key_range(keys.start_key, keys.end_key).ok()?,
                 began: Timestamp(bypass.began_ts),
                 ended: Timestamp(bypass.ended_ts),
@@ -158,13 +160,14 @@ impl BulkClient {
         self.placement().restore_metadata(part).await.map(drop).map_err(declined)
     }
 
-    /// Sets the rules and settings of a backup. Returns a line for each that this cluster does not take: a rule that
-    /// its stores cannot meet, or another number of replicas. It may be repeated.
+    /// Sets the rules and settings of a backup. Returns one line for each item that this cluster
+    /// refuses: a rule that its stores cannot meet, or another number of replicas. It may be
+    /// repeated.
     pub async fn restore_settings(&self, metadata: &Metadata) -> Result<Vec<String>, BulkError> {
         let bulkpb::Metadata { rules, settings, shared_settings, .. } = metadata.0.clone();
         let mut parts = Vec::new();
         if let Some(mut rules) = rules {
-            // The rules of tools are set together. Those of commands are set one by one.
+            // Rules from the HTTP API are set together. Rules from `esker rule` are set one by one.
             let commanded = std::mem::take(&mut rules.rules);
             let are_commanded = rules.layers.is_empty();
             parts.push(bulkpb::Metadata { rules: Some(rules), ..Default::default() });
@@ -185,8 +188,8 @@ impl BulkClient {
         Ok(skipped)
     }
 
-    /// Has all timestamps from now on be later than this one, which applications may have stored in their values.
-    /// That cannot be taken back.
+    /// Makes all future timestamps later than this one, because applications may have stored it in
+    /// their values. This cannot be undone.
     ///
     /// # Errors
     /// [`BulkError::Declined`] for a timestamp that is more than a year ahead.
@@ -194,12 +197,12 @@ impl BulkClient {
         self.placement().advance_clock(past.0).await.map(drop).map_err(declined)
     }
 
-    /// Who owns which keys now.
+    /// The current table of key ownership.
     pub async fn ownership(&self) -> Result<Ownership, BulkError> {
         Ok(self.placement().ownership(false).await?.table.unwrap_or_default().into())
     }
 
-    /// Has the keyspace `DEFAULT` own its keys, as its first use does.
+    /// Makes the keyspace `DEFAULT` claim its keys, as its first use does.
     ///
     /// # Errors
     /// [`BulkError::Declined`] if plain keys lie in its range.
@@ -208,8 +211,8 @@ impl BulkClient {
         if reason.is_empty() { Ok(()) } else { Err(BulkError::Declined { reason }) }
     }
 
-    /// Marks a restore as unfinished, durably, and returns when stores serve its ranges only to
-    /// [a restore](Self::for_restore). A mark with this id stays as it is.
+    /// Durably marks a restore as unfinished, and waits until stores serve its ranges only to [a
+    /// restore](Self::for_restore). An existing mark with this id is kept.
     pub async fn begin_restore(
         &self,
         id: &str,
@@ -223,7 +226,8 @@ impl BulkClient {
         self.mark(id, MarkRestoreRequest { source, ranges, asked_ts, ..Default::default() }).await
     }
 
-    /// Notes that a restore has found its keys empty behind its fence. From now on all keys there are its own.
+    /// Records that a restore found its fenced ranges empty. From now on, every key in them belongs
+    /// to the restore.
     pub async fn confirm_restore(&self, id: &str) -> Result<(), BulkError> {
         self.mark(id, MarkRestoreRequest { begins_writing: true, ..Default::default() }).await
     }

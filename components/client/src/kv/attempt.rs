@@ -39,8 +39,8 @@ impl KvClient {
         self.call_region_at(At::Key, key, |_| request.clone()).await.map(|(_, response)| response)
     }
 
-    /// Sends the request that `make` returns to the region that lies `at` a key, until it gets a
-    /// response. Returns that region's route and the response.
+    /// Sends the request built by `make` to the region `at` a key, and retries until there is a
+    /// response. Returns the region's route and the response.
     pub(crate) async fn call_region_at<R: RegionRequest>(
         &self,
         at: At,
@@ -51,15 +51,16 @@ impl KvClient {
         let asked = self
             .call_region_with_state(at, &R::routing_key(key), key, make, &mut write_state)
             .await;
-        // A step is no outcome. Its transaction knows what the loss of one means.
+        // A lost step of a transaction is not reported as `OutcomeUnknown`. Only the transaction
+        // decides whether its outcome is unknown.
         asked.map_err(|error| match R::EFFECT {
             Effect::Step => error,
             _ => write_state.final_error(R::CALL, key, error),
         })
     }
 
-    /// The same for the region that lies `at` a routing key. Errors name `key`. Whether an attempt
-    /// may have been applied is noted in `write_state`, and not in the error.
+    /// Like [`call_region_at`](Self::call_region_at), with a separate routing key. Errors name
+    /// `key`. `write_state`, and not the error, records whether an attempt may have been applied.
     pub(crate) async fn call_region_with_state<R: RegionRequest>(
         &self,
         at: At,
@@ -115,8 +116,9 @@ impl KvClient {
         }
     }
 
-    /// Sends one request to the region's leader, after another replica if its context allows that.
-    /// The request is boxed, because each future on its way would hold two copies.
+    /// Sends one request to the region's leader. If the request's context allows a replica read,
+    /// another replica is tried first. The request is boxed, because each nested future would
+    /// otherwise hold two copies of it.
     pub(super) async fn attempt<R: RegionRequest>(
         &self,
         route: &Arc<Route>,
@@ -136,7 +138,7 @@ impl KvClient {
         self.send(route, key, request, timeout, write_state).await
     }
 
-    /// Sends one request to where `route` says, once, and not at all if `timeout` is zero. All
+    /// Sends one request along `route`, without retrying. Nothing is sent if `timeout` is zero. All
     /// attempts of one write share its `write_state`.
     pub(super) async fn send<R: RegionRequest>(
         &self,
@@ -254,7 +256,8 @@ impl KvClient {
                 }
                 note_ambiguous::<R>(write_state, &reason);
             }
-            // A refusal of this request in a batch, where the response has no other place for it.
+            // A size of zero marks the refusal of a batched request whose response has no other
+            // field for it.
             if error.raft_entry_too_large.is_some_and(|error| error.entry_size == 0) {
                 return Err(refused(error.message));
             }
@@ -269,7 +272,7 @@ impl KvClient {
         }
     }
 
-    /// Adds the route and the tag to what the caller has put into the request's context.
+    /// Adds the route and the write tag to the request's context.
     #[allow(clippy::boxed_local, reason = "the caller would keep the box while it waits")]
     fn address<R: RegionRequest>(
         &self,
@@ -294,8 +297,8 @@ impl KvClient {
         (*request).into()
     }
 
-    /// The failure of a request to a store that could not be asked. The leader has probably moved,
-    /// and the region's peers know that before placement does.
+    /// Handles a store that could not be reached by turning to the region's next peer. The leader
+    /// has probably moved, and the peers know that before placement does.
     fn retry_on_next_peer(&self, route: &Arc<Route>, reason: String) -> Failure {
         if self.shared.cache.try_next_peer(route, |store| self.poll_unreachable(store)) {
             self.refresh_route(route);
@@ -308,7 +311,7 @@ impl KvClient {
         self.shared.remote.poll_unreachable(store).is_some()
     }
 
-    /// The transport to a store in this process, or to one that there is a connection to.
+    /// The transport to a store that is in this process or already connected.
     fn open_transport(&self, store: StoreId) -> Option<Transport<'_>> {
         match self.shared.local.get(&store) {
             Some(service) => Some(Transport::Local(service)),
@@ -321,7 +324,7 @@ impl KvClient {
         self.shared.remote.connection(store).await.map(Transport::Remote)
     }
 
-    /// Corrects the cached view of a region, and returns how to go on.
+    /// Corrects the cached view of a region, and decides whether and when to retry.
     fn handle_region_error(
         &self,
         call: &'static str,
@@ -343,7 +346,7 @@ impl KvClient {
             });
         }
         if let Some(not_leader) = error.not_leader {
-            // An impossible peer is no hint.
+            // Ignore a malformed leader hint.
             let hint = optional_peer(not_leader.leader).ok().flatten();
             let hint = hint.filter(|leader| leader.id != route.leader.id);
             // The peers have yet to find out that their leader is gone.
@@ -367,12 +370,12 @@ impl KvClient {
         if let Some(mismatch) = error.epoch_not_match {
             cache.remove(route);
             let mut newer = false;
-            // An impossible region is no help, like a region that the store left out.
+            // Ignore malformed regions, as if the store had left them out.
             let current = mismatch.current_regions.into_iter();
             for current in current.filter_map(|current| Region::try_from(current).ok()) {
                 // The store that responded most likely still leads the parts. If not, it says so.
                 let leader = current.peer_on(route.leader.store).copied();
-                // A store that lags behind the cached view is no help. Placement is asked then.
+                // If the store's view is older than the cached one, ask placement instead.
                 let ahead = current.id != route.region.id || is_newer(&current, &route.region);
                 if let Some(leader) = leader.filter(|_| ahead) {
                     newer = true;
@@ -401,7 +404,7 @@ impl KvClient {
             || error.disk_full.is_some()
             || error.undetermined_result.is_some();
         if !stays {
-            // Not found, a key outside, another peer: the route is wrong.
+            // The region, the key or the peer did not match, so the route is wrong.
             cache.remove(route);
         }
         let reason = if error.message.is_empty() { "not served now".into() } else { error.message };
@@ -423,7 +426,7 @@ impl Transport<'_> {
         }
     }
 
-    /// Hands a request over, by a function call if the store is in this process. See
+    /// Sends a request, by a function call if the store is in this process. See
     /// [`Connection::send`].
     fn send<'a>(
         &'a self,
@@ -441,10 +444,9 @@ impl Transport<'_> {
     }
 }
 
-/// Refuses a request that every store would refuse. A request that is larger than a message would
-/// also end the stream that it shares with others. `size` counts keys and values, and may count what
-/// the protocol puts around them: that is less than the 32 bytes that a store counts for each
-/// mutation. Requests that write nothing are smaller than this by far.
+/// Refuses a write that every store would refuse as too large. Sending it could also end the stream
+/// that it shares with other requests. `size` may include the protocol's framing, which is less
+/// than the 32 bytes that a store counts for each mutation. Reads are far smaller than the limit.
 pub(super) fn check_size(call: &'static str, route: &Route, size: usize) -> Result<(), Failure> {
     if size <= MAX_COMMAND_BYTES {
         return Ok(());

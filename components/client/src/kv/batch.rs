@@ -28,21 +28,21 @@ use tonic::transport::Channel;
 use super::deadline::{ATTEMPT_TIMEOUT, Timeout};
 use super::send_error::SendError;
 
-/// Requests sent in one message.
+/// The most requests in one message.
 pub const MAX_REQUESTS_PER_BATCH: usize = 128;
 
 /// A message is sent once its requests have reached this size.
 const MAX_REQUEST_BATCH_BYTES: usize = 1 << 20;
 
-/// The largest request fits into a message together with those that gathered before it. A message
-/// that is too large cannot be sent, and that ends the stream for all requests on it. The last part
-/// is headroom for contexts, ids and lengths.
+/// The largest request must fit into a message together with the requests gathered before it. An
+/// oversized message would end the stream for all its requests. The last term is headroom for
+/// contexts, ids and lengths.
 const _: () = assert!(
     MAX_REQUEST_BATCH_BYTES + MAX_COMMAND_BYTES + (MAX_REQUESTS_PER_BATCH << 10)
         <= MAX_MESSAGE_BYTES
 );
 
-/// Requests to one store that may be in flight, including those that wait to be sent.
+/// The most requests in flight to one store, including those that wait to be sent.
 pub const MAX_IN_FLIGHT: usize = 4096;
 
 /// How long a store may take to accept the stream.
@@ -63,15 +63,15 @@ struct Pending {
 #[derive(Default)]
 struct Callers {
     by_id: FnvHashMap<u64, Caller>,
-    /// The ids of the requests that are not sent yet, and of those among them whose callers have gone.
+    /// The ids of the unsent requests, including those whose callers have given up.
     unsent: std::ops::Range<u64>,
     /// The highest id that the store has responded to.
     newest_completed: Option<u64>,
-    /// Of the task that sends, while it has nothing to send.
+    /// The waker of the sending task, while it has nothing to send.
     sender: Option<Waker>,
     /// Whether the last responses were for several callers.
     is_busy: bool,
-    /// Whether the unsent requests have waited for the runtime's other tasks.
+    /// Whether the sender has already yielded once, to let more requests gather.
     has_gathered: bool,
     /// Whether no more requests can come.
     is_closed: bool,
@@ -80,7 +80,7 @@ struct Callers {
 }
 
 struct Caller {
-    /// `None` once the store may have seen it.
+    /// The request, until it is sent. `None` once the store may have seen it.
     command: Option<Box<Batched>>,
     response_tx: oneshot::Sender<Result<BatchedReply, SendError>>,
 }
@@ -103,9 +103,8 @@ impl BatchStream {
         self.0.callers.lock().ended.clone()
     }
 
-    /// Sends a request and waits for its reply; `None` if the timeout passes first. If the caller stops
-    /// waiting before the request is on its way, the request is not sent. If it is on its way already,
-    /// `seen` is set.
+    /// Sends a request and waits for its reply, or returns `None` on a timeout. If the caller stops
+    /// waiting before the request is sent, it is never sent. Otherwise `seen` is set.
     pub(super) async fn send(
         &self,
         command: Box<Batched>,
@@ -139,7 +138,7 @@ impl BatchStream {
         assigned_id.store(id, Ordering::Relaxed);
         let guard = CallerGuard { id, pending: &self.0, seen };
         let response = response_rx.await;
-        // Whoever has responded has taken the caller off the list.
+        // The task that delivered the response has already removed the caller from the list.
         std::mem::forget(guard);
         response.map_err(|_| SendError::Unknown("the stream has ended".into()))?
     }
@@ -155,12 +154,13 @@ impl Drop for BatchStream {
     }
 }
 
-/// A request whose response is overdue on a stream that still moves bytes. It goes on waiting if the
-/// link holds it up, and gives up if the store does: another peer may lead its region by now.
+/// A request whose response is overdue on a stream that still moves bytes. It keeps waiting if a
+/// slow link delays it. It gives up if the store delays it, because another peer may lead the
+/// region by now.
 struct Overdue {
-    /// When the store has had the request for long enough to have its response ready.
+    /// The time by which the store should have its response ready.
     ready_by: Instant,
-    /// The id of the first request that was made after that.
+    /// The id of the first request made after `ready_by`.
     first_later_id: Option<u64>,
 }
 
@@ -169,8 +169,8 @@ impl Overdue {
         Overdue { ready_by: Instant::now(), first_later_id: None }
     }
 
-    /// Whether the store holds up the request with this id. A store begins requests in their order, and
-    /// sends the responses that are ready before it begins further ones.
+    /// Whether the store, and not the link, delays the request with this id. A store starts
+    /// requests in order, and sends the responses that are ready before it starts more.
     fn poll_stuck(&mut self, id: u64, callers: &Callers) -> bool {
         let now = Instant::now();
         if callers.newest_completed <= Some(id) {
@@ -292,14 +292,15 @@ impl Pending {
     fn poll_batch(&self, context: &mut Context<'_>) -> Poll<Option<BatchCommandsRequest>> {
         let mut callers = self.callers.lock();
         let count = callers.unsent.size_hint().0.min(MAX_REQUESTS_PER_BATCH);
-        // Callers are woken together, and run one after another. Each would cost a message.
+        // Callers are woken together but run one after another. Without a pause here, each would
+        // send its own message.
         let has_company = callers.is_busy || callers.by_id.len() > count;
         if (1..MAX_REQUESTS_PER_BATCH).contains(&count)
             && has_company
             && !std::mem::replace(&mut callers.has_gathered, true)
         {
             drop(callers);
-            // It has this task woken after the others that can run.
+            // Polling `yield_now` once schedules this task behind the other runnable ones.
             let _ = pin!(yield_now()).poll(context);
             return Poll::Pending;
         }

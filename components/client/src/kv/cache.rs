@@ -20,7 +20,7 @@ pub const MAX_CACHED_REGIONS: usize = 1 << 16;
 pub(crate) struct Route {
     pub(crate) region: Region,
     pub(crate) leader: Peer,
-    /// Peers in a row that could not be reached since placement was last asked.
+    /// The number of consecutive unreachable peers since the last lookup at placement.
     failures: usize,
     /// When a peer first said that the region has no leader, and when one last did.
     leaderless: Option<(Instant, Instant)>,
@@ -31,7 +31,8 @@ impl Route {
         Route { region, leader, failures: 0, leaderless: None }
     }
 
-    /// Whether the leader is among the region's peers. One that another peer has named may be newer than these.
+    /// Whether the leader is among the region's cached peers. A leader named by another peer may
+    /// have joined since.
     fn names_own_peer(&self) -> bool {
         self.region.peer(self.leader.id).is_some()
     }
@@ -72,8 +73,8 @@ impl RegionCache {
         route.contains_below(bound).then(|| Arc::clone(route))
     }
 
-    /// Caches a region in place of all that it overlaps. An older view of a region than the known
-    /// one is ignored, because responses may overtake each other.
+    /// Caches a region, and evicts all regions that it overlaps. A view older than the cached one
+    /// is ignored, because responses may arrive out of order.
     pub(super) fn insert(&self, route: Route) -> Arc<Route> {
         let route = Arc::new(route);
         let mut routes = self.routes.write();
@@ -91,7 +92,8 @@ impl RegionCache {
             routes.remove(&start);
         }
         if routes.len() >= MAX_CACHED_REGIONS {
-            // Any region will do, as long as it is cheap to find. If it is needed, it comes back.
+            // Evict the entry that is cheapest to find. If it is needed again, it is looked up
+            // again.
             routes.pop_first();
         }
         debug_assert!(overlapping(&routes, &route.region.range).is_empty(), "routes overlap");
@@ -114,8 +116,8 @@ impl RegionCache {
         self.replace(route, Route::new(route.region.clone(), leader));
     }
 
-    /// Goes on to the next of a region's peers when a peer cannot be reached. Returns whether all peers
-    /// have been tried, so that placement is to be asked.
+    /// Turns to the region's next peer, because one is unreachable. Returns true once all peers
+    /// have been tried, and the caller should ask placement.
     #[must_use]
     pub(super) fn try_next_peer(
         &self,
@@ -128,9 +130,10 @@ impl RegionCache {
         failures == 0 || !route.names_own_peer()
     }
 
-    /// Goes on to the next of a region's peers when a peer knows no leader that can be reached: the peers
-    /// know how an election ends before placement does, and placement may have one of its own. Returns whether
-    /// it takes longer than an election, so that placement is to be asked.
+    /// Turns to the region's next peer, because one knows no reachable leader. The peers learn the
+    /// result of an election before placement does, and placement may be holding an election
+    /// itself. Returns true once this has lasted longer than an election, and the caller should ask
+    /// placement.
     #[must_use]
     pub(super) fn await_leader(
         &self,
@@ -169,8 +172,7 @@ impl RegionCache {
     }
 }
 
-/// The peer that comes after the one that was asked, and that is not on a lost store if there is such a
-/// peer.
+/// The peer after the one just tried, skipping unreachable stores if possible.
 fn next_peer(route: &Route, unreachable: impl Fn(StoreId) -> bool) -> Peer {
     let peers = &route.region.peers;
     let next =
@@ -185,7 +187,7 @@ fn overlapping(routes: &BTreeMap<Bytes, Arc<Route>>, range: &KeyRange) -> Vec<By
     routes
         .range::<[u8], _>((Bound::Unbounded, end))
         .rev()
-        // Going down from the end, the first region that lies wholly below the range is the last.
+        // Walk down from the end, and stop at the first region that lies wholly below the range.
         .take_while(|(_, known)| known.region.range.is_above(range.start()))
         .map(|(start, _)| start.clone())
         .collect()
@@ -293,7 +295,7 @@ mod tests {
         now += MAX_ELECTION_TIME;
         assert!(!cache.await_leader(&cache.get(b"a").expect("known"), now, lost));
         assert_eq!(asked(), Some(3));
-        // It does not end.
+        // This election does not end.
         for turn in 1..=10 {
             now += MAX_ELECTION_TIME / 10;
             let is_overdue = cache.await_leader(&cache.get(b"a").expect("still known"), now, lost);

@@ -1,8 +1,9 @@
 //! The pool of connections to stores in other processes.
 //!
-//! Nobody waits for a store that cannot be reached. Its regions have peers on other stores, and those know
-//! when they have elected another leader. Placement, which knows whether the store has moved, may be
-//! electing a leader itself. So a connection that broke is opened again while requests go elsewhere.
+//! No request waits for an unreachable store. Its regions have peers on other stores, which know
+//! when they have elected a new leader. Placement knows whether the store has moved, but may be
+//! electing a leader itself. So a broken connection is reopened in the background while requests go
+//! elsewhere.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -34,7 +35,7 @@ use super::send_error::SendError;
 use crate::error::ClientError;
 use crate::placement::PlacementClient;
 
-/// How soon after a store could not be reached it is tried again, if somebody asks for it.
+/// The shortest interval between attempts to reconnect to an unreachable store.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A connection and the stream on it.
@@ -80,7 +81,7 @@ impl Connection {
         }
     }
 
-    /// Sends a request that has no place in a batch.
+    /// Sends a request that `BatchCommands` cannot carry, as a call of its own.
     async fn send_alone(
         &self,
         request: Box<Request>,
@@ -124,7 +125,8 @@ impl ConnectionPool {
         }
     }
 
-    /// The connection to a store. Only the first one is waited for, and only once if the store is silent.
+    /// The connection to a store. Callers wait only for the first attempt to connect, so a silent
+    /// store delays them once.
     pub(super) async fn connection(
         self: &Arc<Self>,
         store: StoreId,
@@ -141,8 +143,8 @@ impl ConnectionPool {
         if let Some(known) = known() {
             return known;
         }
-        // This goes on when the caller gives up. To find out that a store does not respond takes
-        // longer than one attempt of a request. So nobody would find it out, and every caller would
+        // The task continues when the caller gives up. Detecting a silent store takes longer than
+        // one attempt of a request, so otherwise it would never be detected, and every caller would
         // wait.
         let stores = Arc::clone(self);
         let connected = tokio::spawn(async move {
@@ -153,7 +155,7 @@ impl ConnectionPool {
         connected.await.unwrap_or_else(|ended| Err(SendError::NotSent(ended.to_string())))
     }
 
-    /// Connects, and notes what came of it.
+    /// Connects, and records the result.
     async fn connect(self: &Arc<Self>, store: StoreId) -> Result<Arc<Connection>, SendError> {
         let connected = self.try_to_connect(store).await;
         let mut lost = self.lost.lock();
@@ -162,7 +164,8 @@ impl ConnectionPool {
                 self.connections.write().insert(store, connection.clone());
                 lost.remove(&store);
             }
-            // Nothing says that the store is unreachable. The next request may try again.
+            // These errors do not show that the store is unreachable, so the next request may try
+            // again.
             Err(SendError::Final(_) | SendError::Refused(_)) if !lost.contains_key(&store) => {}
             Err(error) => {
                 let retry_at = Some(Instant::now() + RECONNECT_INTERVAL);
@@ -173,7 +176,7 @@ impl ConnectionPool {
     }
 
     async fn try_to_connect(&self, store: StoreId) -> Result<Arc<Connection>, SendError> {
-        // Asked again each time, because a store may have moved.
+        // Look the address up for every connection, because a store may have moved.
         let described = match self.placement.locate_store(store).await {
             Ok(found) => found,
             // A region's peers may name a store before placement knows it.
@@ -221,7 +224,7 @@ impl ConnectionPool {
         }
     }
 
-    /// Why a store cannot be reached that was reached before, or tried. Starts a reconnect in the
+    /// Why a store is known to be unreachable, or `None` if it is not. Starts a reconnect in the
     /// background when one is due.
     pub(super) fn poll_unreachable(self: &Arc<Self>, store: StoreId) -> Option<String> {
         if self.open(store).is_some() {
@@ -249,10 +252,11 @@ impl ConnectionPool {
 }
 
 impl super::KvClient {
-    /// Sends a request to a store in another process, once, and without a time limit. Stores ask each other so.
+    /// Sends a request to a store in another process, without a retry or a time limit. Stores use
+    /// this to call each other.
     ///
     /// # Errors
-    /// Why there is no reply.
+    /// The reason why no reply arrived.
     #[doc(hidden)]
     pub async fn send_to_store(&self, store: StoreId, request: Request) -> Result<Reply, String> {
         let connection =

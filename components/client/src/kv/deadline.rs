@@ -3,11 +3,11 @@
 //! | limit | counts |
 //! |---|---|
 //! | an attempt's [`Timeout`] | silence: it does not end while a large request or response moves |
-//! | the default deadline | the time without progress. It begins anew with each step that succeeds |
+//! | the default deadline | the time without progress. It restarts with each step that succeeds |
 //! | a deadline that the program has set | all the time of one [`Operation`], whatever its steps |
 //!
-//! The start of an operation is a task-local value. So every step finds it, however deep it is
-//! nested, and the work that an operation leaves to another task is not bound by it.
+//! The start of an operation is a task-local value. So every nested step finds it, and work that
+//! the operation hands to another task is not bound by it.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -24,7 +24,8 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(20);
 
 /// How long a store may be silent before the client looks for the leader again.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How much longer it may be silent for each MiB of a request, which its followers have to receive too.
+/// The additional timeout for each MiB of a request, because the leader must also send it to its
+/// followers.
 const TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 
 /// How often an overdue attempt checks whether it still has a reason to wait.
@@ -53,7 +54,7 @@ impl KvClient {
         }))
     }
 
-    /// From when the deadline counts for a step that begins now.
+    /// When the deadline started to count, for a step that begins now.
     pub(crate) fn deadline_start(&self) -> Instant {
         self.operation().0.unwrap_or_else(Instant::now)
     }
@@ -88,7 +89,7 @@ impl KvClient {
         })
     }
 
-    /// The same client for work that no caller waits for, which a short deadline must not end.
+    /// Adapts the client for background work, which a caller's short deadline must not end.
     pub(crate) fn for_background(mut self) -> Self {
         (self.deadline, self.is_deadline_fixed) = (DEFAULT_DEADLINE, false);
         self
@@ -98,13 +99,13 @@ impl KvClient {
 /// How long one attempt may take.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeout {
-    /// Without a sign that its request or response is on the way.
+    /// The longest time without a sign that the request or its response is moving.
     pub(super) silence: Duration,
-    /// In all. It is no shorter than `silence`.
+    /// The longest time in total. It is no shorter than `silence`.
     pub(super) total: Duration,
 }
 
-/// The timeout of an attempt that carries so many bytes.
+/// The timeout of an attempt whose request has this many bytes.
 pub(crate) fn attempt_timeout(bytes: usize) -> Timeout {
     let mibs = u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
     Timeout::of_silence(ATTEMPT_TIMEOUT + TIMEOUT_PER_MIB * mibs)
@@ -122,7 +123,7 @@ impl Timeout {
         Timeout { silence, total: Duration::MAX }
     }
 
-    /// What is left when so much time has been spent on something else.
+    /// The timeout that remains after `spent` has passed.
     pub(super) fn after(self, spent: Duration) -> Self {
         Timeout {
             silence: self.silence.saturating_sub(spent),
@@ -130,9 +131,9 @@ impl Timeout {
         }
     }
 
-    /// Waits for a response; `None` if the timeout passes first. `last_activity` is asked only once
-    /// the response is overdue. It returns when bytes last moved that the response may be among or
-    /// behind, or `None` if there is no reason to wait.
+    /// Waits for a response, or returns `None` on a timeout. `last_activity` is called only once
+    /// the response is overdue. It returns when the link last moved bytes of this response or of
+    /// one ahead of it, or `None` if there is no reason to keep waiting.
     pub(super) async fn wait<F: Future>(
         self,
         mut response: Pin<&mut F>,
@@ -160,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    /// When an attempt gives up whose bytes move for so many seconds.
+    /// When an attempt gives up, if its link is active for this many seconds.
     async fn gives_up_after(timeout: Timeout, active_s: u64) -> Duration {
         let started = Instant::now();
         let last = || Some(Instant::now().min(started + Duration::from_secs(active_s)));

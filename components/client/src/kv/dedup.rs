@@ -1,13 +1,12 @@
 //! Write deduplication, the client's side: request ids (write tags) that make a retry safe, and the
 //! state of a write over its attempts.
 //!
-//! An attempt whose outcome is unknown may be applied at any time: before the next attempt, after
-//! it, or after other writes that came later. So all attempts of one write carry one tag, and the
-//! region keeps the tags of the writes that it applied in its deduplication table. It carries out
-//! the first attempt that it meets and no other. Where that table no longer holds everything that
-//! was applied since the tag's *horizon*, it refuses. The horizon is an index of the region's log
-//! that had been applied before the first attempt was sent. The write can be in the log only behind
-//! the horizon.
+//! An attempt whose outcome is unknown may be applied at any time, even after later writes. So all
+//! attempts of one write carry the same tag, and each region keeps the tags of applied writes in
+//! its deduplication table. The region applies the first attempt that it sees, and no other. A tag
+//! has a *horizon*: a log index that the region had applied before the first attempt was sent, so
+//! the write can only lie after it. If the table no longer covers everything since the horizon, the
+//! region refuses the write.
 //!
 //! Horizons come with the responses to tagged writes and with that refusal. So a client that writes
 //! to a region knows a fresh horizon. Without one, 0 is enough until the region has trimmed its
@@ -17,8 +16,8 @@
 //!
 //! - a store that does not deduplicate writes;
 //! - a region whose table has been trimmed past the horizon;
-//! - a split or a merge that put the key into another region. Its log is its own, so its indexes are
-//!   not comparable, and it does not know what the region before it applied.
+//! - a split or a merge that moved the key into another region. That region has its own log, so its
+//!   indexes are not comparable, and it does not know which writes the former region applied.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -36,8 +35,8 @@ use crate::error::ClientError;
 pub(super) struct TagSource {
     client: u64,
     next: AtomicU64,
-    /// For each region, an index that its log has applied. A region's log goes on through its
-    /// splits, and its id is never given to another region.
+    /// For each region, an index that it has applied. This stays valid, because a region keeps its
+    /// log through splits, and its id is never reused.
     horizons: RwLock<FnvHashMap<RegionId, AtomicU64>>,
 }
 
@@ -52,10 +51,11 @@ impl TagSource {
         self.horizons.read().get(&region).map_or(0, |known| known.load(Ordering::Relaxed))
     }
 
-    /// Records a response of the region that its log has been applied up to this index.
+    /// Records that the region has applied its log up to this index.
     pub(super) fn advance_horizon(&self, region: RegionId, index: u64) {
         if let Some(known) = self.horizons.read().get(&region) {
-            // The writes of one entry bring the same index, and only the first has to change it.
+            // All writes in one log entry report the same index, so only the first needs to store
+            // it.
             if known.load(Ordering::Relaxed) < index {
                 known.fetch_max(index, Ordering::Relaxed);
             }
@@ -63,7 +63,8 @@ impl TagSource {
         }
         let mut horizons = self.horizons.write();
         if horizons.len() >= MAX_CACHED_REGIONS {
-            // A horizon that is needed comes back, at the cost of a refusal for each region.
+            // A dropped horizon is learned again when needed, at the cost of one refusal for each
+            // region.
             horizons.clear();
         }
         horizons.entry(region).or_default().fetch_max(index, Ordering::Relaxed);
@@ -84,7 +85,7 @@ impl TagSource {
 /// The state of one write over all its attempts. Each attempt makes the same changes to one region.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WriteState {
-    /// Drawn when the write is sent first, because reads need none.
+    /// Assigned when the write is first sent, because reads need none.
     sequence: Option<u64>,
     /// The region that the write was sent to, and the horizon that went with it.
     first: Option<(RegionId, u64)>,
@@ -93,8 +94,8 @@ pub(crate) struct WriteState {
 }
 
 impl WriteState {
-    /// The tag for the next attempt; `None` where the attempt would not be recognised as the same
-    /// write.
+    /// The tag for the next attempt, or `None` if the region would not recognise the attempt as the
+    /// same write.
     pub(super) fn tag(&mut self, tags: &TagSource, region: RegionId) -> Option<WriteTag> {
         let (_, horizon) = match self.first {
             Some(first) if first.0 == region => first,
@@ -123,8 +124,8 @@ impl WriteState {
         self.unknown.as_deref()
     }
 
-    /// The error of a call that ends with `error`. That is the outcome only if nothing can have
-    /// happened.
+    /// The final error of a call that failed with `error`. It becomes `OutcomeUnknown` if any
+    /// attempt may have been applied.
     pub(super) fn final_error(
         &self,
         call: &'static str,
@@ -138,7 +139,7 @@ impl WriteState {
     }
 }
 
-/// The outcome of a call that ends with `error` after something may have happened.
+/// Turns `error` into `OutcomeUnknown`, for a call of which a part may have been applied.
 pub(crate) fn unknown(call: &'static str, key: &[u8], error: ClientError) -> ClientError {
     let reason = match error {
         ClientError::OutcomeUnknown { .. } => return error,

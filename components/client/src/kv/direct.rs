@@ -1,4 +1,4 @@
-//! Requests for a store itself, whichever regions it leads.
+//! Requests addressed to a store, and not to one of its regions.
 
 use std::sync::atomic::AtomicBool;
 
@@ -13,7 +13,7 @@ use super::{KvClient, local};
 
 /// Why a store gave no response.
 pub(crate) enum NoResponse {
-    /// It may give one later.
+    /// The store did not respond, and a later attempt may succeed.
     Unreachable(String),
     /// It would refuse the request again.
     Refused(String),

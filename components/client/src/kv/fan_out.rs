@@ -22,19 +22,19 @@ pub(crate) struct Part<T> {
     pub(crate) write_state: WriteState,
 }
 
-/// What became of the items of an operation. Those that are in none of its parts had no effect, and
+/// The results of an operation's items. An item that is in none of these parts had no effect, and
 /// never will.
 pub(crate) struct FanOut<T, Response> {
     pub(crate) completed: Vec<(Part<T>, Response)>,
-    /// Parts without a response, of which an attempt may have been applied.
+    /// Parts without a response that may have been applied.
     pub(crate) lost: Vec<Part<T>>,
     /// Why not all items have completed.
     pub(crate) error: Option<ClientError>,
 }
 
 impl KvClient {
-    /// Writes all items: see [`fan_out`](Self::fan_out). A write of which a part may have
-    /// happened fails with [`ClientError::OutcomeUnknown`].
+    /// Writes all items: see [`fan_out`](Self::fan_out). If a part may have been written, a failure
+    /// is reported with [`ClientError::OutcomeUnknown`].
     pub(super) async fn by_region<T: Clone + Send, R: RegionRequest>(
         &self,
         items: Vec<T>,
@@ -95,7 +95,8 @@ impl KvClient {
                 })
             };
             let mut unsent = parts.into_iter();
-            // `FuturesUnordered` wakes its task after polling all its futures, and that wakes another thread.
+            // A plain vector, because `FuturesUnordered` wakes its task after polling all its
+            // futures, and that wakes another thread.
             let mut in_flight = Vec::new();
             for part in unsent.by_ref().take(MAX_CONCURRENT_REGIONS) {
                 in_flight.push(send(part, &attempts));
@@ -117,16 +118,18 @@ impl KvClient {
                         return done;
                     }
                     Some(Err(Failure::Final(error))) => {
-                        // The requests in flight are waited for, because nothing may be written
-                        // after an error that promises that nothing was.
+                        // Wait for the requests in flight: an error that promises no effect must
+                        // not be followed by a write.
                         ending.store(true, Ordering::Relaxed);
-                        // One part that may have been written outweighs another that was refused.
+                        // An unknown outcome of one part takes precedence over the refusal of
+                        // another.
                         let is_unknown = matches!(error, ClientError::OutcomeUnknown { .. });
                         if done.error.is_none() || is_unknown {
                             done.error = Some(error);
                         }
                     }
-                    // The first, because those that the deadline interrupts say less.
+                    // Keep the first reason, because later attempts may only say that the deadline
+                    // interrupted them.
                     Some(Err(Failure::Again(retry))) => _ = again.get_or_insert(retry),
                     None => {}
                 }
@@ -147,9 +150,9 @@ impl KvClient {
     }
 
     /// Partitions sorted items into parts, and finds the current regions of the parts that may have
-    /// been written. Those stay as they were, because their tags stand for them as a whole. Only a
-    /// step of a transaction, which needs no tag, is partitioned again. On failure, and when this
-    /// future is dropped, all items stay where they were.
+    /// been written. Such a part keeps its items, because its write tag covers it as a whole. Only
+    /// a transaction's steps, which need no tag, are partitioned again. If this fails or is
+    /// dropped, no item has moved.
     async fn assign_parts<T: Clone, R: RegionRequest>(
         &self,
         left: &mut Vec<T>,

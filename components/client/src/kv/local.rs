@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::send_error::SendError;
 
-/// A call that kept its thread for longer yields at once. Tokio's budget lets 128 calls pass between
-/// two yields, which suits only short ones.
+/// A call that kept its thread for longer than this yields at once. Tokio's budget allows 128 calls
+/// between two yields, which suits only short calls.
 const MAX_TIME_WITHOUT_YIELD: Duration = Duration::from_micros(100);
 
 /// Carries out a request. `seen` is set once the store has it.

@@ -1,9 +1,9 @@
 //! Region lookups. A key flows in, and the route of its region flows out: from the cache, or else from
 //! placement.
 //!
-//! A lookup takes one of [`LOOKUP_PERMITS`], and then checks the cache again. So thousands of requests that
-//! miss the same few regions share the results of the first lookups. No lookup depends on another: it goes on
-//! without a permit after [`MAX_PERMIT_WAIT`].
+//! A lookup takes one of [`LOOKUP_PERMITS`], and then checks the cache again. So thousands of
+//! requests that miss the same few regions share the results of the first lookups. A stalled lookup
+//! cannot block the others, because each proceeds without a permit after [`MAX_PERMIT_WAIT`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,19 +15,21 @@ use super::{Failure, KvClient, Retry, Wait};
 use crate::error::{ClientError, ErrorKind, show};
 use crate::placement::RegionInfo;
 
-/// Shared by a client and its clones. Enough for the lookups of different regions to overlap.
+/// The most concurrent lookups of a client and its clones. It is enough for lookups of different
+/// regions to overlap.
 pub(super) const LOOKUP_PERMITS: usize = 64;
-/// Regions that are looked up in the background at a time. Others are when their peers fail again.
+/// The most concurrent background lookups. Further regions are looked up when their peers fail
+/// again.
 const MAX_REFRESHES: usize = 256;
-/// Longer than placement usually takes. A permit is held for much longer if placement does not know the
-/// region, or if the caller has stopped polling its request.
+/// How long a lookup waits for a permit. This is longer than placement usually takes. A permit is
+/// held much longer if placement does not know the region, or if the caller has stopped polling its
+/// request.
 const MAX_PERMIT_WAIT: Duration = Duration::from_millis(100);
 
-/// Longer than any key and any bound of a region. Filled with the highest byte, such a key is above all
-/// of them.
+/// Longer than any key or region boundary, so that this many `0xff` bytes sort above all of them.
 const ABOVE_ALL_KEYS_BYTES: usize = 10 << 10;
 
-/// Which region belongs to a key.
+/// How a key selects a region.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum At {
     /// The region that holds the key.
@@ -54,7 +56,7 @@ impl KvClient {
         }
     }
 
-    /// The region after a miss of the cache.
+    /// Looks up a region after a cache miss.
     pub(super) async fn look_up(&self, at: At, key: &Bytes) -> Result<Arc<Route>, Failure> {
         let _permit = tokio::time::timeout(MAX_PERMIT_WAIT, self.shared.lookups.acquire()).await;
         match self.cached_route(at, key) {
@@ -77,7 +79,7 @@ impl KvClient {
         let route = self.cache_route(found, &asked)?;
         let is_wanted = match at {
             At::Key => route.contains(key),
-            // There may have been a split or a merge between the two questions.
+            // A split or a merge may have happened between the two lookups.
             At::Below => route.contains_below(key),
         };
         if is_wanted { Ok(route) } else { Err(again("placement's regions were changing".into())) }
@@ -90,7 +92,8 @@ impl KvClient {
             let (kind, key) = (ErrorKind::Unavailable, Some(Bytes::copy_from_slice(key)));
             return Err(Failure::Final(ClientError::Other { kind, message, key }));
         };
-        // Without a known leader any peer will do, because each peer knows better than placement.
+        // If placement knows no leader, try any peer, because the peers learn of a new leader
+        // first.
         let Some(leader) = found.leader.or_else(|| found.region.peers.first().cloned()) else {
             return Err(again(format!("region {} has no peers yet", found.region.id)));
         };
@@ -106,8 +109,8 @@ impl KvClient {
         self.shared.cache.insert(route)
     }
 
-    /// Looks up a region whose peers have named no leader, in the background. The route stays in use until placement
-    /// responds, because the peers may be back before it is.
+    /// Looks up, in the background, a region whose peers have named no leader. The old route stays
+    /// in use meanwhile, because the peers may recover before placement does.
     pub(super) fn refresh_route(&self, route: &Arc<Route>) {
         let mut refreshing = self.shared.refreshing.lock();
         if refreshing.len() == MAX_REFRESHES || !refreshing.insert(route.region.id) {
@@ -118,7 +121,8 @@ impl KvClient {
             let key = route.region.range.start();
             let found = client.shared.placement.region_by_key(key.clone()).await;
             if !matches!(found, Err(ClientError::PlacementUnreachable { .. })) {
-                // First, because a region that was recovered may have an older epoch.
+                // Remove the old route first, because a region has an older epoch after an unsafe
+                // recovery.
                 client.shared.cache.remove_region(&route.region);
                 let _ = found.map(|found| client.cache_route(found, key));
             }

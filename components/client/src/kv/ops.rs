@@ -17,13 +17,13 @@ use super::request::RegionRequest;
 use super::{Failure, FanOut, KvClient, check_range};
 use crate::error::ClientError;
 
-/// Pairs asked for in one request of a scan.
+/// The most pairs that a scan fetches in one request.
 pub(crate) const MAX_SCAN_PAGE: u32 = 1024;
 
 /// A key and its value.
 pub type Pair = (Bytes, Bytes);
 
-/// What a compare-and-swap did.
+/// The result of a compare-and-swap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swap {
     /// Whether the value was the expected one, and is now the new one.
@@ -32,14 +32,14 @@ pub struct Swap {
     pub previous: Option<Bytes>,
 }
 
-/// How long a key has left.
+/// The remaining time to live of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyTtl {
     /// The key does not exist.
     NotFound,
-    /// The value stays.
+    /// The value never expires.
     Never,
-    /// The value disappears after so long, in whole seconds.
+    /// The value expires after this time, in whole seconds.
     Left(Duration),
 }
 
@@ -53,7 +53,7 @@ impl KvClient {
         Ok((!response.not_found).then_some(response.value))
     }
 
-    /// Writes a value that stays, in place of any value that the key has.
+    /// Writes a value that never expires, replacing any value that the key has.
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -62,8 +62,8 @@ impl KvClient {
         self.put_with_ttl(key, value, 0).await
     }
 
-    /// Writes a value that disappears after `ttl` seconds; 0 means never. The time begins when a
-    /// store takes the request, and is rounded up to a whole second.
+    /// Writes a value that expires after `ttl` seconds; 0 means never. The time begins when a store
+    /// takes the request, and is rounded up to a whole second.
     pub async fn put_with_ttl(
         &self,
         key: impl Into<Bytes>,
@@ -87,7 +87,7 @@ impl KvClient {
         self.call_region(&key, request).await.map(|_| ())
     }
 
-    /// How long a key has left.
+    /// The remaining time to live of a key.
     pub async fn get_ttl(&self, key: impl Into<Bytes>) -> Result<KeyTtl, ClientError> {
         let key = key.into();
         let request = RawGetKeyTtlRequest { key: key.clone(), ..Default::default() };
@@ -99,13 +99,13 @@ impl KvClient {
         })
     }
 
-    /// Writes `value` if the key's value is `expected` (`None`: if there is none), in one step. The
-    /// new value stays, even where the previous one had a time to live.
+    /// Atomically writes `value` if the key's value is `expected`, where `None` means that the key
+    /// has no value. The new value never expires, even if the previous one had a time to live.
     ///
-    /// It is not sent again once it may have been applied, because the repetition could find the
-    /// value that the first attempt wrote. So [`ClientError::OutcomeUnknown`] is to be expected
-    /// more often than from other writes. Where no value is written twice, a second swap
-    /// settles it, unless somebody else has written since:
+    /// The request is not retried once it may have been applied, because the retry could find the
+    /// first attempt's value. So [`ClientError::OutcomeUnknown`] is more common than for other
+    /// writes. If no value is ever written twice, a second swap settles the outcome, unless another
+    /// client has written since:
     ///
     /// ```no_run
     /// # use esker_client::{ClientError, KvClient};
@@ -141,8 +141,9 @@ impl KvClient {
         self.compare_and_swap_with_ttl(key, expected, value, 0).await
     }
 
-    /// [`compare_and_swap`](Self::compare_and_swap) for a value that disappears after `ttl` seconds,
-    /// as in [`put_with_ttl`](Self::put_with_ttl). A swap that fails leaves the time to live as it is.
+    /// [`compare_and_swap`](Self::compare_and_swap) for a value that expires after `ttl` seconds,
+    /// as in [`put_with_ttl`](Self::put_with_ttl). A swap that fails leaves the time to live as it
+    /// is.
     pub async fn compare_and_swap_with_ttl(
         &self,
         key: impl Into<Bytes>,
@@ -164,8 +165,8 @@ impl KvClient {
         Ok(Swap { swapped: response.succeed, previous })
     }
 
-    /// The pairs of those keys that exist, in key order, each once. They are not read at one moment,
-    /// unless they lie in one region and have less than 1 MiB together.
+    /// The pairs of the keys that exist, in key order and without duplicates. The read is atomic
+    /// only if the keys lie in one region and the result is smaller than 1 MiB.
     pub async fn batch_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, ClientError> {
         self.operation().run(self.get_pages(keys)).await
     }
@@ -196,8 +197,7 @@ impl KvClient {
     /// [`ClientError::OutcomeUnknown`] may also mean that some pairs were written. Any other error
     /// means that none was.
     pub async fn batch_put(&self, mut pairs: Vec<Pair>) -> Result<(), ClientError> {
-        // The parts of a batch are sent at the same time, so no part may hold an earlier value of a
-        // key.
+        // The parts of a batch are sent concurrently, so keep only the last value of each key.
         pairs.reverse();
         pairs.sort_by(|a, b| a.0.cmp(&b.0));
         pairs.dedup_by(|later, kept| later.0 == kept.0);
@@ -229,11 +229,11 @@ impl KvClient {
     }
 
     /// Up to `limit` pairs in key order, from `start` up to `end` (exclusive; empty means the last
-    /// key). An empty `start` means the first key. The result holds all pairs in memory: to go on
-    /// after `limit` pairs, begin at the last key with a zero byte appended.
+    /// key). An empty `start` means the first key. The result holds all pairs in memory: to
+    /// continue after `limit` pairs, begin at the last key with a zero byte appended.
     ///
-    /// The pairs are asked for in pages. Each page shows its region at one moment, and a later page
-    /// a later moment.
+    /// The client fetches the pairs in pages. Each page is a consistent view of its region, but
+    /// different pages are read at different moments.
     pub async fn scan(
         &self,
         start: impl Into<Bytes>,
@@ -286,8 +286,8 @@ impl KvClient {
     }
 
     /// Up to `limit` pairs in descending order, from below `start` (exclusive; empty means the last
-    /// key) down to `end` (inclusive). To go on after `limit` pairs, begin at the last key, which
-    /// is not returned again. Otherwise as [`scan`](Self::scan).
+    /// key) down to `end` (inclusive). To continue after `limit` pairs, begin at the last key,
+    /// which is not returned again. Otherwise as [`scan`](Self::scan).
     pub async fn scan_reverse(
         &self,
         start: impl Into<Bytes>,
@@ -354,8 +354,9 @@ impl KvClient {
         self.check_deletion(&cursor, &end).await?;
         let mut begun = false;
         while end.is_empty() || cursor < end {
-            // A part must not grow with a merge: the region would take the retry for a duplicate of the
-            // shorter deletion. Nor must it shrink with an outdated route, or its rest would be deleted twice.
+            // A retry must keep its part's bounds. If the part grew with a merge, the region would
+            // take the retry for a duplicate of the shorter deletion. If it shrank with an outdated
+            // route, the remainder would be deleted twice.
             let part = Mutex::new((0, end.clone()));
             let request = |route: &Route| {
                 let (version, part_end) = &mut *part.lock();
@@ -385,9 +386,9 @@ impl KvClient {
     /// splits. Keys that begin a region already add none. After [`ClientError::OutcomeUnknown`]
     /// some of the regions may have been split, and the call may be repeated.
     ///
-    /// A program may do this before it writes much into a new part of the key space, so that
-    /// several stores take the load. The keys are raw ones, and are refused among transactional keys:
-    /// [`TxnClient::split_region`](crate::TxnClient::split_region) takes those.
+    /// A program can split before a large load, so that several stores share it. These are raw
+    /// keys, and a store refuses them among transactional keys: use
+    /// [`TxnClient::split_region`](crate::TxnClient::split_region) there.
     /// [`AdminClient::split_region`](crate::AdminClient::split_region) splits one region by its id.
     pub async fn split_region(&self, keys: Vec<Bytes>) -> Result<Vec<Region>, ClientError> {
         self.operation().run(self.split_by_region(keys)).await
@@ -408,7 +409,8 @@ impl KvClient {
         let mut write_state = WriteState::default();
         let (mut begun, mut is_retry) = (false, false);
         while let Some(key) = left.first().cloned() {
-            // No store is asked about a key that begins a region, and none would say that it was merged since.
+            // A key that already begins a region causes no request to a store, so nothing would
+            // reveal that the cached region has been merged since.
             let cached = self.cached_route(At::Key, &key);
             if let Some(route) = cached.filter(|it| !is_retry && *it.region.range.start() == key) {
                 self.shared.cache.remove(&route);
@@ -432,7 +434,7 @@ impl KvClient {
                     .attempt(&route, &key, Box::new(request), timeout, &mut write_state)
                     .await?;
                 self.shared.cache.remove(&route);
-                // A part that cannot be read is treated as one that the response leaves out.
+                // Malformed parts are left out of the result.
                 let made = response.regions.into_iter().filter_map(|made| made.try_into().ok());
                 Ok::<_, Failure>((inside, made.collect()))
             };

@@ -1,5 +1,5 @@
-//! Checks of the ranges and keys that callers name, so that a call fails where it would otherwise succeed without
-//! doing what was meant.
+//! Validation of callers' ranges and keys, so that a call fails instead of succeeding without the
+//! intended effect.
 
 use bytes::Bytes;
 use esker_common::text::display_key;
@@ -12,7 +12,7 @@ use super::{At, KvClient, Route};
 use crate::error::{ClientError, ErrorKind};
 use crate::placement::RegionInfo;
 
-/// A key and its encoded form begin with so many equal bytes.
+/// The length of the prefix that a key and its encoded form have in common.
 const UNENCODED_BYTES: usize = 8;
 
 /// Checks that a range does not run backwards. An empty `upper` is no bound, and equal bounds hold no key.
@@ -47,10 +47,11 @@ impl KvClient {
         Ok(found)
     }
 
-    /// Checks a raw key that is to name a place among the regions.
+    /// Checks a raw key that is used to select a region or a boundary.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`] if only transactional keys begin like it. Those are stored at another place.
+    /// [`ErrorKind::InvalidInput`] if only transactional keys share its prefix. Their encoded form
+    /// sorts elsewhere.
     #[doc(hidden)]
     pub async fn check_raw_key(&self, key: &Bytes) -> Result<(), ClientError> {
         if is_encoded(key) || key[..] >= KEYS_TOP[..] {
@@ -124,7 +125,7 @@ impl KvClient {
         end: &Bytes,
     ) -> Result<Option<Bytes>, ClientError> {
         while end.is_empty() || start < *end {
-            // A store that does not know probes takes it for a scan of no pairs.
+            // A store that does not support probes treats this as a scan with limit 0.
             let probe = |_: &Route| ScanRequest {
                 start_key: start.clone(),
                 end_key: end.clone(),

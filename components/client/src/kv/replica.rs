@@ -15,9 +15,9 @@ use super::request::RegionRequest;
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl KvClient {
-    /// Asks one replica, once: one in this process if there is one. With `replica_read` in its
-    /// context the request goes to a follower, and with `stale_read` alone to any replica. Returns
-    /// `None` if there is no response, whatever the reason. `request` is then one for the leader.
+    /// Tries one replica once, preferring one in this process. With `replica_read` in its context
+    /// the request goes to a follower, and with only `stale_read` to any replica. On any failure it
+    /// returns `None`, and leaves `request` ready for the leader.
     pub(super) async fn try_replica_read<R: RegionRequest>(
         &self,
         route: &Route,
@@ -46,8 +46,7 @@ impl KvClient {
             return None;
         }
         let peer = *peers[rand::random_range(0..peers.len())];
-        // This route is not in the cache, so a replica's failure does not change who is taken for
-        // the leader.
+        // This route is not cached, so a replica's failure does not change the cached leader.
         let route = Arc::new(Route::new(region.clone(), peer));
         let timeout = Timeout { silence: REPLICA_TIMEOUT.min(timeout.silence / 2), ..timeout };
         self.send(&route, key, theirs, timeout, &mut WriteState::default()).await.ok()

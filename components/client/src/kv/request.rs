@@ -14,25 +14,26 @@ use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Procedure;
 use prost::Message;
 
-/// The keys and values of one ingest. A log entry may have a transactional key twice, and still holds these.
+/// The most bytes of keys and values in one ingest. A log entry may contain a transactional key
+/// twice, and must still fit.
 pub(crate) const MAX_INGEST_BYTES: usize = 3 << 20;
 
-/// The chunks of a backup that share one link.
+/// The total size of the backup chunks that may share one link.
 const EXPORT_BYTES_IN_FLIGHT: usize = 4 << 20;
 
 /// What a request does to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Nothing, so it is repeated as it is.
+    /// No effect, so it is always safe to retry.
     Read,
-    /// It sets keys to given values. It is repeated under its tag, or not at all.
+    /// It sets keys to given values. It is retried only under its write tag.
     Write,
-    /// A second execution changes nothing, so it is repeated as it is.
+    /// A second execution changes nothing, so it is always safe to retry.
     Idempotent,
-    /// Its effect depends on the value that it finds, so it is never repeated.
+    /// Its effect depends on the current value, so it is never retried.
     Swap,
-    /// A step of a transaction. The store recognises it by the transaction's timestamp, key by key.
-    /// So it is repeated, also in other parts than at first.
+    /// A step of a transaction. The store recognises a retry for each key by the transaction's
+    /// timestamp, so the keys may even be regrouped between attempts.
     Step,
 }
 
@@ -44,10 +45,10 @@ pub(crate) trait RegionRequest: Procedure + Message + Clone {
     /// Its effect, which decides what is done when an attempt may have been applied.
     const EFFECT: Effect;
 
-    /// The keys and values of one request of a batch, so that it fits in a log entry.
+    /// The most bytes of keys and values in one request of a batch, so that it fits in a log entry.
     const MAX_BYTES: usize = 256 << 10;
 
-    /// For how many bytes of other responses on the same link an attempt is given time.
+    /// The bytes of other responses on the same link that an attempt's timeout allows for.
     const RESPONSE_BYTES: usize = 0;
 
     /// The form of a key that is compared with the bounds of regions.
@@ -55,7 +56,7 @@ pub(crate) trait RegionRequest: Procedure + Message + Clone {
         Cow::Borrowed(key)
     }
 
-    /// What the caller has put into the context. An attempt adds the region to it.
+    /// The request's context, to which each attempt adds the region.
     fn context(&mut self) -> &mut Option<Context>;
 
     fn region_error(response: &mut Self::Response) -> Option<errorpb::Error>;
@@ -148,7 +149,8 @@ region_request!(SplitRegionRequest -> SplitRegionResponse, "split", Idempotent, 
     r.errors.first().map(|error| format!("{error:?}")).unwrap_or_default()
 });
 
-/// A request of a transaction. The errors of its keys are for the transaction to judge.
+/// Implements the trait for a transaction's request. The transaction handles the errors of its keys
+/// itself.
 macro_rules! transactional {
     ($request:ident -> $response:ident, $call:literal, $effect:ident) => {
         transactional!($request -> $response, $call, $effect, |_| String::new());

@@ -15,7 +15,7 @@ pub(super) enum SendError {
     Unknown(String),
     /// The store has seen the request, and does not serve such requests.
     Refused(String),
-    /// The store cannot be sent to.
+    /// The request cannot be sent to this store, now or later.
     Final(ClientError),
 }
 

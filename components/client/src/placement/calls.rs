@@ -107,12 +107,12 @@ macro_rules! call {
     };
 }
 
-/// A store with its release of Esker, in place of the version that TiKV's clients are told.
+/// Replaces the version that TiKV's clients are told with the store's Esker release.
 fn with_own_version(store: Store) -> Store {
     Store { version: esker_rpc::version::own(&store.version).to_owned(), ..store }
 }
 
-// Here, because they use the macros above.
+// These modules are declared here because they use the macros above.
 mod backup;
 mod gc;
 mod ownership;
@@ -125,9 +125,9 @@ pub use time::ClusterClock;
 pub use version::ClusterVersionStatus;
 
 impl PlacementClient {
-    /// Consecutive ids that no other caller gets: `count` of them, at least one. Refused above
-    /// 65,536. Regions, stores and peers have ids of the same sequence. A program may take ids for
-    /// its own use, too. A call that is repeated inside may leave ids unused.
+    /// Allocates `count` consecutive ids, from 1 to 65,536, that no other caller gets. Regions,
+    /// stores and peers take their ids from the same sequence, and a program may use it too. A
+    /// retry may leave ids unused.
     pub async fn alloc_id(&self, count: u32) -> Result<Range<u64>, ClientError> {
         let count = count.max(1);
         let response = call!(self, PdClient::alloc_id, AllocIdRequest { count: count }).await?;
@@ -138,17 +138,16 @@ impl PlacementClient {
         Ok(start..end)
     }
 
-    /// The last of `count` consecutive timestamps, newer than all that were handed out before this
-    /// call: milliseconds since 1970 (`physical`), and a number among those of the same millisecond
-    /// (`logical`). Concurrent callers share a request. A count outside of 1 to
-    /// [`MAX_TIMESTAMPS_PER_REQUEST`](super::MAX_TIMESTAMPS_PER_REQUEST) is replaced by the nearer
-    /// limit.
+    /// Allocates `count` consecutive timestamps and returns the last. They are newer than every
+    /// timestamp issued before this call. Concurrent callers share a request. `count` is clamped to
+    /// the range from 1 to [`MAX_TIMESTAMPS_PER_REQUEST`](super::MAX_TIMESTAMPS_PER_REQUEST).
     pub async fn tso(&self, count: u32) -> Result<Timestamp, ClientError> {
         let (cluster, count) =
             (self.cluster_id(), count.clamp(1, super::MAX_TIMESTAMPS_PER_REQUEST));
         for member in self.local.iter() {
             if let Some(last) = member.timestamps(cluster, count).await {
-                // A caller that does nothing else must not keep its thread for ever.
+                // Yield now and then, so that a loop of these calls does not keep its thread
+                // forever.
                 tokio::task::coop::consume_budget().await;
                 return Ok(last);
             }
@@ -182,9 +181,9 @@ impl PlacementClient {
         Ok(response.bootstrapped)
     }
 
-    /// For stores. Makes the cluster: its first store, and the region that covers everything.
-    /// Refused with `AlreadyBootstrapped` if another store, or an earlier attempt of this one, was
-    /// first.
+    /// For stores. Bootstraps the cluster with its first store and the region that covers
+    /// everything. Refused with `AlreadyBootstrapped` if another store, or an earlier attempt of
+    /// this one, was first.
     pub async fn bootstrap(&self, store: Store, region: &Region) -> Result<(), ClientError> {
         let (store, region) = (Some(store), Some(metapb::Region::from(region)));
         call!(self, PdClient::bootstrap, BootstrapRequest { store: store, region: region }).await?;
@@ -200,9 +199,9 @@ impl PlacementClient {
         Timestamp::try_from(timestamp).map_err(|error| ClientError::malformed("get_min_ts", error))
     }
 
-    /// For stores. Adds a store or updates what is known of it: its address, labels and version.
-    /// Refused with `StoreTombstone` for a store that has left the cluster, with `DuplicatedEntry`
-    /// for the address of another store, and with `InvalidValue` for an older copy of a store.
+    /// For stores. Adds a store or updates its address, labels and version. Refused with
+    /// `StoreTombstone` for a store that has left the cluster, with `DuplicatedEntry` for the
+    /// address of another store, and with `InvalidValue` for an older copy of a store.
     pub async fn put_store(&self, store: Store) -> Result<(), ClientError> {
         let store = Some(store);
         call!(self, PdClient::put_store, PutStoreRequest { store: store }).await?;
@@ -244,8 +243,8 @@ impl PlacementClient {
         Ok(response.stores.into_iter().map(with_own_version).collect())
     }
 
-    /// Every store, whether placement has heard from it, and whether its data is corrupt;
-    /// tombstones, too. Only Esker's placement driver serves this call.
+    /// The state of every store, tombstones included: its liveness, and whether its data is
+    /// corrupt. Only Esker's placement driver serves this call.
     pub async fn store_states(&self) -> Result<Vec<StoreState>, ClientError> {
         let response =
             call!(self, PlacementAdminClient::store_states, StoreStatesRequest {}).await?;
@@ -262,8 +261,8 @@ impl PlacementClient {
         Ok(())
     }
 
-    /// Starts merging a region into a neighbour, and returns when that has begun, or why it has
-    /// not. Only Esker's placement driver does this.
+    /// Starts merging a region into a neighbour, and returns at once, with the reason if placement
+    /// refuses. Only Esker's placement driver does this.
     /// [`AdminClient::merge_region`](crate::AdminClient::merge_region) also waits for the end.
     pub async fn merge_region(
         &self,
@@ -278,7 +277,7 @@ impl PlacementClient {
         .await
     }
 
-    /// How the last merge of a region into another goes, or how it ended.
+    /// The progress or the result of a region's last merge.
     pub async fn merge_progress(
         &self,
         region: RegionId,
@@ -291,11 +290,11 @@ impl PlacementClient {
         .await
     }
 
-    /// Starts a change of a region's replicas, and returns when that has begun, or why it has not.
-    /// The caller draws a `ticket` for the change, by which it is recognised if the call is
-    /// repeated, and finds it again with [`operators`](Self::operators). After a change of
-    /// placement's leader the caller begins it again, with what the earlier leader returned as
-    /// `wanted`. Only Esker's placement driver does this.
+    /// Starts a change of a region's replicas, and returns at once, with the reason if placement
+    /// refuses. The caller picks a random `ticket`, which makes a retry idempotent and identifies
+    /// the change in [`operators`](Self::operators). If placement's leader changes, the caller
+    /// starts the change again with the `wanted` counts that the former leader returned. Only
+    /// Esker's placement driver serves this call.
     /// [`AdminClient::change_replicas`](crate::AdminClient::change_replicas) also waits for the
     /// end.
     pub async fn change_replicas(
@@ -319,9 +318,9 @@ impl PlacementClient {
         .await
     }
 
-    /// Plans how the replicas and leaders of up to 1,024 regions are spread over the stores. The caller
-    /// has each region [changed](Self::change_replicas). With `reset`, placement also forgets how many
-    /// replicas operators have chosen for these regions.
+    /// Plans how to spread the replicas and leaders of up to 1,024 regions over the stores. The
+    /// caller then [changes](Self::change_replicas) each region. With `reset`, placement also
+    /// forgets the replica counts that users have chosen for these regions.
     pub async fn plan_scatter(
         &self,
         regions: &[RegionId],
@@ -336,9 +335,9 @@ impl PlacementClient {
         .await
     }
 
-    /// The operators (plans of steps) that placement is carrying out. Of one region, the one that runs or,
-    /// without one, the last that ended; with a `ticket` that is not zero, only the one that was asked
-    /// for with it.
+    /// The operators (plans of steps) that placement is running. With a region, only that region's
+    /// running operator, or else its last finished one. With a non-zero `ticket`, only the operator
+    /// that was started with that ticket.
     pub async fn operators(
         &self,
         region: Option<RegionId>,
@@ -353,8 +352,8 @@ impl PlacementClient {
         .await
     }
 
-    /// Ends the operator of a region, and returns it, or why none was ended. Placement keeps
-    /// checking the region, and may plan another one.
+    /// Cancels a region's operator and returns it, or returns why none was cancelled. Placement
+    /// keeps checking the region, and may plan another operator.
     pub async fn cancel_operator(
         &self,
         region: RegionId,
@@ -367,10 +366,9 @@ impl PlacementClient {
         .await
     }
 
-    /// The schedulers of placement, its settings, and what is wanted of the stores, after a change
-    /// if there is one. If the response has a `refusal`, nothing was changed. A change is durable
-    /// when the response arrives, and holds under every leader of placement. Only Esker's placement
-    /// driver does this.
+    /// Applies an optional change, and returns placement's schedulers, settings and store policies.
+    /// If the response has a `refusal`, nothing was changed. A change is durable when the response
+    /// arrives, and survives leader changes. Only Esker's placement driver serves this call.
     ///
     /// ```no_run
     /// use esker_rpc::proto::esker::PauseSchedulers;
@@ -401,15 +399,15 @@ impl PlacementClient {
         call!(self, PdClient::store_heartbeat, StoreHeartbeatRequest { stats: stats }).await
     }
 
-    /// The region that holds a key as it is stored. Waits for a moment if the region's leader has not
-    /// reported it to this leader of placement yet. Programs name their keys to
+    /// The region that holds a key in its stored form. Waits briefly if the region has not reported
+    /// to this placement leader yet. Programs use
     /// [`KvClient::region_by_key`](crate::KvClient::region_by_key) or
-    /// [`TxnClient::region_by_key`](crate::TxnClient::region_by_key).
+    /// [`TxnClient::region_by_key`](crate::TxnClient::region_by_key) instead.
     ///
     /// # Errors
-    /// [`ClientError::PlacementRefused`] with [`ErrorType::RegionNotFound`] if the wait was in vain
-    /// (ask again), and with [`ErrorType::NotBootstrapped`] in a cluster that has no regions yet.
-    /// Other placement drivers return `None` for the latter.
+    /// [`ClientError::PlacementRefused`] with [`ErrorType::RegionNotFound`] if the region has still
+    /// not reported (try again), and with [`ErrorType::NotBootstrapped`] in a cluster that has no
+    /// regions yet. Other placement drivers return `None` for the latter.
     pub async fn region_by_key(&self, key: Bytes) -> Result<Option<RegionInfo>, ClientError> {
         let response =
             call!(self, PdClient::get_region, GetRegionRequest { region_key: key }).await?;
@@ -463,8 +461,8 @@ impl PlacementClient {
         found.collect()
     }
 
-    /// For stores. Ids for a split that adds `count` regions to the one that is split: 1 to 1,024.
-    /// `region` is the region as its leader has it. An older epoch than the known one is refused.
+    /// For stores. Allocates the ids for a split that creates `count` new regions, from 1 to 1,024.
+    /// `region` is the leader's descriptor, and is refused if its epoch is older than placement's.
     pub async fn ask_batch_split(
         &self,
         region: &Region,
@@ -487,7 +485,7 @@ impl PlacementClient {
             .map_err(|error| ClientError::malformed("ask_batch_split", error))
     }
 
-    /// For stores. Reports the regions that a split has left and made, in the order of their keys.
+    /// For stores. Reports all regions that result from a split, in key order.
     pub async fn report_batch_split(&self, regions: &[Region]) -> Result<(), ClientError> {
         let regions: Vec<metapb::Region> = regions.iter().map(Into::into).collect();
         call!(self, PdClient::report_batch_split, ReportBatchSplitRequest { regions: regions })
@@ -495,9 +493,9 @@ impl PlacementClient {
         Ok(())
     }
 
-    /// Begins to spread regions and their leaders over the stores, and returns the ids of the regions
-    /// with which it did not begin. If that is all of them, the call is refused with the reason. At
-    /// most 16,384 regions.
+    /// Starts to spread up to 16,384 regions and their leaders over the stores. Returns the regions
+    /// for which no change could be started. If that is all of them, the call is refused with the
+    /// reason.
     pub async fn scatter_regions(
         &self,
         regions: Vec<RegionId>,
@@ -515,9 +513,8 @@ impl PlacementClient {
         call!(self, PdClient::get_operator, GetOperatorRequest { region_id: region.0 }).await
     }
 
-    /// What is wrong with placement's map of the regions: keys for which it knows no region,
-    /// regions that no leader reports any more, and regions that are reported with the keys of
-    /// others. Only Esker's placement driver serves this call.
+    /// The faults in placement's region map: gaps, regions that no leader reports any more, and
+    /// overlaps. Only Esker's placement driver serves this call.
     pub async fn check_region_map(&self) -> Result<MapFaultsResponse, ClientError> {
         call!(self, PlacementAdminClient::map_faults, MapFaultsRequest {}).await
     }
@@ -528,9 +525,9 @@ impl PlacementClient {
         Ok(response.safe_point)
     }
 
-    /// Requests the safe point to move forward. Returns the accepted point, which is further ahead if
-    /// it was so already. [`gc_safe_point`](Self::gc_safe_point) follows when placement has resolved
-    /// the locks up to it. Refused for a point in the future.
+    /// Asks placement to advance the safe point, and returns the accepted point, which never moves
+    /// back. [`gc_safe_point`](Self::gc_safe_point) follows once placement has resolved the locks
+    /// up to it. A point in the future is refused.
     pub async fn update_gc_safe_point(&self, safe_point: u64) -> Result<u64, ClientError> {
         let response = call!(
             self,
@@ -541,12 +538,11 @@ impl PlacementClient {
         Ok(response.new_safe_point)
     }
 
-    /// A key space of API version 2. `DEFAULT` always exists. The first call makes it ready, which
-    /// may take a moment, because regions are split at its bounds. Esker's own clients need no key
-    /// space.
+    /// A keyspace of API v2. `DEFAULT` always exists. The first call splits regions at the
+    /// keyspace's bounds, which may take a moment. Esker's own clients need no keyspace.
     ///
     /// # Errors
-    /// [`ClientError::PlacementRefused`] with [`ErrorType::EntryNotFound`] if there is no key space
+    /// [`ClientError::PlacementRefused`] with [`ErrorType::EntryNotFound`] if there is no keyspace
     /// of that name. Other placement drivers return `None` for that.
     pub async fn load_keyspace(&self, name: &str) -> Result<Option<KeyspaceMeta>, ClientError> {
         let name = name.to_string();
@@ -555,7 +551,7 @@ impl PlacementClient {
         Ok(response.keyspace)
     }
 
-    /// All key spaces, in the order of their ids.
+    /// All keyspaces, in the order of their ids.
     pub async fn get_all_keyspaces(&self) -> Result<Vec<KeyspaceMeta>, ClientError> {
         let response = call!(self, KeyspaceClient::get_all_keyspaces, GetAllKeyspacesRequest {});
         Ok(response.await?.keyspaces)

@@ -1,8 +1,9 @@
 //! The stream of region heartbeats, which outlives connections and leaders.
 //!
-//! A placement member that leads sends a sign of life on every stream, every [`STREAM_KEEPALIVE_INTERVAL`], as
-//! long as its lease holds. So a frozen leader, or a connection that is dead at one end, is
-//! noticed: after [`LEADER_SUSPECT_TIMEOUT`] the stream's holder asks all members, and goes to the current leader.
+//! While its lease holds, placement's leader sends a keepalive on every stream every
+//! [`STREAM_KEEPALIVE_INTERVAL`]. This exposes a frozen leader or a half-dead connection: after
+//! [`LEADER_SUSPECT_TIMEOUT`] of silence, the client asks all members and moves to the current
+//! leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,29 +30,29 @@ use crate::error::ClientError;
 /// How long a leader may be silent before the other members are asked which one leads.
 const LEADER_SUSPECT_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// How long a stream may be silent while the members still name its leader. The member itself is
-/// fine, so the connection is not.
+/// How long a stream may be silent while the members still name the same leader. After that, the
+/// connection itself counts as broken.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long after a refused heartbeat all regions are reported again. Placement may know their stores by then, and
 /// an idle region would report by itself only after minutes.
 const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(20);
 
-/// Steps that may wait for the region logic; beyond this the stream is not read.
+/// The most scheduling commands that may wait for the store. Beyond this, the stream is not read.
 const MAX_WAITING_STEPS: usize = 1024;
 
-/// Heartbeats that wait to be sent on one connection.
+/// The most heartbeats that may wait to be sent on one connection.
 const MAX_QUEUED_HEARTBEATS: usize = 64;
 
 #[doc(hidden)]
 impl PlacementClient {
-    /// For stores. Sends every heartbeat to the current leader, and returns the scheduling commands
-    /// that come back. Headers are filled in here. While no leader is reachable, heartbeats wait in
-    /// the caller's channel. A heartbeat that was on its way when a connection broke is lost,
-    /// because the next one contains more. `opened` is called for each new stream. The leader at
-    /// its other end may know nothing, so every region led here is to be reported. It is called
-    /// again some time after a heartbeat was refused. A stream whose leader falls silent is left as
-    /// soon as another member leads. Ends when either channel is closed.
+    /// For stores. Sends heartbeats to the current leader, with their headers filled in, and
+    /// returns the scheduling commands that come back. While no leader is reachable, heartbeats
+    /// wait in the caller's channel. A heartbeat in flight when a connection breaks is not resent,
+    /// because the next one supersedes it. `opened` asks the caller to report every region that it
+    /// leads. It is called for each new stream, whose leader may know nothing yet, and again some
+    /// time after a refused heartbeat. The client leaves a silent leader as soon as another member
+    /// leads, and stops when either channel is closed.
     pub fn region_heartbeats(
         &self,
         outgoing: mpsc::Receiver<RegionReport>,
@@ -59,8 +60,8 @@ impl PlacementClient {
     ) -> mpsc::Receiver<SchedulingCommand> {
         let (steps, incoming) = mpsc::channel(MAX_WAITING_STEPS);
         let running = run(Arc::clone(&self.shared), outgoing, steps.clone(), opened);
-        // Also during a search for a leader, which takes seconds: `opened` may hold a store that
-        // is stopping.
+        // Stop at once even during a leader search, which takes seconds, because `opened` may keep
+        // a stopping store alive.
         tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -143,7 +144,7 @@ async fn run(
     }
 }
 
-/// Completes when the stream to `current` is to be left although it has not broken.
+/// Completes when the stream to `current` should be abandoned, although it has not broken.
 async fn detect_silence(
     shared: &Shared,
     current: &Current,
@@ -190,8 +191,8 @@ async fn run_stream(
         Err(status) => return End::Broken(channel::describe(&status)),
     };
     opened();
-    // Each direction goes on while the other waits. A leader that is slow to read must not keep us
-    // from taking its commands, because it may be waiting for that itself.
+    // Send and receive independently. A leader may stop reading until its commands are taken, so
+    // waiting to send could deadlock.
     let sending = async {
         while let Some(heartbeat) = outgoing.recv().await {
             if requests.send(stamp(heartbeat)).await.is_err() {
@@ -230,7 +231,7 @@ async fn run_stream(
                         return End::Done;
                     }
                 }
-                // The leader's sign of life.
+                // The leader's keepalive.
                 Ok(None) => {}
                 Err(error) => tracing::debug!(%error, "ignoring a malformed scheduling command"),
             }

@@ -1,12 +1,12 @@
 //! Discovery of placement's leader, and the connection to it.
 //!
-//! A member can be silent without being gone: a frozen process still has its sockets, and the
-//! system still accepts connections for it. So no question waits for one member alone. A search
-//! asks the members one after another without waiting for responses ([`HEDGE_DELAY`]). It ends with
-//! the first response that leads to a member which itself responds that it leads. A call on a
-//! silent leader goes on, but the other members are asked ([`LEADER_PROBE_INTERVAL`]). The call
-//! moves as soon as another member is found to lead. If a follower names a leader that does not
-//! respond here, the follower becomes the [forwarder](super::route) until a search reaches a leader.
+//! A member can be silent without being gone: a frozen process keeps its sockets, and the system
+//! still accepts connections for it. So the client never waits for one member alone. A search asks
+//! the members one after another without waiting for their responses ([`HEDGE_DELAY`]), and ends as
+//! soon as a named leader confirms that it leads. While a call waits on a silent leader, the client
+//! probes the other members ([`LEADER_PROBE_INTERVAL`]), and moves the call if another member
+//! leads. If a follower names a leader that this client cannot reach, the follower becomes the
+//! [forwarder](super::route) until a search reaches a leader.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,13 +41,13 @@ const GET_MEMBERS_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// How long a search waits for one member before it asks the next one as well.
 const HEDGE_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a leader may be silent before another member is asked which one leads. The question is
-/// repeated at this interval until the leader responds. Lookups may rightly take longer than this,
-/// so it costs no more than a question.
+/// How long a leader may be silent before the client asks another member who leads, and the
+/// interval at which it asks again. A lookup may legitimately take longer, so the call itself
+/// continues.
 const LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often the leader is asked who the members are. When all that a client knows of are gone, it cannot
-/// find those that came after them.
+/// How often the client refreshes the member list. If all members that it knows were gone, it could
+/// not find their successors.
 const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The most endpoints that are kept. A placement driver has a handful of members.
@@ -58,8 +58,8 @@ pub(super) struct Leader {
     dialer: Dialer,
     cluster_id: u64,
     known: watch::Sender<Known>,
-    /// When the latest search that was not interrupted began. The lock is held by the task that
-    /// searches, so that a hundred failed calls make one search.
+    /// When the latest completed search began. The searching task holds this lock, so that a
+    /// hundred failed calls share one search.
     last_search: tokio::sync::Mutex<Option<Instant>>,
     /// When the leader last responded to a call.
     last_response: Mutex<Option<Instant>>,
@@ -69,10 +69,9 @@ pub(super) struct Leader {
     watching: AtomicBool,
 }
 
-/// A call on the leader that waits for its response. If its caller gives up first, which it may do
-/// sooner than anybody suspects a leader, the leader is probed all the same, unless another call
-/// completes meanwhile. Otherwise a client of hasty callers would stay with a frozen leader for
-/// ever.
+/// A call that waits for the leader's response. Its caller may give up before the leader is
+/// suspected. The leader is then probed anyway, unless another call completes meanwhile. Otherwise
+/// a client with short deadlines would stay with a frozen leader forever.
 pub(super) struct PendingCall<'a> {
     leader: &'a Arc<Leader>,
     generation: u64,
@@ -81,7 +80,7 @@ pub(super) struct PendingCall<'a> {
 }
 
 impl PendingCall<'_> {
-    /// The attempt ended by itself.
+    /// Records that the attempt completed, and was not dropped.
     pub(super) fn ended(mut self) {
         self.is_over = true;
     }
@@ -151,7 +150,7 @@ struct Found {
     endpoints: Vec<String>,
 }
 
-/// Which cluster the search is for.
+/// The cluster that a search accepts.
 #[derive(Clone, Copy)]
 enum ClusterFilter {
     /// Any cluster. The id of the cluster known from before, if there is one, is sent along.
@@ -169,7 +168,7 @@ impl ClusterFilter {
 }
 
 impl Leader {
-    /// `known` is the cluster that the caller has belonged to. The members get its id.
+    /// Finds the leader. `known` is the id of the caller's cluster, which is sent to the members.
     pub(super) async fn find(
         dialer: Dialer,
         endpoints: Vec<String>,
@@ -244,8 +243,9 @@ impl Leader {
         Route { channel, forward_to: forwarder.and_then(url) }
     }
 
-    /// As [`refresh`](Self::refresh), before another attempt at `call`. A search takes seconds behind a
-    /// broken link, so a call that may be forwarded goes on as soon as any search finds a forwarder.
+    /// As [`refresh`](Self::refresh), before another attempt at `call`. A search takes seconds
+    /// behind a broken link, so a call that may be forwarded continues as soon as any search finds
+    /// a forwarder.
     pub(super) async fn reroute(&self, failed: &Current, call: &str) {
         let mut known = self.known.subscribe();
         let forwarder_found = async {
@@ -294,8 +294,8 @@ impl Leader {
         self.search(generation, false).await;
     }
 
-    /// Searches for the leader if a response has `named` another member than the one that was `asked`. Returns
-    /// whether the connection has changed since.
+    /// Searches for the leader if a response has `named` a leader other than the member that was
+    /// `asked`. Returns whether the connection has changed since.
     pub(super) async fn redirect(&self, asked: &Current, named: &Member) -> bool {
         let member = Some(named.member_id).filter(|id| *id != 0);
         if named.client_urls.iter().any(|url| asked.is_same_member(member, bare(url))) {
@@ -357,8 +357,8 @@ impl Leader {
         }
     }
 
-    /// Learns of members that come, and of a link to the leader that works again, until the client
-    /// is gone.
+    /// Periodically learns of new members, and notices when the direct link to the leader works
+    /// again. Ends with the client.
     pub(super) async fn refresh_members_loop(leader: Weak<Leader>) {
         loop {
             tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
@@ -384,7 +384,7 @@ impl Leader {
         };
         if response.header.as_ref().is_some_and(is_ours) {
             let found = urls(&response.members);
-            // Nobody waits for this.
+            // No task waits for this change, so none is notified.
             self.known.send_if_modified(|known| {
                 known.endpoints = merge(found, std::mem::take(&mut known.endpoints));
                 false
@@ -392,13 +392,13 @@ impl Leader {
         }
     }
 
-    /// A call on the leader begins.
+    /// Registers a call on the leader.
     pub(super) fn begin_call(self: &Arc<Self>, current: &Current) -> PendingCall<'_> {
         let (generation, since) = (current.generation, Instant::now());
         PendingCall { leader: self, generation, since, is_over: false }
     }
 
-    /// The leader has responded to a call.
+    /// Records that the leader has responded to a call.
     pub(super) fn record_response(&self, is_success: bool) {
         *self.last_response.lock() = Some(Instant::now());
         if is_success {
@@ -440,10 +440,9 @@ enum SearchError {
     Fatal(ClientError),
 }
 
-/// Asks the endpoints until one leads to a leader that responds. The next endpoint is asked
-/// whenever one has failed, or has been silent for a moment. `reason` becomes why the endpoints
-/// were of no use. If it has a value already, it changes only when all endpoints have responded
-/// again.
+/// Asks the endpoints until one names a leader that responds. The next endpoint is asked as soon as
+/// one fails or is briefly silent. `reason` is set to why the endpoints failed. An existing reason
+/// is replaced only after all endpoints have responded again.
 async fn discover_leader(
     dialer: &Dialer,
     endpoints: &[String],
@@ -452,7 +451,7 @@ async fn discover_leader(
 ) -> Result<Found, SearchError> {
     let mut asked = FuturesUnordered::new();
     let mut others = endpoints.iter();
-    // Why each endpoint is no help. The last reason may make no sense without the others.
+    // The failure of each endpoint, because the last one may make no sense without the others.
     let mut reasons = BTreeSet::new();
     let (mut non_members, mut forwarder) = (0, None);
     let is_first = reason.is_none();
@@ -491,7 +490,7 @@ async fn discover_leader(
     }
 }
 
-/// Why an endpoint led nowhere.
+/// Why an endpoint did not yield a leader.
 enum ProbeError {
     Failed(String),
     /// There is a response from this address, but not from a placement member.
@@ -504,7 +503,7 @@ enum ProbeError {
     Fatal(ClientError),
 }
 
-/// Logs an error, with a limit, because every search may meet the same error, such as a member of
+/// Logs an error at a limited rate, because every search may meet the same one, such as a member of
 /// another cluster.
 fn warn_rate_limited(what: &str, error: &ClientError) {
     static WARNINGS: Mutex<Repeated> = Mutex::new(Repeated::new());

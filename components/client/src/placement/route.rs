@@ -27,7 +27,8 @@ impl Route {
     }
 }
 
-/// Whether a call may be forwarded. Those that serve reads and writes may. Operators' calls may not.
+/// Whether a follower may forward this call. Calls that serve reads and writes may be forwarded,
+/// and admin calls may not.
 pub(super) fn may_forward(call: &str, dialer: &Dialer) -> bool {
     match call {
         "tso" | "get_min_ts" | "alloc_id" | "get_gc_safe_point" | "get_gc_state"

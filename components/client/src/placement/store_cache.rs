@@ -23,14 +23,14 @@ pub(super) type StoreCache = Mutex<HashMap<StoreId, Cached>>;
 #[derive(Default)]
 pub(super) struct Cached {
     store: Option<Store>,
-    /// The last task that asked placement for it. It also ends with its runtime.
+    /// The last task that fetched this store from placement. It may have ended with its runtime.
     fetch: Option<AbortHandle>,
 }
 
 #[doc(hidden)]
 impl PlacementClient {
-    /// A store as placement describes it, or as it last did if it does not respond soon. Another store may have the
-    /// address by now.
+    /// A store as placement describes it, or the cached description if placement does not respond
+    /// soon. A cached address may belong to another store by now.
     ///
     /// # Errors
     /// Those of [`get_store`](Self::get_store).
@@ -40,7 +40,8 @@ impl PlacementClient {
                 Some((cached.store.clone()?, self.fetch_in_background(id, cached)))
             });
         let Some((store, fetch)) = cached else { return self.fetch_store(id).await };
-        // The task goes on, so that the next attempt has the response of a slow placement.
+        // The task outlives the timeout, so that the next attempt can use a slow placement's
+        // response.
         if let Some(fetch) = fetch
             && let Ok(Ok(fetched)) = timeout(LOOKUP_TIMEOUT, fetch).await
             && !matches!(fetched, Err(ClientError::PlacementUnreachable { .. }))

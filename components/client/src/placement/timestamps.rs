@@ -20,15 +20,16 @@ use super::route::Route;
 use super::{AttemptError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, Shared};
 use crate::error::ClientError;
 
-/// Timestamps asked for in one request: far fewer than fit in a millisecond (2^18).
+/// The most timestamps in one request: far fewer than the 2^18 that fit in a millisecond.
 pub const MAX_TIMESTAMPS_PER_REQUEST: u32 = 1 << 16;
 
-/// Callers that may wait for the task.
+/// The most callers that may wait for the task.
 const MAX_WAITING_CALLERS: usize = 4096;
 
 /// A member of the placement driver in this process.
 pub trait LocalOracle: Send + Sync + 'static {
-    /// Draws `count` timestamps of this cluster and returns the last, if it leads.
+    /// Allocates `count` timestamps of this cluster and returns the last, or `None` if the member
+    /// does not lead.
     fn timestamps(&self, cluster: u64, count: u32) -> BoxFuture<'_, Option<Timestamp>>;
 }
 
@@ -70,7 +71,8 @@ struct Open {
 async fn run(shared: Weak<Shared>, mut waiting: mpsc::Receiver<TsoWaiter>) {
     let (mut open, mut is_busy) = (None, false);
     while let Some(first) = waiting.recv().await {
-        // Callers are woken together, and run one after another. The first would cost a round trip of its own.
+        // Callers are woken together but run one after another. Yield, or the first would get a
+        // round trip of its own.
         if is_busy {
             tokio::task::yield_now().await;
         }
@@ -105,8 +107,7 @@ async fn serve(shared: &Shared, open: &mut Option<Open>, count: u32, batch: Vec<
     debug_assert_eq!(count, batch.iter().map(|waiter| waiter.count).sum::<u32>());
     match request(shared, open, count).await {
         Ok(last) => {
-            // The batch is dealt out from its first timestamp on. Each caller gets the last of its
-            // own.
+            // Distribute the timestamps in order. Each caller gets the last one of its share.
             let mut logical = last.logical() - (u64::from(count) - 1);
             for wanted in batch {
                 let own = Timestamp::new(last.physical(), logical + u64::from(wanted.count) - 1);

@@ -12,8 +12,8 @@ use super::{Transaction, TxnClient, TxnOptions};
 use crate::error::ClientError;
 
 impl TxnClient {
-    /// Writes one key in a transaction of its own. Returns and fails as
-    /// [`Transaction::commit`] does, and needs one timestamp less.
+    /// Writes one key in a transaction of its own. Returns and fails as [`Transaction::commit`]
+    /// does, but needs only one timestamp.
     ///
     /// Writers of one key take turns, oldest first. The call fails with [`ClientError::Conflict`] only
     /// if one transaction keeps the key for the default [`lock_wait`](TxnOptions::lock_wait).

@@ -1,6 +1,7 @@
-//! Work that finishes transactions in tasks of its own: second phases, rollbacks and the release of
-//! locks. It goes on when a caller's deadline passes or its future is dropped. None of it is needed for
-//! correctness: whoever meets a lock that was left behind finishes the work, once the lock has expired.
+//! Background tasks that finish transactions: second phases, rollbacks and the release of locks.
+//! They continue when a caller's deadline passes or its future is dropped. Correctness does not
+//! depend on them: once a leftover lock has expired, the next client that meets it finishes the
+//! work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,18 +15,18 @@ use tokio::task::JoinHandle;
 use super::TxnClient;
 use crate::error::{ClientError, ErrorKind};
 
-/// Transactions of one client that are finished in the background without backpressure. Further
-/// commits wait for their second phase.
+/// The most transactions that one client finishes in the background. Beyond this, a commit waits
+/// for its second phase.
 pub const MAX_BACKGROUND: usize = 1024;
 
-/// All transactions that are being finished. It is far higher, because a future that is dropped cannot
-/// wait. The locks of further ones are left to expire.
+/// The hard limit on background tasks. It is far higher, because a dropped future cannot wait.
+/// Beyond it, locks are left to expire.
 const MAX_TASKS: usize = 1 << 16;
 
 pub(super) struct Background {
     running: watch::Sender<usize>,
-    /// The commit timestamps of those that have committed, by their start. The next transaction of
-    /// this client often meets their locks, and need not ask what became of them.
+    /// The commit timestamps of the transactions being finished, by start timestamp. This client's
+    /// next transaction often meets their locks, and need not ask for their status.
     committed: Mutex<BTreeMap<Timestamp, Timestamp>>,
     /// The runtime in which the client was made, for a transaction that is dropped outside of any.
     runtime: Option<Handle>,
@@ -48,8 +49,8 @@ impl Default for Background {
 }
 
 impl Background {
-    /// A permit for the transaction that began at `start`, if one is free. `commit` says when it
-    /// committed, if that is known.
+    /// A permit for the transaction that began at `start`, if one is free. `commit` is its commit
+    /// timestamp, if known.
     pub(super) fn try_permit(
         self: &Arc<Self>,
         start: Timestamp,
@@ -68,7 +69,7 @@ impl Background {
         is_free.then(|| Permit { background: Arc::clone(self), start })
     }
 
-    /// When a transaction committed whose locks this client is turning into versions.
+    /// The commit timestamp of a transaction that this client is still finishing.
     pub(super) fn commit_of(&self, start: Timestamp) -> Option<Timestamp> {
         self.committed.lock().get(&start).copied()
     }
@@ -79,13 +80,13 @@ impl Background {
     }
 
     pub(super) async fn idle(&self) {
-        // The sender is here, so it is not gone.
+        // `self` owns the sender, so the wait cannot fail.
         let _ = self.running.subscribe().wait_for(|running| *running == 0).await;
     }
 }
 
 impl TxnClient {
-    /// The same client for work that no caller waits for.
+    /// A clone for background work, which a caller's short deadline must not end.
     pub(super) fn for_background(&self) -> TxnClient {
         let client = self.clone();
         TxnClient { kv: client.kv.for_background(), ..client }

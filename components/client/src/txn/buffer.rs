@@ -1,8 +1,10 @@
-//! What a transaction has written or read under a lock, and the scans that merge it with a snapshot.
+//! A transaction's buffer: its writes and its locked reads, and scans that merge them with a
+//! snapshot.
 //!
-//! A scan costs what it returns, however much is buffered. It walks an index of the buffered values,
-//! which has no deletions. It also remembers the runs of stored rows that the buffer hides, and jumps
-//! over them the next time. So a loop that deletes the first row and scans again takes linear time.
+//! A scan's cost is proportional to its result, however much is buffered. It walks an index of the
+//! buffered values that leaves out deletions. It also remembers runs of stored rows that the buffer
+//! hides, and skips them the next time. So a loop that deletes the first row and scans again takes
+//! linear time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -18,7 +20,7 @@ use crate::kv::{MAX_SCAN_PAGE, Pair, after};
 /// What a transaction does to one key.
 #[derive(Default)]
 pub(super) struct Entry {
-    /// What the transaction's reads return for the key, if not what the snapshot has.
+    /// The value that the transaction reads for the key. `None` means the snapshot's value.
     pub(super) value: Option<Option<Bytes>>,
     /// Whether that value is written. Otherwise the key is only locked.
     pub(super) is_written: bool,
@@ -29,7 +31,7 @@ pub(super) struct Entry {
 #[derive(Default)]
 pub(super) struct Buffer {
     entries: BTreeMap<Bytes, Entry>,
-    /// The keys of the entries that have a value which is no deletion.
+    /// The keys whose entry has a value, and not a deletion.
     present: BTreeSet<Bytes>,
     /// The first and the last key of runs of stored rows that entries hide. Runs do not overlap, and
     /// each begins at an entry. They stay true, because the snapshot is fixed and no entry is removed.
@@ -37,7 +39,7 @@ pub(super) struct Buffer {
 }
 
 impl Buffer {
-    /// What reads of a key return; `None` if that is what the snapshot has.
+    /// The buffered value of a key, or `None` if reads use the snapshot.
     pub(super) fn value(&self, key: &[u8]) -> Option<&Option<Bytes>> {
         self.entries.get(key)?.value.as_ref()
     }
@@ -72,7 +74,7 @@ impl Buffer {
     ) -> Result<Vec<Pair>, ClientError> {
         let reverse = scan.reverse;
         let own = self.first_pairs(&scan, limit as usize);
-        // The stored rows behind a full result of buffered ones are not needed.
+        // If the buffered pairs already fill the result, stored rows beyond them are not needed.
         if let Some((last, _)) = own.last().filter(|_| own.len() == limit as usize) {
             scan.end = if reverse { last.clone() } else { after(last) };
         }

@@ -8,10 +8,11 @@
 //!
 //! The other locks become versions in the background.
 //!
-//! A request that was lost may be applied at any time. So the outcome is unknown, and nothing is
-//! rolled back, if lost requests could complete the last column (tidb#20976). It is known again if
-//! a store responds with something that every attempt would meet, such as a newer version. Another
-//! transaction's lock may go, so after that conflict the client settles the outcome at once.
+//! A lost request may be applied at any time. If lost requests could still fulfil the condition in
+//! the last column, the outcome is unknown and nothing is rolled back (tidb#20976). It becomes
+//! known if a store returns an error that every attempt would meet, such as a newer version.
+//! Another transaction's lock is not such an error, because it may go away, so after that conflict
+//! the client settles the outcome at once.
 //!
 //! A commit that is dropped, or whose outcome stays unknown, is settled in the background. Its locks
 //! would otherwise block readers until they expire.
@@ -34,13 +35,15 @@ use super::{TxnClient, TxnOptions, failure, key_size, lock_ttl};
 use crate::error::{ClientError, waited_since};
 use crate::kv::{At, FanOut, RegionRequest, Route, WriteState, unknown};
 
-/// The keys of an async commit. The primary's lock lists them, and whoever resolves it reads all.
+/// The most keys in an async commit. The primary's lock lists them, and resolving it reads them
+/// all.
 pub const MAX_ASYNC_KEYS: usize = 256;
-/// The bytes of those keys together.
+/// The largest total size of those keys.
 pub const MAX_ASYNC_KEY_BYTES: usize = 4 << 10;
 
-/// Keys of the primary's region that are committed in one request with it. A store carries out
-/// 200 as one entry. After an error for a later key, the primary would be committed all the same.
+/// The most keys that are committed in one request with the primary. They must fit in one log
+/// entry, which holds 200 keys. Otherwise the primary could commit although the request reports an
+/// error for a later key.
 const MAX_KEYS_WITH_PRIMARY: usize = 128;
 
 pub(super) struct Commit<'a> {
@@ -55,7 +58,7 @@ pub(super) struct Commit<'a> {
     is_async: bool,
     /// Whether a request has asked for a commit in one phase.
     tried_one_phase: AtomicBool,
-    /// Whether locks may have been written that no background task takes care of yet.
+    /// Whether locks may have been written for which no background task is responsible yet.
     is_unfinished: AtomicBool,
 }
 
@@ -70,7 +73,7 @@ struct Progress {
     may_be_done: bool,
     /// Whether a store has responded with an error that every attempt would meet.
     is_refuted: bool,
-    /// Whether a store has written locks for two phases.
+    /// Whether a store has fallen back to two-phase commit.
     has_two_phases: bool,
     /// The largest timestamp that a store has returned.
     commit: Timestamp,
@@ -78,19 +81,20 @@ struct Progress {
     is_done: bool,
 }
 
-/// What a key counts for in the size of a prewrite.
+/// The size that a key adds to a prewrite.
 fn prewrite_size(key: &Bytes, value_bytes: usize, primary: &[u8]) -> usize {
     key_size(key) + value_bytes + primary.len()
 }
 
 impl TxnClient {
-    /// How many writes, from the first, one transaction would commit in one phase: those that share a
-    /// region and fit into one request. `None` is a deletion.
+    /// The number of leading writes that one transaction would commit in one phase, because they
+    /// share a region and fit into one request. A value of `None` is a deletion.
     ///
-    /// It is at least 1 if there is a write. A split that this client has not met makes it too high.
+    /// The count is at least 1 if there is a write. It is too high if the region has split since
+    /// this client cached it.
     ///
     /// # Errors
-    /// When placement does not name the first key's region in time.
+    /// Fails if placement does not name the first key's region in time.
     #[doc(hidden)]
     pub async fn one_phase_count(
         &self,
@@ -167,7 +171,8 @@ impl<'a> Commit<'a> {
         if let Err(error) = self.prewrite(&mut progress).await {
             if self.may_commit(&progress) {
                 let key = progress.ambiguous.first().unwrap_or(&self.primary).clone();
-                // After most other errors a store does not respond, and the caller has waited long enough.
+                // Most other errors mean that a store does not respond, and the caller has already
+                // waited long enough.
                 let settled = if error.is_retryable() {
                     Box::pin(self.client.resolve_outcome(self.start, key)).await.ok()
                 } else {
@@ -185,8 +190,8 @@ impl<'a> Commit<'a> {
             self.is_unfinished.store(false, Ordering::Relaxed);
             return Ok(progress.commit);
         }
-        // Without async commit, a store returns a timestamp only if it has found the transaction
-        // committed: by a request for one phase that was lost.
+        // Without async commit, a store returns a timestamp only if a lost one-phase request has
+        // already committed the transaction.
         let is_decided = !progress.has_two_phases && (self.is_async || progress.may_be_done);
         let commit = if is_decided {
             progress.commit
@@ -214,11 +219,11 @@ impl<'a> Commit<'a> {
     }
 
     async fn prewrite(&self, progress: &mut Progress) -> Result<(), ClientError> {
-        // A store knows only the reads that it has served. A snapshot that was taken before this
-        // call, and is read later, must not contain the commit either.
+        // A store knows only the reads that it has served. A fresh timestamp also keeps the commit
+        // out of snapshots that were taken before this call and are read later.
         let stores_choose = self.is_async || self.options.one_phase;
-        // A key may be locked as of a commit at the timestamp that placement gives out next. A commit
-        // above that would be hidden from the transaction that gets it.
+        // A key may be locked as of a commit timestamp that placement has not issued yet. A commit
+        // above that would be invisible to the transaction that starts at it.
         let is_ahead = self.locks.is_some_and(|locks| locks.for_update > self.start);
         let asks = !self.options.causal || is_ahead;
         let after = if stores_choose && asks { self.client.timestamp().await? } else { self.start };
@@ -257,7 +262,7 @@ impl<'a> Commit<'a> {
             txn_size: self.mutations.len() as u64,
             min_commit_ts: least.0,
             use_async_commit: self.is_async,
-            // No longer when a split has separated the keys.
+            // One-phase commit is off once a split has separated the keys.
             try_one_pc: self.options.one_phase && mutations.len() == self.mutations.len(),
             ..Default::default()
         };
@@ -270,8 +275,8 @@ impl<'a> Commit<'a> {
             request.for_update_ts = locks.for_update.0;
             request.pessimistic_actions =
                 vec![PessimisticAction::DoPessimisticCheck.into(); mutations.len()];
-            // A late request may have taken a lock again that was lost, past a newer version
-            // (tidb#43540). That lock has another timestamp.
+            // A delayed request may have retaken a lost lock after a newer version was committed
+            // (tidb#43540). The store detects that by the lock's different timestamp.
             let expected = |(index, mutation): (u32, &Mutation)| ForUpdateTsConstraint {
                 index,
                 expected_for_update_ts: locks.held[&mutation.key].0,
@@ -332,9 +337,9 @@ impl<'a> Commit<'a> {
         error.map_or(Ok((left, locks)), Err)
     }
 
-    /// Returns when it is worth prewriting again. A prewrite waits only for older prewrites, so no
-    /// circle of waits can form. Any other holder that is alive would commit after this
-    /// transaction's start, which is a conflict.
+    /// Waits until it is worth prewriting again. A prewrite waits only for older prewrites, so no
+    /// deadlock can form. Any other live lock holder would commit after this transaction's start,
+    /// which is a conflict.
     async fn resolve_and_wait(
         &self,
         locks: Vec<LockInfo>,
@@ -385,7 +390,8 @@ impl<'a> Commit<'a> {
             [primary].into_iter().chain(near.take(MAX_KEYS_WITH_PRIMARY)).cloned().collect()
         };
         loop {
-            // Never what a reader has pushed the lock to: that may be ahead of placement.
+            // Take a fresh timestamp, and never the one to which a reader has pushed the lock,
+            // which may be ahead of placement.
             let commit = self.client.timestamp().await?.max(progress.commit);
             let request = |route: &Route| CommitRequest {
                 keys: keys_in(route),
@@ -404,8 +410,8 @@ impl<'a> Commit<'a> {
                         progress.written.retain(|key| !done.contains(key));
                         return Ok(commit);
                     }
-                    // The lock is gone, also for an attempt that was lost. But that one may have
-                    // committed, and its version may be gone as well.
+                    // The lock is gone, so a lost attempt can no longer commit. But one may have
+                    // committed already, and its version may have been collected since.
                     Some(error) if error.txn_lock_not_found.is_some() => {
                         let error = failure(call, primary, *error);
                         if write_state.unknown().is_none() || self.is_above_safe_point(commit).await
@@ -414,7 +420,8 @@ impl<'a> Commit<'a> {
                         }
                         error
                     }
-                    // A reader has moved the commit behind its read. That stops lost attempts, too.
+                    // A reader has pushed the minimum commit timestamp past its read, so lost
+                    // attempts fail too.
                     Some(ref error) if error.commit_ts_expired.is_some() => {
                         if started.elapsed() < kv.deadline {
                             continue;
@@ -450,8 +457,8 @@ impl<'a> Commit<'a> {
         let task = self
             .client
             .finish(start, None, |client| async move { client.roll_back(start, keys).await });
-        // The next run of the transaction would meet these locks. But after a deadline a store does not
-        // respond, and the caller has waited for it long enough.
+        // Wait for the rollback, because a rerun of the transaction would meet these locks. After a
+        // deadline, do not wait: a store is not responding.
         if !matches!(error, ClientError::Deadline { .. }) {
             let _ = self.client.join(task).await;
         }

@@ -2,7 +2,7 @@
 //!
 //! The bounds of regions are compared with the memcomparable forms of keys. A bound need not be
 //! such a form itself, because raw keys share the regions. So a cursor keeps both: the key at which
-//! it goes on, and the routing key by which it finds the region.
+//! the scan continues, and the routing key by which it finds the region.
 
 use std::sync::Arc;
 
@@ -14,9 +14,11 @@ use crate::error::ClientError;
 use crate::kv::{At, KvClient, RegionRequest, Route, WriteState, after, check_range};
 
 pub(super) struct ScanCursor {
-    /// Upwards the next key that may be returned. Downwards the key above it, or empty for none.
+    /// In a forward scan, the next key that may be returned. In a reverse scan, the exclusive upper
+    /// bound, or empty for none.
     pub(super) cursor: Bytes,
-    /// Upwards the key behind the last, or empty for none. Downwards the last key.
+    /// In a forward scan, the exclusive upper bound, or empty for none. In a reverse scan, the
+    /// inclusive lower bound.
     pub(super) end: Bytes,
     pub(super) reverse: bool,
     /// `None` when there are no more regions.
@@ -40,7 +42,7 @@ impl ScanCursor {
         Ok(ScanCursor::new(from, to, reverse))
     }
 
-    /// Asks the region in which the walk goes on. Returns `None` at the end of the range.
+    /// Fetches the next page from the region at the cursor. Returns `None` at the end of the range.
     pub(super) async fn next_page<R: RegionRequest>(
         &self,
         kv: &KvClient,
@@ -65,13 +67,13 @@ impl ScanCursor {
         .map(Some)
     }
 
-    /// Goes on behind a key that was returned.
+    /// Advances past a key that was returned.
     pub(super) fn pass_key(&mut self, key: &Bytes) {
         self.cursor = if self.reverse { key.clone() } else { after(key) };
         self.routing_key = Some(encode(&self.cursor));
     }
 
-    /// Goes on behind a region that has no more keys.
+    /// Advances past a region that has no more keys.
     pub(super) fn pass_region(&mut self, route: &Route) {
         let range = &route.region.range;
         let bound = if self.reverse { Some(range.start()) } else { range.end() };

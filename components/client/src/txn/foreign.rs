@@ -1,5 +1,5 @@
-//! Reads from a cluster that need not be Esker, in API v1 or v2. Only requests that TiKV serves
-//! flow out, so snapshots are not reported to placement: the caller holds garbage collection back.
+//! Reads from a cluster that need not be Esker, in API v1 or v2. It sends only requests that TiKV
+//! serves, so snapshots are not reported to placement: the caller holds garbage collection back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +14,7 @@ use super::gc::holds::Holds;
 use crate::kv::{At, KeyTtl, KvClient, Pair, Route, WriteState};
 use crate::{ClientError, PlacementClient};
 
-/// The source of `esker import --from-tikv`. Keys carry their keyspace's prefix. No promise is made
-/// about this type.
+/// The source of `esker import --from-tikv`. Keys carry their keyspace's prefix.
 #[doc(hidden)]
 #[derive(Clone)]
 pub struct ForeignReader(TxnClient);
@@ -69,7 +68,7 @@ impl ForeignReader {
         }
     }
 
-    /// How long a raw key has left. A TiKV that keeps no times to live must not be asked.
+    /// The remaining time to live of a raw key. Do not call this on a TiKV that has TTL disabled.
     pub async fn ttl(&self, key: Bytes) -> Result<KeyTtl, ClientError> {
         let kv = &self.0.kv;
         if kv.keyspace.is_none() {

@@ -1,4 +1,4 @@
-//! Garbage collection, as far as it is a client's work. The stores remove the versions.
+//! The client's part of garbage collection. The stores remove the versions.
 //!
 //! A client only requests a safe point. Placement's leader publishes it to the stores when it has
 //! resolved the locks up to it, by [`TxnClient::resolve_for_gc`]. The leader waits for live
@@ -22,17 +22,17 @@ use crate::error::ClientError;
 /// How often [`TxnClient::gc`] asks whether its safe point is published.
 const PUBLICATION_POLL: Duration = Duration::from_millis(200);
 
-/// What a garbage collection did.
+/// The result of a garbage collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collected {
     /// The safe point before.
     pub previous: Timestamp,
     /// The safe point now. It never moves back.
     pub safe_point: Timestamp,
-    /// The barrier or service that kept it before the point that was asked for, as placement
+    /// The barrier or service that kept the safe point below the requested one, as placement
     /// describes it.
     pub held_by: Option<String>,
-    /// The locks that were in the way.
+    /// The locks that had to be resolved first.
     pub locks: Resolved,
 }
 
@@ -121,8 +121,8 @@ impl TxnClient {
         self.clone().on_behalf_of(Requester::Maintenance).sweep(all, up_to, Purpose::Evict).await
     }
 
-    /// Resolves the locks from `from` up to `to` (exclusive; empty means the last key) as a writer
-    /// would that met them. Those of transactions that are alive stay.
+    /// Resolves the locks from `from` up to `to` (exclusive; empty means the last key), as a writer
+    /// that met them would. The locks of live transactions stay.
     #[doc(hidden)]
     pub async fn resolve_abandoned(
         &self,

@@ -13,7 +13,7 @@ use super::{TxnClient, failure};
 use crate::error::ClientError;
 use crate::kv::RegionRequest;
 
-/// Locks asked for in one request.
+/// The most locks that one request fetches.
 pub(super) const MAX_LOCKS_PER_PAGE: u32 = 1024;
 
 /// What a lock or a version does to its key.
@@ -25,7 +25,7 @@ pub enum Change {
     Delete,
     /// It leaves the value, and conflicts as a write does.
     Lock,
-    /// A lock of a transaction that has not said yet what it writes.
+    /// A pessimistic lock, whose transaction has not prewritten the key yet.
     Pessimistic,
     /// A record that keeps a transaction from ever writing the key.
     Rollback,
@@ -50,31 +50,31 @@ pub struct Lock {
     pub key: Bytes,
     /// What the commit will do to it.
     pub change: Change,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: Timestamp,
-    /// The key at which the transaction is decided.
+    /// The transaction's primary key, whose lock decides the outcome.
     pub primary: Bytes,
-    /// How long after its start the transaction may be taken for dead. Heartbeats raise it, in the
-    /// primary's lock only.
+    /// The time after its start at which the transaction counts as dead. Heartbeats raise it, but
+    /// only in the primary's lock.
     pub ttl: Duration,
     /// Whether the transaction has committed as soon as all its keys are prewritten.
     pub async_commit: bool,
 }
 
-/// What one transaction has left of a key.
+/// One version of a key, left by one transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
     /// What it did.
     pub change: Change,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: Timestamp,
-    /// When it committed. A rollback has its start here.
+    /// The commit timestamp. For a rollback it equals the start timestamp.
     pub commit_ts: Timestamp,
     /// The value of a put.
     pub value: Option<Bytes>,
 }
 
-/// All that is stored of a key.
+/// A key's lock and all its stored versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     /// Its lock, if it has one.
@@ -165,7 +165,7 @@ impl TxnClient {
             };
             if let Some(error) = response.error {
                 match &error.locked {
-                    // It is being written, and will be listed in a moment.
+                    // The lock is still being written, and will be listed in a moment.
                     Some(lock) => waiter.pause(lock).await?,
                     // The lock of an async commit lists all its keys, and may take megabytes.
                     None if limit > 1 && error.abort.contains("ask for fewer keys") => {

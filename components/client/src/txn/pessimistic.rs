@@ -1,8 +1,8 @@
 //! The locks that a pessimistic transaction takes before its commit, and the heartbeat of any lock.
 //!
-//! The first key that is locked is the primary, and no other key is asked for until it is held. So
-//! the primary never changes once a lock may name it (tidb#42937). If it is not known whether a
-//! lock was taken, the transaction cannot commit any more, and releases all its locks at once.
+//! The first locked key is the primary, and no other key is requested until that lock is held. So
+//! the primary never changes once another lock may name it (tidb#42937). If the outcome of a lock
+//! request is unknown, the transaction can no longer commit, and releases all its locks at once.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -36,12 +36,12 @@ const MAX_QUEUE_WAIT: Duration = Duration::from_secs(1);
 
 const PLACEMENT_IS_BEHIND: &str = "placement has not reached the last commit of a locked key";
 
-/// Since when a key must not have changed, if it is to be locked.
+/// The moment since which a key must be unchanged for its lock to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Since {
-    /// The timestamp of what the transaction has read.
+    /// The timestamp at which the transaction has read.
     Read(Timestamp),
-    /// The moment at which it is locked: any version will do.
+    /// The moment of locking, so any version is accepted.
     Now,
 }
 
@@ -56,12 +56,12 @@ pub(super) struct Locks {
     pub(super) primary: Option<Bytes>,
     /// The timestamp in each lock.
     pub(super) held: BTreeMap<Bytes, Timestamp>,
-    /// Keys that were asked for, and may or may not be locked.
+    /// Keys whose lock requests have an unknown outcome.
     ambiguous: Vec<Bytes>,
-    /// Whether `for_update` is that of a commit, which placement may not have handed out yet.
+    /// Whether `for_update` is a commit timestamp that placement may not have issued yet.
     is_ahead: bool,
-    /// At which key and why the transaction became unable to commit. A step that must not be left half
-    /// done sets this beforehand, because its future may be dropped, and clears it afterwards.
+    /// The key and the reason, once the transaction can no longer commit. A step that must not be
+    /// left half done sets this first and clears it afterwards, because its future may be dropped.
     failure: Option<(Bytes, &'static str)>,
     heartbeat: Option<JoinHandle<Infallible>>,
 }
@@ -126,8 +126,8 @@ impl Locks {
         since: Since,
     ) -> Result<Option<Bytes>, ClientError> {
         self.check()?;
-        // A key that is locked has not changed since, unless its lock was lost. It must not be
-        // locked again past a newer version then.
+        // A locked key cannot have changed, unless the lock was lost. In that case, locking it
+        // again must fail on a newer version.
         let since = self.held.get(&key).map_or(since, |as_of| Since::Read(*as_of));
         let mut waiter = LockWaiter::new(&self.client.kv, self.options.lock_wait);
         let guard = ReleaseOnFailure(self);
@@ -139,7 +139,7 @@ impl Locks {
         Ok(value)
     }
 
-    /// Waits until placement has reached the commit that `key` was locked past.
+    /// Waits until placement's oracle has reached the newest commit that locking `key` has seen.
     async fn commit_wait(&mut self, key: &Bytes) -> Result<(), ClientError> {
         self.failure = Some((key.clone(), PLACEMENT_IS_BEHIND));
         if self.client.commit_wait(self.for_update).await? {
@@ -148,8 +148,8 @@ impl Locks {
         self.check()
     }
 
-    /// A snapshot that has every commit which a key was locked past; `None` if the one at the
-    /// transaction's start has them all.
+    /// A snapshot that includes every commit that the transaction's locks have seen, or `None` if
+    /// the snapshot at its start already does.
     pub(super) async fn newer_snapshot(&self) -> Result<Option<Snapshot>, ClientError> {
         let Some(key) = self.primary.as_ref().filter(|_| self.for_update > self.start) else {
             return Ok(None);
@@ -167,7 +167,7 @@ impl Locks {
         Ok(Some(self.client.snapshot(now)))
     }
 
-    /// Asks until all keys are locked. With `read` there is one key, whose value is returned.
+    /// Retries until all keys are locked. With `read` there is one key, whose value is returned.
     async fn acquire(
         &mut self,
         keys: Vec<Bytes>,
@@ -203,20 +203,21 @@ impl Locks {
         }
         if let Err(ClientError::Deadlock { key, .. }) = &ended {
             self.failure = Some((key.clone(), "it was aborted to break a deadlock"));
-            // The caller learns of the deadlock, whatever becomes of this.
+            // Report the deadlock, even if the release fails.
             let _ = self.release().await;
         }
         ended.map(|()| call.value)
     }
 
-    /// Asks once for the keys that are left, and deals with what was in the way.
+    /// Sends one round of lock requests for the remaining keys, and handles the locks that blocked
+    /// them.
     async fn request_locks(
         &mut self,
         call: &mut Call,
         waiter: &mut LockWaiter,
     ) -> Result<(), ClientError> {
-        // A lock request is a read. One ahead of placement would make a store commit above the timestamp of the
-        // next transaction that begins, which would miss that commit.
+        // A lock request counts as a read. If its timestamp were ahead of placement, a store would
+        // commit above the start of the next transaction, which would then miss that commit.
         if self.is_ahead {
             let now = self.client.timestamp().await?;
             if now < self.for_update {
@@ -231,8 +232,8 @@ impl Locks {
         // The lock is written when the wait is over, and must live until the first heartbeat.
         let wait = (self.options.lock_ttl / 3).clamp(MIN_QUEUE_WAIT, MAX_QUEUE_WAIT);
         let wait = wait.min(waiter.left());
-        // Then a waiter gets the lock when its turn comes, although the holder has committed. It
-        // would lose its turn if it had to come again with a newer timestamp.
+        // In this mode a waiter gets the lock in its turn, even if the holder has committed.
+        // Retrying with a newer timestamp would lose its place in the queue.
         let wake_up_mode = match (call.since, call.left.len()) {
             (Since::Now, 1) => PessimisticLockWakeUpMode::WakeUpModeForceLock,
             _ => PessimisticLockWakeUpMode::WakeUpModeNormal,
@@ -290,8 +291,8 @@ impl Locks {
             }
             self.for_update = self.for_update.max(self.client.timestamp().await?);
         }
-        // Locks that change hands are not abandoned. If each waiter of a hot key asked about every holder
-        // that it meets, those questions would slow down the queue.
+        // A lock that changes hands is not abandoned, so check only holders that were seen twice.
+        // If every waiter on a hot key checked every holder, the checks would slow the queue down.
         let holders = locks.iter().map(|lock| lock.lock_version).collect();
         let previous = std::mem::replace(&mut call.holders, holders);
         let is_moving =
@@ -331,7 +332,7 @@ impl Locks {
         value
     }
 
-    /// Ends the heartbeat, and returns the keys that are locked. They are no longer released.
+    /// Stops the heartbeat and returns the locked keys, which a drop then no longer releases.
     pub(super) fn forget(&mut self) -> Vec<Bytes> {
         if let Some(heartbeat) = self.heartbeat.take() {
             heartbeat.abort();
@@ -395,9 +396,9 @@ struct Call {
     since: Since,
     read: bool,
     value: Option<Bytes>,
-    /// Whether a request may have locked keys that are not known to be held.
+    /// Whether a lost request may have locked keys that are not recorded as held.
     is_lost: bool,
-    /// The transactions whose locks were in the way of the last request.
+    /// The transactions whose locks blocked the last request.
     holders: Vec<u64>,
 }
 
@@ -428,7 +429,7 @@ impl TxnClient {
         let pause = (ttl / 3).clamp(MIN_HEARTBEAT_INTERVAL, MAX_LOCK_LIFE);
         let mut next = began + pause;
         let heartbeat = async || {
-            // By placement's clock, as those who meet the lock will judge it.
+            // Measure the age by placement's clock, as other clients will when they meet the lock.
             let age = self.timestamp().await?.physical().saturating_sub(start.physical());
             let request = TxnHeartBeatRequest {
                 primary_lock: primary.clone(),
@@ -441,7 +442,8 @@ impl TxnClient {
         while began.elapsed() < MAX_LOCK_LIFE {
             tokio::time::sleep_until(next).await;
             next = Instant::now() + pause;
-            // One that is repeated for long would ask for a time that is over when it arrives.
+            // Limit the retries, because a much delayed heartbeat would ask for a TTL that has
+            // already passed.
             if let Ok(ended) =
                 tokio::time::timeout(pause.max(MAX_QUEUE_WAIT), Box::pin(heartbeat())).await
             {

@@ -1,5 +1,5 @@
-//! Regions, named by transactional keys. Such a key is stored in another form than a raw one, and the bounds of
-//! regions are compared with that form.
+//! Region operations by transactional key. Such a key is stored in memcomparable form, unlike a raw
+//! key, and region boundaries are compared with that form.
 
 use bytes::Bytes;
 use esker_model::Region;
@@ -20,7 +20,7 @@ impl TxnClient {
     /// The region that holds a transactional key.
     ///
     /// # Errors
-    /// As [`PlacementClient::region_by_key`](crate::PlacementClient::region_by_key).
+    /// Those of any call of [`PlacementClient`](crate::PlacementClient).
     pub async fn region_by_key(
         &self,
         key: impl Into<Bytes>,

@@ -3,15 +3,15 @@
 //!
 //! | the primary key has | the transaction |
 //! |---|---|
-//! | a commit, or a rollback | has ended so, and the lock follows |
-//! | a lock that has not expired | is alive. A reader moves its commit behind the read, if it can |
-//! | an expired lock | is rolled back by the question |
-//! | an expired lock of an async commit | has committed if all its keys are locked. The question rolls back a key that is not |
+//! | a commit, or a rollback | has ended that way, and the lock is resolved to match |
+//! | a lock that has not expired | is alive. A reader pushes its commit timestamp past the read, if it can |
+//! | an expired lock | is rolled back by the status check |
+//! | an expired lock of an async commit | has committed if all its keys are locked. The check rolls back any key that is not |
 //! | nothing | is alive until the lock that was met expires, because keys are prewritten in any order. Then it is rolled back |
 //!
-//! A pessimistic lock may name a key that is no longer its transaction's primary. So what is learnt
-//! through such a lock removes that lock and decides nothing else (tidb#42937, tidb#43243). For the
-//! same reason only the keys that were met are resolved, never all of a transaction in a region.
+//! A pessimistic lock may name a key that is no longer its transaction's primary. So a status found
+//! through such a lock removes only that lock (tidb#42937, tidb#43243). For the same reason, the
+//! client resolves only the keys that it met, and never all of a transaction's keys in a region.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,17 +33,17 @@ use super::{TxnClient, failure};
 use crate::error::{ClientError, waited_since};
 use crate::kv::{KvClient, RegionRequest};
 
-/// Transactions that one call asks about at the same time.
+/// The most transactions that one call checks concurrently.
 const MAX_CONCURRENT_CHECKS: usize = 16;
 
-/// Locks that are followed from one alleged primary to the next.
+/// The most hops from one alleged primary to the next.
 const MAX_PRIMARY_HOPS: u32 = 8;
 
-/// The waits for a lock of a transaction that is alive. Most are gone after one write.
+/// The backoff while a live transaction holds a lock. Most locks are gone after one write.
 const MIN_LOCK_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_LOCK_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How often a call whose time to wait is over still asks again, because what was in its way is
+/// How often a call still retries after its wait has run out, if the locks that blocked it are
 /// gone.
 const MAX_LATE_ROUNDS: u32 = 16;
 
@@ -52,25 +52,26 @@ const MAX_LATE_ROUNDS: u32 = 16;
 pub(super) enum Purpose {
     /// To read at this timestamp.
     Read(Timestamp),
-    /// To have them gone, if their transactions are over or have expired.
+    /// To remove the locks of transactions that have ended or expired.
     Write,
-    /// To have them gone, also those that have not expired.
+    /// To remove all locks, even those that have not expired.
     Evict,
 }
 
-/// What has become of a transaction.
+/// The status of another transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TxnStatus {
     Committed(Timestamp),
     RolledBack,
-    /// The pessimistic locks that were met are of no use. Nothing is said about other locks.
+    /// The pessimistic locks that were met are obsolete. This says nothing about the transaction's
+    /// other locks.
     Unlocked,
     Alive,
     /// It is alive, and cannot commit at the reader's timestamp or before.
     Later,
 }
 
-/// Locks of one transaction that were in the way. They are gone unless it is alive.
+/// The result for one transaction's blocking locks. They are gone, unless the transaction is alive.
 pub(super) struct Resolution {
     /// The first of them.
     pub(super) lock: LockInfo,
@@ -78,7 +79,7 @@ pub(super) struct Resolution {
     pub(super) txn_status: TxnStatus,
 }
 
-/// What became of locks that were to be resolved, in numbers of locks.
+/// The result of resolving locks, in numbers of locks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Resolved {
     /// Turned into versions, because their transactions had committed.
@@ -103,7 +104,7 @@ pub(super) fn is_pessimistic(lock: &LockInfo) -> bool {
     lock.lock_type() == Op::PessimisticLock
 }
 
-/// Whether a lock's time is over. Only the milliseconds of timestamps count.
+/// Whether a lock's TTL has passed. Only the physical parts of the timestamps count.
 fn has_expired(start: u64, ttl: u64, now: Timestamp) -> bool {
     now == Timestamp::MAX || Timestamp(start).physical().saturating_add(ttl) < now.physical()
 }
@@ -127,11 +128,11 @@ impl TxnClient {
 
     /// Settles a commit that ended with [`ClientError::OutcomeUnknown`], or whose future was
     /// dropped. Returns the timestamp at which the transaction committed, or `None` if it has not
-    /// and never will. A transaction that is still undecided is decided by this call. One that begins
-    /// after the call sees the commit.
+    /// and never will. If the transaction is still undecided, this call decides it. A transaction
+    /// that begins after the call sees the commit.
     ///
-    /// `key` must be one that the transaction wrote, and any of them will do. For another key the
-    /// result says nothing. Any client may make this call, any number of times.
+    /// `key` can be any key that the transaction wrote. For another key the result is meaningless.
+    /// Any client may make this call, any number of times.
     ///
     /// ```no_run
     /// # use esker_client::{ClientError, TxnClient};
@@ -190,7 +191,8 @@ impl TxnClient {
 
     /// Decides a transaction by a key that it wrote, unless it is decided already.
     async fn settle(&self, start: Timestamp, key: &Bytes) -> Result<TxnStatus, ClientError> {
-        // Every kind of commit needs this key's prewrite. If that has not come, the check bars it.
+        // Every commit protocol needs this key's prewrite. If it has not arrived yet, the check
+        // makes it fail.
         let keys = vec![key.clone()];
         let check = CheckSecondaryLocksRequest { keys, start_version: start.0, context: None };
         let found = self.kv.call_region(key, check).await?;
@@ -234,8 +236,8 @@ impl TxnClient {
         Ok(Timestamp(state.gc_safe_point))
     }
 
-    /// Waits until every transaction that begins would see a commit, as a store does before it responds
-    /// to a prewrite. Returns whether that was within the deadline.
+    /// Waits until every new transaction would see this commit, as a store does before it responds
+    /// to a prewrite. Returns false if the deadline passes first.
     pub(super) async fn commit_wait(&self, commit: Timestamp) -> Result<bool, ClientError> {
         let (began, mut backoff) =
             (self.kv.deadline_start(), Backoff::new(MIN_LOCK_BACKOFF, MAX_LOCK_BACKOFF));
@@ -248,8 +250,8 @@ impl TxnClient {
         Ok(true)
     }
 
-    /// Resolves locks that an export at a timestamp has met, or without one an ingest. Returns the
-    /// transactions that commit after that timestamp, or never.
+    /// Resolves the locks that a bulk operation has met: an export if there is a timestamp, and
+    /// otherwise an ingest. Returns the transactions that commit after that timestamp, or never.
     pub(crate) async fn resolve_for_bulk(
         &self,
         locks: Vec<LockInfo>,
@@ -268,8 +270,8 @@ impl TxnClient {
         Ok(resolved.into_iter().filter(is_unseen).map(id).collect())
     }
 
-    /// Finds out what has become of the transactions of these locks, and finishes those that are
-    /// over. The future is boxed, because it is large and rarely needed.
+    /// Finds the status of these locks' transactions, and finishes those that have ended. The
+    /// future is boxed, because it is large and rarely needed.
     pub(super) fn resolve(
         &self,
         locks: Vec<LockInfo>,
@@ -316,7 +318,7 @@ impl TxnClient {
         Ok(Resolution { lock, count, txn_status })
     }
 
-    /// Asks the primary key: see the table above.
+    /// Checks the transaction's primary key, as in the table at the top of this file.
     async fn txn_status(
         &self,
         lock: &LockInfo,
@@ -346,7 +348,8 @@ impl TxnClient {
                 Some(error) if error.primary_mismatch.is_some() && is_pessimistic(lock) => {
                     return Ok(TxnStatus::Unlocked);
                 }
-                // Its client has named several primaries. The last one decides, or any one of a cycle.
+                // The transaction has named several primaries. The last one in the chain decides,
+                // or any one in a cycle.
                 Some(ref error)
                     if let Some(mismatch) = &error.primary_mismatch
                         && let Some(next) = &mismatch.lock_info
@@ -356,8 +359,9 @@ impl TxnClient {
                     request.primary_key = next.primary_lock.clone();
                     if hops == MAX_PRIMARY_HOPS {
                         request.verify_is_primary = false;
-                        // Without a caller, a store would take an eviction for the request of a client that cannot
-                        // decide an async commit, and hand the lock back to this resolver, without end.
+                        // Always name a caller. Otherwise a store would take an eviction for the
+                        // request of a client that cannot decide an async commit, and would hand
+                        // the lock back to this resolver in an endless loop.
                         request.caller_start_ts = request.caller_start_ts.max(request.lock_ts);
                     }
                     continue;
@@ -384,7 +388,8 @@ impl TxnClient {
             }
             match self.decide_async_commit(*primary).await? {
                 Some(txn_status) => return Ok(txn_status),
-                // Then the primary alone decides, as in two phases (tidb#24384).
+                // A key has fallen back to two-phase commit, so the primary alone decides
+                // (tidb#24384).
                 None => request.force_sync_commit = true,
             }
         }
@@ -399,7 +404,7 @@ impl TxnClient {
         let start_version = primary.lock_version;
         let check = |keys| CheckSecondaryLocksRequest { keys, start_version, context: None };
         let (mut committed, mut least) = (None, primary.min_commit_ts);
-        // Stores once took lists with keys that no transaction can lock.
+        // Stored locks may list invalid keys, which earlier releases accepted.
         let mut keys = primary.secondaries;
         keys.sort_unstable();
         keys.dedup();
@@ -466,7 +471,7 @@ impl TxnClient {
     }
 }
 
-/// How long a call still waits for the locks of others.
+/// Tracks how much longer a call may wait for other transactions' locks.
 pub(super) struct LockWaiter {
     started: Instant,
     limit: Duration,
@@ -489,7 +494,7 @@ impl LockWaiter {
         self.limit.saturating_sub(self.started.elapsed())
     }
 
-    /// Whether to ask again at once, although something else may be in the way by then.
+    /// Whether the call may retry at once, although other locks may block it by then.
     pub(super) fn take_round(&mut self) -> bool {
         self.late_rounds += u32::from(self.left().is_zero());
         self.late_rounds <= MAX_LATE_ROUNDS
@@ -507,7 +512,7 @@ impl LockWaiter {
         })
     }
 
-    /// Gives the holder of a lock some time, or fails if there is none left.
+    /// Pauses for the holder of a lock, or fails if no time is left.
     pub(super) async fn pause(&mut self, lock: &LockInfo) -> Result<(), ClientError> {
         self.check(lock)?;
         tokio::time::sleep(self.backoff.step().min(self.left())).await;

@@ -2,7 +2,7 @@
 //!
 //! Under load, small transactions share it. Their keys are gathered for a moment, and each region
 //! gets one `ResolveLock` for all of them, which is one command and one Raft write. Without load a
-//! transaction sends its own `Commit` at once, so that nobody waits longer for its locks.
+//! transaction sends its own `Commit` at once, so that its locks are not held longer than needed.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::{TxnClient, failure, key_size};
 use crate::error::ClientError;
 use crate::kv::{FanOut, RegionRequest};
 
-/// With so many transactions in the background, further ones share their second phase.
+/// The number of background transactions from which further ones share their second phase.
 const MIN_BUSY_TXNS: usize = 8;
 
 /// Keys are gathered for half as long as the batch's first commit took, within these bounds. So locks
@@ -25,13 +25,13 @@ const MIN_BUSY_TXNS: usize = 8;
 const MIN_GATHER_TIME: Duration = Duration::from_millis(1);
 const MAX_GATHER_TIME: Duration = Duration::from_millis(3);
 
-/// The keys of one batch. A store decides as many without another thread.
+/// The most keys in one batch. A store handles this many without switching threads.
 const MAX_BATCH_KEYS: usize = 64;
 
-/// A transaction with more keys shares nothing.
+/// A transaction with more keys than this commits them by itself.
 const MAX_GATHERED_TXN_KEYS: usize = 16;
 
-/// The batch that takes keys. Its task owns it, so it ends with the task's runtime.
+/// The batch that is gathering keys. Its task owns it, so it ends with the task's runtime.
 #[derive(Default)]
 pub(super) struct Gathering(Mutex<Weak<Mutex<Batch>>>);
 
@@ -43,8 +43,8 @@ struct Batch {
 }
 
 impl TxnClient {
-    /// Has the keys of a committed transaction committed, in the background. It waits for that only
-    /// under backpressure. `took` is the duration of its commit so far.
+    /// Commits the remaining keys of a committed transaction in the background, and waits for that
+    /// only under backpressure. `took` is the duration of the commit so far.
     pub(super) async fn commit_secondaries(
         &self,
         request: CommitRequest,
@@ -70,7 +70,7 @@ impl TxnClient {
             client.send_for_keys(keys, request, |response| response.error.map(|error| *error)).await
         });
         if running >= MAX_BACKGROUND {
-            // The transaction has committed, whatever becomes of this.
+            // The transaction has committed, even if this fails.
             let _ = Box::pin(self.join(task)).await;
         }
     }

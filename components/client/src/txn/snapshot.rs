@@ -1,8 +1,8 @@
 //! Snapshot reads: gets and scans at one timestamp.
 //!
-//! A lock from before the timestamp may become a version that the read must see. So the read finds
-//! out what becomes of the lock's transaction, passes that to the store in the context, and asks
-//! again.
+//! A lock older than the timestamp may become a version that the read must see. So the read finds
+//! the status of the lock's transaction, passes that to the store in the request's context, and
+//! retries.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,12 +20,13 @@ use super::{TxnClient, failure};
 use crate::error::ClientError;
 use crate::kv::{At, MAX_PAGE_BYTES, Pair, RegionRequest, Route, is_last_page, unread_keys};
 
-/// Transactions that one read names to the stores as decided, and the bytes of their primary keys. Then it
-/// begins the list anew.
+/// The most resolved transactions that one read reports to the stores, and the most bytes of their
+/// primary keys. At either limit the list starts over.
 const MAX_RESOLVED_TXNS: usize = 1024;
 const MAX_PRIMARY_BYTES: usize = 1 << 20;
 
-/// Placement is taken to have passed the timestamp of a stale read that is so old by the local clock.
+/// A stale read whose timestamp is this old by the local clock assumes that placement has passed
+/// it.
 const MIN_STALE_AGE: Duration = Duration::from_secs(1);
 
 /// The first pairs of a range: see [`Snapshot::scan_page`].
@@ -33,18 +34,19 @@ const MIN_STALE_AGE: Duration = Duration::from_secs(1);
 pub struct Page {
     /// In the order of the scan.
     pub pairs: Vec<Pair>,
-    /// Whether the page ended at its limit or its size, so that the range may go on behind its last pair.
+    /// Whether the page ended at its limit or its size, so that the range may have more pairs.
     pub has_more: bool,
 }
 
-/// The keys as they were at one timestamp. Cheap to clone.
+/// A consistent view of all transactional keys at one timestamp. Cheap to clone.
 ///
 /// Automatic garbage collection does not pass a snapshot while it or a clone exists, so drop it when
 /// it is no longer needed. A safe point that is moved explicitly does pass it. Reads then fail with
 /// [`ClientError::TxnRefused`].
 ///
-/// Placement learns of a snapshot up to 1.5 s after it is taken. One at a timestamp that is already
-/// about `gc-life-time` old can be passed in that time: set a barrier first.
+/// Placement learns of a snapshot up to 1.5 s after it is taken.
+/// If its timestamp is already about `gc-life-time` old, collection can pass it in that time, so
+/// set a barrier first.
 #[derive(Clone)]
 pub struct Snapshot {
     pub(super) client: TxnClient,
@@ -70,34 +72,35 @@ impl Snapshot {
         }
     }
 
-    /// The timestamp that is read at.
+    /// The snapshot's timestamp.
     pub fn timestamp(&self) -> Timestamp {
         self.at
     }
 
-    /// The same snapshot, read from any replica without a question to the leader. That works for
-    /// timestamps that are some seconds old. Where a replica is not that far yet, the leader is
-    /// asked, so the results are the same.
+    /// Reads from any replica, without asking the leader. This works for timestamps that are some
+    /// seconds old. If a replica has not reached the timestamp, the read falls back to the leader,
+    /// so the results are the same.
     #[must_use]
     pub fn stale(self) -> Self {
         Snapshot { stale: true, ..self }
     }
 
-    /// The same snapshot, read from followers, which ask their leader only how far they must have
-    /// applied its log. The leader is asked if a follower fails.
+    /// Reads from followers, which ask their leader only for the log index that they must have
+    /// applied. If a follower fails, the read falls back to the leader.
     #[must_use]
     pub fn on_followers(self) -> Self {
         Snapshot { on_followers: true, ..self }
     }
 
-    /// The same snapshot, whose scans return empty values. That saves reading and sending them.
+    /// Makes scans return empty values, which saves reading and sending them.
     #[must_use]
     pub fn keys_only(self) -> Self {
         Snapshot { keys_only: true, ..self }
     }
 
-    /// Reads that never wait: they pass over all locks. So they may see a part of a transaction,
-    /// and may miss one whose commit has returned and whose second phase is still in flight.
+    /// Makes reads ignore all locks, so that they never wait. They may then see part of a
+    /// transaction, and may miss one whose commit has returned but whose second phase is still in
+    /// flight.
     #[must_use]
     pub fn read_committed(self) -> Self {
         Snapshot { isolation: IsolationLevel::Rc, ..self }
@@ -127,7 +130,7 @@ impl Snapshot {
         }
     }
 
-    /// The pairs of those keys that exist, in key order, each once.
+    /// The pairs of the keys that exist, in key order and without duplicates.
     pub async fn batch_get(
         &self,
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
@@ -153,7 +156,8 @@ impl Snapshot {
             let responses = self.client.for_keys(std::mem::take(&mut left), request).await?;
             let before = pairs.len();
             for (keys, response) in responses {
-                // The keys are not missing: they were not read (tikv#9069).
+                // With this error the keys were not read, so they must not be reported as missing
+                // (tikv#9069).
                 if let Some(error) = response.error {
                     read.note_lock(&keys[0], *error)?;
                     left.extend(keys);
@@ -177,7 +181,7 @@ impl Snapshot {
     }
 
     /// Up to `limit` pairs in key order, from `from` up to `to` (exclusive; empty means the last
-    /// key). To go on after `limit` pairs, begin at the last key with a zero byte appended.
+    /// key). To continue after `limit` pairs, begin at the last key with a zero byte appended.
     pub async fn scan(
         &self,
         from: impl Into<Bytes>,
@@ -231,7 +235,8 @@ impl Snapshot {
     }
 
     async fn sync_with_oracle(&self) -> Result<(), ClientError> {
-        // A closed timestamp needs no placement, which has handed it out. A recent one is read at the leader.
+        // A closed timestamp was issued by placement, so it needs no check there. A recent
+        // timestamp is read at the leader.
         let at = UNIX_EPOCH + Duration::from_millis(self.at.physical());
         if !self.stale || at + MIN_STALE_AGE > SystemTime::now() {
             self.client.sync_with_oracle(self.at).await?;
@@ -239,7 +244,7 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Reads up to `limit` pairs, and leaves the cursor behind them.
+    /// Reads up to `limit` pairs, and leaves the cursor after them.
     pub(super) async fn scan_with(
         &self,
         scan: &mut ScanCursor,
@@ -283,7 +288,7 @@ impl Snapshot {
             for pair in response.pairs {
                 match pair.error {
                     Some(error) => _ = read.note_lock(&scan.cursor, *error)?,
-                    // What lies behind a lock is read again with the locked key.
+                    // Pairs after a lock are dropped, and read again together with the locked key.
                     None if read.locks.is_empty() => pairs.push((pair.key, pair.value)),
                     None => {}
                 }
@@ -303,16 +308,16 @@ impl Snapshot {
     }
 }
 
-/// One read, and the locks in its way.
+/// One read, and the locks that block it.
 struct Read<'a> {
     snapshot: &'a Snapshot,
     call: &'static str,
-    /// Transactions that are found to end without effect on the read, and those that it must see.
-    /// Each is a start timestamp and a primary key, because a tenant can copy another's timestamp.
+    /// The transactions that the read may ignore, and those that it must see. Each is identified by
+    /// its start timestamp and its primary key, because a tenant can copy another's timestamp.
     unseen: Vec<(u64, Bytes)>,
     seen: Vec<(u64, Bytes)>,
     locks: Vec<LockInfo>,
-    /// Begins with the first lock.
+    /// Created when the read meets its first lock.
     waiter: Option<LockWaiter>,
 }
 
@@ -342,9 +347,9 @@ impl<'a> Read<'a> {
         Ok(key)
     }
 
-    /// Returns when it is worth asking again for the keys that were locked.
+    /// Waits until it is worth reading the locked keys again.
     async fn resolve_pending_locks(&mut self) -> Result<(), ClientError> {
-        // Rare, and large: it would make the future of every read as large.
+        // Boxed, because this rare and large future would otherwise enlarge that of every read.
         match self.locks.first().cloned() {
             Some(first) => Box::pin(self.resolve_and_wait(first)).await,
             None => Ok(()),

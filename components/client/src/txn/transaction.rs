@@ -1,10 +1,10 @@
 //! The state of a transaction until its commit: its snapshot, buffered writes and locks.
 //!
-//! All that a transaction reads is true at one moment. A pessimistic transaction may lock a key past
-//! a commit that is newer than its start, and must then see the whole of that commit. So its moment
-//! stays open while it has read only keys that it holds locked, which nobody else can change. Its first
-//! other read fixes the moment, after all commits that it has locked past. From then on it cannot lock
-//! a key that has changed since.
+//! All reads of a transaction are consistent with one snapshot. A pessimistic transaction may lock
+//! a key that has a commit newer than its start, and must then see all of that commit. So its
+//! snapshot can still move while it has read only keys that it holds locked, which nobody else can
+//! change. The first read of another key fixes the snapshot, after all commits that its locks have
+//! seen. From then on it cannot lock a key that has changed since.
 
 use std::borrow::Cow;
 use std::sync::OnceLock;
@@ -35,7 +35,7 @@ use crate::kv::{Operation, Pair};
 ///
 /// A transaction that is dropped is rolled back. Its locks are released in the background.
 pub struct Transaction {
-    /// At the start.
+    /// The snapshot at the transaction's start.
     snapshot: Snapshot,
     /// Set by the first read of a key that is not locked: the snapshot of all reads from then on, or
     /// `None` for the one at the start.
@@ -56,7 +56,7 @@ impl Transaction {
         Transaction { snapshot, fixed, options, began, buffer, locks }
     }
 
-    /// The timestamp at which the transaction began, which is also its name in locks and errors.
+    /// The timestamp at which the transaction began, which also identifies it in locks and errors.
     pub fn start_ts(&self) -> Timestamp {
         self.snapshot.timestamp()
     }
@@ -81,7 +81,7 @@ impl Transaction {
         self.operation().run(self.read_locked(key.into())).await
     }
 
-    /// The pairs of those keys that exist, in key order, each once.
+    /// The pairs of the keys that exist, in key order and without duplicates.
     pub async fn batch_get(
         &self,
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
@@ -165,10 +165,10 @@ impl Transaction {
     /// [`ClientError::Conflict`]. So lock first, and then read. An optimistic transaction finds the
     /// conflict at its commit.
     ///
-    /// After [`ClientError::Conflict`] and [`ClientError::LockWaitTimeout`] the transaction may go
-    /// on, and some of the keys may be locked. After [`ClientError::Deadlock`] it is rolled back, and
-    /// its locks are released. It also is if a request for a lock was lost, or if such a call is
-    /// dropped while it waits.
+    /// After [`ClientError::Conflict`] and [`ClientError::LockWaitTimeout`] the transaction may
+    /// continue, and some of the keys may be locked. After [`ClientError::Deadlock`] it is rolled
+    /// back, and its locks are released. It is also rolled back if a lock request was lost, or if
+    /// this call is dropped while it waits.
     pub async fn lock(
         &mut self,
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
@@ -185,8 +185,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Makes all writes take effect, and returns the timestamp at which they did. That of a
-    /// transaction without writes and locks is its start.
+    /// Makes all writes take effect, and returns the commit timestamp. A transaction without writes
+    /// and locks returns its start timestamp.
     ///
     /// # Errors
     /// [`ClientError::OutcomeUnknown`] if the transaction may have committed, or may commit yet.
@@ -210,7 +210,8 @@ impl Transaction {
         if entries.is_empty() {
             return Ok(start);
         }
-        // No mutation both checks and deletes. If the key changes after this read, that is a conflict.
+        // No mutation can both check that a key is new and delete it, so check by a read. If the
+        // key changes after this read, the commit conflicts.
         for (key, entry) in &entries {
             if entry.must_be_new
                 && entry.value == Some(None)
@@ -234,7 +235,8 @@ impl Transaction {
     /// Ends the transaction without any effect, and waits until its locks are released.
     ///
     /// # Errors
-    /// If a store cannot be asked. The transaction is rolled back all the same, and its locks expire.
+    /// Fails if a store is unreachable. The transaction is rolled back anyway, and its locks
+    /// expire.
     pub async fn rollback(mut self) -> Result<(), ClientError> {
         match &mut self.locks {
             Some(locks) => locks.release().await,
@@ -246,7 +248,8 @@ impl Transaction {
         self.snapshot.client.kv.operation()
     }
 
-    /// The snapshot that has all commits which keys were locked past, if that is not the one at the start.
+    /// A snapshot that includes every commit that the transaction's locks have seen, or `None` if
+    /// the snapshot at its start already does.
     async fn newer_snapshot(&self) -> Result<Option<Snapshot>, ClientError> {
         let Some(locks) = &self.locks else { return Ok(None) };
         // Without its locks, what the transaction has read under them may no longer be true.

@@ -1,9 +1,10 @@
 //! The state machine of a watch. The outcomes of lookups, subscriptions and polls flow in; events and
 //! further requests flow out.
 //!
-//! Requests run as tasks, and their outcomes are taken only while no event waits for the caller. That is
-//! the watch's backpressure. Its spans always cover its range, each key once. A span whose subscription
-//! fails or ends is looked up again, and goes on from where its keys are complete.
+//! Requests run as tasks, and their outcomes are taken only while no event waits for the caller.
+//! That is the watch's backpressure. Its spans always cover its range without overlap. A span whose
+//! subscription fails or ends is looked up again, and resumes from the timestamp up to which it was
+//! delivered.
 
 mod delivery;
 mod snapshot;
@@ -35,10 +36,11 @@ use crate::error::{ClientError, ErrorKind, waited_since};
 use crate::kv::{FeedError, KvClient, Route};
 use crate::txn::{Page, Snapshot, TxnClient};
 
-/// Lookups of one watch that are in flight at the same time.
+/// The most concurrent region lookups of one watch.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
-/// How long a watch goes on while its certificate is refused. That outlasts the reload of a new one.
+/// How long a watch keeps retrying while its certificate is refused. This is longer than the reload
+/// of a new certificate takes.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The outcome of a task, or one response to a poll.
@@ -77,20 +79,22 @@ pub(super) struct Driver {
     keys: Keys,
     range: KeyRange,
     options: WatchOptions,
-    /// By their first keys. There is none while the snapshot of transactional keys is read.
+    /// The spans by start key. It is empty while the snapshot of transactional keys is read.
     spans: BTreeMap<Bytes, Span>,
     /// The first key of each span, by its id.
     starts: FnvHashMap<u64, Bytes>,
     last_id: u64,
     links: BTreeMap<StoreId, Link>,
     tasks: JoinSet<Done>,
-    /// The outcomes of polls, which are read at once so that they do not fill a connection's window. A
-    /// store bounds those of one poll, and is polled again only when the last has been taken.
+    /// The responses to polls. They are read at once, so that they do not fill a connection's
+    /// flow-control window. The queue is bounded anyway: a store limits the responses to one poll,
+    /// and is polled again only after the last has been taken.
     polled: (mpsc::UnboundedSender<Done>, mpsc::UnboundedReceiver<Done>),
     lookups: Arc<Semaphore>,
-    /// Whether the caller has its watch. Until then nothing is polled, and failures are the caller's.
+    /// Whether the call that opens the watch has returned. Until then nothing is polled, and a
+    /// failure fails that call.
     is_established: bool,
-    /// Subscriptions that have become live.
+    /// The number of subscriptions that have become live.
     subscriptions: u64,
     /// Why the last attempt failed, and for which key.
     last_failure: Option<(Bytes, String)>,
@@ -143,7 +147,7 @@ impl Driver {
             return Ok(());
         }
         self.subscribe_all();
-        // The deadline is for each region, as that of a scan.
+        // The deadline applies to each region separately, as in a scan.
         let mut progressed = Instant::now();
         // The last span is the last to be looked up.
         while self.spans.values().rev().any(|span| !span.was_live) {
@@ -164,7 +168,8 @@ impl Driver {
             .into_iter()
             .for_each(|store| self.poll(store));
         if self.keys == Keys::Raw && self.wants_snapshot() {
-            // The state of a small range is that from before the caller's next write.
+            // Wait briefly for the first poll, so that a small range delivers its state from before
+            // the caller's next write.
             let deadline = Instant::now() + POLL_WAIT;
             for _ in 0..self.links.len() {
                 let handled = timeout_at(deadline, poll_fn(|context| self.poll_task(context)));
@@ -342,7 +347,7 @@ impl Driver {
         let wants_scan = match self.keys {
             Keys::Raw => self.wants_snapshot(),
             Keys::Transactional if span.was_live => !bug!(ResumeWatchWithoutScan),
-            // A plain watch owes no commit from before it is established.
+            // A plain watch need not deliver commits from before it is established.
             Keys::Transactional => since.is_some() || commit_order || self.wants_snapshot(),
         };
         if !wants_scan {
@@ -415,14 +420,14 @@ impl Driver {
         }
     }
 
-    /// Subscribes again what a span has left to do.
+    /// Subscribes again to the undelivered part of a span.
     fn restart_span(&mut self, id: u64) {
         let Some(mut span) = self.take_span(id) else { return };
         let delay = span.backoff.step();
         span.into_remains().into_iter().for_each(|part| self.locate(part, delay));
     }
 
-    /// Gives up the session at a store, which ends with its last span.
+    /// Drops the session at a store, once it has no span left.
     fn drop_link(&mut self, store: StoreId) {
         let there = self.spans.values().filter(|span| span.store() == Some(store));
         for id in there.map(|span| span.id).collect::<Vec<_>>() {

@@ -33,14 +33,14 @@ impl CommitOrder {
     /// Takes a change that is not resolved yet.
     ///
     /// # Errors
-    /// When the changes of one commit timestamp exceed the buffer.
+    /// Fails if the changes of one commit timestamp exceed the buffer.
     pub fn insert(&mut self, mut change: Change) -> Result<(), ClientError> {
         let (start_ts, commit_ts) =
             (change.start_ts.unwrap_or_default(), change.commit_ts.unwrap_or_default());
         if self.ceiling.is_some_and(|ceiling| commit_ts > ceiling) {
             return Ok(());
         }
-        // A slice would keep its whole response.
+        // Copy the bytes, because a slice would keep its whole response in memory.
         for part in [Some(&mut change.key), change.value.as_mut(), change.previous.as_mut()] {
             part.into_iter().for_each(|part| *part = Bytes::copy_from_slice(part));
         }
@@ -73,7 +73,8 @@ impl CommitOrder {
         Err(ClientError::labelled(ErrorKind::InvalidInput, why))
     }
 
-    /// Drops the changes of keys whose range was deleted. They would follow the deletion.
+    /// Drops the changes of keys whose range was deleted. They would otherwise be delivered after
+    /// the deletion.
     pub fn forget(&mut self, range: &KeyRange) {
         self.changes.retain(|(.., key), _| !range.contains(key));
         self.bytes = self.changes.values().map(bytes_of).sum();

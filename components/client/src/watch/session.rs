@@ -17,18 +17,18 @@ use tokio::time::sleep;
 
 use crate::kv::{FeedError, KvClient, Route};
 
-/// How long a step may take that waits for nothing but an election.
+/// The timeout of a step that waits for nothing longer than an election.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a poll may take: its wait for changes, and that for its turn to scan.
+/// The timeout of a poll, which waits for changes and for its turn to scan.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Subscriptions of one session that are in flight at the same time.
+/// The most concurrent subscription requests of one session.
 const MAX_CONCURRENT_SUBSCRIPTIONS: usize = 16;
 
 pub(super) struct Session {
     kv: KvClient,
-    /// What every request has.
+    /// The fields that every request of this session has.
     name: FeedRequest,
     options: Open,
     opened: OnceCell<Result<(), FeedError>>,
@@ -95,7 +95,8 @@ impl Session {
         each(last);
     }
 
-    /// Keeps the session while the caller of the watch reads nothing, until the store has dropped it.
+    /// Keeps the session alive while the caller reads nothing. Ends when the store has dropped the
+    /// session.
     pub async fn keep_alive(&self) {
         loop {
             sleep(SESSION_TIMEOUT / 3).await;
@@ -105,7 +106,7 @@ impl Session {
         }
     }
 
-    /// Tells the store in the background. If that fails, the session expires.
+    /// Closes the session in the background. If that fails, the session expires.
     pub fn close(&self) {
         if let Ok(runtime) = Handle::try_current()
             && !matches!(self.opened.get(), Some(Err(FeedError::Final(_) | FeedError::Full(_))))

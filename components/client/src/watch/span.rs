@@ -1,5 +1,6 @@
-//! A span: a part of a watch's range that one region serves, and how far its changes have been
-//! delivered. That outlasts the span's subscription, so the next one loses and repeats nothing.
+//! A span is a part of a watch's range that one region serves, with the progress of its delivery.
+//! The progress outlasts the span's subscription, so the next subscription loses and repeats
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,12 +9,12 @@ use bytes::Bytes;
 use esker_common::backoff::Backoff;
 use esker_model::{KeyRange, StoreId, Timestamp};
 
-/// What a remembered key takes beside its bytes.
+/// The memory that a remembered key takes on top of its bytes.
 const KEY_OVERHEAD_BYTES: usize = 96;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
 
-/// How far a span's subscription is.
+/// The state of a span's subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Locating,
@@ -22,21 +23,21 @@ pub(super) enum Stage {
 }
 
 pub(super) struct Span {
-    /// It is new for each subscription.
+    /// A new id for each subscription.
     pub id: u64,
     pub range: KeyRange,
     pub stage: Stage,
-    /// Whether any subscription of its keys has been live. Then the next one has missed changes.
+    /// Whether any subscription of its keys has been live. If so, the next one has missed changes.
     pub was_live: bool,
-    /// All its keys are complete up to here.
+    /// All commits of its keys up to this timestamp have been delivered.
     pub since: Timestamp,
-    /// Its keys below `unscanned` are complete up to here.
+    /// For its keys below `unscanned`, all commits up to this timestamp have been delivered.
     resolved: Timestamp,
     /// The first key that the catch-up scan has not passed; `None` after the scan.
     pub unscanned: Option<Bytes>,
     /// The subscription's last resolved timestamp, also if the watch was paused and did not take it.
     pub offered: Timestamp,
-    /// The last commit that was delivered, of each key for which that is after it is complete.
+    /// Each key's last delivered commit, if that is above the key's frontier.
     delivered: BTreeMap<Bytes, Timestamp>,
     delivered_bytes: usize,
     pub backoff: Backoff,
@@ -74,7 +75,7 @@ impl Span {
         (self.stage, self.was_live, self.backoff) = (Stage::Live(store), true, RETRY_BACKOFF);
     }
 
-    /// The timestamp up to which all its keys are complete.
+    /// The timestamp up to which all commits of its keys have been delivered.
     pub fn frontier(&self) -> Timestamp {
         if self.unscanned.is_none() { self.resolved } else { self.since }
     }
@@ -89,7 +90,7 @@ impl Span {
         self.delivered_bytes
     }
 
-    /// Whether a version has not been delivered yet. It has from now on.
+    /// Records a version as delivered. Returns false if it was delivered before.
     pub fn admit(&mut self, key: &Bytes, commit_ts: Timestamp) -> bool {
         if commit_ts <= self.frontier_of(key) {
             return false;
@@ -98,7 +99,7 @@ impl Span {
             Some(last) if commit_ts <= *last => return false,
             Some(last) => *last = commit_ts,
             None => {
-                // The key is a slice of its response.
+                // Copy the key, which is a slice of its response.
                 self.delivered.insert(Bytes::copy_from_slice(key), commit_ts);
                 self.delivered_bytes += key.len() + KEY_OVERHEAD_BYTES;
             }
@@ -112,7 +113,7 @@ impl Span {
         self.delivered_bytes = bytes_of(&self.delivered);
     }
 
-    /// Takes the progress of its subscription, after the changes that came with it.
+    /// Records the subscription's progress. Call it after admitting the changes that came with it.
     pub fn advance(&mut self, unscanned: Option<Bytes>, resolved: Timestamp) {
         (self.unscanned, self.resolved) = (unscanned, self.resolved.max(resolved));
         let mut delivered = std::mem::take(&mut self.delivered);
@@ -120,7 +121,8 @@ impl Span {
         (self.delivered_bytes, self.delivered) = (bytes_of(&delivered), delivered);
     }
 
-    /// Takes the keys from `at` on off a span without a subscription. `None` unless that leaves two parts.
+    /// Splits off the keys from `at` on, from a span without a subscription. Returns `None` unless
+    /// both parts have keys.
     pub fn split_off(&mut self, at: &Bytes) -> Option<Span> {
         let parts = self.range.split_at(std::slice::from_ref(at))?;
         let [head, tail] = <[KeyRange; 2]>::try_from(parts).ok()?;
@@ -142,8 +144,8 @@ impl Span {
         self.delivered_bytes += next.delivered_bytes;
     }
 
-    /// What is to be subscribed when its subscription has ended: the keys that the scan had passed, and
-    /// the others.
+    /// The spans to subscribe after this subscription has ended: the keys that the scan had passed,
+    /// and the others.
     pub fn into_remains(mut self) -> Vec<Span> {
         let tail = self.unscanned.clone().and_then(|first| self.split_off(&first));
         let since = self.frontier_of(self.range.start());

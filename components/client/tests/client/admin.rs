@@ -228,7 +228,7 @@ async fn a_replica_change_resumes_under_a_new_placement_leader() {
     assert_eq!((script.changes, script.resumed), (2, 1));
 }
 
-/// Store 1 gives its place in a region to another store.
+/// A change that moves a region's replica from store 1 to another store.
 fn moved_to(region_id: u64, store_id: u64) -> wire::RegionChange {
     let changes = wire::ReplicaChanges {
         added: vec![wire::NewReplica { store_id, ..Default::default() }],
@@ -290,7 +290,7 @@ async fn a_replacement_that_may_have_been_made_is_not_reported_as_refused() {
     let (admin, _) = serve(Script { replacements, ..one_region() }).await;
     let error = admin.replace_member("placement-1").await.expect_err("it is a member");
     assert_eq!(error.to_string(), "the member was not replaced: nothing is to be replaced");
-    // The first response does not arrive, and the second may be due to what the first call did.
+    // The first response is lost, and the first call may have caused the second response.
     let error = admin.replace_member("placement-1").await.expect_err("unknown");
     assert_eq!(
         error.to_string(),

@@ -760,7 +760,7 @@ async fn a_write_that_may_have_happened_ends_as_unknown_when_its_region_is_not_f
     let client = &cluster.client.clone().with_deadline(Duration::from_millis(300));
     client.batch_put(six()).await.expect("written");
     cluster.placement.freeze(0);
-    // Each in another region, because the client forgets the region.
+    // Each call uses another region, because the client forgets a region after a failure.
     let calls: [(&str, futures_util::future::BoxFuture<'_, Result<(), ClientError>>); 5] = [
         ("put", Box::pin(client.put("a", "2"))),
         ("delete", Box::pin(client.delete("e"))),
@@ -855,7 +855,7 @@ async fn a_partly_deleted_range_returns_outcome_unknown() {
 async fn a_part_that_may_have_been_written_outweighs_one_that_was_refused() {
     for refused_first in [true, false] {
         let cluster = Cluster::start().await;
-        // So that what is unknown stays unknown.
+        // Without deduplication, an unknown outcome stays unknown.
         cluster.world.disable_dedup();
         cluster.client.batch_put(six()).await.expect("written");
         let raft_entry_too_large = Some(RaftEntryTooLarge { region_id: 1, entry_size: 9_000_000 });

@@ -604,7 +604,7 @@ async fn calls_and_streams_fail_over_from_a_frozen_leader() {
 
 #[tokio::test]
 async fn a_heartbeat_stream_ends_with_its_caller_although_no_member_responds() {
-    /// What a stopping store waits for the holders of its data.
+    /// How long a stopping store waits for the holders of its data.
     const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
     let placement = Placement::start(&World::new(1), 1).await;
     let relay = Relay::start(placement.servers[0].address).await;

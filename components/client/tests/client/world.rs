@@ -51,7 +51,7 @@ struct State {
     calls: Vec<(u64, &'static str)>,
     /// Entries of the log that all regions share.
     index: u64,
-    /// Tagged writes that were carried out, unless the stores are of another kind.
+    /// The tags of applied writes, if the stores deduplicate.
     dedup_table: BTreeSet<(u64, u64)>,
     /// Writes up to this index are forgotten.
     forgotten: u64,
@@ -167,11 +167,11 @@ impl World {
         self.state.lock().data.insert(key.into(), (value.into(), 0));
     }
 
-    /// From now on the stores ignore tags, as other makers' stores do.
     pub fn set_latency(&self, latency: Duration) {
         self.state.lock().latency = latency;
     }
 
+    /// From now on the stores ignore write tags, as TiKV does.
     pub fn disable_dedup(&self) {
         self.state.lock().ignores_tags = true;
     }

@@ -10,7 +10,7 @@ use esker_model::{KeyRange, LogIndex, Region, RegionId, Role, StoreId, Term};
 
 use super::{LostMajority, Replica, UnsafeRecoveryPlan, source};
 
-/// What a cluster has lost of which these are all replicas.
+/// Plans a recovery from the list of all surviving replicas.
 pub(super) fn plan_recovery(replicas: Vec<Replica>) -> UnsafeRecoveryPlan {
     let mut by_region: HashMap<RegionId, Vec<Replica>> = HashMap::new();
     for replica in replicas {
@@ -23,14 +23,14 @@ pub(super) fn plan_recovery(replicas: Vec<Replica>) -> UnsafeRecoveryPlan {
             Some((newest_of(&replicas)?.clone(), replicas, unusable))
         })
         .collect();
-    // Where two regions have the same key, the one with the higher version got it by a split. The
-    // replicas of the other have not heard of that.
+    // If two regions overlap, the one with the higher version got the keys in a split, which the
+    // other's replicas have not applied yet.
     regions.sort_by_key(|(newest, ..)| (Reverse(newest.epoch.version), newest.id));
     let mut held: BTreeMap<Bytes, KeyRange> = BTreeMap::new();
     let (mut lost, mut witnessed) = (Vec::new(), Vec::new());
     for (newest, replicas, unusable) in regions {
         if !replicas.iter().any(Replica::has_data) {
-            // Witnesses have the log alone, and not from its beginning.
+            // A witness has only the tail of the log, and no data.
             witnessed.push(newest.id);
             continue;
         }
@@ -49,8 +49,9 @@ pub(super) fn plan_recovery(replicas: Vec<Replica>) -> UnsafeRecoveryPlan {
     UnsafeRecoveryPlan { regions: lost, keys: gaps(&held), witnessed, stores: Vec::new() }
 }
 
-/// A member with data that holds some of the `lost` keys, because it has yet to apply a split. The new region gets
-/// its data on that store then. Without a quorum the member would never get there.
+/// Finds a replica with data that still holds some of the `lost` keys, because it has not applied a
+/// split yet. Once it does, the new region has its data on that store. Without a quorum the replica
+/// would never apply the split.
 pub(super) fn behind_split<'a>(replicas: &'a [Replica], lost: &[KeyRange]) -> Option<&'a Replica> {
     let holds_lost = |replica: &&Replica| {
         replica.has_data() && lost.iter().any(|keys| keys.overlaps(&replica.region.range))
@@ -67,16 +68,17 @@ pub(super) fn behind_split<'a>(replicas: &'a [Replica], lost: &[KeyRange]) -> Op
     })
 }
 
-/// The region as the newest of its replicas has it.
+/// The newest descriptor among a region's replicas.
 fn newest_of<'a>(replicas: impl IntoIterator<Item = &'a Replica>) -> Option<&'a Region> {
     let regions = replicas.into_iter().map(|replica| &replica.region);
     regions.max_by_key(|region| (region.epoch.version, region.epoch.conf_ver))
 }
 
-/// Takes out the witnesses that can bring no replica with data up to date, where a region has lost its majority.
-/// A witness keeps what each majority needs, and fewer are left. It has no snapshot to give, and would vote for
-/// none of the others, so the region would never have a leader. One that is ahead of its log would skip the entries
-/// of the recovery. Returns the stores of these witnesses.
+/// Removes the witnesses that cannot bring any replica with data up to date, and returns their
+/// stores. A witness keeps only the entries that a majority needs, and here less than a majority
+/// survives. Such a witness can send no snapshot and would vote for no other survivor, so the
+/// region would never elect a leader. A witness whose descriptor is ahead of its log would skip the
+/// recovery's entries.
 fn take_unusable_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
     let stores: Vec<StoreId> = replicas.iter().map(|replica| replica.store).collect();
     let is_lost = newest_of(&*replicas).is_some_and(|newest| !has_quorum(newest, &stores));
@@ -85,10 +87,12 @@ fn take_unusable_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
     if !is_lost || ends.is_empty() {
         return Vec::new();
     }
-    // A log that could not be read may connect, and the witness may have the only copy of some writes.
+    // An unreadable log may still connect to the witness's, which may hold the only copy of some
+    // writes.
     let has_unreadable_log = ends.iter().any(|(_, index)| *index == LogIndex(0));
     let is_unusable = |witness: &mut Replica| {
-        // The end of a deposed leader's log may be far enough, and yet be of a term that was replaced.
+        // A deposed leader's log may be long enough, and yet end in entries that a later term
+        // replaced.
         let connects = |(term, index): &(Term, LogIndex)| {
             index.next() >= witness.first && *term >= witness.truncated_term
         };
@@ -98,7 +102,7 @@ fn take_unusable_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
     replicas.extract_if(.., is_unusable).map(|replica| replica.store).collect()
 }
 
-/// The region goes on from the replica whose log ends last, unless [`source::verify`] passes it over.
+/// Chooses the replica with the most up-to-date log. [`source::verify`] may still reject it.
 fn choose_recovery_source(
     region: Region,
     replicas: &[Replica],
@@ -118,8 +122,8 @@ fn choose_recovery_source(
     })
 }
 
-/// Whether the voters on these stores can decide anything. In a joint configuration they must be a
-/// majority of the old and of the new voters.
+/// Whether the voters on these stores form a quorum. In a joint configuration they must be a
+/// majority of both the old and the new voters.
 fn has_quorum(region: &Region, stores: &[StoreId]) -> bool {
     let is_majority = |roles: [Role; 2]| {
         let voters = region.peers.iter().filter(|peer| roles.contains(&peer.role));
@@ -134,7 +138,7 @@ fn has_quorum(region: &Region, stores: &[StoreId]) -> bool {
         && is_majority([Role::Voter, Role::DemotingVoter])
 }
 
-/// Whether a range shares a key with one of `held`, which share none with each other.
+/// Whether a range overlaps one of the disjoint ranges in `held`.
 fn overlaps(held: &BTreeMap<Bytes, KeyRange>, range: &KeyRange) -> bool {
     let start = range.start();
     let before = held.range::<Bytes, _>(..=start).next_back();
@@ -142,14 +146,13 @@ fn overlaps(held: &BTreeMap<Bytes, KeyRange>, range: &KeyRange) -> bool {
     before.into_iter().chain(after).any(|(_, other)| other.overlaps(range))
 }
 
-/// The keys between the ranges of `held`, which share none with each other. A gap ends where the
-/// last region begins, which stays empty.
+/// The gaps between the disjoint ranges in `held`. A gap ends where the empty top region begins.
 fn gaps(held: &BTreeMap<Bytes, KeyRange>) -> Vec<KeyRange> {
     let mut gaps = Vec::new();
     let mut reached = Some(Bytes::new());
     for range in held.values() {
         let from = reached.take().unwrap_or_default();
-        // An error if there is no gap.
+        // `KeyRange::new` fails if there is no gap.
         gaps.extend(KeyRange::new(from, Some(range.start().clone())).ok());
         reached = range.end().cloned();
     }
@@ -164,7 +167,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Region `id` with voters on these stores, as all of them have it.
+    /// Region `id` with a voter on each of these stores.
     pub fn region(id: u64, (start, end): (&'static str, &'static str), stores: &[u64]) -> Region {
         let end = (!end.is_empty()).then(|| Bytes::from(end));
         let voter = |store: &u64| Peer::voter(PeerId(id * 100 + store), StoreId(*store));
@@ -176,7 +179,7 @@ pub(super) mod tests {
         }
     }
 
-    /// The keys from `start` on, as they are missed.
+    /// The gaps that a plan reports when all keys from `start` on are lost.
     fn from(start: &'static str) -> [KeyRange; 2] {
         let top = Bytes::from_static(&KEYS_TOP);
         let keys = KeyRange::new(start.into(), Some(top.clone())).expect("a key");
@@ -196,7 +199,7 @@ pub(super) mod tests {
         }
     }
 
-    /// The lost regions, and the stores from which they go on.
+    /// The lost regions, each with the store of its source.
     fn found(plan: &UnsafeRecoveryPlan) -> Vec<(u64, u64)> {
         plan.regions.iter().map(|lost| (lost.region.id.0, lost.store.0)).collect()
     }
@@ -320,7 +323,7 @@ pub(super) mod tests {
         let plan = plan_recovery(replicas);
         assert_eq!(found(&plan), [(1, 4)]);
         assert!(plan.keys.is_empty());
-        // Of a region whose keys others have by now, an old replica brings nothing back.
+        // An old replica does not revive a region whose keys now belong to other regions.
         old.id = RegionId(3);
         let plan = plan_recovery(vec![replica(&old, 1, (5, 8)), replica(&part, 4, (6, 9))]);
         assert_eq!(found(&plan), [(9, 4)]);

@@ -1,8 +1,9 @@
-//! The choice of the surviving replica from which a region goes on.
+//! Chooses the surviving replica from which a region continues.
 //!
-//! As in an election, that is the one whose log ends last. But the survivors are no majority. The last
-//! end may be that of a deposed leader, while another survivor has applied an older entry at its
-//! index, which a later leader committed (Raft §5.4.2, figure 8). Only the terms of entries show that.
+//! As in an election, that is normally the replica with the most up-to-date log. But the survivors
+//! are not a majority. The newest last entry may come from a deposed leader, while another survivor
+//! has applied an older entry at the same index that a later leader committed (Raft §5.4.2, figure
+//! 8). Only comparing the terms of entries detects this.
 
 use std::cmp::Reverse;
 
@@ -14,8 +15,8 @@ use crate::error::ClientError;
 /// The term of an entry on a store. A store that cannot tell is taken to agree with the others.
 type FoundTerm = Result<Option<Term>, ClientError>;
 
-/// The replicas that a region may go on from, by the ends of their logs, the last first. Of two that
-/// are equal, a member's comes first. It may be a witness, which gives its log to the others.
+/// The candidates for the source, most up-to-date log first. Between equal logs, a current member
+/// wins. The source may be a witness, which then sends its log to the others.
 pub(super) fn ranked<'a>(region: &Region, mut replicas: Vec<&'a Replica>) -> Vec<&'a Replica> {
     replicas.retain(|replica| !replica.is_demoting_witness());
     replicas.sort_by_key(|replica| {
@@ -25,8 +26,8 @@ pub(super) fn ranked<'a>(region: &Region, mut replicas: Vec<&'a Replica>) -> Vec
     replicas
 }
 
-/// Makes the source the first of the [`ranked`] survivors that has every entry which any of them has
-/// applied. Witnesses with which the region could not go on are no survivors any more.
+/// Sets the source to the first [`ranked`] survivor that has every entry that any survivor has
+/// applied. Witnesses that would block the recovery are removed from the survivors.
 pub(super) async fn verify<F: Future<Output = FoundTerm>>(
     lost: &mut LostMajority,
     mut survivors: Vec<&Replica>,
@@ -34,7 +35,7 @@ pub(super) async fn verify<F: Future<Output = FoundTerm>>(
 ) -> Result<(), ClientError> {
     let count = survivors.len();
     survivors.retain(|replica| replica.last.1 > LogIndex(0));
-    // A log that could not be read says nothing about a witness.
+    // While a log is unreadable, no witness can be shown to be useless.
     let may_remove = survivors.len() == count;
     for witness in survivors.clone() {
         if may_remove && !witness.has_data() && !connects(witness, &survivors, term_at).await? {
@@ -43,7 +44,8 @@ pub(super) async fn verify<F: Future<Output = FoundTerm>>(
         }
     }
     let ranked = ranked(&lost.region, survivors.clone());
-    // A demoting witness is not ranked, so perhaps none of them has what it has applied.
+    // A demoting witness is not ranked, so perhaps no candidate has the entries that it has
+    // applied.
     let mut source = first_with_applied_entries(&ranked, &survivors, term_at).await?;
     if source.is_none() {
         source = first_with_applied_entries(&ranked, &ranked, term_at).await?;
@@ -140,8 +142,8 @@ mod tests {
     /// The terms of a log's entries, and how many of them are applied.
     type Log<'a> = (&'a [u64], u64);
 
-    /// The source and the removed witnesses of a region of seven, which has these logs left on the
-    /// stores from 1 on.
+    /// Plans the recovery of a region with seven replicas, of which these logs survive on stores 1,
+    /// 2 and so on. Returns the source and the removed witnesses.
     fn plan(logs: &[Log], tells_terms: bool, adjust: impl Fn(&mut Replica)) -> (u64, Vec<u64>) {
         let seven = region(1, ("", ""), &[1, 2, 3, 4, 5, 6, 7]);
         let replicas = logs.iter().zip(1..).map(|((terms, applied), store)| {

@@ -74,7 +74,7 @@ async fn next_response(responses: &mut Streaming<FeedResponse>) -> Result<FeedRe
 }
 
 impl Route {
-    /// The store that is taken to lead the region.
+    /// The store that the route names as the region's leader.
     pub(crate) fn store(&self) -> StoreId {
         self.leader.store
     }
@@ -96,8 +96,9 @@ impl KvClient {
         Ok(self.route(key).await?)
     }
 
-    /// Sends a step to the store that it names, by a function call if that is in this process. Returns
-    /// the last response, and hands those before it to `earlier`. The store may be silent for `limit`.
+    /// Sends a step to its store, by a function call if the store is in this process. Returns the
+    /// last response, and passes the ones before it to `earlier`. The store may be silent for up to
+    /// `limit`.
     pub(crate) async fn send_feed_step(
         &self,
         request: FeedRequest,
@@ -140,12 +141,12 @@ impl KvClient {
         }
     }
 
-    /// The store of a route does not respond, so the next lookup names another.
+    /// Records that a route's store does not respond, so that the next lookup names another.
     pub(crate) fn note_silent_store(&self, route: &Arc<Route>) {
         self.retry_on_next_peer(route, String::new());
     }
 
-    /// The store of a route does not lead its region, or the region has changed.
+    /// Records that a route's store does not lead its region, or that the region has changed.
     pub(crate) fn note_region_error(&self, route: &Arc<Route>, error: errorpb::Error) -> FeedError {
         self.handle_region_error("watch", route, error).into()
     }

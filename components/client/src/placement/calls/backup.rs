@@ -65,7 +65,7 @@ impl PlacementClient {
         response.metadata.ok_or_else(|| ClientError::malformed("get_metadata", "no metadata"))
     }
 
-    /// Returns a line for each part that was not taken.
+    /// Returns one line for each item that placement refused.
     pub(crate) async fn restore_metadata(
         &self,
         part: Metadata,

@@ -25,21 +25,23 @@ impl_has_header!(
     SetGcBarrierResponse,
 );
 
-/// Where garbage collection stands.
+/// The state of garbage collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GcStatus {
     /// The setting `gc-life-time`. `None` if automatic collection is off.
     pub life_time: Option<Duration>,
-    /// The point that stores collect up to. It is behind a requested one until its locks are resolved.
+    /// The point up to which stores collect. It trails a requested point until the locks below that
+    /// point are resolved.
     pub safe_point: Timestamp,
-    /// What keeps it from moving on, as placement describes it.
+    /// What holds the safe point back, as placement describes it.
     pub held_by: Option<String>,
 }
 
 impl PlacementClient {
-    /// Keeps the versions that a snapshot at `at` sees, for a time of at least a second. A barrier of
-    /// the same name is replaced. Refused if the safe point has passed `at`.
+    /// Keeps garbage collection from removing the versions that a snapshot at `at` sees, for
+    /// `time`, which must be at least a second. It replaces a barrier of the same name, and is
+    /// refused if the safe point has passed `at`.
     pub async fn set_gc_barrier(
         &self,
         name: &str,
@@ -67,7 +69,7 @@ impl PlacementClient {
 // For Esker's own crates.
 #[doc(hidden)]
 impl PlacementClient {
-    /// Where garbage collection stands. Only Esker's placement driver serves this call.
+    /// The state of garbage collection. Only Esker's placement driver serves this call.
     pub async fn gc_status(&self) -> Result<GcStatus, ClientError> {
         let status = call!(self, PlacementAdminClient::gc_status, GcStatusRequest {}).await?;
         Ok(GcStatus {
@@ -99,8 +101,8 @@ impl PlacementClient {
         response.gc_state.ok_or_else(|| ClientError::malformed("get_gc_state", "no state"))
     }
 
-    /// Moves the point from which on transactions may read. Returns where it is then, and what has
-    /// kept it before `target`.
+    /// Advances the transaction safe point, below which transactions may not read. Returns the new
+    /// point, and what kept it from reaching `target`.
     pub(crate) async fn advance_txn_safe_point(
         &self,
         target: Timestamp,

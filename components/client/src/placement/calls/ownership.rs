@@ -13,8 +13,9 @@ impl_has_header!(GetOwnershipResponse);
 
 #[doc(hidden)]
 impl PlacementClient {
-    /// For stores and bulk operations: who owns which keys. With `claims_default`, the keyspace `DEFAULT` is to own
-    /// its keys first. A leader of release 0.2.0 has no table, so an empty one that is not enforced stands for it.
+    /// For stores and bulk operations: the table of key ownership. With `claims_default`, the
+    /// keyspace `DEFAULT` first claims its keys. A leader of release 0.2.0 has no table, so the
+    /// client substitutes an empty one that is not enforced.
     pub async fn ownership(
         &self,
         claims_default: bool,

@@ -25,8 +25,8 @@ impl_has_header!(
 
 #[doc(hidden)]
 impl PlacementClient {
-    /// Starts or cancels the decommissioning of a store, and returns when that is noted, or why it
-    /// is not. `successor` is the store that gets what this one has, where another takes its place.
+    /// Starts or cancels the decommissioning of a store, and returns at once, with the reason if
+    /// placement refuses. `successor` is the store that takes over its replicas, if there is one.
     /// [`AdminClient::decommission_store`](crate::AdminClient::decommission_store) also retries
     /// transient refusals.
     pub async fn decommission_store(
@@ -44,8 +44,8 @@ impl PlacementClient {
         .await
     }
 
-    /// Sets labels of a store, which win over those of its start. One without a value takes the label away.
-    /// With `reset`, those that were set before are forgotten.
+    /// Sets labels of a store, which override those that it was started with. A label without a
+    /// value is removed. With `reset`, all earlier overrides are dropped first.
     pub async fn set_store_labels(
         &self,
         store: StoreId,
@@ -60,15 +60,14 @@ impl PlacementClient {
         .await
     }
 
-    /// What the replicas of regions are to be, and which stores are missing for that.
-    /// `with_regions`: also how many regions are not as they are to be, for which placement checks
-    /// them.
+    /// The placement rules, and the stores that they lack. With `with_regions`, placement also
+    /// counts the regions that violate the rules.
     pub async fn rules(&self, with_regions: bool) -> Result<RulesResponse, ClientError> {
         call!(self, PlacementAdminClient::rules, RulesRequest { with_regions: with_regions }).await
     }
 
-    /// Adds a rule for replicas, or replaces the one of its name. `location` are the labels that say where stores
-    /// are, which only the rule `default` sets.
+    /// Adds a placement rule, or replaces the rule with the same name. `location` lists the labels
+    /// that describe where a store is, and only the rule `default` sets it.
     pub async fn set_rule(
         &self,
         rule: PlacementRule,

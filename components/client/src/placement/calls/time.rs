@@ -13,11 +13,12 @@ use crate::placement::{HasHeader, PlacementClient};
 
 impl_has_header!(GetClusterConfigResponse,);
 
-/// How often, and at which interval, a new leader of placement is asked until it has chosen the time.
+/// The attempts and the interval with which the client polls a new placement leader that has not
+/// chosen the cluster's time yet.
 const MAX_ATTEMPTS: usize = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A time that goes on by the monotonic clock.
+/// The cluster's time, read once and then advanced by the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterClock {
     since_epoch: Duration,
@@ -25,7 +26,7 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// The time of this machine, for where no cluster tells one.
+    /// This machine's time, for a cluster that provides none.
     pub fn local() -> Self {
         ClusterClock { since_epoch: UNIX_EPOCH.elapsed().unwrap_or_default(), at: Instant::now() }
     }

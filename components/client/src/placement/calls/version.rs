@@ -23,7 +23,7 @@ impl_has_header!(GetClusterVersionResponse, SyncStoreResponse);
 pub struct ClusterVersionStatus {
     /// The version whose features are in use.
     pub version: ClusterVersion,
-    /// Nodes of an older release are refused. It is ahead of `version` for a moment while that advances.
+    /// The oldest version that a node may have. It is briefly ahead of `version` during an advance.
     pub floor: ClusterVersion,
     /// The newest version that placement's leader supports.
     pub latest: ClusterVersion,

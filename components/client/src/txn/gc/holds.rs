@@ -1,9 +1,10 @@
 //! GC holds, which keep automatic garbage collection behind the live transactions and snapshots of
 //! one client.
 //!
-//! Each registers its timestamp here, in memory. While one of them is older than [`MIN_HOLD_AGE`], a task reports
-//! the oldest timestamp to placement every second. So short transactions cost no request. Placement forgets a
-//! report that is not repeated, so a dead client holds nothing for long.
+//! Each transaction and snapshot registers its timestamp here, in memory. While one of them is
+//! older than [`MIN_HOLD_AGE`], a task reports the oldest timestamp to placement every second. So
+//! short transactions cost no request. Placement forgets a report that is not repeated, so a dead
+//! client holds nothing for long.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use tokio::time::{Instant, sleep};
 use crate::PlacementClient;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Placement stays further behind than this and one interval without being told.
+/// Younger holds need no report, because the safe point always trails the present by more than this
+/// age plus one report interval.
 const MIN_HOLD_AGE: Duration = Duration::from_millis(500);
 
 /// The holds of one client.
@@ -55,7 +57,8 @@ impl Holds {
         Hold { holds: Arc::clone(self), key }
     }
 
-    /// Starts the reporter unless it runs. Outside of a runtime that waits for the next call.
+    /// Starts the reporter unless it is running. Outside a runtime, that is deferred to the next
+    /// call.
     pub fn ensure_reported(self: &Arc<Self>, placement: &PlacementClient) {
         let mut state = self.0.lock();
         if !state.is_reported
@@ -90,7 +93,7 @@ impl Reporter {
                     (state.is_reported, self.0) = (false, None);
                     return;
                 }
-                // What the safe point has passed is lost, and must not stop collection.
+                // Holds below the safe point are already lost, and must not stop collection.
                 let readable = || state.live.range((safe_point, 0)..(Timestamp::MAX, 0));
                 let is_due = readable().any(|(_, taken)| taken.elapsed() >= MIN_HOLD_AGE);
                 readable().next().map(|((at, _), _)| *at).filter(|_| is_due)

@@ -1,9 +1,9 @@
 //! Delivery: the responses of stores flow in, and the caller's events flow out, without repeats and
 //! with the resolved timestamp of the whole range.
 //!
-//! Recognizing repeats takes memory for each key with an unresolved change. When a live lock holds the
-//! resolved timestamp back until the buffer is full, the watch **pauses**. It takes no changes until all
-//! that it has delivered could be resolved, and then subscribes again.
+//! Recognizing repeats takes memory for each key with an unresolved change. When a live lock holds
+//! the resolved timestamp back until the buffer is full, the watch **pauses**. It takes no changes
+//! until everything that it has delivered can be resolved, and then subscribes again.
 
 use bytes::Bytes;
 use esker_model::{KeyRange, Timestamp};
@@ -21,7 +21,7 @@ use crate::watch::{Change, ChangeKind, Event, WatchOptions};
 pub(super) struct Delivery {
     /// The last resolved timestamp among the events, or the start.
     pub resolved: Timestamp,
-    /// Whether the events have the present state of all raw keys.
+    /// Whether the present state of all raw keys has been delivered.
     pub is_synced: bool,
     pub is_resolving_locks: bool,
     order: Option<CommitOrder>,
@@ -181,7 +181,7 @@ impl Driver {
         }
     }
 
-    /// Asks what became of old locks. A store reports them again for as long as they are there.
+    /// Resolves old locks. A store keeps reporting them for as long as they exist.
     fn resolve_locks(&mut self, locks: Vec<LockInfo>) {
         if let Some((client, _)) = &self.txn
             && !locks.is_empty()

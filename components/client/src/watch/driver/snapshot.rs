@@ -26,7 +26,7 @@ impl Driver {
         let Some((_, snapshot)) = &self.txn else { return };
         let (snapshot, to) = (snapshot.clone(), end_key(&self.range));
         let limit = self.kv.scan_page.min(MAX_PAGE_PAIRS);
-        // The first failure is that of the call that begins the watch.
+        // A failure of the first page fails the call that opens the watch. Later pages are retried.
         let waits = from != self.range.start();
         self.tasks.spawn(async move {
             loop {

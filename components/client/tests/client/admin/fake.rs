@@ -18,34 +18,33 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
 const CLUSTER_ID: u64 = 7;
-/// How a refusal begins that placement marks as one for the place of a replica.
+/// The prefix of the refusals that the fake marks as a misplaced replica.
 pub const MISPLACED: &str = "store 4 is nearer to its other replicas";
 
 /// The state of the cluster, and how it is to respond.
 #[derive(Debug, Default)]
 pub struct Script {
     pub regions: Vec<pdpb::Region>,
-    /// The stores that have an admin service, which is this one for all.
+    /// The stores that have an admin service. This fake serves all of them.
     pub stores: Vec<u64>,
     /// Responses to the next changes. When there are none left, the change is made.
     pub refusals: VecDeque<errorpb::Error>,
-    /// What came of a split, and how often placement is asked for a region that it does not know
-    /// before it hears of these.
+    /// The parts of a split, and the number of lookups that fail before placement knows them.
     pub unheard: (Vec<pdpb::Region>, usize),
-    /// Responses to the next replacements of a member: a refusal, or none that arrives.
+    /// Responses to the next replacements of a member: a refusal, or `None` for a lost response.
     pub replacements: VecDeque<Option<String>>,
-    /// Responses to the next merges, changes of replicas and stores that are to leave: refusals,
-    /// and whether their reasons may pass. When there are none left, they begin.
+    /// Refusals of the next merges, replica changes and decommissionings, and whether each is
+    /// transient. When none are left, requests are accepted.
     pub plan_refusals: VecDeque<(&'static str, bool)>,
     /// Why merges that have begun are aborted. Without a reason, they are made.
     pub merges_fail: Option<&'static str>,
-    /// What placement says next of a change of replicas that it has begun: its state, and why it
-    /// was aborted. `None` if it has another leader, which does not know of it. When there is
-    /// nothing left, the change is done.
+    /// The next states that placement reports for a replica change, each with the reason for an
+    /// abort. `None` means a new leader that does not know the change. When none are left, the
+    /// change is done.
     pub operators: VecDeque<Option<(wire::OperatorState, &'static str)>>,
     /// How often a new leader of placement was asked to go on with a change of replicas.
     pub resumed: usize,
-    /// How regions are to be spread, and how often placement is asked before they can be.
+    /// The scatter plan, and the number of requests before placement returns it.
     pub scatter: (Vec<wire::RegionChange>, usize),
     /// Whether a transfer of leadership that was accepted does not happen.
     pub transfers_fail: bool,
@@ -311,7 +310,7 @@ impl PlacementAdmin for Fake {
             script.regions.retain(|known| id_of(known) != Some(request.region_id));
             let into = script.find(request.into_region_id).and_then(|known| known.region.as_mut());
             if let Some((gone, into)) = gone.zip(into) {
-                // The region that goes is the one before.
+                // The merged region is the left neighbour.
                 into.start_key = gone.start_key;
             }
         }
