@@ -1,14 +1,14 @@
-//! The placement driver on the wire: the gRPC services `pdpb.PD`, `keyspacepb.Keyspace` and
-//! `esker.PlacementAdmin`, a part of etcd's, and the HTTP endpoints that tools read. Requests for the last
-//! two are passed on to the leader.
+//! Placement's network interface: the gRPC services `pdpb.PD`, `keyspacepb.Keyspace` and
+//! `esker.PlacementAdmin`, a subset of etcd's API, and the HTTP API for tools. A follower forwards
+//! etcd and HTTP requests to the leader.
 //!
-//! A member that does not lead responds to `GetMembers` with the leader's address (`server/member_probe.rs`), and
-//! everything else with gRPC `UNAVAILABLE` after a short wait. Clients then look up the leader
-//! again. The wait matters, because published clients retry at once a small number of times, but
-//! look up the leader at most once a second. For the calls that it forwards instead, see
-//! `server/grpc/forwarding.rs`.
+//! A follower responds to `GetMembers` with the leader's address (`server/member_probe.rs`), and to
+//! other calls with gRPC `UNAVAILABLE` after a short wait. Clients then look up the leader again.
+//! The wait matters, because published clients retry only a few times and without a pause, but look
+//! up the leader at most once a second. `server/grpc/forwarding.rs` lists the calls that a follower
+//! forwards instead.
 //!
-//! A request for another cluster is an error in the response's header. The connection stays open.
+//! A request for another cluster gets an error in the response's header. The connection stays open.
 
 mod backup;
 mod control;
@@ -73,37 +73,38 @@ pub use member_probe::MembersService;
 pub use ownership::StoreLink;
 pub use upgrade::UpgradeService;
 
-/// How long a member that does not lead waits for a leader before it refuses. Clients try up to ten
-/// times in a row. Ten refusals last longer than the second for which clients do not look up the
-/// leader again.
+/// How long a follower waits for a leader before it refuses a request. Clients try up to ten times
+/// in a row, and look up the leader at most once a second. Ten refusals must last longer than that
+/// second.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The shortest life of a stream of timestamps, also of one that is refused. A published client
-/// fails every request at once when its stream is gone, and opens a new stream only when it last
-/// connected more than a second ago.
+/// The minimum lifetime of a timestamp stream, even of one that is refused. Without a stream, a
+/// published client fails every request at once, and it opens a new stream only a second after the
+/// last one.
 pub(crate) const MIN_STREAM_LIFE: Duration = Duration::from_millis(1_100);
 
-/// How long the leader may take until its response to a request that was passed on begins.
+/// How long a follower waits for the start of the leader's response to a forwarded request.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Marks a request that another member has passed on. It is not passed on again.
+/// Marks a request that another member has forwarded, so that it is not forwarded again.
 const FORWARDED_HEADER: &str = "esker-passed-on";
 
-/// How a member of the placement driver runs.
+/// The configuration of one placement member.
 #[derive(Clone, Debug)]
 pub struct PlacementConfig {
     pub name: String,
     pub schedule: ScheduleConfig,
     pub limits: OperatorLimits,
-    /// How often regions are patrolled and leaders balanced.
+    /// The interval of the scheduling rounds, which patrol regions and balance leaders.
     pub schedule_interval: Duration,
-    /// How it reaches the other members.
+    /// Connects to the other members.
     pub dialer: Dialer,
-    /// How it reaches the stores. Without it, they learn the ownership table only when they ask.
+    /// Connects to the stores. Without it, they learn the ownership table only when they ask for
+    /// it.
     pub store_link: Option<Arc<dyn StoreLink>>,
 }
 
 impl PlacementConfig {
-    /// The settings of a member with this name, and with all others at their defaults.
+    /// The default configuration for a member with this name.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -124,15 +125,15 @@ pub(crate) struct Shared {
     /// Zero until the id is known.
     cluster_id: AtomicU64,
     pub leader_state: watch::Sender<Option<Arc<LeaderState>>>,
-    /// The background task has ended, or was dropped: no leader term will begin.
+    /// Set when the background task has ended or was dropped. No leader term begins after that.
     is_stopped: watch::Sender<bool>,
     member_probe: MemberProbe,
     leader_channel: LeaderChannel,
-    /// Of the member's node, for calls that come by no socket.
+    /// The node's metrics scope, for calls from within the process.
     scope: Scope,
 }
 
-/// The background task of a member, until this is dropped.
+/// Marks the member as stopped when its background task is dropped.
 struct Running(Arc<Shared>);
 
 impl Drop for Running {
@@ -153,15 +154,15 @@ impl Shared {
         self.cluster_id.store(id, Ordering::Release);
     }
 
-    /// This member's leader state. Waits a moment for a leader term that is about to begin, and for
-    /// a lease that is late.
+    /// This member's leader state. Waits briefly for a term that is about to begin, or for a late
+    /// lease renewal.
     pub async fn leader_state(&self) -> Result<Arc<LeaderState>, Status> {
         self.leader_state_within(LEADER_WAIT_TIMEOUT).await
     }
 
-    /// As [`Shared::leader_state`], but waits for `max_wait` if this member is not elected, and longer if
-    /// it is elected and only has to load its state. A member that stops keeps nobody waiting: another
-    /// one has taken over, and requests for keys may be waiting for the response.
+    /// Like [`Shared::leader_state`], but waits up to `max_wait` if this member is not elected, and
+    /// longer if it is elected and still loading its state. A stopping member fails at once:
+    /// another member has taken over, and clients' requests may be blocked on this response.
     pub async fn leader_state_within(
         &self,
         max_wait: Duration,
@@ -205,12 +206,12 @@ impl Shared {
         self.member_probe.take(self).await
     }
 
-    /// What the clocks of the other members show, of those that respond within a second.
+    /// The wall clocks of the other members that respond within a second.
     pub async fn clocks(&self) -> Vec<u64> {
         self.clock_readings().await.into_iter().map(|(_, reading)| reading.wall_ms).collect()
     }
 
-    /// Those clocks by the members' addresses, each with the moment of its response.
+    /// The other members' clocks by address, each with the local time of its response.
     pub async fn clock_readings(&self) -> Vec<(String, crate::tso::clock_guard::Reading)> {
         member_probe::clocks(self).await
     }
@@ -224,18 +225,18 @@ impl Shared {
         ))
     }
 
-    /// The member that leads, as far as this member knows. It may be gone.
+    /// The leader, as far as this member knows. It may have failed since.
     pub fn leader(&self) -> Option<MemberInfo> {
         let leader = self.state.leadership().borrow().leader?;
         self.state.members().into_iter().find(|member| member.id == leader)
     }
 
-    /// The same, if that is another member.
+    /// The known leader, unless it is this member.
     pub fn other_leader(&self) -> Option<MemberInfo> {
         self.leader().filter(|leader| leader.id != self.state.me())
     }
 
-    /// Gives a response its header.
+    /// Adds the header to a response, or turns a refusal into an error header or a status.
     pub fn respond<R: ResponseWithHeader>(
         &self,
         result: Result<R, Refusal>,
@@ -255,7 +256,7 @@ impl Shared {
         Ok(response)
     }
 
-    /// Whether a request is meant for this cluster.
+    /// Refuses a request that is meant for another cluster.
     pub fn check_cluster(
         &self,
         leader_state: &LeaderState,
@@ -284,7 +285,7 @@ impl Refusal {
         Self::Header(pdpb::Error { r#type: kind.into(), message: message.into() })
     }
 
-    /// The refusal of a request with an impossible content.
+    /// The refusal of a request with an invalid value.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::header(pdpb::ErrorType::InvalidValue, message)
     }
@@ -381,7 +382,7 @@ impl PlacementServer {
         UpgradeServer::new(UpgradeService(Arc::clone(&self.shared)))
     }
 
-    /// Timestamps without a socket.
+    /// A source of timestamps for callers in this process.
     pub fn local_timestamps(&self) -> LocalTimestamps {
         LocalTimestamps(Arc::downgrade(&self.shared))
     }
@@ -392,15 +393,15 @@ impl PlacementServer {
     }
 
     /// The background task, which follows elections and serves while this member leads. It ends
-    /// when the group of members ends, or with an error when the stored state cannot be read. Then
-    /// the node should stop.
+    /// when the placement group stops, or with an error when the stored state cannot be read. The
+    /// node should then stop.
     pub fn run(&self) -> impl Future<Output = Result<(), CorruptState>> + Send + 'static {
         let running = Running(Arc::clone(&self.shared));
         async move { term::run(Arc::clone(&running.0)).await }
     }
 
-    /// The GC worker, which works while this member leads and never completes. Without it, the safe point
-    /// of a cluster that has stores does not move.
+    /// The GC worker, which is active while this member leads and never completes. Without it, the
+    /// safe point of a cluster that has stores does not advance.
     pub fn collect_garbage<R: LockResolver>(
         &self,
         resolver: R,
@@ -422,7 +423,7 @@ impl PlacementServer {
         leader_state.filter(|leader_state| leader_state.is_current())
     }
 
-    /// The member's gauges at this moment. Those of the cluster are among them only while it leads.
+    /// The member's current gauges. Cluster-wide gauges are included only while it leads.
     pub async fn sample(&self) -> Samples {
         let leader_state = self.leader_state();
         let mut samples = match &leader_state {

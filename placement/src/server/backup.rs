@@ -1,5 +1,5 @@
-//! The gRPC service `bulkpb.Backup`: the reports of backups, restores and deleted ranges, and the metadata that a
-//! backup takes along. What the reports mean is in [`crate::backup`].
+//! The gRPC service `bulkpb.Backup`. It records backups, restores and range deletions, and serves
+//! the cluster metadata that a backup includes. [`crate::backup`] explains the records.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ use crate::schedule::ScheduleConfig;
 use crate::schedule::settings::MAX_REPLICAS;
 use crate::state::Fact;
 
-/// `bulkpb.Backup` over one member of the placement driver.
+/// The `bulkpb.Backup` service of one placement member.
 pub struct BackupService(Arc<Shared>);
 
 impl PlacementServer {
@@ -46,7 +46,8 @@ impl From<BackupError> for Refusal {
     }
 }
 
-/// Makes a change of the state durable. `edit` gets a fresh timestamp and the safe point.
+/// Applies `edit` to the backup state, and persists the result. `edit` gets a fresh timestamp and
+/// the GC safe point.
 async fn change(
     leader_state: &LeaderState,
     edit: impl FnOnce(&mut BackupState, Timestamp, Timestamp) -> Result<(), BackupError> + Send,
@@ -121,7 +122,8 @@ async fn mark_restore(
         Ok(())
     });
     changed.await?;
-    // The end waits too, because a store that misses it would refuse the restored keys.
+    // The end of a restore waits too, because a store that misses it would refuse the restored
+    // keys.
     let what = "the change to the restore's fence is stored, but not yet enforced";
     await_enforcement(&leader_state, what, &fenced, REQUEST_TIMEOUT).await?;
     Ok(Done::default())
@@ -178,7 +180,7 @@ async fn get_metadata(
         name: known.setting.spec.name.into(),
         value: known.value,
     });
-    // Esker's own items are about this cluster's nodes.
+    // Upgrade holds concern this cluster's nodes, so a backup leaves them out.
     let shared = facts.global_config.below("").filter(|(name, _)| !name.starts_with(HOLD_PATH));
     let shared =
         shared.map(|(name, value)| SharedSetting { name: name.clone(), value: value.clone() });
@@ -226,7 +228,7 @@ async fn restore_keyspaces(
     leader_state: &LeaderState,
     keyspaces: Vec<KeyspaceMeta>,
 ) -> Result<(), Refusal> {
-    /// So many fit in one log entry, whatever their settings.
+    /// This many keyspaces fit in one log entry, whatever their settings.
     const KEYSPACES_PER_WRITE: usize = 32;
     if keyspaces.is_empty() {
         return Ok(());
@@ -243,12 +245,14 @@ async fn restore_keyspaces(
         guard = guard.commit(writes, show).await?;
     }
     drop(guard);
-    // Otherwise the fence of such a key space could refuse the scans of plain clients.
+    // Without this wait, the restore's fence around a new keyspace could refuse the scans of
+    // clients that use no keyspace.
     let what = "the key spaces are stored, but not yet enforced";
     await_enforcement(leader_state, what, &[], REQUEST_TIMEOUT).await
 }
 
-/// Adds the rules of a backup. Those that this cluster's stores cannot meet are named in `skipped`.
+/// Adds the rules of a backup. Rules that this cluster's stores cannot satisfy are listed in
+/// `skipped`.
 async fn restore_rules(
     leader_state: &Arc<LeaderState>,
     message: wire::PlacementRules,
@@ -273,7 +277,8 @@ async fn restore_rules(
     if layers.is_empty() && layers.ranks().is_empty() {
         return Ok(());
     }
-    // The rules of tools make sense only together. The number of replicas stays this cluster's.
+    // Rules from PD's tools depend on each other, so they are restored in one change. The default
+    // rule is left out, which keeps this cluster's number of replicas.
     let changed = rules::change_layers(leader_state, |known| {
         for layer in layers.iter().filter(|layer| Some(*layer) != layers.default_layer()) {
             known.set(layer.clone())?;
@@ -287,7 +292,8 @@ async fn restore_rules(
     Ok(())
 }
 
-/// What tools have set of stored rules, and whether their location labels are other than the usual ones.
+/// Extracts the layers that PD's tools have set from stored rules. Also returns whether the
+/// location labels differ from the default ones.
 fn read_rules(message: wire::PlacementRules) -> Result<(Layers, bool), Refusal> {
     let mut scratch =
         Cluster::new(StoreMap::default(), ScheduleConfig::default(), OperatorLimits::default());
@@ -297,13 +303,14 @@ fn read_rules(message: wire::PlacementRules) -> Result<(Layers, bool), Refusal> 
     Ok((layers, scratch.stores.site().labels() != usual))
 }
 
-/// Sets a setting of a backup. Returns why it was not set, if it was not.
+/// Restores one cluster setting. Returns the reason if it was skipped.
 async fn restore_setting(
     leader_state: &LeaderState,
     wire::SettingValue { name, value }: wire::SettingValue,
 ) -> Result<Option<String>, Refusal> {
     if name == MAX_REPLICAS {
-        // It belongs to the shape of a cluster, and a lower one would remove replicas.
+        // The number of replicas depends on the target cluster, and a lower one would remove
+        // replicas.
         let here = leader_state.cluster.read().config.max_replicas as u64;
         return Ok(
             (here != value).then(|| format!("setting {name}: it was {value}, and stays {here}"))

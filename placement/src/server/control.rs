@@ -1,7 +1,8 @@
-//! The operations behind the HTTP API: changes of regions, schedulers, settings, stores and members. Each is one
-//! function here, and does what the command of `esker` does. The endpoints only translate for it.
+//! The operations behind the HTTP API: changes to regions, schedulers, settings, stores and
+//! members. Each is one function here, with the effect of the matching `esker` command. The
+//! endpoints only translate requests.
 //!
-//! What placement does not do is refused, with what to do instead.
+//! An unsupported operation is refused with a message that names an alternative.
 
 mod scheduler;
 mod settings;
@@ -37,24 +38,25 @@ pub use store::{
     store_limits, weigh_store,
 };
 
-/// How long the members may take to take one of them out, or to have another one lead.
+/// The timeout for removing a member, or for transferring placement's leadership.
 const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
-/// How soon they are asked again when the leader has changed.
+/// The pause before a membership change is retried after a change of leader.
 const MEMBER_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Milliseconds in an hour.
 const HOUR_MS: u64 = 60 * 60 * 1_000;
-/// How far ahead of the present timestamps may be moved by somebody who insists: a year.
+/// How far ahead of the present a forced request may move timestamps: a year.
 const MAX_FORCED_AHEAD_MS: u64 = 365 * 24 * HOUR_MS;
-/// How far ids may be moved ahead at once. They are never used up so, and a new leader of placement, which looks
-/// for the records of all regions by their ids, begins no later.
+/// How far one request may move ids ahead. The bound keeps ids from running out. It also keeps a
+/// new leader's start fast, because the leader searches for region records by id.
 const MAX_IDS_AHEAD: u64 = 1_000_000_000;
 
-/// The refusal of what placement cannot do.
+/// The refusal of an operation that placement does not support.
 fn unsupported(what: &str) -> Refusal {
     Refusal::Status(Status::unimplemented(what))
 }
 
-/// The refusal of a change, which may be possible in a moment.
+/// The refusal of a change. `is_passing` means that a retry may succeed soon, and `is_known` that
+/// its target exists.
 fn unchanged(is_passing: bool, is_known: bool, why: String) -> Refusal {
     match (is_passing, is_known) {
         (true, _) => Refusal::Status(Status::unavailable(why)),
@@ -63,7 +65,7 @@ fn unchanged(is_passing: bool, is_known: bool, why: String) -> Refusal {
     }
 }
 
-/// A request that the gRPC methods refuse with a sentence.
+/// Turns the refusal text of a gRPC response into an error. An empty text means success.
 fn accepted(refusal: Option<String>) -> Result<(), Refusal> {
     match refusal.filter(|refusal| !refusal.is_empty()) {
         Some(refusal) => Err(Refusal::invalid(refusal)),
@@ -95,16 +97,17 @@ impl From<CancelError> for Refusal {
     }
 }
 
-/// Begins to change the replicas of a region, or its leader.
+/// Starts an operator that changes a region's replicas or its leader.
 pub async fn change_replicas(
     leader_state: &LeaderState,
     region: RegionId,
     changes: ReplicaChanges,
 ) -> Result<(), Refusal> {
-    // It is checked as if it had come by command.
+    // The round trip through the wire form validates the changes as it does those of an `esker`
+    // command.
     let changes = ReplicaChanges::try_from(wire::ReplicaChanges::from(&changes));
     let changes = changes.map_err(Malformed::from)?;
-    // Nobody asks for the change again under its ticket.
+    // An HTTP caller never retries under the same ticket, so a random one is enough.
     let ticket = rand::random::<u64>().max(1);
     let request = MoveRequest { region, changes, ticket, begun: None };
     let now = leader_state.clock.awake();
@@ -119,7 +122,7 @@ pub async fn change_replicas(
     Ok(())
 }
 
-/// Begins to merge a region into a neighbour.
+/// Starts to merge a region into a neighbour.
 pub fn merge(leader_state: &LeaderState, region: RegionId, into: RegionId) -> Result<(), Refusal> {
     let now = leader_state.clock.awake();
     let command =
@@ -128,14 +131,14 @@ pub fn merge(leader_state: &LeaderState, region: RegionId, into: RegionId) -> Re
     Ok(())
 }
 
-/// Ends the operator of a region.
+/// Cancels the operator of a region.
 pub fn cancel(leader_state: &LeaderState, region: RegionId) -> Result<(), Refusal> {
     let now = leader_state.clock.awake();
     leader_state.cluster.write().cancel(region, now)?;
     Ok(())
 }
 
-/// Ends the operators of all regions. Regions that the stores are merging already go on.
+/// Cancels all operators. Merges that the stores have already begun continue.
 pub fn cancel_all(leader_state: &LeaderState) {
     let now = leader_state.clock.awake();
     let mut cluster = leader_state.cluster.write();
@@ -145,7 +148,7 @@ pub fn cancel_all(leader_state: &LeaderState) {
     }
 }
 
-/// Asks the leader of a region to split it: at keys, or without any where it finds the middle.
+/// Asks a region's leader to split it at `keys`, or in the middle if there are none.
 pub fn split(
     leader_state: &LeaderState,
     region: RegionId,
@@ -165,17 +168,18 @@ pub fn split(
     Ok(())
 }
 
-/// Has another member lead placement: the one with this name, or any that responds. Every member can be asked.
+/// Transfers placement's leadership to the member named `to`, or to any that responds. Works on
+/// every member.
 pub async fn transfer_leadership(shared: &Shared, to: Option<&str>) -> Result<(), Refusal> {
     let leader = shared.leader().ok_or_else(|| Refusal::Status(shared.not_leader()))?;
-    // The leader knows which of the others have a vote, and respond.
+    // The leader picks the target, because it knows which members vote and respond.
     let name = to.unwrap_or_default().to_owned();
     let (dialer, within) = (&shared.config.dialer, MEMBER_CHANGE_TIMEOUT);
     let asked = members::transfer_leader(dialer, &leader.address, name.clone(), within).await;
     of_member(shared, &name, asked.map_err(unavailable)?)
 }
 
-/// Takes a member of placement out permanently. Every member can be asked.
+/// Permanently removes a placement member. Works on every member.
 pub async fn remove_member(shared: &Shared, name: &str) -> Result<(), Refusal> {
     let (dialer, within) = (&shared.config.dialer, MEMBER_CHANGE_TIMEOUT);
     let until = Instant::now() + within;
@@ -187,7 +191,8 @@ pub async fn remove_member(shared: &Shared, name: &str) -> Result<(), Refusal> {
         match asked {
             Ok(refusal) => return of_member(shared, name, refusal),
             Err(why) if Instant::now() >= until => return Err(unavailable(why)),
-            // A leader that is to go first transfers leadership, and the next one goes on.
+            // A leader that is being removed first transfers its leadership, so the request is
+            // repeated at its successor.
             Err(_) => sleep(MEMBER_CHANGE_RETRY_DELAY).await,
         }
     }
@@ -202,8 +207,8 @@ pub fn member_name(shared: &Shared, id: MemberId) -> Result<String, Refusal> {
     })
 }
 
-/// What the leader has said to a change of a member. Tools that take one out have to know whether there is none,
-/// because it is done then.
+/// Converts the leader's response to a membership change. An unknown member gets "not found", which
+/// tools take to mean that the removal is already done.
 fn of_member(shared: &Shared, name: &str, refusal: String) -> Result<(), Refusal> {
     let is_known =
         name.is_empty() || shared.state.members().iter().any(|member| member.name == name);
@@ -218,8 +223,9 @@ fn unavailable(why: String) -> Refusal {
     Refusal::Status(Status::unavailable(why))
 }
 
-/// Has timestamps go on behind one that is in use elsewhere. They never go back. With `is_forced` it is no
-/// mistake if they are behind it already, and it may be farther ahead.
+/// Advances timestamps past `last`, which is in use elsewhere. They never go back. With
+/// `is_forced`, it is not an error if they have already passed `last`, and `last` may be further
+/// ahead.
 pub async fn raise_timestamps(
     leader_state: &LeaderState,
     last: u64,
@@ -230,7 +236,7 @@ pub async fn raise_timestamps(
     let most = if is_forced { MAX_FORCED_AHEAD_MS } else { MAX_AHEAD_MS };
     if ahead_ms > most {
         return Err(Refusal::invalid(format!(
-            "the timestamp {} is {} hours ahead of the present, and this can never be taken back: {} are possible",
+            "the timestamp {} is {} hours ahead of the present, and timestamps never go back: at most {} hours are allowed",
             last.0,
             ahead_ms / HOUR_MS,
             most / HOUR_MS
@@ -247,7 +253,7 @@ pub async fn raise_timestamps(
             )))
         };
     }
-    // Nobody sets a barrier by the old time meanwhile.
+    // The guard keeps anybody from setting a barrier by the old time until the jump is done.
     let _guard =
         gc::extend_barriers(leader_state, leader_state.lock_facts().await, ahead_ms).await?;
     leader_state.advance_timestamps_past(last).await?;
@@ -255,20 +261,21 @@ pub async fn raise_timestamps(
     Ok(())
 }
 
-/// Has ids go on behind one that is in use elsewhere. Nothing changes if they do already.
+/// Advances ids past `last`, which is in use elsewhere. Does nothing if they have already passed
+/// it.
 pub async fn raise_ids(leader_state: &LeaderState, last: u64) -> Result<(), Refusal> {
     let known = leader_state.ids(1).await?;
     if last > known.saturating_add(MAX_IDS_AHEAD) {
         return Err(Refusal::invalid(format!(
-            "ids are at {known}, and move ahead by up to {MAX_IDS_AHEAD}: {last} is farther"
+            "ids are at {known}, and can advance by at most {MAX_IDS_AHEAD}: {last} is too far ahead"
         )));
     }
     leader_state.advance_ids_past(last).await?;
-    tracing::info!(last, "ids go on behind this one, because a tool asked for it");
+    tracing::info!(last, "ids were advanced past this one, because a tool asked for it");
     Ok(())
 }
 
-/// Marks the cluster as one that comes back from snapshots of its disks, or takes that mark away.
+/// Refuses PD's marker for a recovery from disk snapshots, which Esker does not support.
 pub fn recover_from_snapshots() -> Result<(), Refusal> {
-    Err(unsupported("a cluster does not come back from snapshots of its disks"))
+    Err(unsupported("recovery from disk snapshots is not supported: use `esker backup restore`"))
 }

@@ -1,5 +1,5 @@
-//! Conversion between the messages of the wire and the types of this crate. What another process
-//! sends is checked here, once.
+//! Conversion between protobuf messages and this crate's types. Messages from other processes are
+//! validated here, once.
 
 pub mod rules;
 
@@ -66,8 +66,9 @@ pub fn store_descriptor(message: metapb::Store) -> Result<StoreDescriptor, Malfo
     Ok(descriptor)
 }
 
-/// A store that is durable. An earlier release took stores that gave several values for one label, and labels beyond
-/// today's limits. They must not stop placement: the first value counts, and the labels within the limits.
+/// Loads a stored store. An earlier release accepted several values for one label, and labels
+/// beyond today's limits. Those must not stop placement, so only the first value and the labels
+/// within the limits are kept.
 pub fn stored_descriptor(mut message: metapb::Store) -> Result<StoreDescriptor, Malformed> {
     let mut seen = HashSet::new();
     message.labels.retain(|label| {
@@ -118,12 +119,14 @@ pub fn stored_store(store: &Store) -> metapb::Store {
     }
 }
 
-/// A store in its form on the wire. It has the labels that count, and not those that it was started with.
+/// A store in its form on the wire. It carries the effective labels, which include an operator's
+/// overrides.
 pub fn store_message(store: &Store) -> metapb::Store {
     metapb::Store { labels: rules::label_messages(&store.labels), ..stored_store(store) }
 }
 
-/// The same for TiKV's clients, which choose their behaviour by its version.
+/// A store as TiKV's clients see it. They choose their behaviour by its version, so that has a TiKV
+/// release in front.
 pub fn advertised_store(store: &Store) -> metapb::Store {
     metapb::Store {
         version: version::advertised(&store.descriptor.version),
@@ -152,7 +155,7 @@ pub fn stats(message: &pdpb::StoreStats) -> Result<StoreStats, Malformed> {
         keys_written: message.keys_written,
         keys_read: message.keys_read,
         log_sequence: message.esker_log_sequence,
-        // Only one line is shown. The whole finding is in the store's own log.
+        // Placement shows only the beginning. The whole report is in the store's own log.
         corruption: message.esker_damage.chars().take(validation::MAX_TEXT_BYTES).collect(),
         start: message.esker_start,
         generation: message.esker_generation,
@@ -200,7 +203,7 @@ pub fn report_message(report: &RegionReport) -> pdpb::Region {
     }
 }
 
-/// How many replicas operators have chosen, as it is stored.
+/// The replica counts that operators have chosen for key ranges, in their stored form.
 pub fn chosen_message(chosen: &ChosenReplicas) -> wire::ChosenReplicas {
     let ranges = chosen.iter().map(|(range, counts)| {
         let (start_key, end_key) = (range.start().clone(), convert::end_key(range));
@@ -216,7 +219,7 @@ pub fn chosen_replicas(message: wire::ChosenReplicas) -> Result<ChosenReplicas, 
         let keys = keys.unwrap_or_default();
         let range = convert::key_range(keys.start_key, keys.end_key)?;
         let mut counts = ReplicaCounts::try_from(counts.unwrap_or_default())?;
-        // An earlier release let users choose several.
+        // An earlier release let users choose several witnesses.
         if counts.witnesses > 1 {
             tracing::warn!(
                 start = %esker_common::text::display_key(range.start()),
@@ -243,8 +246,8 @@ fn setting_name(stored: &str) -> String {
     STORED_NAMES.iter().find(|pair| pair.1 == stored).map_or(stored, |pair| pair.0).to_owned()
 }
 
-/// What users have decided, as it is stored. The time of this process means nothing to the next, so the ends
-/// of pauses are stored by the wall clock.
+/// The scheduler tuning in its stored form. This process's monotonic clock means nothing to the
+/// next leader, so the ends of pauses and overrides are stored as wall-clock times.
 pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::Tuning {
     let settings = tuning.set.iter();
     let settings =
@@ -267,7 +270,7 @@ pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::Tuning 
     }
 }
 
-/// What was stored of that. Schedulers that this release does not know are not paused.
+/// Loads the stored tuning. A pause of a scheduler that this release does not know is dropped.
 pub fn tuning(message: wire::Tuning, now: Time, wall_ms: u64) -> Tuning {
     let mut tuning = Tuning::default();
     for wire::SettingValue { name, value } in message.settings {
@@ -299,7 +302,7 @@ pub fn tuning(message: wire::Tuning, now: Time, wall_ms: u64) -> Tuning {
     tuning
 }
 
-/// What is wanted of a store, as a message.
+/// A store's policy, as a message.
 pub fn policy_message(store: StoreId, policy: &StorePolicy) -> wire::StorePolicy {
     wire::StorePolicy {
         store_id: store.0,

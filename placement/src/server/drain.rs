@@ -1,7 +1,7 @@
 //! Store administration: decommissioning, its cancellation, and labels. Weights and limits are in
 //! [`super::scheduling`].
 //!
-//! Everything is durable before the caller hears of it.
+//! Every change is durable before it is acknowledged.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::map::{Label, StoreSettings, StoreState};
 use crate::schedule::drain::{self, DrainPlan, RemovalMode};
 use crate::state::Fact;
 
-/// Why something is not set of a store. Each message goes on from "store A was not changed".
+/// Why a store's labels were not changed. Each message continues "store A was not changed".
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 enum SettingError {
     #[error("there is no such store: `esker store list` shows those that exist")]
@@ -27,13 +27,15 @@ enum SettingError {
     Gone,
     #[error("the label `{key}` is given twice")]
     Twice { key: String },
-    #[error("a label has a name, and up to {MAX_LABEL_BYTES} bytes in each part")]
+    #[error(
+        "a label needs a name, and its name and value may each have up to {MAX_LABEL_BYTES} bytes"
+    )]
     Label,
-    #[error("{MAX_LABELS} labels can be set of a store")]
+    #[error("a store can have at most {MAX_LABELS} labels")]
     TooMany,
 }
 
-/// Has a store leave, or stay after all.
+/// Starts or cancels the removal of a store.
 pub async fn decommission_store(
     leader_state: Arc<LeaderState>,
     request: wire::RetireStoreRequest,
@@ -68,7 +70,7 @@ pub async fn decommission_store(
     let is_new = store.descriptor.state != state;
     store.descriptor.state = state;
     if state == StoreState::Tombstone {
-        // Its id never comes back, and nothing that was set of it matters any more.
+        // A tombstone's id is never reused, so its settings no longer matter.
         store.settings =
             StoreSettings { is_pruned: store.settings.is_pruned, ..Default::default() };
     }
@@ -100,8 +102,8 @@ pub async fn decommission_store(
     Ok(wire::RetireStoreResponse { successor_store_id, ..Default::default() })
 }
 
-/// Leaves the tombstones out of all lists from now on. One on which a region still has a replica stays listed, because
-/// a recovery of that region has to know that the store is lost.
+/// Hides the tombstones from all lists. A tombstone that still holds a region's replica stays
+/// listed, because a recovery of that region must know that the store is lost.
 pub(super) async fn prune_tombstones(leader_state: &LeaderState) -> Result<(), Refusal> {
     let guard = leader_state.lock_facts().await;
     let pruned: Vec<StoreId> = {
@@ -123,7 +125,8 @@ pub(super) async fn prune_tombstones(leader_state: &LeaderState) -> Result<(), R
     guard
         .commit(facts, move |leader_state, _| {
             let mut cluster = leader_state.cluster.write();
-            // No store comes or goes, so replicas need not wait before they move.
+            // The set of stores is unchanged, so the cooldown before replicas move does not start
+            // again.
             let changed = cluster.stores.changed();
             for id in pruned {
                 cluster.stores.set(id, settings.clone(), changed);
@@ -170,7 +173,7 @@ pub async fn set_store(
     Ok(wire::SetStoreResponse::default())
 }
 
-/// What is set of a store when a request was carried out.
+/// A store's settings with the request applied.
 fn changed(
     mut settings: StoreSettings,
     request: wire::SetStoreRequest,

@@ -2,11 +2,14 @@
 //!
 //! There is one state for the whole cluster, so a change that is scoped to a keyspace is refused.
 //!
-//! - A **barrier**, which older clients call the safe point of a service, keeps versions from a time on.
+//! - A **barrier**, which older clients call a service safe point, keeps the versions from its
+//!   timestamp on.
 //! - The **transactions' safe point**, before which no transaction may read, is that of the service
 //!   `gc_worker`. It never passes a barrier.
-//! - The **requested safe point** follows it. Older clients move it alone, and then it stops at a barrier, too.
-//! - The **published safe point** is the one that stores collect up to. No call sets it: see [`worker`].
+//! - The **requested safe point** follows the transactions' safe point. Older clients move only
+//!   this one, and it also stops at a barrier.
+//! - The **published safe point** is the one that stores collect up to. No call sets it: see
+//!   [`worker`].
 //!
 //! Every point that a caller names passes [`check_not_future`].
 
@@ -24,7 +27,7 @@ use super::Refusal;
 use crate::leader::{Facts, LeaderError, LeaderState, WriteGuard};
 use crate::state::{Fact, ServiceSafePoint};
 
-/// Services that may hold a GC safe point.
+/// The most services that may hold a GC safe point.
 pub(super) const MAX_GC_SERVICES: usize = 1_024;
 /// The longest name of such a service, in bytes.
 pub(super) const MAX_GC_SERVICE_ID: usize = 256;
@@ -34,13 +37,13 @@ const NULL_KEYSPACE: u32 = u32::MAX;
 pub(super) const ETCD_SAFE_POINT: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
 /// The service whose safe point is that of the transactions.
 pub(super) const GC_WORKER: &[u8] = b"gc_worker";
-/// Stands for no end.
+/// The expiry time of a barrier that never expires.
 const NEVER_EXPIRES: i64 = i64::MAX;
 
 type Services = HashMap<Vec<u8>, ServiceSafePoint>;
 
-/// Refuses a point that is later than a fresh timestamp. A safe point never moves back, and every transaction
-/// would be refused until its time has come.
+/// Refuses a point that is later than a fresh timestamp. A safe point never moves back, so one in
+/// the future would make every transaction fail until that time.
 pub(super) async fn check_not_future(
     leader_state: &LeaderState,
     point: u64,
@@ -59,7 +62,8 @@ pub(super) async fn check_not_future(
     )))
 }
 
-/// The same for a pair that is put by etcd's protocol. Go clients refuse to read before the point in it.
+/// Refuses an etcd put of a safe point that lies in the future. Go clients do not read before the
+/// point under that key.
 pub(super) async fn check_etcd_pair(
     leader_state: &LeaderState,
     key: &[u8],
@@ -82,18 +86,20 @@ fn check_unscoped(scope: Option<&pdpb::KeyspaceScope>) -> Result<(), Refusal> {
     }
 }
 
-/// The GC safe point as callers have to assume it: published, or requested and soon to be.
+/// The GC safe point that callers must assume: the published one, or a later requested one that
+/// will soon be published.
 pub(super) fn accepted_safe_point(facts: &Facts) -> u64 {
     facts.gc_requested.max(facts.gc_safe_point)
 }
 
-/// The transactions' safe point. What may be removed already is not read, whatever else is known.
+/// The transactions' safe point. It is never below the GC safe point, because older versions may be
+/// gone.
 fn txn_safe_point(facts: &Facts) -> u64 {
     let known = facts.services.get(GC_WORKER).map_or(0, |point| point.safe_point);
     known.max(accepted_safe_point(facts))
 }
 
-/// The barriers that hold, by name.
+/// The unexpired barriers, sorted by name.
 fn barriers(services: &Services, now_s: i64) -> Vec<(&[u8], &ServiceSafePoint)> {
     let mut barriers: Vec<_> = services
         .iter()
@@ -114,8 +120,8 @@ fn first_barrier(facts: &Facts, target: u64, now_s: i64) -> Option<(u64, String)
     Some((at, format!("barrier {} at {at}", String::from_utf8_lossy(id))))
 }
 
-/// Requests the GC safe point to move to `target`, or to the first barrier before it. Returns the accepted
-/// point. A target that was passed already changes nothing.
+/// Requests a GC safe point of `target`, or of the first barrier before it. Returns the accepted
+/// point. A target behind the current point changes nothing.
 pub(super) async fn request(
     leader_state: &LeaderState,
     facts: WriteGuard,
@@ -133,7 +139,7 @@ pub(super) async fn published_safe_point(leader_state: &LeaderState) -> u64 {
     leader_state.facts.lock().await.gc_safe_point
 }
 
-/// Takes a client's report of its oldest live transaction or snapshot.
+/// Records a client's report of its oldest live transaction or snapshot.
 pub async fn hold_snapshots(
     leader_state: Arc<LeaderState>,
     request: wire::HoldSnapshotsRequest,
@@ -144,7 +150,7 @@ pub async fn hold_snapshots(
     Ok(wire::HoldSnapshotsResponse { header: None, safe_point: facts.gc_safe_point })
 }
 
-/// Where collection stands, for operators.
+/// The state of garbage collection, for operators.
 pub async fn gc_status(
     leader_state: Arc<LeaderState>,
     _: wire::GcStatusRequest,
@@ -158,18 +164,18 @@ pub async fn gc_status(
     })
 }
 
-/// Where garbage collection stands.
+/// The state of garbage collection.
 #[derive(Debug)]
 pub struct GcReport {
     /// 0 if automatic collection is off.
     pub life_time_ms: u64,
     /// The point that stores collect up to.
     pub safe_point: Timestamp,
-    /// No version is older than this. Zero if that is not known.
+    /// No version is older than this. Zero if unknown.
     pub history_start: Timestamp,
-    /// What keeps it from moving on.
+    /// What keeps the safe point from advancing, if anything.
     pub held_by: Option<String>,
-    /// The oldest first.
+    /// The barriers, oldest first.
     pub barriers: Vec<Barrier>,
 }
 
@@ -182,7 +188,7 @@ pub struct Barrier {
     pub ttl_s: Option<i64>,
 }
 
-/// Reads where garbage collection stands.
+/// Reads the state of garbage collection.
 pub async fn gc_report(leader_state: &LeaderState) -> GcReport {
     let facts = leader_state.facts.lock().await;
     let (obstacle, now_s) = (leader_state.gc.obstacle.lock().clone(), leader_state.time_s());
@@ -214,7 +220,7 @@ fn barrier_message(id: &[u8], point: &ServiceSafePoint, now_s: i64) -> pdpb::GcB
     }
 }
 
-/// The name of a barrier, which is not that of the transactions' safe point.
+/// Validates a barrier's name. `gc_worker` is reserved for the transactions' safe point.
 fn barrier_id(id: &str) -> Result<Vec<u8>, Refusal> {
     if id.is_empty() || id.len() > MAX_GC_SERVICE_ID || id.as_bytes() == GC_WORKER {
         return Err(Refusal::invalid(format!(
@@ -224,8 +230,8 @@ fn barrier_id(id: &str) -> Result<Vec<u8>, Refusal> {
     Ok(id.as_bytes().to_vec())
 }
 
-/// Moves the transactions' safe point forward: to the target, or to the first barrier before it. Returns the
-/// guard, and that barrier for a user. A target that was passed already changes nothing.
+/// Advances the transactions' safe point to `target`, or to the first barrier before it. Returns
+/// the guard, and a description of that barrier. A target behind the current point changes nothing.
 pub(super) async fn advance(
     leader_state: &LeaderState,
     mut facts: WriteGuard,
@@ -269,7 +275,7 @@ pub async fn advance_txn_safe_point(
     })
 }
 
-/// Requests the GC safe point to move forward. It stays behind that of the transactions.
+/// Requests that the GC safe point advance. It may not pass the transactions' safe point.
 pub async fn advance_gc_safe_point(
     leader_state: Arc<LeaderState>,
     request: pdpb::AdvanceGcSafePointRequest,
@@ -292,7 +298,7 @@ pub async fn advance_gc_safe_point(
     })
 }
 
-/// Keeps what transactions can still read from a time on, for as long as is asked.
+/// Sets a barrier, which keeps the versions from its timestamp on until its time to live ends.
 pub async fn set_gc_barrier(
     leader_state: Arc<LeaderState>,
     request: pdpb::SetGcBarrierRequest,
@@ -336,7 +342,8 @@ pub async fn set_gc_barrier(
     Ok(pdpb::SetGcBarrierResponse { new_barrier_info: Some(message), ..Default::default() })
 }
 
-/// Has barriers hold for as long as they were to, although time is about to jump by so many milliseconds.
+/// Extends the barriers by `by_ms` before placement's time jumps ahead by that much, so that they
+/// keep their remaining time to live.
 pub(crate) async fn extend_barriers(
     leader_state: &LeaderState,
     facts: WriteGuard,
@@ -394,7 +401,7 @@ pub async fn get_gc_state(
     Ok(pdpb::GetGcStateResponse { gc_state: Some(state), ..Default::default() })
 }
 
-/// Moves the external timestamp forward, to a time that has come.
+/// Advances the external timestamp, at most to the present.
 pub async fn set_external_timestamp(
     leader_state: Arc<LeaderState>,
     request: pdpb::SetExternalTimestampRequest,

@@ -1,12 +1,12 @@
-//! The HTTP API, by which tools read and change the cluster: JSON under the paths and in the formats that users of
-//! `pd-ctl` know.
+//! The HTTP API, by which tools read and change the cluster. It has the paths and JSON formats of
+//! PD, which `pd-ctl` expects.
 //!
-//! Most endpoints are the leader's. Another member passes a request for one on to the leader, once, and
-//! hands the response back. So it does not matter which member a tool knows. A response goes out only
-//! while the lease holds under which it was made.
+//! Only the leader serves most endpoints. A follower forwards such a request to the leader, at most
+//! once, and relays the response, so a tool may contact any member. A response is sent only while
+//! the lease under which it was computed still holds.
 //!
-//! The modules below only translate. Everything that changes the cluster is done by the functions that
-//! the gRPC methods use, or by those in `server/control.rs`. So it is as durable, and as checked.
+//! The modules below only translate. Every change goes through the functions that the gRPC methods
+//! use, or through `server/control.rs`, so it is validated and persisted in the same way.
 
 mod body;
 mod config;
@@ -73,7 +73,8 @@ pub(super) fn router(shared: Arc<Shared>) -> Router {
         .with_state(shared)
 }
 
-/// Has a response made with this member's leader state, or by the member that leads.
+/// Middleware that runs the endpoint with this member's leader state, or forwards the request to
+/// the leader.
 async fn on_leader(
     State(shared): State<Arc<Shared>>,
     mut request: Request,
@@ -92,7 +93,7 @@ async fn on_leader(
     }
 }
 
-/// The response of the member that leads.
+/// Forwards a request to the leader, and relays its response.
 async fn forward_to_leader(shared: &Shared, leader: MemberInfo, request: Request) -> Response {
     if request.headers().contains_key(FORWARDED_HEADER) {
         // The members do not agree yet on which of them leads.
@@ -111,7 +112,8 @@ async fn forward_to_leader(shared: &Shared, leader: MemberInfo, request: Request
     Access::of(&head.extensions).forward(forwarded.headers_mut());
     let dialer = &shared.config.dialer;
     match forward_http(dialer, &leader.address, forwarded, FORWARD_TIMEOUT).await {
-        // The other headers are about the connection between the members.
+        // Only the content type is relayed. The other headers describe the connection between the
+        // members.
         Ok(response) => {
             let kind = response.headers().get(CONTENT_TYPE).cloned();
             let mut relayed = Response::new(Body::empty());

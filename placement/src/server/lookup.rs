@@ -57,17 +57,20 @@ impl Client {
     /// The view for a lookup of one key.
     pub fn view_of_key(&self, key: &[u8]) -> View {
         self.history.record(key);
-        // A client that is known to be raw needs no relay. And client-go
-        // could not use a rounded region while it has cached a later version of the overlapped neighbor.
+        // A client that is known to use raw keys gets the stored boundaries, so its requests need
+        // no relay. Also, client-go could not use a rounded region while it has cached a later
+        // version of the overlapped neighbour.
         self.view(is_encoded(key) && !(self.has_single_kind && self.history.has_raw()))
     }
 
-    /// The view for a scan from `start`. Some clients leave an empty key as it is.
+    /// The view for a scan from `start`. An empty key says nothing about the client, because some
+    /// do not encode it.
     pub fn view_of_scan(&self, start: &[u8]) -> View {
         if start.is_empty() { self.view_without_key() } else { self.view_of_key(start) }
     }
 
-    /// The view for a lookup that names no key. A forwarded one has no history, so its client may decode.
+    /// The view for a lookup that names no key. A forwarded lookup has no history, so its client
+    /// must be assumed to decode boundaries.
     pub fn view_without_key(&self) -> View {
         self.view(self.is_forwarded || self.history.is_all_encoded())
     }
@@ -82,12 +85,12 @@ impl Client {
     }
 }
 
-/// The regions that a client is shown.
+/// The form in which a client sees the regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum View {
-    /// All, as they are stored.
+    /// All regions, with their stored boundaries.
     Stored,
-    /// Those that can hold an encoded key, with boundaries that decode.
+    /// The regions that can hold an encoded key, with boundaries that can be decoded.
     Rounded { marks_leader_only: bool },
 }
 

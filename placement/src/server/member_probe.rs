@@ -7,12 +7,12 @@
 //! only from the leader, and trusts the leader for an election timeout after its last message. So
 //! before it responds, a member asks all the others, at once.
 //!
-//! What it promises: the leader that it names has responded since the request came that it leads
-//! under a lease. When there is no such leader, it waits for one, up to [`PROBE_TIMEOUT`], and then
-//! names none. Members that were heard from come before those that were not.
+//! The guarantee: a leader that the probe names has confirmed, after the request arrived, that it
+//! leads under a lease. Without such a leader the probe waits up to [`PROBE_TIMEOUT`], and then
+//! names none. Members that responded are listed before those that did not.
 //!
-//! It costs nothing while no client asks. Requests that come in together share a round. A member
-//! that was silent before is asked one question at a time, and not waited for.
+//! Probing costs nothing while no client asks, and concurrent requests share one round. A member
+//! that was silent before gets one request at a time, and is not waited for.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -59,7 +59,8 @@ pub(crate) struct ProbeResult {
 }
 
 impl ProbeResult {
-    /// Whether a member did not respond. One that did may have been removed during the probe.
+    /// Whether a current member did not respond. Counts are not compared, because a member that
+    /// responded may have been removed during the probe.
     pub fn has_silent_member(&self) -> bool {
         self.members.iter().any(|member| !self.present.contains(&member.id))
     }
@@ -234,7 +235,7 @@ impl MemberProbe {
                 return None;
             }
         };
-        // The member has its first chance to respond, so it is not silent.
+        // A new connection gives the member a fresh chance, so it does not count as silent.
         let heard = others.get(&member.id).and_then(|other| other.heard);
         others.insert(member.id, Other { client: client.clone(), heard, silent: false, asked: 1 });
         Some(client)
@@ -270,8 +271,8 @@ impl MemberProbe {
     }
 }
 
-/// What the clocks of the other members show, of those that respond, by address. It is seldom needed, so it has
-/// connections of its own.
+/// The clocks of the other members that respond, by address. This is rarely needed, so it opens its
+/// own connections.
 pub(super) async fn clocks(shared: &Shared) -> Vec<(String, Reading)> {
     let (me, cluster) = (shared.state.me(), shared.cluster_id());
     let others = shared.state.members().into_iter().filter(|member| member.id != me);

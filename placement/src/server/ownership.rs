@@ -1,8 +1,9 @@
-//! The ownership table: placement's leader derives it from the keyspaces and the restores, and delivers it to
-//! the stores. `docs/design/ownership.md` explains the whole.
+//! The ownership table: placement's leader derives it from the keyspaces and the restores, and
+//! delivers it to the stores. `docs/design/ownership.md` explains the design.
 //!
-//! Flows in: durable facts, and the stores' responses. Flows out: tables, and the moment from which a change may be
-//! reported as done. The table is not durable. Its version is a timestamp, so the next leader's is newer.
+//! Durable facts and the stores' responses flow in. Tables flow out, and so does the signal that a
+//! change is enforced. The table is not durable. Its version is a timestamp, so the next leader's
+//! table is always newer.
 
 pub(super) mod claim;
 
@@ -36,7 +37,7 @@ const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often a change that waits for elections looks at the map of regions.
+/// How often a change that waits for elections checks the region map.
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a change of a keyspace waits for the stores. A member forwards a request for 10 s at most.
@@ -56,10 +57,11 @@ pub trait StoreLink: Debug + Send + Sync + 'static {
     fn holds_keys(&self, placement: String, id: u32) -> BoxFuture<'_, Result<bool, String>>;
 }
 
-/// What one leader knows of the table and its delivery.
+/// One leader's ownership table, and the progress of its delivery.
 #[derive(Default)]
 pub(crate) struct OwnershipState {
-    /// With this member's address. Without it, changes are complete when they are durable.
+    /// The link to the stores, and this member's address. Without a link, a change is complete once
+    /// it is durable.
     link: Option<(Arc<dyn StoreLink>, String)>,
     /// The last table that was built. Its version changes only with its content.
     table: watch::Sender<Arc<Table>>,
@@ -79,14 +81,14 @@ impl OwnershipState {
     }
 }
 
-/// What the stores have said of one table, after a whole round.
+/// The stores' responses to one table, as of the last complete round.
 #[derive(Clone, Default)]
 struct Delivery {
     version: u64,
     enforcing: BTreeSet<StoreId>,
-    /// They have the table, and still serve requests that an older one admitted.
+    /// Stores that have the table, but still serve requests that an older table admitted.
     draining: BTreeSet<StoreId>,
-    /// Neither placement nor any store that has the table reaches them.
+    /// Stores that neither placement nor any store with the table can reach.
     silent: BTreeSet<StoreId>,
     rounds: usize,
 }
@@ -112,7 +114,7 @@ fn build_table(leader_state: &LeaderState, facts: &Facts) -> Table {
     Table { version: 0, is_enforced, keyspaces, fences: facts.backup.fences(facts.gc_safe_point) }
 }
 
-/// The table for the facts as they are now.
+/// The table for the current facts.
 async fn current_table(leader_state: &LeaderState) -> Result<Arc<Table>, LeaderError> {
     // The version is drawn under the lock, so a higher one never stands for older facts.
     let facts = leader_state.facts.lock().await;
@@ -127,7 +129,7 @@ async fn current_table(leader_state: &LeaderState) -> Result<Arc<Table>, LeaderE
     Ok(table)
 }
 
-/// `GetOwnership`, for a store that starts, and for tools that leave the keys of other owners out.
+/// Serves `GetOwnership`, for a starting store, and for tools that skip the keys of other owners.
 pub(super) async fn get_ownership(
     leader_state: Arc<LeaderState>,
     request: GetOwnershipRequest,
@@ -152,7 +154,8 @@ pub(crate) async fn run(leader_state: &LeaderState) -> Infallible {
     loop {
         let is_due =
             leader_state.is_bootstrapped() && leader_state.features.allows(Feature::KeyOwnership);
-        // Some changes are not announced: the cluster version, the safe point, a claim that was abandoned.
+        // The loop polls, because some changes are not announced: the cluster version, the safe
+        // point, and an abandoned claim.
         if !is_due || current_table(leader_state).await.is_err() {
             let _ = timeout(ROUND_INTERVAL, tables.changed()).await;
             continue;
@@ -176,7 +179,8 @@ pub(crate) async fn run(leader_state: &LeaderState) -> Infallible {
 }
 
 impl Delivery {
-    /// Sends the table to the stores that do not enforce it yet: directly, and then by way of other stores.
+    /// Sends the table to the stores that do not enforce it yet: first directly, then through other
+    /// stores.
     async fn round(
         &mut self,
         leader_state: &LeaderState,
@@ -203,7 +207,8 @@ impl Delivery {
         if !self.silent.is_empty() {
             let mut relays = stores;
             relays.retain(|store| !self.silent.contains(store));
-            // After the first round all stores keep trying by themselves, and one is enough to report.
+            // After the first round every store keeps relaying by itself, so asking one of them is
+            // enough.
             if self.rounds > 0 && !relays.is_empty() {
                 relays = vec![relays[self.rounds % relays.len()]];
             }
@@ -230,7 +235,8 @@ impl Delivery {
             return Some(format!("store {store} has not finished its earlier requests"));
         }
         let first_silent = self.silent.first()?;
-        // A silent store can serve a region only as its leader, or if it can elect one with other silent stores.
+        // A silent store can serve a region only if it leads it, or if silent stores are a majority
+        // of its voters.
         let cluster = leader_state.cluster.read();
         let has_hole =
             cluster.regions.holes().any(|hole| ranges.iter().any(|it| it.overlaps(&hole)));
@@ -249,8 +255,8 @@ impl Delivery {
     }
 }
 
-/// Waits until every store that can serve these stored keys enforces the facts as they are now. The caller must not
-/// hold their lock.
+/// Waits until every store that can serve `ranges` enforces the current facts. The caller must not
+/// hold the lock on the facts.
 ///
 /// # Errors
 /// `UNAVAILABLE` after `limit`, with a message that begins with `what`. The delivery goes on.

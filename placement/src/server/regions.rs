@@ -2,7 +2,8 @@
 //!
 //! A key whose region's leader has not reported yet is in a gap. A lookup of such a key waits for
 //! the heartbeat that closes the gap, and returns an error only after that wait. Clients retry
-//! after the error. After a response without a region they would give up or ask in a tight loop.
+//! after an error, whereas a response without a region would make them give up or poll in a tight
+//! loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,15 +23,15 @@ use crate::operator::{OperatorKind, Status};
 const UNKNOWN_ID_TIMEOUT: Duration = Duration::from_millis(300);
 /// The most regions that one scan returns.
 const MAX_SCAN_REGIONS: usize = 16_384;
-/// Ranges that one batch scan may ask for.
+/// The most ranges in one batch scan.
 const MAX_RANGES: usize = 16_384;
-/// New regions that one request may ask ids for.
+/// The most new regions that one request may allocate ids for.
 const MAX_SPLIT_REGIONS: u32 = 1_024;
-/// Regions that one request may scatter, and those of which it is planned together where they go, while
-/// others wait for the map.
+/// The most regions that one request may scatter, and how many of them are planned under one hold
+/// of the map's lock.
 pub(super) const MAX_SCATTER_REGIONS: usize = 16_384;
 const SCATTER_BATCH_REGIONS: usize = 1_024;
-/// The name by which published clients know the operator that spreads a region for them.
+/// The operator name that published clients wait for after a scatter request.
 const SCATTER: &str = "scatter-region";
 
 /// Polls until `poll` finds something or `max_wait` ends.
@@ -110,8 +111,9 @@ pub async fn get_prev_region(
     Ok(report.as_deref().map(found).unwrap_or_default())
 }
 
-/// A response without a region says that there is none, as PD's does, and Go clients take that as final.
-/// While the map has a gap the region may be in it, so the response is an error that they retry.
+/// As in PD, a response without a region means that it does not exist, and Go clients take that as
+/// final. While the map has a gap, the region may be in it, so they get an error instead, which
+/// they retry.
 pub async fn get_region_by_id(
     leader_state: Arc<LeaderState>,
     request: pdpb::GetRegionByIdRequest,
@@ -130,8 +132,8 @@ pub async fn get_region_by_id(
     }
 }
 
-/// A limit from the wire. Zero and less mean all. One region more than a response holds shows that there
-/// are too many.
+/// Converts a scan's limit, where zero or less means all regions. The result allows one region more
+/// than a response may hold, so that an overflow can be detected.
 fn limit_of(limit: i32) -> usize {
     match usize::try_from(limit) {
         Ok(limit) if limit > 0 => limit.min(MAX_SCAN_REGIONS + 1),
@@ -139,8 +141,9 @@ fn limit_of(limit: i32) -> usize {
     }
 }
 
-/// Scans when no gap is left, or when the wait times out, whatever is known by then. Refuses if more is asked
-/// for than one response holds: a caller takes fewer regions than it has asked for to be all.
+/// Scans once the ranges have no gap, or after a timeout with the regions known by then. Refuses a
+/// result that exceeds one response, because a caller would take a truncated list for a complete
+/// one.
 async fn scan(
     leader_state: &LeaderState,
     view: View,
@@ -157,7 +160,7 @@ async fn scan(
     };
     if found.len() > MAX_SCAN_REGIONS {
         let why = format!(
-            "there are more than {MAX_SCAN_REGIONS} regions for one response: ask for at most so many at a time"
+            "there are more than {MAX_SCAN_REGIONS} regions for one response: ask for at most that many at a time"
         );
         validation::log_refused(&why);
         return Err(Refusal::invalid(why));
@@ -225,15 +228,15 @@ pub async fn batch_scan_regions(
     })
 }
 
-/// Checks that a leader that wants to split its region is up to date.
+/// Checks that the leader that asks to split a region has its current epoch.
 fn may_split(
     leader_state: &LeaderState,
     region: Option<esker_rpc::proto::metapb::Region>,
 ) -> Result<Region, Refusal> {
     bootstrapped(leader_state)?;
     let region = convert::region(region).map_err(|error| Refusal::invalid(error.to_string()))?;
-    // After a change of leader here, the region may not be known yet. It may split, because its
-    // epoch guards it and ids cost nothing.
+    // A new placement leader may not know the region yet. The split is still allowed, because the
+    // region's epoch guards it and ids cost nothing.
     let cluster = leader_state.cluster.read();
     validation::belongs(leader_state, &cluster, &region)?;
     if let Some(known) = cluster.regions.get(region.id) {
@@ -248,7 +251,7 @@ fn may_split(
     Ok(region)
 }
 
-/// Ids for `count` new regions with as many replicas each as `region` has.
+/// Allocates ids for `count` new regions, each with as many peers as `region`.
 async fn split_ids(
     leader_state: &LeaderState,
     region: &Region,
@@ -322,15 +325,15 @@ pub async fn report_batch_split(
     Ok(pdpb::ReportBatchSplitResponse::default())
 }
 
-/// What has come of a request to spread regions.
+/// The outcome of a scatter request.
 pub(super) struct Scattered {
-    /// Of the regions, those that are as they should be, or on their way to that.
+    /// The share of the regions that are already scattered, or have an operator for it.
     pub percentage: u64,
-    /// The others, and why.
+    /// The other regions, each with the reason.
     pub failed: Vec<(RegionId, String)>,
 }
 
-/// Begins to spread regions over the stores.
+/// Starts to scatter regions over the stores.
 pub(super) fn scatter(leader_state: &LeaderState, regions: &[RegionId]) -> Scattered {
     let now = leader_state.clock.awake();
     let mut failed = Vec::new();
@@ -345,7 +348,7 @@ pub(super) fn scatter(leader_state: &LeaderState, regions: &[RegionId]) -> Scatt
     Scattered { percentage, failed }
 }
 
-/// Checks how many regions are to be spread. Each is named once afterwards.
+/// Checks the number of regions to scatter, and removes duplicates.
 pub(super) fn to_scatter(ids: Vec<u64>) -> Result<Vec<RegionId>, Refusal> {
     if ids.is_empty() || ids.len() > MAX_SCATTER_REGIONS {
         let count = ids.len();
@@ -359,8 +362,7 @@ pub(super) fn to_scatter(ids: Vec<u64>) -> Result<Vec<RegionId>, Refusal> {
     Ok(regions)
 }
 
-/// Begins to spread the regions that are asked for. The response names those with which nothing was
-/// begun.
+/// Starts to scatter the requested regions. The response lists those for which that failed.
 pub async fn scatter_region(
     leader_state: Arc<LeaderState>,
     request: pdpb::ScatterRegionRequest,
@@ -406,7 +408,7 @@ pub async fn get_operator(
             (&finished.operator, &finished.status)
         }
     };
-    // Clients that have regions spread wait for operators of this very name.
+    // Clients that scatter regions wait for an operator with exactly this name.
     let text = match status {
         _ if operator.kind == OperatorKind::Scatter => SCATTER.to_owned(),
         Status::Cancelled(why) => format!("{operator} (cancelled: {why})"),

@@ -1,4 +1,4 @@
-//! The checks of callers that need placement's state: that a node speaks only for its own store.
+//! The authorisation checks that need placement's state: a node may act only for its own store.
 //!
 //! A store belongs to the nodes whose certificates are valid for its registered address. The roles of
 //! methods and routes are checked earlier, in `esker_rpc::auth`.
@@ -21,7 +21,8 @@ fn address_of(leader_state: &LeaderState, store: u64) -> Option<String> {
     cluster.stores.get(StoreId(store)).map(|store| store.descriptor.address.clone())
 }
 
-/// Checks that the caller may speak as a store. One that is not registered belongs to nobody.
+/// Checks that the caller may act for a store. An unregistered store has no owner, so the check
+/// passes.
 pub(super) fn check_store(
     access: &Access,
     leader_state: &LeaderState,
@@ -33,7 +34,8 @@ pub(super) fn check_store(
     address_of(leader_state, store).map_or(Ok(()), |address| access.check_address(&address))
 }
 
-/// Checks that the caller may register a store: at this address, and at the one that the store has had.
+/// Checks that the caller may register a store. Its certificate must cover both the new address and
+/// any earlier one.
 pub(super) fn check_registration(
     access: &Access,
     leader_state: &LeaderState,

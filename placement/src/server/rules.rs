@@ -1,7 +1,7 @@
-//! The rules for replicas, as operators see and set them.
+//! The API for placement rules.
 //!
-//! Whoever asks for it, they change in [`change`], one change at a time. Tools see the same rules as
-//! [`crate::rules::layers`], of which those are made by which placement works.
+//! Every change goes through [`change`], one at a time. PD's tools see the rules as
+//! [`crate::rules::layers`], which are flattened into the rules that the schedulers use.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -26,14 +26,14 @@ use crate::schedule::replicas::audit::RuleAudit;
 use crate::schedule::settings::{MAX_REPLICAS, Setting};
 use crate::state::Fact;
 
-/// What all rules may take together, in bytes. So they fit in one value of placement's state.
+/// The most bytes of all rules together, so that they fit in one value of placement's state.
 const MAX_BYTES: usize = 1 << 20;
 /// How long one response may examine regions.
 const AUDIT_TIME_LIMIT: Duration = Duration::from_secs(1);
-/// Voters that the default rule may want.
+/// The most voters that the default rule may ask for.
 const MAX_VOTERS: usize = 9;
 
-/// Why a rule is not set. Each message goes on from "the rule was not set".
+/// Why a rule was not set. Each message continues "the rule was not set".
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 enum SettingError {
     #[error(transparent)]
@@ -44,18 +44,18 @@ enum SettingError {
     Site(#[from] SiteError),
     #[error("{}: start such stores, or give others these labels with `esker store label`", list(.missing))]
     Missing { missing: Vec<Shortage> },
-    #[error("`{label}` does not say where stores are; what does is {}", .labels.join(", "))]
+    #[error("`{label}` is not a location label: choose one of {}", .labels.join(", "))]
     Isolation { label: String, labels: Vec<String> },
     #[error(
         "`{DEFAULT}` has a number of voters, from 1 to {MAX_VOTERS}, and no more than that: for all else, \
          make a rule for all keys"
     )]
     Default,
-    #[error("only the rule `{DEFAULT}` says which labels tell where stores are")]
+    #[error("only the rule `{DEFAULT}` sets the location labels")]
     Location,
-    #[error("`{DEFAULT}` holds where no other rule does: set it to something else")]
+    #[error("`{DEFAULT}` applies where no other rule does: change it instead of removing it")]
     DefaultStays,
-    #[error("there is none of this name: `esker rule list` shows those that exist")]
+    #[error("there is no rule of this name: `esker rule list` shows those that exist")]
     Unknown,
     #[error("tools such as `pd-ctl` have made `{name}`: change it with them")]
     OfTools { name: String },
@@ -72,7 +72,7 @@ fn list(missing: &[Shortage]) -> String {
     all.join("; ")
 }
 
-/// What holds where there is no rule, as a rule.
+/// The replica settings that apply where no rule does, in the form of a rule.
 fn default_rule(cluster: &Cluster) -> Rule {
     Rule {
         name: DEFAULT.to_owned(),
@@ -83,7 +83,8 @@ fn default_rule(cluster: &Cluster) -> Rule {
     }
 }
 
-/// Counts the regions that are not as they are to be. Also returns whether some were left out for lack of time.
+/// Counts the regions that violate their rules. Also returns whether the time limit cut the count
+/// short.
 async fn audit(leader_state: &LeaderState) -> (RuleAudit, bool) {
     let (began, mut audit, mut from) = (Instant::now(), RuleAudit::default(), Bytes::new());
     loop {
@@ -121,7 +122,8 @@ pub async fn rules(
         };
         (rules, response)
     };
-    // Each of a thousand rules is compared with all stores, so heartbeats get the map in between.
+    // There may be a thousand rules, each compared with all stores. The lock is released between
+    // them for heartbeats.
     for rule in rules {
         let missing = fit::shortages(
             &leader_state.cluster.read().view(leader_state.clock.awake()),
@@ -136,18 +138,18 @@ pub async fn rules(
     Ok(response)
 }
 
-/// What is to be so when a request was carried out.
+/// A working copy of the rules, which a request edits before they are persisted.
 struct Wanted {
     rules: Rules,
     site: Site,
     isolation: Option<String>,
     max_replicas: usize,
-    /// The same rules as tools see them.
+    /// The rules in the form that PD's tools see.
     layers: Layers,
 }
 
 impl Wanted {
-    /// What is so now. `of_tools` is what tools have set.
+    /// A copy of the current rules. `of_tools` are the layers that PD's tools have set.
     fn of(cluster: &Cluster, of_tools: &Layers) -> Self {
         let config = &cluster.config;
         let mut wanted = Self {
@@ -171,8 +173,8 @@ impl Wanted {
         Layer::default_of(self.max_replicas, location, self.isolation.clone())
     }
 
-    /// Adds a rule by command, or replaces the one of its name. `labels` say where stores are, if that is to
-    /// change. Returns the keys for which there is another rule then.
+    /// Adds a rule from an `esker` command, or replaces the rule of that name. Non-empty `labels`
+    /// replace the location labels. Returns the key ranges whose rule has changed.
     fn set(
         &mut self,
         view: &View<'_>,
@@ -200,7 +202,8 @@ impl Wanted {
         if self.rules.named(&rule.name).is_some() && !self.layers.is_commanded(&rule.name) {
             return Err(SettingError::OfTools { name: rule.name });
         }
-        // The default may ask for stores that are yet to come: a new cluster has one.
+        // Only the default rule, above, may need more stores than exist, because a new cluster has
+        // just one.
         let missing = fit::shortages(view, &rule.parts);
         self.rules.set(rule.clone())?;
         if !missing.is_empty() {
@@ -211,7 +214,7 @@ impl Wanted {
         Ok(vec![rule.range])
     }
 
-    /// Takes out a rule that was set by command.
+    /// Removes a rule that an `esker` command has set.
     fn remove(&mut self, name: &str) -> Result<(), SettingError> {
         if name == DEFAULT {
             return Err(SettingError::DefaultStays);
@@ -226,15 +229,16 @@ impl Wanted {
         Ok(())
     }
 
-    /// Has the rules that add to the default be as it is now. What was chosen for single regions stays.
+    /// Recomputes the rules that build on the default rule, after a change to it. Replica counts
+    /// that were chosen for single regions stay.
     fn follow_default(&mut self) -> Result<Vec<KeyRange>, SettingError> {
         self.layers = std::mem::take(&mut self.layers).with_default(self.default_layer());
         self.rules = self.layers.flat()?;
         Ok(Vec::new())
     }
 
-    /// Has the rules be as tools have set them. Before that they were `seen`. Returns the keys for which there is
-    /// another rule then.
+    /// Recomputes the rules after a tool has edited the layers, which were `seen` before. Returns
+    /// the key ranges whose rule has changed.
     fn follow_layers(
         &mut self,
         view: &View<'_>,
@@ -282,13 +286,13 @@ impl Wanted {
         Ok(new.into_iter().map(|rule| rule.range.clone()).collect())
     }
 
-    /// What is to be kept of what tools have set: nothing but their groups, if all rules were set by command.
+    /// The layers to persist. If all rules came from `esker` commands, only the groups are needed.
     fn of_tools(&self) -> Layers {
         let commanded = Layers::of(&self.rules, self.default_layer(), &self.layers);
         if commanded == self.layers { commanded.without_layers() } else { self.layers.clone() }
     }
 
-    /// All of it as it is stored, if it makes sense together.
+    /// Validates the rules as a whole, and returns their stored form.
     fn message(&self) -> Result<wire::PlacementRules, SettingError> {
         let named = self.rules.iter().filter_map(|rule| rule.isolation.as_ref());
         let mut named = named.chain(&self.isolation);
@@ -302,8 +306,8 @@ impl Wanted {
     }
 }
 
-/// Has a change take effect, as soon as it is durable. `plan` returns the keys for which it is forgotten what was
-/// chosen for single regions. Returns why nothing was changed, if that is so.
+/// Persists a change and then applies it. `plan` returns the key ranges in which the replica counts
+/// that were chosen for single regions are dropped. Returns the reason if the change is refused.
 async fn change(
     leader_state: &LeaderState,
     plan: impl FnOnce(&mut Wanted, &View<'_>) -> Result<Vec<KeyRange>, SettingError> + Send,
@@ -339,7 +343,8 @@ async fn change(
             }
             let now = leader_state.clock.awake();
             let mut cluster = leader_state.cluster.write();
-            // Somebody may have chosen a number for another region meanwhile, which is written soon.
+            // Only these ranges are cleared, because a count may have been chosen for another
+            // region meanwhile. That one is persisted soon.
             forgotten.iter().for_each(|range| cluster.config.chosen.set(range, None));
             cluster.config.rules = wanted.rules;
             cluster.config.isolation = wanted.isolation;
@@ -352,7 +357,8 @@ async fn change(
     Ok(None)
 }
 
-/// Adds a rule, or replaces the one of its name. What was chosen for single regions with its keys is forgotten.
+/// Adds a rule, or replaces the rule of that name. Replica counts that were chosen for single
+/// regions in its range are dropped.
 pub async fn set_rule(
     leader_state: Arc<LeaderState>,
     request: wire::SetRuleRequest,
@@ -382,9 +388,8 @@ pub async fn remove_rule(
     Ok(wire::RemoveRuleResponse { refusal: refusal.unwrap_or_default(), ..Default::default() })
 }
 
-/// Changes what the rule `default` says of places: the labels that say where stores are, and the one of which no
-/// two replicas are to have the same value, or none if it is empty. Returns why nothing was changed, if that is
-/// so.
+/// Changes the default rule's location labels, its isolation label, or both. An empty isolation
+/// label removes it. Returns the reason if the change is refused.
 pub(super) async fn set_location_labels(
     leader_state: &LeaderState,
     labels: Option<Vec<String>>,
@@ -402,8 +407,8 @@ pub(super) async fn set_location_labels(
     changed.await
 }
 
-/// Sets how many voters a region has where there is no rule, as a user has typed it. Returns why nothing was
-/// changed, if that is so.
+/// Sets the default number of voters from the text that a user typed. Returns the reason if the
+/// change is refused.
 pub(crate) async fn set_voters(
     leader_state: &LeaderState,
     typed: &str,
@@ -429,7 +434,7 @@ pub(super) async fn layers(leader_state: &LeaderState) -> Layers {
     Wanted::of(&cluster, &facts.layers).layers
 }
 
-/// Changes the rules as tools see them. Either all of the change is made or nothing.
+/// Edits the rules in the form that PD's tools see. The change is atomic.
 pub(super) async fn change_layers(
     leader_state: &LeaderState,
     edit: impl FnOnce(&mut Layers) -> Result<(), LayerError> + Send,

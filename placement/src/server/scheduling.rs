@@ -1,5 +1,5 @@
-//! The scheduling API: it shows schedulers and cluster settings, and carries out users' decisions about these and
-//! about stores.
+//! The scheduling API: it lists schedulers and cluster settings, and applies users' changes to them
+//! and to store policies.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::leader::LeaderState;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::settings::MAX_REPLICAS;
 
-/// Carries out what the request changes, if it changes something, and returns how everything is then.
+/// Applies the request's change, if it has one, and returns the resulting schedulers and settings.
 pub async fn scheduling(
     leader_state: Arc<LeaderState>,
     request: wire::SchedulingRequest,
@@ -32,7 +32,7 @@ pub async fn scheduling(
     })
 }
 
-/// Has a decision take effect, and makes it durable. Returns why it makes no sense, if it does not.
+/// Applies a user's decision, and persists it. Returns the reason if it is refused.
 pub(super) async fn decide(
     leader_state: &LeaderState,
     decision: &Decision,
@@ -40,7 +40,7 @@ pub(super) async fn decide(
     if let Decision::Set { name, value } = decision
         && name == MAX_REPLICAS
     {
-        // Rules depend on it.
+        // The placement rules depend on the number of replicas, so they apply this change.
         return rules::set_voters(leader_state, value).await;
     }
     let now = leader_state.clock.awake();

@@ -1,8 +1,8 @@
-//! Pre-splitting: regions are split at keys on a client's request, before a load comes.
+//! Pre-splitting: a client has regions split at given keys before it loads data.
 //!
-//! The leader of placement asks the leaders of the regions that reach over a key to split them, examines
-//! its map, and asks again. It remembers nothing of this, so a crash or a new leader, here or on a store,
-//! costs one more look.
+//! Placement's leader asks the leader of each region that spans a key to split it, checks its map,
+//! and asks again. It keeps no state for this, so a crash or a leader change, here or on a store,
+//! only costs another round.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use super::regions::{self, bootstrapped};
 use crate::cluster::Cluster;
 use crate::leader::{LeaderError, LeaderState};
 
-/// How long after a command to split the next command is given, if the regions are not split yet.
+/// The interval at which a split command is repeated until the split appears in the map.
 const RESEND_INTERVAL: Duration = Duration::from_millis(250);
-/// The least time between two checks of the map. Stores report many regions in a second.
+/// The minimum time between two checks of the map, which may change many times a second.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a request waits for its regions to be split: less than the three seconds after which
-/// published clients give up. They ask again for what is not done.
+/// How long a request waits for its splits. It is below the three seconds after which published
+/// clients give up. They ask again for the remaining keys.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The keys at which no region begins, each with the region that reaches over it if that is known.
+/// The keys at which no region begins yet, each with the region that contains it, if known.
 fn pending_splits(cluster: &Cluster, keys: &[Bytes]) -> Vec<(Bytes, Option<Arc<RegionReport>>)> {
     let holders = keys.iter().map(|key| (key, cluster.regions.by_key(key)));
     let pending_splits = holders
@@ -35,8 +35,8 @@ fn pending_splits(cluster: &Cluster, keys: &[Bytes]) -> Vec<(Bytes, Option<Arc<R
     pending_splits.map(|(key, holder)| (key.clone(), holder.cloned())).collect()
 }
 
-/// Has regions split at `keys`, which are in ascending order, and waits until they are. Returns the keys
-/// at which no region begins when the time is over.
+/// Requests splits at `keys`, which are in ascending order, and waits for them. Returns the keys at
+/// which no region begins when the time is up.
 pub async fn split_and_wait(
     leader_state: &LeaderState,
     keys: Vec<Bytes>,
@@ -55,7 +55,7 @@ pub async fn split_and_wait(
         for (key, holder) in missing {
             let Some(holder) = holder else { continue };
             let (_, keys) = regions.entry(holder.region.id).or_insert_with(|| (holder, Vec::new()));
-            // The remainder follows when these are split.
+            // The remaining keys follow after these splits.
             if keys.len() < MAX_SPLIT_KEYS {
                 keys.push(key);
             }
@@ -91,7 +91,7 @@ pub async fn split_and_wait(
     }
 }
 
-/// Keys at which regions can be split, in ascending order and each once.
+/// Validates split keys, sorts them and removes duplicates.
 pub fn checked_keys(mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
     if keys.is_empty() || keys.len() > MAX_SPLIT_REQUEST_KEYS {
         let count = keys.len();
@@ -99,7 +99,7 @@ pub fn checked_keys(mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
             "{count} keys to split at: give 1 to {MAX_SPLIT_REQUEST_KEYS}"
         )));
     }
-    // Every key that can be stored is below, and the region from there on is empty for ever.
+    // Every storable key is below `KEYS_TOP`, so a region that began there would stay empty.
     let is_key = |key: &Bytes| !key.is_empty() && **key < KEYS_TOP[..];
     if let Some(key) = keys.iter().find(|key| !is_key(key)) {
         let key = esker_common::text::display_key(key);
@@ -110,15 +110,15 @@ pub fn checked_keys(mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
     Ok(keys)
 }
 
-/// How a request to split regions went.
+/// The outcome of a split request.
 pub struct SplitOutcome {
-    /// Of the keys, those at which a region begins now.
+    /// The share of the keys at which a region now begins.
     pub percentage: u64,
     /// The regions that begin there.
     pub regions: Vec<RegionId>,
 }
 
-/// Has regions split, as far as that is done in time.
+/// Splits regions at `keys`, as far as [`SPLIT_TIMEOUT`] allows.
 pub async fn split_at_keys(
     leader_state: &LeaderState,
     keys: Vec<Bytes>,
@@ -146,7 +146,7 @@ pub async fn split_regions(
     })
 }
 
-/// Splits regions, and begins to spread those that begin at the keys over the stores.
+/// Splits regions at the keys, and starts to scatter the regions that begin there.
 pub async fn split_and_scatter_regions(
     leader_state: Arc<LeaderState>,
     request: pdpb::SplitAndScatterRegionsRequest,

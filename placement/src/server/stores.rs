@@ -14,7 +14,7 @@ use crate::schedule::settings::MAX_REPLICAS;
 use crate::schedule::{View, drain};
 use crate::state::{Fact, ServiceSafePoint};
 
-/// Stores whose stamp is made durable in one write.
+/// The most stores whose stamps are persisted in one write.
 const MAX_STORES_PER_WRITE: usize = 256;
 
 pub fn not_bootstrapped() -> Refusal {
@@ -24,7 +24,7 @@ pub fn not_bootstrapped() -> Refusal {
     )
 }
 
-/// Enters the first store and the first region of the cluster. Only the first call succeeds.
+/// Registers the cluster's first store and first region. Only the first call succeeds.
 pub(super) async fn bootstrap(
     shared: &Shared,
     leader_state: Arc<LeaderState>,
@@ -66,7 +66,8 @@ pub(super) async fn bootstrap(
         vec![Fact::Store(Box::new(convert::descriptor_message(&store))), Fact::Bootstrapped];
     let versions = upgrade::initial_versions(&guard, &store).filter(|_| are_members_new);
     facts.extend(versions.map(Fact::Versions));
-    // No release has ever used `DEFAULT` in a cluster that begins at this version.
+    // In a cluster that starts at this version, no earlier release can have used the keyspace
+    // `DEFAULT`.
     let default = versions.map(|_| guard.keyspaces.unused_default());
     facts.extend(default.clone().map(Fact::Keyspace));
     guard
@@ -104,7 +105,8 @@ pub async fn alloc_id(
     Ok(pdpb::AllocIdResponse { id: leader_state.ids(count).await?, count, ..Default::default() })
 }
 
-/// The descriptor of a store that introduces itself, if its id is one of this cluster's.
+/// The descriptor of a store that registers, if this cluster has allocated its id and accepts its
+/// release.
 fn named_store(
     leader_state: &LeaderState,
     store: Option<esker_rpc::proto::metapb::Store>,
@@ -133,7 +135,7 @@ impl From<PutStoreError> for Refusal {
             | PutStoreError::OnlyStore { .. }
             | PutStoreError::OlderCopy { .. } => pdpb::ErrorType::InvalidValue,
         };
-        // A store that was emptied hears in this way that it may stop.
+        // A drained store learns from this error that it may stop, so it is not worth a log line.
         if kind != pdpb::ErrorType::StoreTombstone {
             validation::log_foreign_caller(&error);
         }
@@ -141,8 +143,9 @@ impl From<PutStoreError> for Refusal {
     }
 }
 
-/// The tombstone of the store whose address a new one takes. A store that a region needs is not replaced,
-/// because its disk may only be unmounted, and a tombstone can never return.
+/// Returns the tombstone for the store whose address a new store takes. A store that a region's
+/// majority needs is not replaced, because its disk may only be unmounted, and a tombstone can
+/// never return.
 fn check_replace(
     view: &View<'_>,
     new: &StoreDescriptor,
@@ -181,7 +184,7 @@ pub async fn put_store(
     } else {
         put.push(leader_state.cluster.read().stores.check_put(store)?);
     }
-    // Both changes together, or none, so that the address always belongs to exactly one store.
+    // Both changes are one write, so the address always belongs to exactly one store.
     let facts = put.iter().map(|store| Fact::Store(Box::new(convert::descriptor_message(store))));
     guard
         .commit(facts.collect(), move |leader_state, _| {
@@ -194,8 +197,8 @@ pub async fn put_store(
     Ok(pdpb::PutStoreResponse::default())
 }
 
-/// Takes stores out of the cluster that are permanently lost: all, or none. They cannot come back,
-/// and their replicas are replaced from now on.
+/// Atomically removes stores that are permanently lost. They cannot come back, and their replicas
+/// are replaced from now on.
 pub async fn remove_stores(
     leader_state: Arc<LeaderState>,
     request: wire::RemoveStoresRequest,
@@ -213,7 +216,8 @@ pub async fn remove_stores(
             match cluster.stores.get(id) {
                 Some(store) if is_in_use(&store) => removed.push(store.to_tombstone(now)?),
                 Some(_) => {}
-                // Regions that have a peer there are refused until it has a record.
+                // Reports of regions with a peer on this store are refused until the store has a
+                // record.
                 None if leader_state.may_have_missed(id) => {
                     let store =
                         StoreDescriptor { id, address: "unknown".to_owned(), ..Default::default() };
@@ -295,7 +299,8 @@ pub async fn store_heartbeat(
     let reported = request.stats.ok_or_else(|| Refusal::invalid("the heartbeat has no stats"))?;
     let id = StoreId(reported.store_id);
     let stats = convert::stats(&reported)?;
-    // Not the clock's time: were it wrong here, the next leader would take the others for long silent.
+    // This is the time of timestamps, not the wall clock. With a wrong clock here, the next leader
+    // would think that the stores had long been silent.
     let (now, time_ms) = (leader_state.clock.awake(), leader_state.time_ms());
     let (state, unsaved) = {
         let mut cluster = leader_state.cluster.write();
@@ -331,20 +336,20 @@ pub async fn store_heartbeat(
     })
 }
 
-/// Makes a store's stamp durable, and the fact that it was heard of. So a later leader, too, recognises an
-/// older copy of its directory. Those of the stores that wait for the same are written together: when a leader
-/// begins, all of them do.
+/// Persists a store's stamp and the time of its heartbeat, so that a later leader also recognises
+/// an older copy of the store's directory. Other stores that are due share the write; under a new
+/// leader, all are due.
 async fn save_stamps(leader_state: &LeaderState, id: StoreId) -> Result<(), Refusal> {
     let guard = leader_state.lock_facts().await;
     let facts: Vec<Fact> = {
         let mut cluster = leader_state.cluster.write();
         let due = cluster.stores.take_due(id, MAX_STORES_PER_WRITE);
-        // The stores as they are now, not as they were before the wait.
+        // Write the stores' current state, which may have changed during the wait for the lock.
         let stores = due.into_iter().filter_map(|id| cluster.stores.get(id));
         stores.map(|store| Fact::Store(Box::new(convert::stored_store(store)))).collect()
     };
     if !facts.is_empty() {
-        // The map has them already.
+        // The map is already up to date, so nothing is applied after the write.
         guard.commit(facts, |_, _| ()).await?;
     }
     Ok(())
@@ -390,8 +395,8 @@ pub async fn get_gc_safe_point(
     })
 }
 
-/// Requests the safe point to move forward, as far as the safe points of services allow. An older one changes
-/// nothing. Returns the point that was accepted.
+/// Requests that the safe point advance, as far as the service safe points allow. An older point
+/// changes nothing. Returns the accepted point.
 pub async fn update_gc_safe_point(
     leader_state: Arc<LeaderState>,
     request: pdpb::UpdateGcSafePointRequest,
@@ -408,11 +413,12 @@ pub async fn update_gc_safe_point(
     })
 }
 
-/// Holds, moves or (with no time to live) removes a service's safe point. A safe point below the
-/// smallest that any service holds is not accepted, because what it is to keep may be collected
-/// already. The response has the smallest safe point and its service.
+/// Sets or moves a service's safe point, or removes it if the request has no time to live. A point
+/// below the smallest one that any service holds is ignored, because its versions may already be
+/// collected. The response has the smallest safe point and its service.
 ///
-/// That of `gc_worker` is the transactions' safe point, which never goes back and passes no other one.
+/// The safe point of `gc_worker` is the transactions' safe point, which never goes back and passes
+/// no other.
 pub async fn update_service_gc_safe_point(
     leader_state: Arc<LeaderState>,
     request: pdpb::UpdateServiceGcSafePointRequest,
@@ -424,7 +430,7 @@ pub async fn update_service_gc_safe_point(
             id.len()
         )));
     }
-    // Tools give a service up with any point, the greatest one included.
+    // A removal is not checked, because tools send any point with it, even the largest.
     if request.ttl > 0 {
         gc::check_not_future(&leader_state, request.safe_point).await?;
     }
@@ -475,14 +481,15 @@ pub async fn update_service_gc_safe_point(
     Ok(smallest(&facts, now_s))
 }
 
-/// The smallest safe point that a service holds, with its service. Without any, the one of all.
+/// The smallest service safe point, with its service. Without any, the cluster's GC safe point.
 fn smallest(facts: &Facts, now_s: i64) -> pdpb::UpdateServiceGcSafePointResponse {
     let held = facts.services.iter().filter(|(_, point)| point.expires_at_s > now_s);
     match held.min_by_key(|(id, point)| (point.safe_point, *id)) {
         Some((id, point)) => pdpb::UpdateServiceGcSafePointResponse {
             service_id: id.clone().into(),
             ttl: point.expires_at_s.saturating_sub(now_s),
-            // A caller that asked for less than this knows that it is not kept.
+            // A caller that asked for an earlier point learns from this that its versions are not
+            // kept.
             min_safe_point: point.safe_point.max(gc::accepted_safe_point(facts)),
             ..Default::default()
         },

@@ -52,7 +52,7 @@ pub(crate) fn initial_raise(stored: Versions) -> Option<Fact> {
     (stored.current < current).then_some(Fact::Versions(raised))
 }
 
-/// Shows versions that have become durable.
+/// Applies versions that have become durable.
 pub(super) fn show(leader_state: &LeaderState, versions: Versions) {
     *leader_state.upgrade.floor.lock() = versions.floor;
     leader_state.features.advance(versions.current);
@@ -80,7 +80,8 @@ pub(super) fn check_release(
     Err(Refusal::header(ErrorType::IncompatibleVersion, why))
 }
 
-/// Whether all members support the latest version. One that is still bootstrapping can tell that, too.
+/// Whether all members support the latest version. A member that is still bootstrapping also
+/// responds to this.
 pub(super) async fn members_support_latest(shared: &Shared) -> bool {
     let members = shared.state.members();
     let responses =
@@ -88,7 +89,8 @@ pub(super) async fn members_support_latest(shared: &Shared) -> bool {
     responses.iter().all(|said| said.as_ref().is_ok_and(|said| said.latest >= LATEST.to_bits()))
 }
 
-/// The versions of a cluster that `first` bootstraps, if it starts at the latest.
+/// The versions of a new cluster whose first store is `first`. `None` if it cannot start at the
+/// latest version.
 pub(super) fn initial_versions(facts: &Facts, first: &StoreDescriptor) -> Option<Versions> {
     let versions = Versions { current: LATEST, floor: LATEST };
     (!is_held(facts) && !is_older(first, LATEST)).then_some(versions)
@@ -98,7 +100,8 @@ fn is_held(facts: &Facts) -> bool {
     facts.global_config.get(&format!("{HOLD_PATH}{HOLD_NAME}")).is_some()
 }
 
-/// Advances the version whenever it can, and has members that come later seal their directories.
+/// Advances the version whenever possible, and makes members that join later seal their
+/// directories.
 pub(crate) async fn run(shared: &Shared, leader_state: &LeaderState) -> Infallible {
     let mut ready_since = None;
     loop {
@@ -111,7 +114,7 @@ pub(crate) async fn run(shared: &Shared, leader_state: &LeaderState) -> Infallib
     }
 }
 
-/// The first step. `ready_since` is since when nothing has blocked it.
+/// The first step: raises the floor. `ready_since` is the time since which nothing has blocked it.
 async fn raise_floor(
     shared: &Shared,
     leader_state: &LeaderState,
@@ -141,7 +144,7 @@ async fn raise_floor(
     Ok(())
 }
 
-/// The second step.
+/// The second step: raises the version to the floor once every node has sealed its directories.
 async fn follow_floor(shared: &Shared, leader_state: &LeaderState) -> Result<(), LeaderError> {
     let floor = leader_state.upgrade.floor();
     if !unsealed_members(shared, leader_state).await.is_empty()
@@ -180,7 +183,8 @@ fn stores_with(
     stores.filter(|store| store.state != StoreState::Tombstone).filter_map(line).collect()
 }
 
-/// The stores that are older, or have not reported lately and `after` a moment.
+/// The stores that run an older release, have not reported recently, or have not reported since
+/// `after`.
 fn unready_stores(leader_state: &LeaderState, after: Option<Instant>) -> Vec<String> {
     let is_recent =
         |report: &SealReport| report.at.elapsed() < REPORT_TIMEOUT && Some(report.at) > after;
@@ -207,7 +211,7 @@ fn member_line(member: &MemberInfo, obstacle: &str) -> String {
     format!("placement member {} at {} {obstacle}", member.name, member.address)
 }
 
-/// The members that are older, or do not respond now.
+/// The members that run an older release, or do not respond.
 async fn unready_members(shared: &Shared, leader_state: &LeaderState) -> Vec<String> {
     let check = |member: MemberInfo| async move {
         let obstacle = match ask(shared, &member).await {
@@ -220,7 +224,8 @@ async fn unready_members(shared: &Shared, leader_state: &LeaderState) -> Vec<Str
     join_all(shared.state.members().into_iter().map(check)).await.into_iter().flatten().collect()
 }
 
-/// Has the members seal their directories, each once in a term. Returns those that have not.
+/// Asks each member to seal its directory, until it has done so in this term. Returns those that
+/// have not.
 async fn unsealed_members(shared: &Shared, leader_state: &LeaderState) -> Vec<String> {
     let (floor, sealed) = (leader_state.upgrade.floor(), &leader_state.upgrade.members);
     let mut members = shared.state.members();
@@ -238,7 +243,7 @@ async fn unsealed_members(shared: &Shared, leader_state: &LeaderState) -> Vec<St
     join_all(members.into_iter().map(seal)).await.into_iter().flatten().collect()
 }
 
-/// Another process may have a member's address by now.
+/// Whether the response is from `member`. Another process may have taken its address.
 fn is_from(
     response: &wire::SyncMemberResponse,
     member: &MemberInfo,
@@ -277,7 +282,7 @@ async fn sync_store(
     let report =
         SealReport { at: Instant::now(), sealed: ClusterVersion::from_bits(request.sealed) };
     leader_state.upgrade.stores.lock().insert(id, report);
-    // In this order, so that the floor is never behind the version.
+    // The version is read before the floor, so that the floor in the response is never behind it.
     let version = leader_state.features.version().to_bits();
     Ok(wire::SyncStoreResponse {
         header: None,
@@ -307,7 +312,7 @@ async fn cluster_version(
     }
 }
 
-/// `upgradepb.Upgrade` over one member of the placement driver.
+/// The `upgradepb.Upgrade` service of one placement member.
 pub struct UpgradeService(pub(super) Arc<Shared>);
 
 #[tonic::async_trait]

@@ -1,10 +1,10 @@
 //! Message validation: plausibility checks of everything that stores and tools send to the placement driver.
 //!
-//! In: a message that `convert` has read. Out: nothing, or [`Malformed`] and no effect. There are
-//! two kinds of checks. Bounds ensure that everything kept has a limit, and that no sum of it
-//! overflows. Belonging ensures that a store reports only its own regions, with ids that this
-//! cluster gave. Whether a range fits the known ones is decided by the map
-//! ([`esker_model::may_follow`]). Which process may connect at all is not checked here.
+//! A message that `convert` has read flows in. It either passes, or fails with [`Malformed`] and
+//! has no effect. Bounds checks ensure that everything that placement keeps is limited, and that no
+//! sum overflows. Ownership checks ensure that a store reports only its own regions, with ids that
+//! this cluster allocated. The map decides whether a range fits the known ones
+//! ([`esker_model::may_follow`]). Authentication is not done here.
 
 use std::time::Instant;
 
@@ -20,22 +20,22 @@ use crate::map::{Label, StoreDescriptor, StoreState, StoreStats};
 
 /// The most bytes, keys or seconds in one report.
 pub const MAX_REPORTED_VALUE: u64 = 1 << 50;
-/// Bytes of a store's disk.
+/// The most bytes that a store may report for its disk or its traffic.
 pub const MAX_STORE_BYTES: u64 = 1 << 60;
 /// The highest sequence number of a store's log, because RocksDB's have 56 bits.
 pub const MAX_LOG_SEQUENCE: u64 = 1 << 56;
-/// Labels of one store.
+/// The most labels of one store.
 pub const MAX_LABELS: usize = 64;
-/// Bytes of an address, a version or a path of a store.
+/// The most bytes of a store's address, version or path.
 pub const MAX_TEXT_BYTES: usize = 1 << 10;
 /// How far ahead of this member's clock a time may be, in milliseconds: a day.
 pub const MAX_AHEAD_MS: u64 = 24 * 60 * 60 * 1_000;
-/// Regions that one region takes over by merges, between two of its reports and for a while before.
+/// The most regions that a report may list as recently merged into its region.
 pub const MAX_MERGED_REGIONS: usize = 1_024;
-/// Regions that one split leaves.
+/// The most regions that result from one split.
 pub const MAX_PARTS: usize = 1_025;
 
-/// What a message lacks, or what it contradicts itself in.
+/// Why a message is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Malformed {
     #[error(transparent)]
@@ -55,7 +55,7 @@ pub fn region(region: &Region) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Checks that a report is possible. Removes the parts of it that cannot be used.
+/// Checks that a report is plausible, and removes its unusable parts.
 pub fn report(report: &mut RegionReport) -> Result<(), Malformed> {
     region(&report.region)?;
     let wrong = |what| Err(Malformed::Region { region: report.region.id.0, what });
@@ -99,7 +99,8 @@ fn only_members<T>(region: &Region, named: &mut Vec<T>, peer_of: impl Fn(&T) -> 
     });
 }
 
-/// Checks that a region belongs to this cluster: its ids were given here, and its stores are known.
+/// Checks that a region belongs to this cluster: its ids were allocated here, and its stores are
+/// known.
 pub fn belongs(
     leader_state: &LeaderState,
     cluster: &Cluster,
@@ -116,8 +117,7 @@ pub fn belongs(
     Ok(())
 }
 
-/// Checks that the store on whose stream a report came may make it: the store leads the region, and
-/// has not left the cluster.
+/// Checks that the sender of a report leads the region, and has not left the cluster.
 pub fn is_senders(
     cluster: &Cluster,
     report: &RegionReport,
@@ -167,7 +167,7 @@ pub fn store(store: &StoreDescriptor) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Checks that a store's heartbeat describes a possible store.
+/// Checks that the figures in a store's heartbeat are plausible.
 pub fn stats(store: u64, stats: &StoreStats) -> Result<(), Malformed> {
     let bytes = [stats.capacity, stats.available, stats.used_size];
     let traffic = [stats.bytes_written, stats.bytes_read, stats.keys_written, stats.keys_read];
@@ -180,7 +180,7 @@ pub fn stats(store: u64, stats: &StoreStats) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Logs that a message was refused: once, then at most once in a while, however many come.
+/// Counts a refused report, and logs it at a limited rate.
 pub fn log_invalid(from: Option<StoreId>, why: &dyn std::fmt::Display) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     metrics::counter!("esker_placement_reports_refused_total").increment(1);
@@ -190,8 +190,8 @@ pub fn log_invalid(from: Option<StoreId>, why: &dyn std::fmt::Display) {
     }
 }
 
-/// The same for a caller that has no place in this cluster: a client of another one, or a store that is not let in.
-/// The caller gets the reason, too.
+/// Logs, at a limited rate, a caller that does not belong to this cluster: a client of another
+/// cluster, or a store that is not admitted. The caller gets the reason, too.
 pub fn log_foreign_caller(why: &dyn std::fmt::Display) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     let times = REFUSALS.lock().failed(Instant::now());
@@ -200,7 +200,7 @@ pub fn log_foreign_caller(why: &dyn std::fmt::Display) {
     }
 }
 
-/// The same for what a client or a command of this cluster has asked for.
+/// Logs, at a limited rate, a refused request from a client or a command of this cluster.
 pub fn log_refused(why: &dyn std::fmt::Display) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     let times = REFUSALS.lock().failed(Instant::now());

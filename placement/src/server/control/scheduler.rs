@@ -10,13 +10,13 @@ use crate::leader::LeaderState;
 use crate::schedule::registry::{SUFFIX, Scheduler};
 use crate::server::{Refusal, scheduling};
 
-/// What a scheduler does, as tools see it.
+/// A scheduler's state, as tools see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
     Running,
-    /// Held back for a while.
+    /// Paused for a limited time.
     Paused,
-    /// Until somebody adds it again.
+    /// Paused until a tool adds it again.
     Removed,
 }
 
@@ -31,7 +31,7 @@ pub(super) fn activity(leader_state: &LeaderState, scheduler: Scheduler) -> Acti
     }
 }
 
-/// All schedulers. That which evicts leaders is one only while it has a store to evict them from.
+/// All schedulers with their states. `evict-leader` is listed only while it has a store to evict.
 pub fn schedulers(leader_state: &LeaderState) -> Vec<(Scheduler, Activity)> {
     let is_evicting = !evicted(leader_state).is_empty();
     let all = Scheduler::ALL.into_iter();
@@ -39,14 +39,14 @@ pub fn schedulers(leader_state: &LeaderState) -> Vec<(Scheduler, Activity)> {
     all.map(|known| (known, activity(leader_state, known))).collect()
 }
 
-/// The stores that are to lead nothing, because somebody wants that.
+/// The stores whose leaders a user has evicted.
 pub fn evicted(leader_state: &LeaderState) -> Vec<StoreId> {
     let cluster = leader_state.cluster.read();
     let stores = cluster.config.tuning.stores();
     stores.filter(|(_, policy)| policy.leads_nothing).map(|(store, _)| store).collect()
 }
 
-/// Holds a scheduler back, or `all`, for so many seconds. Zero lets it go on.
+/// Pauses the scheduler `name`, or `all`, for `seconds`. Zero resumes it.
 pub async fn pause_scheduler(
     leader_state: &LeaderState,
     name: &str,
@@ -62,7 +62,7 @@ pub async fn pause_scheduler(
     pause_schedulers(leader_state, [scheduler], seconds).await
 }
 
-/// The same for several. One that was removed does not come back by that.
+/// Pauses or resumes several schedulers. A removed scheduler stays removed.
 pub(super) async fn pause_schedulers(
     leader_state: &LeaderState,
     schedulers: impl IntoIterator<Item = Scheduler>,
@@ -87,7 +87,7 @@ fn known_scheduler(name: &str) -> Result<Option<Scheduler>, Refusal> {
     match Scheduler::named(name) {
         None if name != ALL_SCHEDULERS => {
             let known = Scheduler::ALL.map(Scheduler::name).join(", ");
-            let why = format!("there is no scheduler `{name}`, but {known}");
+            let why = format!("there is no scheduler `{name}`: choose one of {known}");
             Err(Refusal::header(pdpb::ErrorType::EntryNotFound, why))
         }
         known => Ok(known),
@@ -98,8 +98,7 @@ fn decided_name(scheduler: Option<Scheduler>) -> String {
     scheduler.map_or(ALL_SCHEDULERS, Scheduler::name).to_owned()
 }
 
-/// Has a scheduler go on that was removed. That which evicts leaders is added for a store, which leads nothing
-/// from then on.
+/// Resumes a removed scheduler. For `evict-leader`, it also starts to evict the leaders of `store`.
 pub async fn add_scheduler(
     leader_state: &LeaderState,
     name: &str,
@@ -113,8 +112,8 @@ pub async fn add_scheduler(
     accepted(scheduling::decide(leader_state, &decision).await?)
 }
 
-/// Has a scheduler do nothing until it is added again. Without that which evicts leaders, all stores may lead, or
-/// the one in its name: `evict-leader-scheduler-4`.
+/// Pauses a scheduler until it is added again. Removing `evict-leader` instead ends the eviction of
+/// all stores, or of the one in the name, as in `evict-leader-scheduler-4`.
 pub async fn remove_scheduler(leader_state: &LeaderState, name: &str) -> Result<(), Refusal> {
     if let Some(store) = store_in_name(name) {
         return lead_again(leader_state, store).await;
@@ -130,19 +129,19 @@ pub async fn remove_scheduler(leader_state: &LeaderState, name: &str) -> Result<
     Ok(())
 }
 
-/// The store for which a tool has added the scheduler that evicts leaders.
+/// The store in a name such as `evict-leader-scheduler-4`.
 fn store_in_name(name: &str) -> Option<StoreId> {
     let store = name.strip_prefix(Scheduler::EvictLeader.name())?.strip_prefix(SUFFIX)?;
     store.strip_prefix('-')?.parse().ok().map(StoreId)
 }
 
-/// Has the leaders moved away from a store, which gets none until it may lead again.
+/// Evicts a store's leaders. The store gets no new ones until [`lead_again`].
 pub async fn lead_nothing(leader_state: &LeaderState, store: StoreId) -> Result<(), Refusal> {
     let change = StoreChange { leads_nothing: Some(true), ..StoreChange::default() };
     change_store(leader_state, store, change).await
 }
 
-/// Lets a store lead that was to lead nothing.
+/// Ends the eviction of a store's leaders.
 pub async fn lead_again(leader_state: &LeaderState, store: StoreId) -> Result<(), Refusal> {
     if !evicted(leader_state).contains(&store) {
         let why = format!("scheduler not found: store {store} may lead");

@@ -1,4 +1,4 @@
-//! Placement's settings under the names that users of `pd-ctl` know, beside their own.
+//! Maps PD's names and formats of settings, which `pd-ctl` uses, to Esker's cluster settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,14 +30,14 @@ enum Form {
 /// A ratio above 1, for a setting that has the excess in hundredths.
 const TOLERANCE: Form = Form::Ratio { scale: 100.0, offset: 100.0 };
 
-/// Settings that tools know by another name: that name, their own, and the form.
+/// Settings that PD names differently: PD's name, Esker's name, and PD's format.
 const OTHER_NAMES: [(&str, &str, Form); 4] = [
     ("max-merge-region-size", "merge-below-mib", Form::Number),
     ("split-merge-interval", "merge-cooldown-ms", Form::Duration),
     ("max-store-down-time", "store-down-after-ms", Form::Duration),
     ("low-space-ratio", "low-space-permille", Form::Ratio { scale: 1_000.0, offset: 0.0 }),
 ];
-/// The same for those that tools set of single schedulers.
+/// Settings that PD keeps per scheduler: the scheduler, PD's name, Esker's name, and PD's format.
 const OF_SCHEDULERS: [(Scheduler, &str, &str, Form); 7] = [
     (Scheduler::BalanceLeader, "batch", "balance-leader-batch", Form::Number),
     (Scheduler::EvictLeader, "batch", "evict-leader-batch", Form::Number),
@@ -47,7 +47,8 @@ const OF_SCHEDULERS: [(Scheduler, &str, &str, Form); 7] = [
     (Scheduler::BalanceHotRegion, "src-tolerance-ratio", "hot-tolerance-percent", TOLERANCE),
     (Scheduler::BalanceHotRegion, "dst-tolerance-ratio", "hot-target-tolerance-percent", TOLERANCE),
 ];
-/// Settings of tools that have one value here: the name, the value, and what to do instead of changing it.
+/// PD's settings that have a fixed value in Esker: the name, the value, and the alternative to
+/// changing it.
 const FIXED: [(&str, &str, &str); 5] = [
     ("enable-placement-rules", "true", "remove the rules instead"),
     ("strictly-match-label", "false", "give a rule constraints instead"),
@@ -58,10 +59,11 @@ const FIXED: [(&str, &str, &str); 5] = [
 /// Whether the scheduler `place` runs.
 const LOCATION_REPLACEMENT: &str = "enable-location-replacement";
 
-/// What says where stores are. The rule `default` has it.
+/// The labels that describe a store's location. They belong to the rule `default`.
 const LOCATION_LABELS: &str = "location-labels";
 const ISOLATION: &str = "isolation-level";
-/// What backup tools set to zero for as long as they work, and the schedulers that do nothing then.
+/// The settings that backup tools set to zero while they work, and the scheduler that each one
+/// pauses.
 const PAUSES: [(&str, Scheduler); 7] = [
     ("merge-schedule-limit", Scheduler::Merge),
     ("max-merge-region-size", Scheduler::Merge),
@@ -71,11 +73,11 @@ const PAUSES: [(&str, Scheduler); 7] = [
     ("hot-region-schedule-limit", Scheduler::BalanceHotRegion),
     (LOCATION_REPLACEMENT, Scheduler::Place),
 ];
-/// What else they change for the same time.
+/// Other settings that backup tools change while they work.
 const OVERRIDDEN: [&str; 3] =
     ["replica-schedule-limit", "max-snapshot-count", "max-pending-peer-count"];
 
-/// A duration as tools of the placement driver write it.
+/// Formats a duration as Go does, such as `1h30m0s`.
 fn duration(millis: u64) -> String {
     let (hours, minutes) = (millis / 3_600_000, millis / 60_000 % 60);
     let seconds = (millis % 60_000) as f64 / 1e3;
@@ -96,17 +98,17 @@ impl Form {
     }
 }
 
-/// A new value of one of placement's own settings.
+/// A new value for one of Esker's cluster settings.
 struct Change {
     setting: &'static Setting,
     /// As `esker config set` takes it.
     typed: String,
-    /// `None` takes the setting back.
+    /// `None` resets the setting to its default.
     value: Option<u64>,
 }
 
 impl Change {
-    /// Reads what a tool has sent as `name`, for the setting `own`.
+    /// Converts a value that a tool has sent as `name` for Esker's setting `own`.
     fn read(name: &str, own: &str, form: Form, sent: &Value) -> Result<Self, Refusal> {
         let setting = Setting::named(own).map_err(|why| Refusal::invalid(why.to_string()))?;
         let typed = text(sent);
@@ -125,7 +127,7 @@ impl Change {
         Ok(Self { setting, typed, value })
     }
 
-    /// The same for a setting of the cluster, by either of its names.
+    /// Converts a value for a cluster setting, which may have PD's name or Esker's.
     fn named(name: &str, sent: &Value) -> Result<Self, Refusal> {
         match OTHER_NAMES.iter().find(|(other, ..)| *other == name) {
             Some((_, own, form)) => Self::read(name, own, *form, sent),
@@ -165,7 +167,8 @@ pub fn schedule_settings(leader_state: &LeaderState) -> Value {
     let mut all = Map::new();
     for known in leader_state.cluster.read().settings() {
         let (name, value) = (known.setting.spec.name, known.value);
-        // Each has one name here. Otherwise a fetched configuration would contradict itself after an edit.
+        // Each setting appears under one name. Otherwise a fetched configuration would contradict
+        // itself after an edit.
         if let Some((other, _, form)) = OTHER_NAMES.iter().find(|(_, own, _)| *own == name) {
             all.insert((*other).to_owned(), form.show(value));
         } else if name == life_time::NAME {
@@ -180,7 +183,7 @@ pub fn schedule_settings(leader_state: &LeaderState) -> Value {
     Value::Object(all)
 }
 
-/// The settings that tools know of one scheduler.
+/// One scheduler's settings, under PD's names.
 pub fn scheduler_settings(leader_state: &LeaderState, scheduler: Scheduler) -> Map<String, Value> {
     let known = OF_SCHEDULERS.iter().filter(|(of, ..)| *of == scheduler);
     known
@@ -188,7 +191,7 @@ pub fn scheduler_settings(leader_state: &LeaderState, scheduler: Scheduler) -> M
         .collect()
 }
 
-/// Changes such settings: all that are named, or none.
+/// Changes settings of one scheduler. If any value is invalid, nothing changes.
 pub async fn change_scheduler_settings(
     leader_state: &LeaderState,
     scheduler: Scheduler,
@@ -209,7 +212,7 @@ pub async fn change_scheduler_settings(
     decide_all(leader_state, decisions(changes)?).await
 }
 
-/// How data is replicated.
+/// The replication settings, under PD's names.
 pub fn replication_settings(leader_state: &LeaderState) -> Value {
     let cluster = leader_state.cluster.read();
     json!({
@@ -221,7 +224,7 @@ pub fn replication_settings(leader_state: &LeaderState) -> Value {
     })
 }
 
-/// The name of a setting without that of its group.
+/// A setting's name without its group, such as `schedule.`.
 fn short(name: &str) -> String {
     canonical_name(name.rsplit('.').next().unwrap_or_default())
 }
@@ -235,7 +238,8 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// The settings that a body names. They may be nested in their groups, as the whole configuration is shown.
+/// The settings that a body names, at its top level or nested in groups as in a fetched
+/// configuration.
 fn flattened(sent: &Map<String, Value>) -> Result<BTreeMap<String, &Value>, Refusal> {
     let mut all = Vec::new();
     for (name, value) in sent {
@@ -253,7 +257,7 @@ fn flattened(sent: &Map<String, Value>) -> Result<BTreeMap<String, &Value>, Refu
     Ok(named)
 }
 
-/// Changes settings permanently: all that are named, or none.
+/// Changes settings permanently. If any value is invalid, nothing changes.
 pub async fn change_settings(
     leader_state: &LeaderState,
     sent: &Map<String, Value>,
@@ -280,10 +284,13 @@ pub async fn change_settings(
                 };
                 let typed = value.as_str().map(str::to_owned).or_else(|| listed(value.as_array()?));
                 let typed = typed.ok_or_else(|| {
-                    Refusal::invalid(format!("`{name}` is a text with commas, such as `zone,host`"))
+                    Refusal::invalid(format!(
+                        "`{name}` is a comma-separated string, such as `zone,host`"
+                    ))
                 })?;
                 let typed = typed.split(',').map(canonical_key);
-                // Without any label, no place is told from another.
+                // An empty list is allowed, and means that all stores count as being in one
+                // location.
                 labels = Some(typed.filter(|label| !label.is_empty()).collect());
             }
             ISOLATION => isolation = Some(canonical_key(&text(value))),
@@ -300,7 +307,7 @@ pub async fn change_settings(
             _ => changes.push(Change::named(name, value)?),
         }
     }
-    // Nothing is changed before all are known to make sense.
+    // Nothing is changed until all values are validated.
     let mut decisions = decisions(changes)?;
     decisions.extend(switch);
     if labels.is_some() || isolation.is_some() {
@@ -309,8 +316,8 @@ pub async fn change_settings(
     decide_all(leader_state, decisions).await
 }
 
-/// Changes settings for so many seconds, as backup tools do. The schedulers that they switch off are held back for
-/// so long, and other values override those that are set. With zero seconds, both end.
+/// Changes settings for `seconds`, as backup tools do. A setting that is switched off pauses its
+/// scheduler, and any other value overrides the permanent one. Zero seconds ends both.
 pub async fn change_settings_for(
     leader_state: &LeaderState,
     sent: &Map<String, Value>,
@@ -322,7 +329,7 @@ pub async fn change_settings_for(
         let scheduler = PAUSES.iter().find(|(known, _)| *known == name).map(|(_, of)| *of);
         if scheduler.is_none() && !OVERRIDDEN.contains(&name) {
             return Err(unsupported(&format!(
-                "`{name}` cannot be changed for a while: change it, and change it back"
+                "`{name}` cannot be changed temporarily: change it without ttlSecond, and change it back later"
             )));
         }
         let is_off = parse_bool(&text(value)) == Some(false);
@@ -330,7 +337,8 @@ pub async fn change_settings_for(
         if name == LOCATION_REPLACEMENT {
             continue;
         }
-        // A pause takes the place of an override, and leaves eviction running.
+        // A zero limit becomes a pause instead of an override, so that leader eviction keeps
+        // running.
         let ends = seconds == 0 || is_off && scheduler.is_some();
         let change = Change::named(name, &if ends { 0.into() } else { value.clone() })?;
         let for_ms = if ends || change.value.is_none() { 0 } else { seconds * 1_000 };

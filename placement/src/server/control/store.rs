@@ -13,7 +13,7 @@ use crate::map::Label;
 use crate::operator::StoreLimits;
 use crate::server::{Refusal, drain, scheduling, stores};
 
-/// The weight of a usual store, in hundredths.
+/// The default store weight, in hundredths.
 const HUNDREDTHS: f64 = 100.0;
 /// Seconds in a minute.
 const MINUTE_S: f64 = 60.0;
@@ -51,13 +51,13 @@ async fn decommission(
     }
 }
 
-/// Begins to move everything away from a store, or to make it anew from the other replicas if the store does not
-/// respond. It leaves the cluster when nothing is on it.
+/// Starts to drain a store. If it does not respond, its replicas are rebuilt from the others. It
+/// leaves the cluster once it is empty.
 pub async fn remove_store(leader_state: &Arc<LeaderState>, id: StoreId) -> Result<(), Refusal> {
     decommission(leader_state, id, wire::Retirement::Remove).await
 }
 
-/// Takes a store out of the cluster at once, because its disk is gone.
+/// Removes a store at once, because its disk is lost.
 pub async fn force_remove_store(
     leader_state: &Arc<LeaderState>,
     id: StoreId,
@@ -65,13 +65,13 @@ pub async fn force_remove_store(
     decommission(leader_state, id, wire::Retirement::Force).await
 }
 
-/// Has a store stay that was to leave.
+/// Cancels a store's removal.
 pub async fn keep_store(leader_state: &Arc<LeaderState>, id: StoreId) -> Result<(), Refusal> {
     decommission(leader_state, id, wire::Retirement::Cancel).await
 }
 
-/// Sets labels of a store. One with an empty value is taken away. The others that were set stay unless `all` are
-/// given.
+/// Sets a store's labels. An empty value removes a label. With `all`, the labels that were set
+/// earlier are dropped.
 pub async fn label_store(
     leader_state: &Arc<LeaderState>,
     id: StoreId,
@@ -89,14 +89,15 @@ pub async fn label_store(
     accepted(Some(drain::set_store(Arc::clone(leader_state), request).await?.refusal))
 }
 
-/// Sets how much a store gets beside others: of the leaders, and of the data.
+/// Sets a store's weights for leaders and for data, relative to a default store's 1.
 pub async fn weigh_store(
     leader_state: &LeaderState,
     id: StoreId,
     leaders: f64,
     data: f64,
 ) -> Result<(), Refusal> {
-    // What is out of range is refused with the range.
+    // The range is checked with the change, whose error names it. A positive weight never rounds to
+    // zero.
     let hundredths =
         |weight: f64| ((weight * HUNDREDTHS).round() as u32).max((weight > 0.0).into());
     let [leaders, data] = [leaders, data].map(hundredths);
@@ -105,12 +106,12 @@ pub async fn weigh_store(
         .await
 }
 
-/// The copies that a limit is for.
+/// The direction of the replica copies that a limit applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Copies {
-    /// Those to the store.
+    /// Copies to the store.
     Incoming,
-    /// Those from the store.
+    /// Copies from the store.
     Outgoing,
     All,
 }
@@ -125,13 +126,13 @@ impl Copies {
     }
 }
 
-/// The bytes a second for so many replicas a minute. Placement's limits are in bytes, so a replica counts as one
-/// of the largest regions. Only no replicas at all are zero bytes.
+/// Converts PD's limit, in replicas per minute, to bytes per second. A replica counts with the
+/// maximum region size. Only a rate of zero gives zero bytes.
 fn bytes_of(per_minute: f64, region_max: u64) -> u64 {
     (per_minute * region_max as f64 / MINUTE_S).ceil() as u64
 }
 
-/// Sets how many replicas a minute may be copied. Zero: as for all others.
+/// Sets a store's limit in replicas per minute. With zero, the cluster-wide limit applies.
 pub async fn limit_store(
     leader_state: &LeaderState,
     id: StoreId,
@@ -147,7 +148,8 @@ pub async fn limit_store(
         .await
 }
 
-/// The same for every store, also for those that have a limit of their own. Zero takes it back to the default.
+/// Sets the cluster-wide limit, and drops the stores' own limits in that direction. Zero restores
+/// the default.
 pub async fn limit_stores(
     leader_state: &LeaderState,
     copies: Copies,

@@ -1,4 +1,4 @@
-//! Rules, and what operators have set of stores, as they are sent and stored.
+//! Conversion of placement rules and store settings to and from their protobuf messages.
 
 use esker_model::labels::Constraint;
 use esker_model::{ReplicaKind, StoreId, Time};
@@ -62,12 +62,14 @@ pub fn rule_message(rule: &Rule) -> wire::PlacementRule {
     }
 }
 
-/// The site as a message. `isolation` is the label of which no two replicas are to have the same value.
+/// The location labels as a message. No two replicas of a region may share a value of the label
+/// `isolation`.
 pub fn site_message(site: &Site, isolation: Option<&String>) -> wire::Site {
     wire::Site { labels: site.labels().to_vec(), isolation: isolation.cloned().unwrap_or_default() }
 }
 
-/// All rules and the site, as they are stored. `layers` are what tools have set.
+/// All rules and the location labels, in their stored form. `layers` are the rules that PD's tools
+/// have set.
 pub fn stored(
     rules: &Rules,
     site: &Site,
@@ -146,7 +148,8 @@ fn layers(layers: Vec<wire::RuleLayer>, groups: Vec<wire::RuleGroup>) -> Result<
     Ok(Layers::resume(layers, groups.into_iter().map(rank).collect()))
 }
 
-/// Gives a cluster the rules and the site that are stored, and returns what tools have set.
+/// Loads the stored rules and location labels into `cluster`. Returns the layers that PD's tools
+/// have set.
 pub fn restore(
     message: wire::PlacementRules,
     cluster: &mut Cluster,

@@ -7,8 +7,9 @@ use super::GC_WORKER;
 use crate::gc::life_time;
 use crate::state::{DurableState, Fact, ServiceSafePoint};
 
-/// The bound from which timestamps go on. Earlier releases accepted safe points up to a day ahead. Stores may
-/// have collected up to such a point, so it cannot move back: timestamps move past it instead.
+/// The time from which timestamps continue. Earlier releases accepted safe points up to a day
+/// ahead. Stores may have collected up to such a point, so it cannot move back, and timestamps move
+/// past it instead.
 pub fn timestamp_bound(known: &DurableState) -> Option<u64> {
     let (bound, safe_ms) = (known.timestamp_bound?, Timestamp(known.gc_safe_point).physical());
     if safe_ms < bound {
@@ -19,7 +20,7 @@ pub fn timestamp_bound(known: &DurableState) -> Option<u64> {
     Some(safe_ms + 1)
 }
 
-/// The facts to write when timestamps go on at `begin_ms`.
+/// The facts that a new leader writes, given that its timestamps continue at `begin_ms`.
 pub fn corrections(known: &DurableState, begin_ms: u64) -> Vec<Fact> {
     let mut facts = Vec::new();
     if known.gc_history_start.is_none() && known.bootstrapped {

@@ -44,11 +44,12 @@ pub trait LockResolver: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Option<Timestamp>, String>>;
 }
 
-/// How long a request waits for its point to be published. Clients give up an attempt after two seconds.
+/// How long a request waits for its point to be published. Clients abandon an attempt after two
+/// seconds.
 const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Makes a request for a safe point durable. Returns when the point is published, or after a moment: the
-/// worker goes on without the caller.
+/// Persists a requested safe point. Returns when the point is published, or after
+/// [`PUBLICATION_TIMEOUT`]; the worker continues either way.
 pub(super) async fn submit(
     leader_state: &LeaderState,
     mut facts: WriteGuard,
@@ -84,7 +85,7 @@ pub(super) fn life_time_ms(leader_state: &LeaderState) -> u64 {
     leader_state.cluster.read().config.gc_life_time_ms
 }
 
-/// How far the safe point is to move now, and what keeps automatic collection from going further.
+/// The safe point to aim for now, and what keeps automatic collection from going further.
 pub(super) fn target(leader_state: &LeaderState, facts: &Facts) -> (u64, Option<String>) {
     let (life_time_ms, now_s) = (life_time_ms(leader_state), leader_state.time_s());
     let automatic = leader_state.gc.automatic.lock();
@@ -103,7 +104,7 @@ pub(super) fn target(leader_state: &LeaderState, facts: &Facts) -> (u64, Option<
     (point, held_by)
 }
 
-/// Works whenever this member leads.
+/// Runs the worker during each of this member's leader terms.
 pub(in crate::server) async fn run(shared: Arc<Shared>, resolver: impl LockResolver) {
     let mut leads = shared.leader_state.subscribe();
     loop {
@@ -141,7 +142,7 @@ async fn work(
 ) -> Infallible {
     let mut failures = Repeated::new();
     let (mut backoff, mut retry_pause) = (gc::retry_backoff(), None);
-    // Of the last round: when it ended, how long it took, and the request that it knew.
+    // The last round's end, its duration, and the requested safe point that it saw.
     let mut last: Option<(Instant, Duration, u64)> = None;
     loop {
         let _ = timeout(TICK, leader_state.gc.requested.notified()).await;
@@ -203,7 +204,7 @@ async fn round(
     let live = resolver.resolve(me.address, up_to, evict_before).await?;
     let resolved = live.map_or(up_to, |start| start.previous().min(up_to));
     let facts = leader_state.lock_facts().await;
-    // A barrier, a hold or a longer life time may have come during the scan.
+    // A barrier, a hold or a longer life time may have been set during the scan.
     let point = resolved.0.min(target(leader_state, &facts).0);
     publish(facts, point).await.map_err(|error| error.to_string())?;
     Ok(live)

@@ -1,4 +1,4 @@
-//! The gRPC service `esker.PlacementAdmin`: what operators ask for beyond what clients do.
+//! The gRPC service `esker.PlacementAdmin`: the calls for operators that PD's protocol lacks.
 
 use std::sync::Arc;
 
@@ -20,13 +20,13 @@ use crate::schedule::scatter::{self, ScatterPlan};
 use crate::server::validation::Malformed;
 use crate::server::{Refusal, Shared, convert, drain, rules, scheduling, stores};
 
-/// The most regions that one request may spread.
+/// The most regions that one request may scatter.
 const MAX_SCATTER_REGIONS: usize = 1_024;
-/// Regions of a store that is to leave that are asked whether they have another one to go to, whenever somebody
-/// looks.
+/// How many regions of a draining store are checked for a destination whenever its state is
+/// requested.
 const MAX_CHECKED_REGIONS: usize = 16;
 
-/// `esker.PlacementAdmin` over one member of the placement driver.
+/// The `esker.PlacementAdmin` service of one placement member.
 pub struct AdminService {
     shared: Arc<Shared>,
 }
@@ -341,7 +341,7 @@ async fn plan_scatter(
         },
         Err(unknown) => wire::PlanScatterResponse {
             refusal: format!("placement knows of no region {unknown}"),
-            // A new leader has yet to hear of some regions.
+            // A new leader may not have heard from all regions yet.
             is_passing: !cluster.regions.covers_all_keys(),
             ..Default::default()
         },
@@ -375,7 +375,7 @@ async fn operators(
             ..Default::default()
         }
     };
-    // The caller may hear that a change is done, and no later leader may undo it.
+    // Persist first: once the caller hears that a change is done, no later leader may undo it.
     leader_state.save_chosen().await?;
     Ok(response)
 }
@@ -430,7 +430,7 @@ async fn map_faults(
     })
 }
 
-/// An operator for a user. One that came to its time names what it was waiting for.
+/// An operator as users see it. One that timed out names the step that it was waiting for.
 fn operator_message(operator: &Operator, status: &operator::Status, now: Time) -> wire::Operator {
     let (steps, done) = operator.steps();
     let (state, given_up) = match status {

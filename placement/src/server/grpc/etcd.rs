@@ -1,8 +1,8 @@
-//! The gRPC services `etcdserverpb.KV` and `etcdserverpb.Cluster`, as far as TiKV's Go clients need them.
-//! What the pairs promise is in [`crate::etcd`].
+//! The gRPC services `etcdserverpb.KV` and `etcdserverpb.Cluster`, as far as TiKV's Go clients need
+//! them. [`crate::etcd`] states the guarantees.
 //!
-//! etcd's clients ask any member, and never look for the leader. So a member that does not lead passes a
-//! call on to the leader, once. Every read of a pair is linearizable.
+//! etcd's clients ask any member, and never look for the leader. So a follower forwards a call to
+//! the leader, at most once. Every read is linearizable.
 
 use std::error::Error as _;
 use std::future::Future;
@@ -32,7 +32,7 @@ const NO_KEY: &str = "etcdserver: key is not provided";
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 
-/// etcd's services over one member of the placement driver.
+/// The etcd services of one placement member.
 pub struct EtcdService {
     pub(in crate::server) shared: Arc<Shared>,
 }
@@ -42,7 +42,8 @@ impl EtcdService {
         Self { shared }
     }
 
-    /// Serves a call with this member's leader state by `here`, or has the member that leads serve it by `there`.
+    /// Serves a call with `here` if this member leads, and otherwise forwards it to the leader with
+    /// `there`.
     async fn on_leader<Q, R, H, T>(
         &self,
         request: Request<Q>,
@@ -71,7 +72,8 @@ impl EtcdService {
         let channel = shared.channel_to(&leader)?;
         let mut forwarded = Request::new(request);
         forwarded.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
-        // The metadata of what comes back is about the connection between the members.
+        // The response's metadata is dropped, because it describes the connection between the
+        // members.
         match tokio::time::timeout(FORWARD_TIMEOUT, there(channel, forwarded)).await {
             Ok(Ok(response)) => Ok(Response::new(response.into_inner())),
             // The connection has failed. Clients repeat a read only after `UNAVAILABLE`.
@@ -146,8 +148,8 @@ impl EtcdService {
         Ok(wire::PutResponse { header })
     }
 
-    /// Clients take the URLs of all members that have names and are no learners for their endpoints. Every member
-    /// answers, also one without a vote, so none is called a learner.
+    /// Lists the members. Clients use the URL of every named member that is not a learner as an
+    /// endpoint. Every member responds, even one without a vote, so none is listed as a learner.
     fn members(&self, header: Option<wire::ResponseHeader>) -> wire::MemberListResponse {
         let members = self.shared.state.members();
         let members =
@@ -222,7 +224,8 @@ impl Cluster for EtcdService {
         };
         let is_serializable = !request.get_ref().linearizable;
         let listed = self.on_leader(request, here, there).await;
-        // An operator asks for the members above all during an outage.
+        // Operators need the member list most during an outage, so it is also served without a
+        // leader.
         let mut response = match (listed, self.shared.cluster_id()) {
             (Err(status), Some(cluster_id))
                 if is_serializable && status.code() == Code::Unavailable =>
@@ -233,7 +236,8 @@ impl Cluster for EtcdService {
             }
             (listed, _) => listed?,
         };
-        // The leader does not see how the caller came.
+        // The leader does not know the scheme by which the caller connected, so the URLs are set
+        // here.
         for member in &mut response.get_mut().members {
             for url in member.peer_ur_ls.iter_mut().chain(&mut member.client_ur_ls) {
                 *url = url.replacen("http://", &scheme, 1);

@@ -32,7 +32,7 @@ const FORWARDED_HOST: &str = "pd-forwarded-host";
 /// The methods that every member serves itself.
 const LOCAL_PATHS: [&str; 2] = ["/pdpb.PD/GetMembers", "/pdpb.PD/GetClusterInfo"];
 
-/// The connection that forwarded calls share, and the address of the leader that it is for.
+/// The connection that forwarded calls share, with the address of the leader at its other end.
 #[derive(Default)]
 pub(in crate::server) struct LeaderChannel(Mutex<Option<(String, Channel)>>);
 
@@ -51,7 +51,7 @@ impl Shared {
     }
 }
 
-/// The status of a call that was forwarded in vain. Clients retry after it.
+/// The status of a call that could not be forwarded. Clients retry after it.
 pub(in crate::server) fn leader_unavailable(
     leader: &MemberInfo,
     why: impl std::fmt::Display,

@@ -1,5 +1,5 @@
-//! The settings that clients share: the methods of `pdpb.PD`. What they promise is in
-//! [`crate::global_config`].
+//! The methods of `pdpb.PD` for the settings that clients share. [`crate::global_config`] states
+//! their guarantees.
 //!
 //! The requests have no header, and published clients do not examine the error in a response to a
 //! change. So a change is refused with a gRPC status.
@@ -17,9 +17,9 @@ use crate::leader::{Facts, LeaderError, LeaderState};
 use crate::server::{Refusal, Shared};
 use crate::state::Fact;
 
-/// Where settings are for clients that name no path.
+/// The path for clients that name none.
 const DEFAULT_PATH: &str = "/global/config/";
-/// Names that one request may ask for.
+/// The most names in one request.
 const MAX_NAMES: usize = 4_096;
 
 fn path(asked: String) -> String {
@@ -30,7 +30,7 @@ fn refused(error: impl ToString) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-/// A status for who only examines that.
+/// A leader error as a gRPC status, for clients that check only the status.
 fn ended(error: LeaderError) -> Status {
     match Refusal::from(error) {
         Refusal::Status(status) => status,
@@ -42,7 +42,7 @@ fn item(name: String, value: Bytes) -> pdpb::GlobalConfigItem {
     pdpb::GlobalConfigItem { name, payload: value, ..Default::default() }
 }
 
-/// Changes settings: all that are named, or none.
+/// Changes the named settings atomically.
 pub async fn store(
     leader_state: Arc<LeaderState>,
     request: pdpb::StoreGlobalConfigRequest,
@@ -53,7 +53,8 @@ pub async fn store(
         let is_gone = change.kind() == pdpb::EventType::Delete;
         let name = join(&path, &change.name).map_err(refused)?;
         let value = if change.value.is_empty() {
-            // The value is kept for long, and this one is a slice of the whole request.
+            // Copied, because the value is kept for long, and a slice would keep the whole request
+            // in memory.
             Bytes::copy_from_slice(&change.payload)
         } else {
             Bytes::from(change.value)
@@ -110,8 +111,8 @@ pub async fn load(
     Ok(pdpb::LoadGlobalConfigResponse { items, revision })
 }
 
-/// The changes below a path from a revision on, as they come. Ends with an error in the header if the
-/// client has to read the settings again.
+/// Streams the changes below a path, starting at a revision. Ends with an error in the header if
+/// the client must reload the settings.
 pub async fn watch(
     shared: Arc<Shared>,
     leader_state: Arc<LeaderState>,

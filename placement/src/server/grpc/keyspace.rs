@@ -1,5 +1,5 @@
-//! The gRPC service `keyspacepb.Keyspace`, and what the endpoints for key spaces do. Which changes
-//! are possible is in [`crate::keyspaces`].
+//! The gRPC service `keyspacepb.Keyspace`, and the operations behind the HTTP endpoints for
+//! keyspaces. [`crate::keyspaces`] defines which changes are allowed.
 //!
 //! Clients that scan a key space to its end rely on a region that ends there. So the regions are
 //! split at the key space's bounds before the first client that loads it gets its response. They are
@@ -25,7 +25,7 @@ use crate::server::ownership::{ENFORCEMENT_TIMEOUT, await_enforcement, claim};
 use crate::server::{Refusal, Shared, splits, stores};
 use crate::state::Fact;
 
-/// `keyspacepb.Keyspace` over one member of the placement driver.
+/// The `keyspacepb.Keyspace` service of one placement member.
 pub struct KeyspaceService {
     shared: Arc<Shared>,
 }
@@ -57,7 +57,7 @@ impl From<KeyspaceError> for Refusal {
     }
 }
 
-/// Has the regions split at the bounds of a key space, and waits until they are.
+/// Splits the regions at a keyspace's bounds, and waits for the splits.
 async fn split_at_bounds(
     leader_state: &LeaderState,
     keyspace: &KeyspaceMeta,
@@ -80,7 +80,7 @@ async fn split_at_bounds(
     }
 }
 
-/// A key space for a client that is to use it. One that is not enabled has no use for bounds.
+/// Prepares a keyspace for a client that loads it. Regions are split only for an enabled keyspace.
 async fn loaded(
     leader_state: &Arc<LeaderState>,
     keyspace: KeyspaceMeta,
@@ -138,7 +138,7 @@ async fn all(
     Ok(keyspacepb::GetAllKeyspacesResponse { keyspaces, ..Default::default() })
 }
 
-/// Makes a key space durable, and shows it.
+/// Persists a keyspace, and then makes it visible.
 pub(in crate::server) async fn put(
     guard: WriteGuard,
     keyspace: KeyspaceMeta,
@@ -153,7 +153,8 @@ pub(in crate::server) async fn put(
     Ok(keyspace)
 }
 
-/// Makes a key space, in a range without plain keys unless `id` is given. Its regions are split when the first client loads it.
+/// Creates a keyspace, in a range without plain keys unless `id` is given. Its regions are split
+/// when the first client loads it.
 pub(in crate::server) async fn create(
     leader_state: &LeaderState,
     name: &str,
@@ -177,7 +178,7 @@ pub(in crate::server) async fn create(
     enforced(leader_state, put(facts, keyspace).await?).await
 }
 
-/// Returns a key space that is durable when the stores serve it as its state says.
+/// Waits until the stores enforce a persisted keyspace's state, and returns the keyspace.
 async fn enforced(
     leader_state: &LeaderState,
     keyspace: KeyspaceMeta,
@@ -208,7 +209,7 @@ pub(in crate::server) async fn set_state(
     enforced(leader_state, keyspace).await
 }
 
-/// Changes the settings of a key space, if those that are expected are as the caller says.
+/// Changes a keyspace's settings, if the `expected` ones have the given values.
 pub(in crate::server) async fn set_settings(
     leader_state: &LeaderState,
     name: &str,
@@ -225,8 +226,12 @@ async fn update_state(
     request: keyspacepb::UpdateKeyspaceStateRequest,
 ) -> Result<keyspacepb::UpdateKeyspaceStateResponse, Refusal> {
     let id = request.id.unwrap_or(DEFAULT_ID);
-    let state = KeyspaceState::try_from(request.state)
-        .map_err(|_| Refusal::invalid(format!("{} is no state of a key space", request.state)))?;
+    let state = KeyspaceState::try_from(request.state).map_err(|_| {
+        Refusal::invalid(format!(
+            "{} is not a keyspace state: choose enabled, disabled, archived or tombstone",
+            request.state
+        ))
+    })?;
     let keyspace = Some(set_state(&leader_state, id, state).await?);
     Ok(keyspacepb::UpdateKeyspaceStateResponse { keyspace, ..Default::default() })
 }
@@ -290,7 +295,7 @@ impl Keyspace for KeyspaceService {
         pd::unary(&self.shared, request, update_state).await
     }
 
-    /// All key spaces once, and then those that change.
+    /// Streams all keyspaces once, and then each one that changes.
     async fn watch_keyspaces(
         &self,
         request: Request<keyspacepb::WatchKeyspacesRequest>,

@@ -1,4 +1,4 @@
-//! The gRPC service `meta_storagepb.MetaStorage`: PD's second way to the pairs of etcd's protocol.
+//! The gRPC service `meta_storagepb.MetaStorage`: PD's second interface to its etcd keys.
 //!
 //! Go clients look there for optional services when they start, and retry for seconds if the call fails.
 //! Each call is translated to one of [`EtcdService`], so every member responds, with the same limits.

@@ -43,11 +43,12 @@ const NAMES: [&str; 14] = [
 static METHODS: LazyLock<[Method; NAMES.len()]> =
     LazyLock::new(|| NAMES.map(|name| Method::new(SERVICE, name)));
 
-/// Marks a response that has an error in its header, and the status `OK`.
+/// Marks a response that has the status `OK`, but an error in its header.
 #[derive(Clone, Copy)]
 pub(in crate::server) struct HeaderError;
 
-/// Has the current scope export all methods.
+/// Registers all methods in the current metrics scope, so that each is exported before its first
+/// call.
 pub(in crate::server) fn declare() {
     METHODS.iter().for_each(Method::declare);
 }

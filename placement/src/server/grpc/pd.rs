@@ -18,7 +18,7 @@ use crate::server::lookup::Client;
 use crate::server::{MIN_STREAM_LIFE, Refusal, Shared, gc, regions, rights, splits, stores};
 use crate::state::MemberInfo;
 
-/// `pdpb.PD` over one member of the placement driver.
+/// The `pdpb.PD` service of one placement member.
 pub struct PdService {
     shared: Arc<Shared>,
 }
@@ -28,7 +28,7 @@ impl PdService {
         Self { shared }
     }
 
-    /// One request, served by the leader for its own cluster only.
+    /// Serves a unary request, if this member leads and the request is for its cluster.
     async fn unary<Q, R, F>(
         &self,
         request: Request<Q>,
@@ -42,7 +42,7 @@ impl PdService {
         unary(&self.shared, request, handle).await
     }
 
-    /// The same for a lookup of one region, whose result the client caches.
+    /// Serves a lookup of one region, whose result the client caches.
     async fn lookup<Q, F>(
         &self,
         request: Request<Q>,
@@ -86,7 +86,7 @@ where
     shared.respond(result.await?)
 }
 
-/// As [`unary`], for a request that `check` must find its caller to have the right to.
+/// Like [`unary`], but `check` must first authorise the caller.
 pub(in crate::server) async fn checked_unary<Q, R, F>(
     shared: &Shared,
     request: Request<Q>,
@@ -106,8 +106,8 @@ where
     .await
 }
 
-/// A response that only the leader gives. Fails if this member does not lead, or does no longer when
-/// the response is there.
+/// Runs a handler that only the leader may serve. Fails if this member does not lead, or has
+/// stopped leading when the handler returns.
 pub(in crate::server) async fn on_leader<R, F>(
     shared: &Shared,
     handler: impl FnOnce(Arc<LeaderState>) -> F + Send,
@@ -125,7 +125,7 @@ where
     Ok(result)
 }
 
-/// Passes on the cluster that a request is for.
+/// Tells the replicated state which cluster a request is for.
 fn record_cluster_id(shared: &Shared, header: Option<&pdpb::RequestHeader>) {
     if let Some(header) = header
         && header.cluster_id != 0
@@ -134,7 +134,7 @@ fn record_cluster_id(shared: &Shared, header: Option<&pdpb::RequestHeader>) {
     }
 }
 
-/// A member as a message, for a caller that came by `scheme`.
+/// A member as a message. Its URLs have `scheme`, by which the caller connected.
 pub(in crate::server) fn member_message(scheme: &str, member: &MemberInfo) -> pdpb::Member {
     let url = format!("{scheme}://{}", member.address);
     pdpb::Member {
@@ -482,7 +482,8 @@ impl Pd for PdService {
         self.unary(request, gc::get_external_timestamp).await
     }
 
-    /// As the next two, for any cluster: their requests have no header.
+    /// This method and the next two do not check the cluster id, because their requests have no
+    /// header.
     async fn store_global_config(
         &self,
         request: Request<pdpb::StoreGlobalConfigRequest>,

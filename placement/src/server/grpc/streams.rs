@@ -1,4 +1,4 @@
-//! The streams of heartbeats of regions, and of lookups in bulk. That of timestamps is in
+//! The streams of region heartbeats and of batched lookups. The timestamp stream is in
 //! [`super::timestamps`].
 //!
 //! Each stream belongs to one leader term and ends with it, with an error that makes the client
@@ -28,10 +28,10 @@ use crate::server::lookup::Client;
 use crate::server::validation::Malformed;
 use crate::server::{Refusal, Shared, convert, rights, validation};
 
-/// Commands that wait for one store. More than one for each of its regions makes no sense. A
-/// command that does not fit comes again with the region's next report.
+/// The most commands that wait for one store. A store needs at most one per region, and a command
+/// that does not fit is sent again after the region's next report.
 const MAX_QUEUED_COMMANDS: usize = 1_024;
-/// Keys and ids that one message of a bulk lookup may name.
+/// The most keys and ids in one message of a batched lookup.
 const MAX_QUERIES: usize = 16_384;
 
 /// The next message of a client. `None` when the client closed the stream or hung up; an error when
@@ -53,8 +53,8 @@ pub(in crate::server) async fn next<T>(
     }
 }
 
-/// Puts a response or an error under a header. Only an error because of which this member cannot go
-/// on ends the stream.
+/// Adds the header to a response or an error. Only an error that keeps this member from serving
+/// ends the stream.
 pub(in crate::server) fn reply<R: ResponseWithHeader>(
     shared: &Shared,
     result: Result<R, Refusal>,
@@ -97,9 +97,9 @@ where
     }))
 }
 
-/// What changes of the durable facts, for a client that watches. `poll` returns what the client has not
-/// got yet, and is called at once and after every change. An error in the header is the last message.
-/// The stream ends with the leader term.
+/// Streams changes of the durable facts to a watching client. `poll` returns what the client has
+/// not seen yet, and is called at once and after every change. An error in the header is the last
+/// message. The stream ends with the leader term.
 pub fn watch<R: ResponseWithHeader>(
     shared: Arc<Shared>,
     leader_state: Arc<LeaderState>,
@@ -161,7 +161,7 @@ pub fn region_queries(
     )
 }
 
-/// Zero stands for a region that is not known.
+/// Serves one batch of lookups. In the response, the id zero stands for an unknown region.
 fn query_regions(
     leader_state: &LeaderState,
     request: &pdpb::QueryRegionRequest,
@@ -200,7 +200,8 @@ fn query_regions(
         let view = client.view_of_key(key);
         prev_key_id_map.push(take(view.previous(&cluster, key).flatten()));
     }
-    // The response has each region once, and a lookup by key knows better which view its client needs.
+    // The response lists each region once. If both kinds of lookup find it, the one by key wins,
+    // because its key shows which view the client needs.
     let by_key: HashSet<u64> = key_id_map.iter().chain(&prev_key_id_map).copied().collect();
     for id in request.ids.iter().filter(|id| !by_key.contains(*id)) {
         let view = client.view_without_key();
@@ -215,9 +216,9 @@ fn query_regions(
     })
 }
 
-/// Takes in reports, and sends commands. The two are not paired, because a scheduler's tick may
-/// also cause a command. While the lease holds, the store gets a sign of life at every keepalive
-/// interval. A store leaves a leader that is silent.
+/// Receives region reports, and sends commands. The two are not paired, because a scheduling round
+/// may also produce a command. While the lease holds, the store also gets keepalives, because it
+/// abandons a silent leader.
 pub fn region_heartbeats(
     shared: Arc<Shared>,
     leader_state: Arc<LeaderState>,
@@ -244,7 +245,7 @@ async fn take_reports(
             _ = keepalives.tick() => {
                 if leader_state.is_current() {
                     let keepalive = reply(&shared, Ok(pdpb::RegionHeartbeatResponse::default()));
-                    // If the queue is full, its commands are sign of life enough.
+                    // If the queue is full, its commands serve as the keepalive.
                     let _ = commands.try_send(keepalive);
                 }
                 continue;
@@ -306,7 +307,7 @@ fn take_report(
     match heard {
         Ok(command) => {
             leader_state.map_changed();
-            // Without a lease the map may learn, but no command is sent.
+            // Without a lease the map is still updated, but no command is sent.
             if leader_state.is_current() {
                 leader_state.send_commands(command);
             }

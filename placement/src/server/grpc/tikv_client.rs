@@ -27,11 +27,12 @@ use crate::leader::{LeaderState, REQUEST_TIMEOUT};
 use crate::server::{FORWARDED_HEADER, Refusal, Shared};
 use crate::state::MemberInfo;
 
-/// How long after it disconnected a store is not named as a leader. Elections take less, and the client
-/// retries for longer. A store that still leads after this time has only lost its way to placement.
+/// For this long after it disconnects, a store is not named as a region's leader. Elections take
+/// less time, and the client retries for longer. A store that still leads afterwards has only lost
+/// its connection to placement.
 const DISCONNECT_GRACE: Duration = Duration::from_secs(10);
 
-/// How often an idle stream that is relayed checks whether it still has to be.
+/// How often an idle relayed stream checks whether it still needs the relay.
 const RELAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether a call with these headers comes from `tikv-client`.
@@ -82,7 +83,7 @@ pub(in crate::server) async fn relay_ends(shared: &Shared) {
     }
 }
 
-/// Has the leader respond to a request on a timestamp stream that has outlived this member's term.
+/// Relays to the leader a request on a timestamp stream that has outlived this member's term.
 pub(in crate::server) async fn relay_timestamps(
     shared: &Shared,
     request: TsoRequest,

@@ -3,10 +3,10 @@
 //! Flows in: the requests of one client, each for some timestamps. Flows out: one response for each, in
 //! the order of the requests, because clients match them by that order.
 //!
-//! The requests that have arrived are served together. They share one check of the clocks, one lock,
-//! and one confirmation of the leader, and their responses leave in as few packets as they fit in. All are drawn
-//! after the last of them has come, so no client gets a timestamp that is smaller than one which somebody
-//! had before it asked.
+//! Requests that have arrived are served as a batch. They share one clock check, one lock and one
+//! confirmation of leadership, and their responses share packets. All their timestamps are drawn
+//! after the last request has arrived, so no client gets a timestamp below one that was issued
+//! before it asked.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -26,7 +26,7 @@ use crate::leader::{LeaderError, LeaderState};
 use crate::server::{MIN_STREAM_LIFE, Refusal, Shared};
 use crate::tso::oracle::TimestampError;
 
-/// Requests of one stream that are served together. The next follow when these responses have left.
+/// The most requests of one stream in a batch. The next batch starts once these responses are sent.
 const MAX_BATCH_REQUESTS: usize = 256;
 
 /// A member's timestamps for callers in its process. It does not keep the member alive.
@@ -34,8 +34,8 @@ const MAX_BATCH_REQUESTS: usize = 256;
 pub struct LocalTimestamps(pub(in crate::server) Weak<Shared>);
 
 impl LocalTimestamps {
-    /// Draws `count` timestamps and returns the last. Returns nothing where this member does not lead, or a
-    /// request on a stream would be refused.
+    /// Draws `count` timestamps and returns the last. Returns `None` if this member does not lead,
+    /// or would refuse the request on a stream.
     pub async fn draw(&self, cluster: u64, count: u32) -> Option<Timestamp> {
         let (leader_state, scope) = {
             let shared = self.0.upgrade()?;
@@ -59,7 +59,7 @@ struct Open {
     responses: VecDeque<TsoResponse>,
 }
 
-/// What a stream does next.
+/// The state of a stream.
 enum Phase {
     Leading(Box<Open>),
     /// The leader term has ended, and this member may relay requests to the leader.
@@ -76,7 +76,7 @@ pub fn respond(
     opened: Instant,
     outlives_term: bool,
 ) -> BoxStream<TsoResponse> {
-    // An error does not end the stream before this.
+    // Even an error does not end the stream before this time.
     let least = opened + MIN_STREAM_LIFE;
     let open = Box::new(Open { shared, leader_state, requests, responses: VecDeque::new() });
     Box::pin(stream::unfold(Phase::Leading(open), move |mut phase| async move {
@@ -118,7 +118,7 @@ pub fn respond(
 }
 
 impl Open {
-    /// Serves a request, and all that have come after it.
+    /// Serves `first` and all requests that have arrived behind it.
     async fn take(&mut self, first: TsoRequest) -> Result<(), Status> {
         let mut timer = metered::method("Tso").begin(self.shared.scope);
         let mut requests = vec![first];
@@ -138,7 +138,7 @@ impl Open {
         timer.finish(metered::failure(&given));
         let mut given = match given {
             Ok(given) => given.into_iter(),
-            // This member cannot go on.
+            // This member can no longer serve, so the stream ends.
             Err(refusal) => {
                 return reply(&self.shared, Err(refusal))
                     .map(|last| self.responses.push_back(last));
@@ -155,7 +155,7 @@ impl Open {
         Ok(())
     }
 
-    /// How many timestamps a request is for, if they can be given.
+    /// Validates a request, and returns its number of timestamps.
     fn check(&self, request: &TsoRequest) -> Result<u32, Refusal> {
         self.shared.check_cluster(&self.leader_state, request.header.as_ref())?;
         match request.count {

@@ -9,7 +9,7 @@ use std::fmt;
 use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
 use esker_common::setting::Unit;
-use esker_common::text::display_key;
+use esker_common::text::{display_key, without_bom};
 use esker_model::limits::MAX_ID;
 use esker_model::{RegionId, StoreId};
 use serde::de::{DeserializeOwned, Error, MapAccess, Visitor};
@@ -36,8 +36,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
 }
 
 fn parse<T: DeserializeOwned>(sent: &[u8]) -> Result<T, ApiError> {
-    let sent = sent.strip_prefix("\u{FEFF}".as_bytes()).unwrap_or(sent);
-    let mut json = serde_json::Deserializer::from_slice(sent);
+    let mut json = serde_json::Deserializer::from_slice(without_bom(sent));
     let body = serde_path_to_error::deserialize(&mut json).map_err(field_error)?;
     json.end().map_err(|error| syntax_error(&error))?;
     Ok(body)

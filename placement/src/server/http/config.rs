@@ -13,7 +13,7 @@ use super::input::Query;
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::server::{Shared, control};
 
-/// The longest time for which settings are changed, in seconds: a day.
+/// The longest temporary change of settings, in seconds: a day.
 const MAX_CHANGED_S: u64 = 24 * 60 * 60;
 
 pub fn routes() -> Router<Arc<Shared>> {
@@ -73,7 +73,7 @@ async fn change(
 ) -> JsonResult {
     query.only(&["ttlSecond"])?;
     let mut sent: Map<_, _> = sent.into_iter().map(|(name, value)| (name, json!(value))).collect();
-    // It comes back with a configuration that was fetched and edited.
+    // A fetched configuration includes the cluster version, so an unchanged one is ignored.
     let version = leader_state.features.version().to_string();
     sent.retain(|name, value| name != "cluster-version" || *value != version);
     match query.amount("ttlSecond", Unit::Seconds, 0..=MAX_CHANGED_S)? {
@@ -91,7 +91,7 @@ async fn replicate(Extension(leader_state): LeaderExtension) -> Json<Value> {
     Json(control::replication_settings(&leader_state))
 }
 
-/// There is no dashboard, which `tiup` asks for.
+/// `tiup` asks for PD's dashboard, which Esker does not have.
 async fn server() -> Json<Value> {
     Json(json!({ "dashboard-address": "none" }))
 }

@@ -24,7 +24,7 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    /// A request with an impossible content.
+    /// A request with an invalid value.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self {
             status: StatusCode::BAD_REQUEST,
@@ -44,13 +44,13 @@ impl ApiError {
         Self { status, kind: ErrorType::InvalidValue.as_str_name(), message }
     }
 
-    /// What placement does not do, in the status that tools know for that.
+    /// An operation that placement does not support, with the status that PD uses for that.
     pub fn unsupported(message: impl Into<String>) -> Self {
         let status = StatusCode::NOT_ACCEPTABLE;
         Self { status, kind: "UNSUPPORTED", message: message.into() }
     }
 
-    /// The same in the status that tools know for a change that is possible and must not be made.
+    /// Turns status 400 into 403, which tools expect for a well-formed change that is not allowed.
     pub fn forbidden(self) -> Self {
         match self.status {
             StatusCode::BAD_REQUEST => Self { status: StatusCode::FORBIDDEN, ..self },
@@ -58,7 +58,7 @@ impl ApiError {
         }
     }
 
-    /// No member could be asked that leads.
+    /// No leader could be reached.
     pub fn no_leader(message: impl Into<String>) -> Self {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         Self { status, kind: "UNAVAILABLE", message: message.into() }
@@ -98,7 +98,7 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// Counts what was refused, and logs it: once, then at most once in a while, however much comes.
+/// Counts a refused request, and logs it at a limited rate.
 fn record(error: &ApiError) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     metrics::counter!("esker_placement_http_requests_refused_total").increment(1);

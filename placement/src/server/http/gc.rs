@@ -62,7 +62,7 @@ async fn remove_safe_point(
     Ok(DONE)
 }
 
-/// Stores do not report up to when all is resolved. Tools know what that looks like.
+/// Stores do not report a resolved timestamp. This is PD's response when that feature is off.
 async fn resolved() -> Json<Value> {
     Json(json!({ "min_resolved_ts": 0, "is_real_time": false, "persist_interval": "0s" }))
 }

@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::map::{Flow, Store};
 use crate::server::Shared;
 
-/// A region with fewer requests a second than so many is none of these.
+/// A region with fewer requests per second is not listed as hot.
 const MIN_HOT_REQUESTS_PER_S: u64 = 1_000;
 
 pub fn routes() -> Router<Arc<Shared>> {
@@ -25,8 +25,8 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/hotspot/buckets", get(buckets))
 }
 
-/// The requests that read, or that write. Stores count them together, so the keys decide how many of them are of
-/// each kind.
+/// Estimates how many requests are reads, or writes. Stores count both together, so the total is
+/// divided in the ratio of the keys.
 pub fn requests_for(requests: u64, keys: u64, other_keys: u64) -> u64 {
     let all = keys.saturating_add(other_keys).max(1);
     let share = u128::from(requests) * u128::from(keys) / u128::from(all);
@@ -43,7 +43,7 @@ fn rates(flow: Flow, are_writes: bool) -> [u64; 3] {
     [bytes, keys, requests_for(flow.requests, keys, others)]
 }
 
-/// The hot ones of some regions of a store. `None` if there are none.
+/// The hot ones among a store's regions. `None` if there are none.
 fn hot_regions(
     cluster: &Cluster,
     store: StoreId,
@@ -83,7 +83,7 @@ fn hot_regions(
     })
 }
 
-/// The stores that do the work: all of a region's write, and its leader reads.
+/// The hot regions by store. A write loads every replica's store, and a read only the leader's.
 fn hot(Extension(leader_state): LeaderExtension, are_writes: bool) -> Json<Value> {
     let cluster = leader_state.cluster.read();
     let [mut peers, mut leaders]: [BTreeMap<u64, Value>; 2] = Default::default();
@@ -112,7 +112,7 @@ async fn read(leader_state: LeaderExtension) -> Json<Value> {
     hot(leader_state, false)
 }
 
-/// What the regions of each store cost it, hot or not.
+/// The load on each store from all its regions, hot or not.
 async fn stores(Extension(leader_state): LeaderExtension) -> Json<Value> {
     let cluster = leader_state.cluster.read();
     let all = |are_writes: bool, at: usize| -> BTreeMap<u64, u64> {

@@ -1,7 +1,7 @@
 //! HTTP request parsing: the path and the query. Both are checked and bounded here.
 //!
-//! Keys are bytes, and not always text. In a path and behind the `?` they are percent-encoded, or in
-//! hexadecimal with `format=hex`. In a body they are always in hexadecimal.
+//! Keys are bytes, and not always text. In a path or a query they are percent-encoded, or
+//! hexadecimal with `format=hex`. In a body they are always hexadecimal.
 
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
@@ -19,9 +19,9 @@ use serde::de::DeserializeOwned;
 use super::error::ApiError;
 use crate::keyspaces::MAX_KEYSPACE_ID;
 
-/// The most things that a response lists if the request says how many.
+/// The largest `limit` that a request may ask for.
 pub const MAX_LIMIT: u64 = 10_240;
-/// How many it lists if the request does not say.
+/// The `limit` of a request that has none.
 const DEFAULT_LIMIT: u64 = 16;
 /// Parameters that scripts add to any URL, and that do not change what is asked.
 const NEUTRAL_PARAMETERS: &[&str] = &["_", "pretty", "t", "nocache", "cachebust", "request_id"];
@@ -57,17 +57,17 @@ pub fn hex_key(text: &[u8]) -> Result<Bytes, ApiError> {
     let digits = text.trim_ascii();
     let key = hex::decode(digits.strip_prefix(b"0x").unwrap_or(digits)).map_err(|_| {
         let text = esker_common::text::display_key(text);
-        ApiError::invalid(format!("{text} is no key in hexadecimal"))
+        ApiError::invalid(format!("{text} is not a key in hexadecimal"))
     })?;
     checked_key(key)
 }
 
-/// The keys from one to another, where an empty end means no end.
+/// The range from `start` to `end`. An empty `end` means unbounded.
 pub fn range(start: Bytes, end: Bytes) -> Result<KeyRange, ApiError> {
     convert::key_range(start, end).map_err(|error| ApiError::invalid(error.to_string()))
 }
 
-/// The part of a path that says what the request is about, or several.
+/// The parameter in a request's path, or a tuple of several.
 pub struct InPath<T = String>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for InPath<T> {
@@ -85,7 +85,7 @@ impl InPath {
     fn id(&self, what: &str) -> Result<u64, ApiError> {
         match self.0.parse() {
             Ok(id @ 1..=MAX_ID) => Ok(id),
-            _ => Err(ApiError::invalid(format!("`{}` is no id of a {what}", self.0))),
+            _ => Err(ApiError::invalid(format!("`{}` is not a {what} id", self.0))),
         }
     }
 
@@ -105,12 +105,12 @@ impl InPath {
     pub fn keyspace(&self) -> Result<u32, ApiError> {
         match self.0.parse() {
             Ok(id @ 0..=MAX_KEYSPACE_ID) => Ok(id),
-            _ => Err(ApiError::invalid(format!("`{}` is no id of a key space", self.0))),
+            _ => Err(ApiError::invalid(format!("`{}` is not a keyspace id", self.0))),
         }
     }
 }
 
-/// What stands behind the `?`: names with values.
+/// The parameters of a request's query string.
 #[derive(Debug, Default)]
 pub struct Query(Vec<(String, Vec<u8>)>);
 
@@ -122,8 +122,8 @@ impl<S: Send + Sync> FromRequestParts<S> for Query {
     }
 }
 
-/// The absence of parameters, for a change that takes none. `DELETE operators?region_id=5` must not
-/// cancel all operators.
+/// Refuses any query parameter, for a change that takes none. For example, `DELETE
+/// operators?region_id=5` must not cancel all operators.
 pub struct NoQuery;
 
 impl<S: Send + Sync> FromRequestParts<S> for NoQuery {
@@ -164,35 +164,35 @@ impl Query {
         self.0.iter().find(|(sent, _)| is_spelling(sent, name)).map(|(_, value)| value.as_slice())
     }
 
-    /// Whether the name is there, with whatever value.
+    /// Whether the parameter is present, with any value.
     pub fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
-    /// Yes or no. No where the name is missing.
+    /// A boolean parameter. `false` if it is missing.
     pub fn flag(&self, name: &str) -> Result<bool, ApiError> {
         let text = self.text(name);
         let flag = if text.is_empty() { Some(false) } else { parse_bool(&text) };
         flag.ok_or_else(|| ApiError::invalid(format!("{name} = {text} is neither true nor false")))
     }
 
-    /// All values under a name.
+    /// All values of a repeated parameter.
     pub fn texts(&self, name: &str) -> Vec<String> {
         let values = self.0.iter().filter(|(sent, _)| is_spelling(sent, name));
         values.map(|(_, value)| String::from_utf8_lossy(value).into_owned()).collect()
     }
 
-    /// A value. Empty where the name is missing.
+    /// A parameter's value. Empty if it is missing.
     pub fn text(&self, name: &str) -> String {
         String::from_utf8_lossy(self.get(name).unwrap_or_default()).into_owned()
     }
 
-    /// A number, if the name is there.
+    /// A number within `range`, if the parameter is present.
     pub fn number(&self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, ApiError> {
         self.amount(name, Unit::Count, range)
     }
 
-    /// A number of a unit, if the name is there.
+    /// An amount of `unit` within `range`, if the parameter is present.
     pub fn amount(
         &self,
         name: &str,
@@ -212,13 +212,14 @@ impl Query {
         }
     }
 
-    /// How many things the response is to list.
+    /// The most items that the response may list.
     pub fn limit(&self) -> Result<usize, ApiError> {
         let limit = self.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT);
         Ok(usize::try_from(limit).unwrap_or(usize::MAX))
     }
 
-    /// A key, in hexadecimal also under a name such as `end_key_hex`. Empty where the name is missing.
+    /// A key. Under a name such as `end_key_hex` it is hexadecimal. Empty if the parameter is
+    /// missing.
     pub fn key(&self, name: &str) -> Result<Bytes, ApiError> {
         match self.get(&format!("{name}_hex")) {
             Some(digits) => hex_key(digits),
@@ -243,7 +244,7 @@ impl Query {
             None | Some(b"" | b"raw") => checked_key(value.to_vec()),
             Some(other) => {
                 let other = String::from_utf8_lossy(other);
-                Err(ApiError::invalid(format!("`{other}` is no format of a key: it is raw or hex")))
+                Err(ApiError::invalid(format!("`{other}` is not a key format: choose raw or hex")))
             }
         }
     }

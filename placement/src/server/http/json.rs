@@ -23,7 +23,7 @@ const MIN_SCORED_WEIGHT: f64 = 1e-6;
 const MILLIS: u64 = 1_000;
 const NANOS_PER_MS: u64 = 1_000_000;
 
-/// A time as tools read it.
+/// A time in the text form that PD's tools read.
 pub fn time(wall_ms: u64) -> String {
     let seconds = i64::try_from(wall_ms / MILLIS).unwrap_or_default();
     let nanos = i32::try_from(wall_ms % MILLIS * NANOS_PER_MS).unwrap_or_default();
@@ -100,7 +100,7 @@ fn gib(bytes: u64) -> String {
     format!("{:.4}GiB", bytes as f64 / GIB)
 }
 
-/// The state of a store, and its name for users.
+/// A store's administrative state, and the name that users see, which also reflects its liveness.
 pub fn store_state(
     leader_state: &LeaderState,
     cluster: &Cluster,

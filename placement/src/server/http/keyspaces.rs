@@ -18,7 +18,7 @@ use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACE_ID, Settings};
 use crate::server::grpc::keyspace;
 use crate::server::{Refusal, Shared};
 
-/// How many key spaces a response lists if the request does not say.
+/// How many keyspaces a response lists without a `limit`.
 const DEFAULT_LIMIT: u64 = 100;
 
 pub fn routes() -> Router<Arc<Shared>> {
@@ -69,7 +69,7 @@ async fn create(
     Ok(Json(keyspace_json(&keyspace)))
 }
 
-/// A part of the key spaces. The token for the next part is the id of the first one in it.
+/// One page of keyspaces. The token for the next page is the id of that page's first keyspace.
 async fn list(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     query.only(&["page_token", "limit"])?;
     let from = query.number("page_token", 0..=u64::from(MAX_KEYSPACE_ID))?.unwrap_or_default();
@@ -91,7 +91,7 @@ async fn by_id(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResu
     Ok(Json(keyspace_json(leader_state.facts.lock().await.keyspaces.find(id)?)))
 }
 
-/// Changes the settings in `config`, if those in `preconditions` are as they say.
+/// Changes the settings in `config`, if those in `preconditions` have the given values.
 async fn configure(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
@@ -112,8 +112,11 @@ async fn set_state(
     InPath(name): InPath,
     JsonBody(StateBody { state: text }): JsonBody<StateBody>,
 ) -> JsonResult {
-    let state = KeyspaceState::from_str_name(&text.to_ascii_uppercase())
-        .ok_or_else(|| ApiError::invalid(format!("`{text}` is no state of a key space")))?;
+    let state = KeyspaceState::from_str_name(&text.to_ascii_uppercase()).ok_or_else(|| {
+        ApiError::invalid(format!(
+            "`{text}` is not a keyspace state: choose enabled, disabled, archived or tombstone"
+        ))
+    })?;
     let id = leader_state.facts.lock().await.keyspaces.find_named(&name)?.id;
     let keyspace = keyspace::set_state(&leader_state, id.unwrap_or(DEFAULT_ID), state).await?;
     Ok(Json(keyspace_json(&keyspace)))

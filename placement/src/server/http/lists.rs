@@ -1,5 +1,5 @@
-//! Lists of regions: all, those of a store or a key space, those that need care, and those with the most
-//! of something.
+//! Lists of regions: all of them, those of a store or a keyspace, those that fail a check, and the
+//! top ones by some measure.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use crate::map::{Store, StoreState, bounds};
 use crate::schedule::View;
 use crate::server::Shared;
 
-/// The width of the steps in which regions are counted by their keys, unless the request says another.
+/// The default bucket width of the histogram of regions by number of keys.
 const DEFAULT_HISTOGRAM_STEP_KEYS: u64 = 1_000;
 
 pub fn routes() -> Router<Arc<Shared>> {
@@ -69,7 +69,7 @@ async fn of_store(
         }),
         other => {
             return Err(ApiError::invalid(format!(
-                "`{other}` is no kind of replicas: it is all, leader, learner or pending"
+                "`{other}` is not a kind of replica: choose all, leader, learner or pending"
             )));
         }
     };
@@ -89,7 +89,7 @@ async fn of_keyspace(
     Ok(listed(&leader_state, KeyRange::all(), Box::new(is_listed)).await)
 }
 
-/// How many replicas a region has, and how many it is to have.
+/// A region's actual and desired numbers of replicas.
 fn replicas(wanted: ReplicaCounts, report: &RegionReport) -> [usize; 2] {
     let ReplicaCounts { voters, learners, witnesses } = wanted;
     [report.region.peers.len(), voters + learners + witnesses]
@@ -130,7 +130,7 @@ async fn check(
     Ok(listed(&leader_state, KeyRange::all(), is_listed).await)
 }
 
-/// How many regions there are of each measure, in steps of `step`.
+/// A histogram of the regions by some measure, with buckets of width `step`.
 async fn histogram(
     leader_state: &Arc<LeaderState>,
     step: u64,
@@ -161,10 +161,10 @@ async fn key_counts(Extension(leader_state): LeaderExtension, query: Query) -> J
     Ok(Json(histogram(&leader_state, step, |report| report.approximate_keys).await))
 }
 
-/// The ranges of which no region is known.
+/// The key ranges that no known region covers.
 async fn holes(Extension(leader_state): LeaderExtension) -> Json<Value> {
     let mut holes = Vec::new();
-    // Up to where all is known. `None` at the end.
+    // The end of the keys covered so far. `None` once the last region is reached.
     let mut known = Some(Bytes::new());
     let mut walk = RegionScan::new(&leader_state, KeyRange::all());
     while let Some(part) = walk.next().await {
@@ -183,7 +183,7 @@ async fn holes(Extension(leader_state): LeaderExtension) -> Json<Value> {
     Json(json!(holes))
 }
 
-/// Whether a region has all its replicas on stores that keep theirs.
+/// Whether a region meets its rule, has no membership change in progress, and no lagging peer.
 fn is_replicated(view: &View<'_>, report: &RegionReport) -> bool {
     let region = &report.region;
     crate::schedule::replicas::meets_rule(view, report)
@@ -191,12 +191,12 @@ fn is_replicated(view: &View<'_>, report: &RegionReport) -> bool {
         && region.peers.iter().all(|peer| report.is_caught_up(peer.id))
 }
 
-/// Whether all regions of a range are replicated as they are to be. Its keys are in hexadecimal.
+/// Whether all regions of a range are fully replicated. The range's keys are hexadecimal.
 async fn replicated(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     query.only(&["startKey", "endKey"])?;
     let range = range(query.hex_key("startKey")?, query.hex_key("endKey")?)?;
     let (mut is_known, mut is_done) = (false, true);
-    // The scan passes over regions that have not reported, which may be those without a quorum.
+    // The scan skips regions that have not reported, and those may be the ones without a quorum.
     let has_hole = || leader_state.cluster.read().regions.holes().any(|hole| hole.overlaps(&range));
     let had_hole = has_hole();
     let mut walk = RegionScan::new(&leader_state, range.clone());
@@ -213,7 +213,7 @@ async fn replicated(Extension(leader_state): LeaderExtension, query: Query) -> J
     })))
 }
 
-/// Requests a second that read, or that write.
+/// A region's read or write requests per second.
 fn queries(report: &RegionReport, are_writes: bool) -> u64 {
     let traffic = &report.traffic;
     let (keys, others) = if are_writes {
@@ -224,7 +224,7 @@ fn queries(report: &RegionReport, are_writes: bool) -> u64 {
     requests_for(traffic.requests_per_second.unwrap_or(0), keys, others)
 }
 
-/// The regions with the most of a measure, the first one first.
+/// The top regions by a measure, in descending order.
 async fn greatest(
     leader_state: &Arc<LeaderState>,
     limit: usize,
@@ -255,7 +255,7 @@ async fn top(
         "confver" => |report| report.region.epoch.conf_ver,
         "version" => |report| report.region.epoch.version,
         "cpu" => {
-            return Err(ApiError::unsupported("stores do not report what a region costs them"));
+            return Err(ApiError::unsupported("stores do not report the CPU usage of regions"));
         }
         _ => return Err(ApiError::unknown(format!("there is no list of regions by `{sort_by}`"))),
     };
@@ -264,7 +264,7 @@ async fn top(
     Ok(Json(regions_json(&reports)))
 }
 
-/// What a store has of a range.
+/// One store's share of a range.
 #[derive(Default)]
 struct Share {
     leaders: u64,

@@ -1,4 +1,5 @@
-//! The endpoints for the members of placement. Every member serves them, so they say most while none leads.
+//! The endpoints for placement's members. Every member serves them itself, so they also work
+//! without a leader.
 
 use std::sync::Arc;
 
@@ -29,7 +30,8 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/ping", get(|| async {}))
 }
 
-/// Changes, which the members carry out themselves. So the response may go out when the leader has changed.
+/// The routes for membership changes. They are not tied to a lease, because the change itself may
+/// replace the leader.
 pub fn changes() -> Router<Arc<Shared>> {
     Router::new()
         .route("/pd/api/v1/leader/resign", post(resign))
@@ -60,7 +62,7 @@ async fn leader(State(shared): State<Arc<Shared>>, call: Extensions) -> JsonResu
     }
 }
 
-/// Of itself a member knows whether there is a leader. Of the others it knows whether they respond.
+/// This member counts as healthy if it knows a leader, and any other member if it responds.
 async fn health(State(shared): State<Arc<Shared>>, call: Extensions) -> Json<Value> {
     let probe = shared.probe_members().await;
     let me = shared.state.me();
@@ -80,7 +82,7 @@ async fn health(State(shared): State<Arc<Shared>>, call: Extensions) -> Json<Val
     Json(healths.collect())
 }
 
-/// A rolling update goes on to the next member when this one knows a leader.
+/// Succeeds when this member knows a leader. A rolling update then moves on to the next member.
 async fn ready(state: State<Arc<Shared>>, call: Extensions) -> JsonResult {
     leader(state, call).await.map(|_| DONE)
 }

@@ -20,9 +20,9 @@ use crate::leader::LeaderState;
 use crate::operator::{Finished, Operator, OperatorKind, Status};
 use crate::server::{Refusal, Shared, control, regions};
 
-/// The kinds of operators that a request may name, by the words that tools have for them.
+/// The kinds of operators that a request may filter by, under PD's names.
 const KINDS: [&str; 3] = ["admin", "leader", "region"];
-/// Operators that have ended, in one response.
+/// The most finished operators in one response.
 const MAX_RECORDS: usize = 4_096;
 
 pub fn routes() -> Router<Arc<Shared>> {
@@ -50,7 +50,9 @@ async fn running(Extension(leader_state): LeaderExtension, query: Query) -> Json
     let kinds = query.texts("kind");
     if let Some(other) = kinds.iter().find(|kind| !KINDS.contains(&kind.as_str())) {
         let known = KINDS.join(", ");
-        return Err(ApiError::invalid(format!("`{other}` is no kind of operators, but {known}")));
+        return Err(ApiError::invalid(format!(
+            "`{other}` is not a kind of operator: choose one of {known}"
+        )));
     }
     let is_listed = |operator: &&Operator| {
         kinds.is_empty() || kinds.iter().any(|wanted| wanted == kind(operator))
@@ -60,7 +62,8 @@ async fn running(Extension(leader_state): LeaderExtension, query: Query) -> Json
     Ok(Json(operators.map(Operator::to_string).collect()))
 }
 
-/// Makes durable what operators have changed permanently. Who hears that one succeeded may rely on it.
+/// Persists the replica counts that finished operators have changed, so that a caller can rely on a
+/// reported success.
 async fn persist_outcomes(leader_state: &LeaderState) -> Result<(), ApiError> {
     Ok(leader_state.save_chosen().await.map_err(Refusal::from)?)
 }
@@ -74,7 +77,7 @@ async fn of_region(Extension(leader_state): LeaderExtension, id: InPath) -> Json
     Ok(Json(Value::from(format!("status: {status}, operator: {text}"))))
 }
 
-/// The last operators that ended, or those that ended after a time in seconds.
+/// The most recently finished operators, optionally only those since the Unix time `from`.
 async fn records(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     query.only(&["from"])?;
     let from_ms = query.number("from", 0..=1 << 40)?.unwrap_or(0) * 1_000;
@@ -108,7 +111,7 @@ async fn cancel_all(_: NoQuery, Extension(leader_state): LeaderExtension) -> Jso
     Ok(DONE)
 }
 
-/// The changes after which a region has its replicas on these stores.
+/// The changes that put a region's replicas on exactly these stores.
 fn onto(region: &Region, stores: &[StoreId]) -> ReplicaChanges {
     let mut new = stores.iter().copied().filter(|store| region.peer_on(*store).is_none());
     let old = region.peers.iter().map(|peer| peer.store).filter(|store| !stores.contains(store));

@@ -1,6 +1,7 @@
-//! A batched scan of all regions. There may be a million of them, and heartbeats need the map, too.
+//! A batched scan of all regions. There may be a million of them, so the map's lock is released
+//! between batches for heartbeats.
 //!
-//! A region that is split or merged meanwhile may be met in both of its ranges.
+//! A region that splits or merges during the scan may appear with both its old and its new range.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use futures_util::stream;
 use super::json::{region_json, regions_json};
 use crate::leader::{LeaderError, LeaderState};
 
-/// Regions that are examined together, while others wait for the map.
+/// The regions that are read under one hold of the map's lock.
 const BATCH_REGIONS: usize = 1_024;
 
 /// Which regions a response lists.
@@ -45,8 +46,8 @@ impl RegionScan {
     }
 }
 
-/// The regions of a range that a filter lets through, as `{"count": …, "regions": […]}`. A long list goes
-/// out while it is made.
+/// The regions of a range that pass a filter, as `{"count": …, "regions": […]}`. A long list is
+/// streamed.
 pub async fn listed(
     leader_state: &Arc<LeaderState>,
     range: KeyRange,
@@ -68,11 +69,11 @@ pub async fn listed(
     ([(CONTENT_TYPE, "application/json")], Body::from_stream(pieces)).into_response()
 }
 
-/// A list that is too long for one piece.
+/// A list that is streamed in chunks.
 struct Listing {
     walk: RegionScan,
     is_listed: Filter,
-    /// What the next piece contains.
+    /// The regions of the next chunk.
     part: Vec<Arc<RegionReport>>,
     count: usize,
     is_over: bool,
@@ -83,7 +84,7 @@ impl Listing {
         if self.is_over {
             return None;
         }
-        // The connection breaks then, so nobody takes the part for the whole.
+        // The error breaks the connection, so that nobody takes a partial list for a complete one.
         if let Err(deposed) = self.walk.leader_state.current().await {
             self.is_over = true;
             return Some(Err(deposed));

@@ -46,7 +46,7 @@ async fn by_key(Extension(leader_state): LeaderExtension, uri: Uri, query: Query
     Ok(one(leader_state.cluster.read().regions.by_key(&key)))
 }
 
-/// A limit of -1 stands for all of them.
+/// The regions of a range. A limit of -1 lists all of them.
 async fn of_range(
     Extension(leader_state): LeaderExtension,
     query: Query,
@@ -61,7 +61,7 @@ async fn of_range(
     Ok(Json(regions_json(&reports)).into_response())
 }
 
-/// The regions before and after one.
+/// A region's two neighbours.
 async fn siblings(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult {
     let id = id.region()?;
     let cluster = leader_state.cluster.read();
@@ -115,7 +115,7 @@ pub struct ScatterBody {
 async fn ids_in(leader_state: &Arc<LeaderState>, range: KeyRange) -> Vec<u64> {
     let mut ids = Vec::new();
     let mut walk = RegionScan::new(leader_state, range);
-    // More are refused by the caller.
+    // The scan stops just past the limit, which is enough for the caller to refuse the request.
     while ids.len() <= regions::MAX_SCATTER_REGIONS
         && let Some(part) = walk.next().await
     {

@@ -1,4 +1,4 @@
-//! Rules for replicas, as tools of the placement driver show and set them: see [`crate::rules::layers`].
+//! The endpoints for placement rules in PD's format: see [`crate::rules::layers`].
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/config/placement-rule/{group}", bundle)
 }
 
-/// A rule. What its value usually is may be left out.
+/// A rule in PD's format. A field with its default value may be left out.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct RuleJson {
@@ -47,7 +47,7 @@ struct RuleJson {
     index: i64,
     #[serde(default, rename = "override", skip_serializing_if = "is_usual")]
     overrides: bool,
-    /// In hexadecimal, as the end.
+    /// Hexadecimal, like `end_key`.
     #[serde(default)]
     start_key: String,
     #[serde(default)]
@@ -64,7 +64,7 @@ struct RuleJson {
     location_labels: Option<Vec<String>>,
     #[serde(default, skip_serializing_if = "is_usual")]
     isolation_level: String,
-    /// What the leader's store is to be like. Other placement drivers do not have this.
+    /// Constraints on the leader's store. PD does not have this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     leader_constraints: Option<Vec<ConstraintJson>>,
     // PD adds these two to the rules that it exports.
@@ -82,7 +82,7 @@ struct ConstraintJson {
     values: Option<Vec<String>>,
 }
 
-/// A change among others.
+/// One change of a batch, as it is sent.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ChangeJson {
@@ -183,7 +183,7 @@ impl TryFrom<ConstraintJson> for Constraint {
             other => {
                 let why = format!("the label `{key}` cannot be tested by `{other}`");
                 return Err(ApiError::invalid(format!(
-                    "{why}, but by in, notIn, exists and notExists"
+                    "{why}: choose in, notIn, exists or notExists"
                 )));
             }
         };
@@ -208,9 +208,9 @@ impl TryFrom<RuleJson> for Layer {
             ("learner", false) => LayerRole::Learner,
             ("voter" | "follower", true) => LayerRole::Witness,
             (role, _) => {
-                let why = "it is leader, voter, follower or learner, and of a witness voter";
+                let why = "choose leader, voter, follower or learner; a witness must be a voter or a follower";
                 return Err(ApiError::invalid(format!(
-                    "`{role}` is no role of {group}/{id}: {why}"
+                    "`{role}` is not a valid role for {group}/{id}: {why}"
                 )));
             }
         };
@@ -311,10 +311,10 @@ async fn remove(
     Ok(DONE)
 }
 
-/// One of several changes.
+/// One validated change of a batch.
 enum Change {
     Set(Layer),
-    /// Those of a group whose name is this, or begins with it.
+    /// Removes a group's rule with this id or, with `by_prefix`, all whose ids begin with it.
     Remove {
         group: String,
         id: String,
@@ -330,7 +330,9 @@ impl TryFrom<ChangeJson> for Change {
         match action.as_str() {
             "add" => Ok(Change::Set(rule.try_into()?)),
             "del" => Ok(Change::Remove { group: rule.group_id, id: rule.id, by_prefix }),
-            other => Err(ApiError::invalid(format!("`{other}` is no action: it is add or del"))),
+            other => {
+                Err(ApiError::invalid(format!("`{other}` is not an action: choose add or del")))
+            }
         }
     }
 }
@@ -386,7 +388,7 @@ async fn set_group(
     Ok(DONE)
 }
 
-/// Has a group stand where one stands of which nothing was set. Its rules stay.
+/// Resets a group's index and override flag. Its rules stay.
 async fn reset_group(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
@@ -406,7 +408,7 @@ fn bundle_json(layers: &Layers, group: &str) -> BundleJson {
     }
 }
 
-/// A group with all its rules, as it is to be.
+/// A validated group with all its rules.
 struct Bundle {
     group: String,
     rank: Rank,
@@ -426,7 +428,9 @@ impl TryFrom<BundleJson> for Bundle {
                 Layer::try_from(rule)
             } else {
                 let RuleJson { group_id, id, .. } = rule;
-                Err(ApiError::invalid(format!("{group_id}/{id} is no rule of group {group}")))
+                Err(ApiError::invalid(format!(
+                    "{group_id}/{id} does not belong to the group {group}"
+                )))
             }
         });
         let layers = layers.collect::<Result<_, _>>()?;
@@ -435,7 +439,7 @@ impl TryFrom<BundleJson> for Bundle {
     }
 }
 
-/// Takes out a group with its rules.
+/// Removes a group with its rules.
 fn clear(layers: &mut Layers, group: &str) -> Result<(), LayerError> {
     layers.remove(group, |_| true);
     layers.set_rank(group, Rank::default())
@@ -461,7 +465,8 @@ async fn bundle(
     Json(bundle_json(&rules::layers(&leader_state).await, &group))
 }
 
-/// Has groups be as the body says. The others stay only with `partial`, whatever its value: tools rely on that.
+/// Replaces the groups that the body lists. All others are removed, unless the query has `partial`.
+/// Its value is ignored, as tools expect.
 async fn set_bundles(
     Extension(leader_state): LeaderExtension,
     query: Query,
@@ -567,11 +572,11 @@ mod tests {
         assert_eq!((few.range, few.duty, few.index), (KeyRange::all(), LayerRole::Voter, 0));
 
         for (name, value, why) in [
-            ("role", json!("odd"), "`odd` is no role of tiflash/table-71-r"),
-            ("is_witness", json!(true), "is no role"),
+            ("role", json!("odd"), "`odd` is not a valid role for tiflash/table-71-r"),
+            ("is_witness", json!(true), "is not a valid role"),
             ("count", json!(0), "asks for no replica"),
             ("count", json!(-1), "invalid value"),
-            ("start_key", json!("zz"), "is no key in hexadecimal"),
+            ("start_key", json!("zz"), "is not a key in hexadecimal"),
             ("label_constraints", json!([{ "key": "a", "op": "like" }]), "cannot be tested by"),
             ("label_constraints", json!([{ "key": "", "op": "exists" }]), "no label"),
             ("id", json!(null), "invalid type"),

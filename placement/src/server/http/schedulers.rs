@@ -1,7 +1,7 @@
 //! The endpoints for the schedulers, which keep the cluster in balance.
 //!
-//! Tools have leaders moved away from a store by a scheduler that they add for that, and remove afterwards. So
-//! that one is listed only while there is such a store.
+//! Tools evict a store's leaders by adding `evict-leader-scheduler`, and remove it afterwards. So
+//! that scheduler is listed only while some store is evicted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::schedule::registry::{SUFFIX, Scheduler};
 use crate::server::Shared;
 use crate::server::control::{self, Activity};
 
-/// The longest time for which schedulers are held back, in seconds: a day.
+/// The longest pause of a scheduler, in seconds: a day.
 const MAX_PAUSE_S: u64 = 24 * 60 * 60;
 
 #[derive(Deserialize)]
@@ -63,8 +63,8 @@ async fn schedulers(Extension(leader_state): LeaderExtension, query: Query) -> J
         "paused" => |activity| activity == Activity::Paused,
         "disabled" => |activity| activity == Activity::Removed,
         other => {
-            let why = "it is paused or disabled";
-            return Err(ApiError::invalid(format!("`{other}` is no status of schedulers: {why}")));
+            let why = "choose paused or disabled";
+            return Err(ApiError::invalid(format!("`{other}` is not a scheduler status: {why}")));
         }
     };
     let schedulers = control::schedulers(&leader_state).into_iter();
@@ -96,7 +96,7 @@ async fn remove(
     Ok(DONE)
 }
 
-/// Holds a scheduler back, or all, for as many seconds as the body says.
+/// Pauses a scheduler, or all, for the body's `delay` in seconds.
 async fn pause(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
@@ -106,7 +106,7 @@ async fn pause(
     let seconds = sent.delay.in_unit("delay", Unit::Seconds)?;
     if seconds > MAX_PAUSE_S {
         return Err(ApiError::invalid(format!(
-            "schedulers are held back for at most {MAX_PAUSE_S} seconds, and not for {seconds}"
+            "a delay of {seconds} seconds is too long: a pause lasts at most {MAX_PAUSE_S}"
         )));
     }
     control::pause_scheduler(&leader_state, &name, seconds).await?;
@@ -133,7 +133,7 @@ fn shown(leader_state: &LeaderState, scheduler: Scheduler) -> Value {
 /// The schedulers that tools see.
 fn present(leader_state: &LeaderState) -> impl Iterator<Item = Scheduler> + use<> {
     let all = control::schedulers(leader_state).into_iter();
-    // The stores that are to lead nothing are listed even while nothing moves their leaders.
+    // Evicted stores are listed even if the scheduler that moves their leaders was removed.
     let evicts = !control::evicted(leader_state).is_empty();
     all.filter(move |(scheduler, activity)| {
         *activity != Activity::Removed || evicts && *scheduler == Scheduler::EvictLeader
@@ -169,7 +169,7 @@ async fn configure(
         return Ok(DONE);
     }
     let scheduler = named(&leader_state, &name)?;
-    // What was listed may come back with the change.
+    // A tool may send the listed settings back with its change. The unchanged ones are ignored.
     let listed = shown(&leader_state, scheduler);
     let changed: Map<_, _> =
         sent.into_iter().filter(|(name, value)| listed.get(name) != Some(value)).collect();

@@ -19,8 +19,8 @@ use crate::map::{Label, Store, StoreState};
 use crate::server::control::{self, Copies};
 use crate::server::{Shared, drain, stores};
 
-/// The states of stores that a request may name. Users know the names. The numbers say only what is to become of
-/// a store, so one that is silent has the number of one that is up.
+/// The store states that a request may filter by. PD's numbers give only the administrative state,
+/// so a disconnected or down store still has the number 0, for up.
 const STATES: [&str; 8] = ["0", "1", "2", "Up", "Disconnected", "Down", "Offline", "Tombstone"];
 
 pub fn routes() -> Router<Arc<Shared>> {
@@ -38,7 +38,7 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/labels/stores", get(labelled))
 }
 
-/// The stores that a filter lets through. It gets the name of each store's state, too.
+/// The stores that pass a filter, which also gets the name of each store's state.
 fn listed(leader_state: &LeaderState, is_listed: impl Fn(&Store, &str) -> bool) -> Json<Value> {
     let cluster = leader_state.cluster.read();
     let stores = cluster.stores.listed();
@@ -49,7 +49,7 @@ fn listed(leader_state: &LeaderState, is_listed: impl Fn(&Store, &str) -> bool) 
     Json(json!({ "count": stores.len(), "stores": stores }))
 }
 
-/// The stores in the states that the request names. If it names none, all that have not left permanently.
+/// The stores in the requested states. By default, all but tombstones.
 async fn all(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     query.only(&["state"])?;
     let wanted = query.texts("state");
@@ -57,7 +57,7 @@ async fn all(Extension(leader_state): LeaderExtension, query: Query) -> JsonResu
     if let Some(odd) = wanted.iter().find(|text| !is_state(text)) {
         let known = STATES.join(", ");
         return Err(ApiError::invalid(format!(
-            "`{odd}` is no state of a store: choose of {known}"
+            "`{odd}` is not a store state: choose one of {known}"
         )));
     }
     let is_listed = |store: &Store, name: &str| {
@@ -84,7 +84,7 @@ async fn one(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult
     Ok(Json(store_json(&leader_state, &cluster, store)))
 }
 
-/// Begins to take a store out. With `force`, its disk is gone, and it leaves at once.
+/// Starts to drain a store. With `force`, its disk counts as lost, and it is removed at once.
 async fn remove(Extension(leader_state): LeaderExtension, id: InPath, query: Query) -> JsonResult {
     let id = id.store()?;
     query.only(&["force"])?;
@@ -107,14 +107,16 @@ async fn set_state(
         "up" => control::keep_store(&leader_state, id).await?,
         "offline" => control::remove_store(&leader_state, id).await?,
         _ => {
-            let why = "it is set to Up or Offline";
-            return Err(ApiError::invalid(format!("`{state}` is no state for a store: {why}")));
+            let why = "choose Up or Offline";
+            return Err(ApiError::invalid(format!(
+                "`{state}` is not a state that can be set: {why}"
+            )));
         }
     }
     Ok(DONE)
 }
 
-/// The body has the labels, by name. They are added, or with `force` they replace all others.
+/// Adds the labels in the body to a store. With `force` they replace all that were set before.
 async fn label(
     Extension(leader_state): LeaderExtension,
     id: InPath,
@@ -128,7 +130,7 @@ async fn label(
     Ok(DONE)
 }
 
-/// Takes away the label that the body names.
+/// Removes the label that the body names.
 async fn unlabel(
     _: NoQuery,
     Extension(leader_state): LeaderExtension,
@@ -254,7 +256,7 @@ async fn labels(Extension(leader_state): LeaderExtension) -> Json<Value> {
     Json(labels.map(|(key, value)| json!({ "key": key, "value": value })).collect())
 }
 
-/// The stores with a label, of which parts of the name and the value may be given.
+/// The stores with a label whose name and value contain the given texts.
 async fn labelled(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     query.only(&["name", "value"])?;
     let [name, value] = ["name", "value"].map(|part| query.text(part).to_lowercase());

@@ -1,8 +1,9 @@
-//! Claims: a keyspace takes only a range that holds no plain key, because its clients would see such a key, and
-//! the key's own clients no longer would.
+//! Claims of key ranges. A new keyspace takes only a range without plain keys (those written
+//! without a keyspace). Otherwise the keyspace's clients would see such a key, and the key's own
+//! clients would lose it.
 //!
-//! A claim has the stores hold plain writes to the range back, and then looks for keys there. It is only in the
-//! leader's memory, so one that is interrupted leaves nothing behind.
+//! A claim makes the stores block plain writes to the range, and then searches the range for keys.
+//! It exists only in the leader's memory, so an interrupted claim leaves nothing behind.
 
 use std::sync::Arc;
 
@@ -58,7 +59,7 @@ async fn reserve<'a>(
     id: u32,
     name: &str,
 ) -> Result<Option<Reservation<'a>>, Refusal> {
-    // As a rule the first look decides, and holds nobody's writes back.
+    // This first search usually finds an occupied range, without blocking any writes.
     if holds_keys(leader_state, id).await? {
         return Ok(None);
     }
@@ -76,7 +77,8 @@ async fn reserve<'a>(
     Ok((!holds_keys(leader_state, id).await?).then_some(reservation))
 }
 
-/// Reserves the range of an id from `first` on. The caller holds the lock for claims.
+/// Reserves the first empty range that it finds, starting at the id `first`. The caller holds the
+/// lock for claims.
 pub(in crate::server) async fn reserve_empty<'a>(
     leader_state: &'a LeaderState,
     first: u32,
@@ -97,8 +99,8 @@ async fn default_keyspace(leader_state: &LeaderState) -> Result<KeyspaceMeta, Re
     Ok(leader_state.facts.lock().await.keyspaces.find(DEFAULT_ID)?.clone())
 }
 
-/// Has `DEFAULT` own its keys, before its first use. Until then plain keys may begin as its keys do, which those
-/// of the form `r` or `x` and a big-endian number would.
+/// Claims the range of the keyspace `DEFAULT` before its first use. Until then, plain keys may have
+/// its prefix, as keys that consist of `r` or `x` and a big-endian number do.
 pub(in crate::server) async fn claim_default(
     leader_state: &Arc<LeaderState>,
 ) -> Result<(), Refusal> {
@@ -109,7 +111,7 @@ pub(in crate::server) async fn claim_default(
     }
     let claims = Arc::clone(&leader_state.ownership.claims).lock_owned().await;
     let claimant = Arc::clone(leader_state);
-    // Clients give an attempt up sooner than a claim ends while a store is down.
+    // The claim runs as its own task, because it outlasts a client's timeout while a store is down.
     let task = tokio::spawn(metrics::scoped(async move {
         let (_claims, leader_state) = (claims, &*claimant);
         let reservation = match default_keyspace(leader_state).await?.esker_claim() {
@@ -131,7 +133,8 @@ pub(in crate::server) async fn claim_default(
     task.await.unwrap_or_else(|_| Err(leader_state.deposed().into()))
 }
 
-/// Has `DEFAULT` own its keys if a client loaded it before the upgrade, which split the regions at its bounds.
+/// Marks `DEFAULT` as in use if a client loaded it before the upgrade. The sign of that is that the
+/// regions are split at its bounds.
 pub(super) async fn adopt_default(leader_state: &LeaderState) {
     let is_inherited = |keyspace: &KeyspaceMeta| keyspace.esker_claim() == Claim::Inherited;
     let facts = leader_state.lock_facts().await;
