@@ -240,8 +240,8 @@ mod tests {
             ("-1", "`-1` is not a number of replicas"),
             (":zone=a", "`` is not a number of replicas"),
             ("zone=a", "`zone=a` is not a number of replicas"),
-            ("2:", "`` is no condition for a label"),
-            ("2:zone=", "`zone=` is no condition for a label"),
+            ("2:", "`` is not a label constraint"),
+            ("2:zone=", "`zone=` is not a label constraint"),
         ] {
             let refused = read(wrong).expect_err(wrong);
             assert!(refused.starts_with(why), "{refused}");

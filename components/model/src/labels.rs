@@ -62,7 +62,7 @@ pub enum Test {
 /// A text that is not a valid label constraint.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is no condition for a label: write zone=a, zone!=a, zone or !zone, with commas between several"
+    "`{0}` is not a label constraint: write zone=a, zone!=a, zone or !zone, with commas between several"
 )]
 pub struct MalformedConstraint(String);
 

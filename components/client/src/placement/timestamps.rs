@@ -15,7 +15,6 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::calls::malformed;
 use super::route::Route;
 use super::{AttemptError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, Shared};
 use crate::error::ClientError;

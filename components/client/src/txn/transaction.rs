@@ -190,7 +190,8 @@ impl Transaction {
     ///
     /// # Errors
     /// [`ClientError::OutcomeUnknown`] if the transaction may have committed, or may commit yet.
-    /// The same holds if this future is dropped. [`TxnClient::resolve_outcome`](super::TxnClient::resolve_outcome)
+    /// Dropping this future also leaves the outcome unknown.
+    /// [`TxnClient::resolve_outcome`](super::TxnClient::resolve_outcome)
     /// tells which. The client settles such a commit in the background, so its locks do not stay.
     /// After any other error it has not committed, and never will.
     /// [`ClientError::is_retryable`] says whether it is worth running again.
