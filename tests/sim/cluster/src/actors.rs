@@ -31,12 +31,12 @@ use crate::world::Environment;
 
 /// How long one operation may take.
 const DEADLINE: Duration = Duration::from_secs(6);
-/// How much later than its deadline an operation on keys may end.
+/// How far an operation on keys may overrun its deadline.
 const GRACE: Duration = Duration::from_millis(500);
-/// What the keys begin with that expire. They come after all other raw keys.
+/// The prefix of keys that have a time to live. They sort after all other raw keys.
 pub const EXPIRING: &[u8] = b"t";
 
-/// Numbers that were given out in ranges: the end of each, by its first.
+/// A set of disjoint ranges of numbers, as a map from each range's start to its end.
 #[derive(Default)]
 struct Ranges(BTreeMap<u64, u64>);
 
@@ -56,29 +56,29 @@ impl Ranges {
     }
 }
 
-/// What placement gave out, which must never come twice.
+/// The timestamps and ids that placement has issued. None may be issued twice.
 #[derive(Default)]
 pub struct Issued {
-    /// The highest timestamp that anybody has received.
+    /// The highest timestamp that any client has received.
     timestamp: u64,
     timestamps: Ranges,
     ids: Ranges,
 }
 
 impl Issued {
-    /// Whether this id was drawn by a client, so that nothing else may have it.
+    /// Whether a client has allocated this id. If so, no region or peer may have it.
     pub fn has(&self, id: u64) -> bool {
         self.ids.has(id)
     }
 }
 
-/// One actor at work.
+/// One running actor.
 pub struct Work {
     pub number: u32,
     pub actor: Actor,
-    /// Where the program runs that it is a part of.
+    /// The host of the client program that the actor belongs to.
     pub host: Host,
-    /// The client of that program, as soon as there is one.
+    /// The program's client, which its actors share. It is set once placement is reachable.
     pub client: Arc<OnceCell<KvClient>>,
     pub env: Environment,
     pub issued: Arc<Mutex<Issued>>,
@@ -90,7 +90,7 @@ pub struct Work {
     pub expiry_delay: Duration,
 }
 
-/// What one probe of a key that expires found.
+/// The result of probing a key that has a time to live.
 #[derive(Clone, Copy, Debug)]
 enum TtlState {
     Gone,
@@ -99,7 +99,7 @@ enum TtlState {
     ForEver,
 }
 
-/// What a write of several keys came to.
+/// The outcome of a write.
 enum Outcome {
     Done,
     Failed,
@@ -115,7 +115,7 @@ fn outcome<T>(response: &Result<T, ClientError>) -> Outcome {
 }
 
 impl Work {
-    /// Works until told to stop.
+    /// Repeats the actor's operation until it is told to stop.
     pub async fn run(mut self) {
         let mut rng = ChaCha8Rng::seed_from_u64(self.seed ^ (u64::from(self.number) + 1) << 32);
         let page = rng.random_range(1..=4);
@@ -152,11 +152,12 @@ struct Client<'a> {
     host: Host,
     client: KvClient,
     rng: &'a mut ChaCha8Rng,
-    /// Keys, or ranges of keys, that it has drawn for itself.
+    /// How many private keys, or key ranges, this actor has used so far.
     drawn: u32,
-    /// Its hot keys, or the parts of its sequence, have regions of their own.
+    /// Whether the split has been made that gives the actor's hot keys, or the parts of its
+    /// sequence, their own regions.
     has_own_region: bool,
-    /// From its first transaction on.
+    /// Created by the actor's first transaction.
     session: Option<esker_histories::Session>,
 }
 
@@ -173,7 +174,7 @@ impl Client<'_> {
         self.work.env.journal.violated(invariant, format!("{}: {what}", self.host));
     }
 
-    /// An operation on keys, which must end in time.
+    /// Awaits an operation on keys, and reports a violation if it overruns its deadline.
     async fn timed<T>(&self, operation: impl Future<Output = T>) -> T {
         let began = Instant::now();
         let response = operation.await;
@@ -216,7 +217,7 @@ impl Client<'_> {
         }
     }
 
-    /// What a read found, as the number of the write that it saw.
+    /// Decodes the bytes that a read found into the number of the write that produced them.
     fn value(&self, key: &[u8], found: Option<&Bytes>) -> Option<Value> {
         let bytes = found?;
         let value = decode(bytes);
@@ -260,7 +261,7 @@ impl Client<'_> {
         self.read(&key).await;
     }
 
-    /// Reads a key; nothing if there is no response.
+    /// Reads a key. Returns `None` if the read failed or was skipped.
     async fn read(&mut self, key: &Bytes) -> Option<Option<Value>> {
         let ticket = self.history().begin(key, Operation::Read(None))?;
         let response = self.timed(self.client.get(key.clone())).await;
@@ -282,7 +283,7 @@ impl Client<'_> {
     async fn swap(&mut self) {
         let key = self.key();
         let Some(expected) = self.read(&key).await else { return };
-        // Sometimes of a value that the key does not have.
+        // One swap in ten expects the key to be absent, so that some swaps fail.
         let expected = match self.rng.random_range(0..10) {
             0 => None,
             _ => expected,
@@ -323,7 +324,7 @@ impl Client<'_> {
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..400))).await;
     }
 
-    /// Bounds that are keys, or between keys.
+    /// Picks a random range. Each bound is a key, or lies between two keys.
     fn bounds(&mut self) -> (Bytes, Bytes) {
         let (first, second) = (self.key(), self.key());
         let (start, end) = if first <= second { (first, second) } else { (second, first) };
@@ -331,7 +332,7 @@ impl Client<'_> {
         match self.rng.random_range(0..5) {
             0 => (start, after(&end)),
             1 if start < end => (after(&start), end),
-            // From the first key on.
+            // An empty start means the first key.
             2 => (Bytes::new(), end),
             _ => (start, end),
         }
@@ -397,7 +398,8 @@ impl Client<'_> {
         self.conclude_reads(begun, response, "get many");
     }
 
-    /// Each key that was asked for is there as the response says, or not there.
+    /// Records a read for each ticket: the value in the response, or absence if the response lacks
+    /// the key.
     fn conclude_reads(
         &self,
         begun: Vec<Ticket>,
@@ -427,7 +429,7 @@ impl Client<'_> {
     async fn scan(&mut self) {
         let (start, mut end) = self.bounds();
         if self.rng.random_bool(0.2) {
-            // To the last key.
+            // An empty end means the last key.
             end = Bytes::new();
         }
         let limit = self.rng.random_range(1..20);
@@ -454,7 +456,7 @@ impl Client<'_> {
             let keys: Vec<String> = keys.iter().map(|key| text(key)).collect();
             self.violated("a scan is in order", format!("{what}: {}", keys.join(" ")));
         }
-        // With as many pairs as were asked for, it says nothing of what comes behind them.
+        // A scan that reached its limit says nothing about the keys beyond its last pair.
         let covered = match (keys.last(), keys.len() == limit as usize) {
             (Some(last), true) => {
                 if reverse {
@@ -473,12 +475,12 @@ impl Client<'_> {
             let mut history = self.history();
             outside.into_iter().for_each(|ticket| history.fail(ticket));
         }
-        // The others have no history here.
+        // Keys with a time to live are not in the history.
         let pairs = pairs.into_iter().filter(|(key, _)| !key.starts_with(EXPIRING)).collect();
         self.conclude_reads(inside, Ok(pairs), &what);
     }
 
-    /// Writes a value that disappears, and checks whether it does.
+    /// Writes a value with a time to live, and checks that it expires on time.
     async fn time_to_live(&mut self) {
         self.drawn += 1;
         let number = self.work.number;
@@ -527,7 +529,7 @@ impl Client<'_> {
         }
     }
 
-    /// Probes in one of three ways a key that expires.
+    /// Probes an expiring key with a TTL query, a get or a scan, chosen at random.
     async fn probe_ttl(&mut self, key: &Bytes) -> Option<TtlState> {
         let found = match self.rng.random_range(0..3) {
             0 => {
@@ -555,7 +557,7 @@ impl Client<'_> {
         }
     }
 
-    /// Puts a value where there was one that has expired by every clock.
+    /// Checks that compare-and-swap treats a key as absent once it has expired by every clock.
     async fn swap_expired(&mut self, key: &Bytes) {
         let response = self.client.compare_and_swap(key.clone(), None, "again").await;
         match response {
@@ -583,7 +585,8 @@ impl Client<'_> {
             return;
         }
         let before = self.work.issued.lock().timestamp;
-        // Those who ask at the same time share one response.
+        // Concurrent requests are batched into one call, so this also tests how its response is
+        // divided.
         let counts: [u32; 3] = std::array::from_fn(|_| self.rng.random_range(1..100));
         let asking = counts.map(|count| {
             let placement = placement.clone();
@@ -607,7 +610,7 @@ impl Client<'_> {
         }
     }
 
-    /// Asks any replica of a region, as a client that offloads the leader does.
+    /// Reads from a random replica of a region, as a client that offloads the leader does.
     async fn follower_read(&mut self) {
         let key = self.key();
         let store_slots: Vec<_> = self.work.env.store_slots.lock().values().cloned().collect();

@@ -1,4 +1,5 @@
-//! The backups of a run, and their final check: each is restored, and must be the cluster as it was.
+//! The backups of a run, and their final check: each must restore the cluster to its state at the
+//! time.
 //!
 //! The [actors](crate::actors) take them under all faults, with the code of `esker backup`, into an object store in
 //! memory. When everything else is checked, [`conclude`] empties the cluster and restores each in turn.
@@ -28,31 +29,31 @@ use crate::network::{CLIENTS, Host};
 use crate::operator::connect;
 use crate::world::{Environment, World};
 
-/// Who restores in the end.
+/// The host of the client that restores the backups at the end.
 const HOST: Host = Host(CLIENTS + 88);
-/// More than any run has.
+/// A scan limit that no run reaches.
 const MAX_PAIRS: u32 = 100_000;
 
-/// The raw keys that one writer puts one after another, in turn in each of these parts. They begin as those do
-/// that have no history.
+/// The prefixes of the sequence: raw keys that one writer puts in order, rotating through these
+/// parts. They begin with `t`, like the other keys that are not in the history.
 pub const SEQUENCE_PARTS: [&str; 3] = ["t~seq/a", "t~seq/b", "t~seq/c"];
 
 pub const RESTORES: &str = "a restore brings back what the cluster had";
 
 pub type Pairs = BTreeMap<Bytes, Bytes>;
 
-/// The backups of all keys, and what their actors know.
+/// The backups of the whole key space, and the state that their actors share.
 pub struct Backups {
     pub location: Location,
     pub complete: Vec<Taken>,
-    /// The writes of the sequence that were acknowledged.
+    /// The number of acknowledged writes of the sequence.
     pub sequence: u64,
 }
 
-/// A backup, from before its first attempt.
+/// The state of the run just before a backup's first attempt.
 pub struct Begun {
     pub moment: Moment,
-    /// Reads of the raw keys, whose results are known when it is restored.
+    /// The backup's reads of the raw keys. Their results are known only when it is restored.
     pub reads: Vec<Ticket>,
     pub abandoned: Vec<Bytes>,
     pub sequence: u64,
@@ -64,7 +65,7 @@ pub struct Taken {
     pub begun: Begun,
     pub id: String,
     pub timestamp: Timestamp,
-    /// It is an increment on the one before it.
+    /// Whether it is an increment on the previous backup in the list.
     pub follows: bool,
 }
 
@@ -74,7 +75,7 @@ impl Default for Backups {
     }
 }
 
-/// An empty location.
+/// Creates an empty backup location in memory.
 pub fn location() -> Location {
     Location::new(Arc::new(InMemory::new()), "memory")
 }
@@ -83,7 +84,7 @@ pub fn sequence_key(number: u64) -> Bytes {
     format!("{}{number:05}", SEQUENCE_PARTS[number as usize % SEQUENCE_PARTS.len()]).into()
 }
 
-/// The transactional and the raw pairs of a range, by the ordinary reads.
+/// Scans a range, and returns its transactional pairs and its raw pairs.
 pub async fn contents(
     client: &TxnClient,
     range: &KeyRange,
@@ -115,7 +116,8 @@ pub async fn clear(client: &TxnClient, range: &KeyRange) -> esker_backup::Result
     Ok(())
 }
 
-/// Restores and checks every backup. It replaces the cluster's data, so it comes after the other checks of that.
+/// Restores and checks every backup. This replaces the cluster's data, so it runs after all other
+/// checks of the data.
 pub async fn conclude(world: &mut World) {
     let env = world.env.clone();
     let Some(Backups { location, complete, .. }) = env.backups.lock().take() else { return };
@@ -156,7 +158,8 @@ async fn restored(
     contents(client, &KeyRange::all()).await
 }
 
-/// The timestamp of a commit within an increment, or the one just before it.
+/// Picks a timestamp to restore to within an incremental backup: that of a commit, or the one just
+/// before it.
 fn commit_between(env: &Environment, previous: Timestamp, taken: &Taken) -> Option<Timestamp> {
     let history = env.transactions.lock();
     let commits = history.records.iter().filter_map(|record| match record.outcome {

@@ -23,10 +23,10 @@ use crate::settle::Regions;
 use crate::world::{Environment, World};
 
 const HOST: Host = Host(CLIENTS + 89);
-/// How long placement may take to serve all lookups, and the pause after one that failed.
+/// How long placement may take to serve all lookups, and the pause after a failed one.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Bytes of a boundary from which keys around it are made.
+/// How many leading bytes of a boundary are used to make probe keys around it.
 const PROBE_BYTES: usize = 20;
 
 /// Checks a converged cluster.
@@ -69,7 +69,7 @@ fn probes(regions: &Regions) -> Vec<Bytes> {
     keys
 }
 
-/// The regions of a walk over all keys, by each kind of lookup.
+/// Looks up the regions of all keys with each kind of lookup: scan, by key, and previous region.
 async fn look_up(env: &Environment, keys: &[Bytes]) -> Result<Vec<metapb::Region>, String> {
     let placement = connect(env, HOST).await;
     let dialer = Dialer::new(env.network.from(HOST));
@@ -103,7 +103,7 @@ async fn look_up(env: &Environment, keys: &[Bytes]) -> Result<Vec<metapb::Region
     Ok(shown)
 }
 
-/// The regions that stores name to a transactional request without an epoch.
+/// The regions that stores return in the epoch error for a transactional request without an epoch.
 async fn in_errors(world: &mut World, regions: &Regions) -> Vec<metapb::Region> {
     let stores: Vec<_> =
         world.machines.values().filter_map(|machine| machine.store_slot.get()).collect();

@@ -1,4 +1,5 @@
-//! The clocks of the machines: one time for all, of which each machine's clock shows its own view.
+//! The machines' clocks. All derive from one virtual time, each with its own drift, offset and
+//! pauses.
 
 use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
 use std::time::Duration;
@@ -7,29 +8,30 @@ use esker_model::{Clock, Time};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What the wall clocks show when a simulation begins: November 2023, in milliseconds.
+/// The wall-clock time at which a simulation begins: November 2023, in milliseconds.
 const EPOCH_MS: i64 = 1_700_000_000_000;
 
 /// One machine's clock.
 pub struct MachineClock {
     began: Instant,
-    /// How many millionths of a second the monotonic clock goes forward in one second.
+    /// The rate of the monotonic clock, in microseconds per second of virtual time.
     rate_ppm: AtomicU32,
     /// How far the wall clock is ahead.
     ahead_ms: AtomicI64,
-    /// When the monotonic clock last went on or will go on, and for how long it has stood still by then.
+    /// The end of the monotonic clock's latest freeze, and the total time that it has lost by then.
     frozen: Mutex<(Instant, Duration)>,
 }
 
 impl MachineClock {
-    /// `drift_ppm`: how many millionths it is too fast.
+    /// Creates a clock that runs fast by `drift_ppm` parts per million.
     pub fn new(began: Instant, drift_ppm: i32) -> Self {
         let rate_ppm = 1_000_000_u32.saturating_add_signed(drift_ppm);
         let frozen = Mutex::new((began, Duration::ZERO));
         MachineClock { began, rate_ppm: rate_ppm.into(), ahead_ms: AtomicI64::new(0), frozen }
     }
 
-    /// Stops the monotonic clock until then, as a hypervisor does while it pauses a virtual machine.
+    /// Stops the monotonic clock until `until`, as a hypervisor does while it pauses a virtual
+    /// machine.
     pub fn freeze(&self, until: Instant) {
         let (thaws_at, lost) = &mut *self.frozen.lock();
         *lost += until.saturating_duration_since(Instant::now().max(*thaws_at));
@@ -40,7 +42,7 @@ impl MachineClock {
         Instant::now() < self.frozen.lock().0
     }
 
-    /// Sets the wall clock to so many milliseconds before or after the right time.
+    /// Sets the wall clock's offset from the true time. A negative offset sets it back.
     pub fn set_ahead_ms(&self, ahead: i64) {
         self.ahead_ms.store(ahead, Ordering::SeqCst);
     }

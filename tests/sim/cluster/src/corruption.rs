@@ -1,8 +1,8 @@
 //! The corruption scenario: the data of one replica is changed without its store's knowledge.
 //!
-//! The consistency check finds it and names this replica alone. From then on the replica serves nobody,
-//! and another one takes its place. That no replica is left that differs is seen when all is over: see
-//! [`crate::settle`].
+//! The consistency check must find this replica and no other. From then on the replica must serve
+//! no reads, and another one must replace it. At the end of the run, [`crate::settle`] checks that
+//! all replicas are equal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,20 +21,21 @@ use crate::scenario;
 use crate::settle::REPLICAS;
 use crate::world::{Environment, World};
 
-/// Where the operator sits who has the replicas compared.
+/// The host of the operator who runs the consistency check.
 const HOST: Host = Host(CLIENTS + 94);
-/// How long that may take, also where the leader is busy at first.
+/// How long the check may take, including retries while the leader is busy.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-/// Until the replica itself has heard what was found: longer than a message is on its way.
+/// How long to wait for the verdict to reach the replica: longer than any message delay.
 const VERDICT_DELAY: Duration = Duration::from_millis(300);
-/// How long a read may wait there for its refusal.
+/// How long a read on the corrupt replica may take to be refused.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Until there is another replica.
+/// How long the replacement of the replica may take.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two attempts, and between two checks.
+/// The pause between two attempts or checks.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Alters a replica of the region at a position, the leader's for the choice 0, and follows what comes of it.
+/// Alters a replica of the region at `position`, and checks the outcome. Choice 0 alters the
+/// leader.
 pub async fn find(world: &mut World, position: usize, choice: usize) {
     let env = world.env.clone();
     if !scenario::await_healthy(world).await {
@@ -47,7 +48,7 @@ pub async fn find(world: &mut World, position: usize, choice: usize) {
     let Some(store) = on.map(|on| on.store.handle.clone()) else { return };
     let key = env.history.lock().key(position);
     let mut batch = KvBatch::new();
-    // No client reads this family. So the difference is seen by nobody but the check.
+    // No client reads this column family here, so only the check sees the difference.
     batch.put(Cf::Write, &key, b"altered");
     if let Err(error) = store.engine().write(&batch) {
         return env.journal.violated("the simulation works", error.to_string());
@@ -56,7 +57,8 @@ pub async fn find(world: &mut World, position: usize, choice: usize) {
     let comparing = compare(&env, region.id);
     let found = world.drive(timeout(CHECK_TIMEOUT, comparing)).await;
     let corrupt = found.as_ref().map(corrupt);
-    // A leader that was deposed meanwhile may have found it, too. Then the replica has gone.
+    // A leader that has since been deposed may have found it first. In that case the replica is
+    // already gone.
     let has_left = |region: &Arc<Region>| region.peer(peer.id).is_none();
     let was_found_before = corrupt.as_ref().is_ok_and(Vec::is_empty)
         && world.regions().get(&region.id).is_some_and(has_left);
@@ -93,7 +95,7 @@ fn choose(world: &World, region: &Region, choice: usize) -> Option<Peer> {
     region.peers.iter().find(|peer| hosts.get(&peer.store) == Some(&leader)).copied()
 }
 
-/// What the region's leader finds, as soon as it compares.
+/// Retries the consistency check until the region's leader completes it.
 async fn compare(env: &Environment, region: RegionId) -> CheckRegionResponse {
     let admin = AdminClient::new(connect(env, HOST).await);
     loop {

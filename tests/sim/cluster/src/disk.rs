@@ -1,19 +1,20 @@
 //! Disks that a simulation can crash.
 //!
-//! A machine's files are real files, in a directory for temporary ones, and the engines write them
-//! as in production. What is simulated is `fsync`: this file takes the place of the C library's
-//! functions and notes how long each file was when it was last synced. A loss of power then leaves
-//! of each file what was synced, and sometimes a part of what was not. That also makes a sync cost
-//! nothing. The power can also go at one of the next syncs: that one, and everything after it, is
-//! lost. A write to a WAL that is in flight then may be torn. The log's watermark is overwritten in
-//! place, so its synced content is noted, and a loss of power takes it back to that. The length of a WAL
-//! is that of its records: the padding behind them is where the next writes go.
+//! A machine's files are real files in a temporary directory, and the engines write them as in
+//! production. Only `fsync` is simulated: this module replaces the C library's functions, and
+//! records each file's length at its last sync, which also makes syncs free. A power loss keeps the
+//! synced part of each file, and sometimes a part of the rest. The power can also be cut at a
+//! future sync. That sync and everything after it is then lost, and a WAL write in flight may be
+//! torn. The log's watermark is overwritten in place, so its synced content is recorded, and a
+//! power loss restores that content. A WAL's length is that of its records, without the padding
+//! behind them.
 //!
-//! Not simulated: a directory whose entries were not synced, and bytes that were written behind
-//! others that were not.
+//! Two things are not simulated: unsynced directory entries, and later bytes that reach the disk
+//! before earlier ones.
 //!
-//! A crash copies what it leaves into a new directory. Whoever still holds the old one, such as a
-//! thread of RocksDB's, can go on writing there.
+//! A crash copies the surviving data into a new directory, the disk's next generation. Anything
+//! that still has the old one open, such as a RocksDB thread, can keep writing there without
+//! effect.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -34,7 +35,7 @@ use rustix::fs::{AtFlags, StatxFlags};
 
 /// All disks of the process, by the directory that holds their generations.
 static DISKS: LazyLock<RwLock<HashMap<PathBuf, Arc<Inner>>>> = LazyLock::new(RwLock::default);
-/// How many there are, so that programs without one pay nothing.
+/// The number of disks, so that a process without any skips the lookup.
 static COUNT: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
@@ -42,35 +43,35 @@ thread_local! {
     static IS_COUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// From now on the syncs of this thread count for [`Disk::cut_power_after`]. Those of RocksDB's own
-/// threads do not: they come when they come.
+/// Makes this thread's syncs count for [`Disk::cut_power_after`]. Those of RocksDB's own threads do
+/// not count, because their timing is not deterministic.
 pub fn count_syncs() {
     IS_COUNTED.set(true);
 }
 
-/// What tells a file from all others, also from one that had its number before. A WAL is another
-/// one when it is recycled, so it also has its name.
+/// A file's inode and creation time, which identify it even if the inode is reused. A WAL's id also
+/// has its name, because a recycled WAL counts as a new file.
 type FileId = (u64, i64, u32, Option<OsString>);
 
 #[derive(Default)]
 struct Inner {
-    /// How much of each file is on the disk.
+    /// The synced length of each file.
     synced: Mutex<HashMap<FileId, u64>>,
     /// The content of the watermark's file when it was last synced.
     watermark: Mutex<Option<(FileId, Vec<u8>)>>,
     /// Whether the disk fails to sync the log.
     fails: AtomicBool,
-    /// The power goes at the sync after so many others, if it is not negative.
+    /// How many syncs succeed before the power is cut. It is negative if no cut is planned.
     syncs_left: AtomicI64,
-    /// Whether it has gone. Whatever is written or sent from here on has not happened: what the
-    /// crash will leave was copied at that moment.
+    /// Whether the power is off. The surviving data was copied at that moment, so later writes and
+    /// messages have no effect.
     is_powered_off: Arc<AtomicBool>,
     generation: AtomicU32,
 }
 
 impl Inner {
-    /// Copies what is left of one generation to the next. With `rng`, some of what was not synced
-    /// may be left.
+    /// Copies the data that survives a crash to the next generation. With `rng`, some unsynced data
+    /// may survive too.
     fn copy(
         &self,
         from: &Path,
@@ -80,7 +81,7 @@ impl Inner {
     ) -> io::Result<()> {
         fs::create_dir_all(to)?;
         let mut entries = fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()?;
-        // A directory has no order of its own, and what is left must be the same each time.
+        // Directory order is arbitrary, and the random draws below must be deterministic.
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
             let (from, to) = (entry.path(), to.join(entry.file_name()));
@@ -90,7 +91,7 @@ impl Inner {
             }
             let name = entry.file_name();
             let name = name.to_string_lossy();
-            // Nobody reads the engines' own reports, and locks end with their process.
+            // RocksDB's info logs are never read, and a lock ends with its process.
             if name == "LOCK" || name == "LOG" || name.starts_with("LOG.") {
                 continue;
             }
@@ -101,7 +102,7 @@ impl Inner {
             let is_wal = name.ends_with(".log");
             let left = match (crash, rng.as_deref_mut()) {
                 (Crash::Process, _) => size,
-                // Some of the rest may have been written by itself.
+                // The kernel may have written back some of the unsynced data.
                 (Crash::Power, Some(rng)) => {
                     if rng.random_bool(0.3) {
                         rng.random_range(certain..=size)
@@ -109,7 +110,7 @@ impl Inner {
                         certain
                     }
                 }
-                // Half of the write in flight, two times in three.
+                // Two times in three, half of the write in flight survives.
                 (Crash::Power, None) if is_wal && size % 3 != 0 => certain.midpoint(size),
                 (Crash::Power, None) => certain,
             };
@@ -117,13 +118,13 @@ impl Inner {
                 continue;
             }
             if left == size && name.ends_with(".sst") {
-                // Such files never change.
+                // SST files never change, so a link is as good as a copy.
                 fs::hard_link(&from, &to)?;
                 continue;
             }
             let mut copy = File::create(&to)?;
             io::copy(&mut (&file).take(left), &mut copy)?;
-            // The file's length has reached the disk, and not all of its data.
+            // The file's length has reached the disk, but not all of its data.
             let is_padded = crash == Crash::Power && is_wal && size % 3 == 1;
             let keeps_length = is_padded || (is_wal && crash == Crash::Process);
             copy.set_len(if keeps_length { file.metadata()?.len() } else { left })?;
@@ -136,8 +137,8 @@ impl Inner {
                     copy.write_all_at(content, 0)?;
                 }
             }
-            // What was not synced is no more certain because a process died. What is there when
-            // the power comes back is what there is.
+            // After a process crash, unsynced data is still unsynced. After a power loss,
+            // everything that survived is durable.
             match crash {
                 Crash::Process if synced.is_none() => {}
                 Crash::Process => drop(self.synced.lock().insert(file_id(&copy, &to)?, certain)),
@@ -147,7 +148,7 @@ impl Inner {
         Ok(())
     }
 
-    /// The power goes, in the directory of all generations.
+    /// Cuts the power, and copies the surviving data to the next generation under `root`.
     fn lose_power(&self, root: &Path) -> io::Result<()> {
         self.is_powered_off.store(true, Ordering::SeqCst);
         let generation = self.generation.load(Ordering::SeqCst);
@@ -156,12 +157,12 @@ impl Inner {
     }
 }
 
-/// What a crash leaves.
+/// The kind of a crash, which decides what data survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// The process died. What it wrote is there, synced or not.
+    /// The process died. Everything that it wrote survives, synced or not.
     Process,
-    /// The machine lost power. What was synced is there.
+    /// The machine lost power. Only synced data is sure to survive.
     Power,
 }
 
@@ -172,7 +173,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// An empty disk in `root`, which is made.
+    /// Creates an empty disk in the directory `root`.
     pub fn new(root: PathBuf) -> io::Result<Disk> {
         fs::create_dir_all(root.join("0"))?;
         let root = root.canonicalize()?;
@@ -187,7 +188,7 @@ impl Disk {
         self.root.join(self.inner.generation.load(Ordering::SeqCst).to_string())
     }
 
-    /// From now on, or no longer, the log cannot be synced.
+    /// Sets whether syncs of the log fail.
     pub fn set_failing(&self, fails: bool) {
         self.inner.fails.store(fails, Ordering::SeqCst);
     }
@@ -196,12 +197,13 @@ impl Disk {
         self.inner.fails.load(Ordering::SeqCst)
     }
 
-    /// The power goes at the sync after so many others.
+    /// Lets `syncs` more syncs succeed, and cuts the power at the next one.
     pub fn cut_power_after(&self, syncs: u32) {
         self.inner.syncs_left.store(i64::from(syncs), Ordering::SeqCst);
     }
 
-    /// Whether the power has gone, so that the machine must crash before it does anything else.
+    /// The flag that is set when the power is off. The machine must then crash before it does
+    /// anything else.
     pub fn power(&self) -> Arc<AtomicBool> {
         self.inner.is_powered_off.clone()
     }
@@ -210,7 +212,7 @@ impl Disk {
         self.inner.is_powered_off.load(Ordering::SeqCst)
     }
 
-    /// Ends whatever used the disk.
+    /// Crashes the disk: its next generation has only the data that survives.
     pub fn crash(&mut self, crash: Crash, rng: &mut ChaCha8Rng) -> io::Result<()> {
         let (from, was_powered_off) = (self.path(), self.is_powered_off());
         self.inner.generation.fetch_add(1, Ordering::SeqCst);
@@ -222,7 +224,7 @@ impl Disk {
         }
     }
 
-    /// The system writes back the log's WAL and watermark by itself, as they are now.
+    /// Makes the log's WAL and watermark durable as they are now, as the kernel's write-back would.
     pub fn write_back(&self) -> io::Result<()> {
         *self.inner.watermark.lock() = None;
         for entry in fs::read_dir(self.path().join("log"))? {
@@ -233,15 +235,15 @@ impl Disk {
         Ok(())
     }
 
-    /// The disk is exchanged for an empty one.
+    /// Replaces the disk with an empty one.
     pub fn lose(&mut self) -> io::Result<()> {
-        // Behind what may have been copied already.
+        // Skip a generation, because a power loss may already have filled the next one.
         self.inner.generation.fetch_add(2, Ordering::SeqCst);
         self.reset();
         fs::create_dir_all(self.path())
     }
 
-    /// No more faults. Power that has gone has gone.
+    /// Cancels all pending faults. It does not restore power that is already off.
     pub fn clear_faults(&self) {
         self.set_failing(false);
         self.inner.syncs_left.store(-1, Ordering::SeqCst);
@@ -261,7 +263,8 @@ impl Drop for Disk {
     }
 }
 
-/// The length of a file, without the padding of a WAL. `known` is what it was earlier, or 0.
+/// The length of a file, without the padding of a WAL. `known` is an earlier length of the file, or
+/// 0.
 pub(crate) fn written_bytes(path: &Path, known: u64) -> io::Result<u64> {
     let file = File::open(path)?;
     if path.extension().is_some_and(|extension| extension == "log") {
@@ -279,9 +282,9 @@ fn file_id(file: &File, path: &Path) -> io::Result<FileId> {
     Ok((stat.stx_ino, stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec, name))
 }
 
-/// What became of a request to sync a file.
+/// The outcome of a sync.
 enum Sync {
-    /// It is not on a simulated disk.
+    /// The file is not on a simulated disk.
     NotOurs,
     Done,
     Failed,
@@ -347,19 +350,20 @@ fn intercept_sync(descriptor: RawFd, call: libc::c_long) -> libc::c_int {
     }
 }
 
-/// Takes the place of the C library's function of this name.
+/// Replaces the C library's `fsync`.
 #[unsafe(no_mangle)]
 pub extern "C" fn fsync(descriptor: libc::c_int) -> libc::c_int {
     intercept_sync(descriptor, libc::SYS_fsync)
 }
 
-/// Takes the place of the C library's function of this name.
+/// Replaces the C library's `fdatasync`.
 #[unsafe(no_mangle)]
 pub extern "C" fn fdatasync(descriptor: libc::c_int) -> libc::c_int {
     intercept_sync(descriptor, libc::SYS_fdatasync)
 }
 
-/// Keeps the functions above in every program that is built with this crate.
+/// Whether the file is on a simulated disk. A call of this keeps the functions above linked into
+/// the program.
 pub fn is_ours(file: &File) -> bool {
     DISKS.read().keys().any(|root| {
         fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
@@ -398,7 +402,7 @@ mod tests {
             disk.crash(Crash::Process, rng).expect("it crashes");
             assert_eq!(read(&disk, "half").as_deref(), Some("onetwo"));
             assert_eq!(read(&disk, "never").as_deref(), Some("one"));
-            // That a process has died in between makes nothing more certain.
+            // The process crash in between did not make the unsynced data durable.
             disk.crash(Crash::Power, rng).expect("it crashes");
             assert_eq!(read(&disk, "whole").as_deref(), Some("onetwo"));
             seen.extend(["half", "never"].map(|name| read(&disk, name)));

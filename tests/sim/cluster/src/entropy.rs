@@ -1,9 +1,9 @@
 //! The simulation's entropy source, which derives all randomness from the seed.
 //!
-//! Hash maps, random ids and the scheduler's choices all begin with bytes from the operating
-//! system. This file takes the system's place: on a thread that was given a seed, `getrandom`
-//! reads from a generator. So each seed runs on a thread of its own, and the code that is
-//! simulated needs no other source of randomness than in production.
+//! Hash maps, random ids and the scheduler's choices are all seeded by the operating system. This
+//! module replaces `getrandom`: on a seeded thread, it reads from a deterministic generator. Each
+//! seed therefore runs on its own thread, and the simulated code uses the same source of randomness
+//! as in production.
 
 use std::cell::RefCell;
 
@@ -14,8 +14,7 @@ thread_local! {
     static STREAM: RefCell<Option<ChaCha8Rng>> = const { RefCell::new(None) };
 }
 
-/// From now on this thread's randomness comes from `seed`. To be called before the thread has
-/// asked for any.
+/// Derives this thread's randomness from `seed`. Call it before the thread uses any randomness.
 pub fn seed_thread(seed: u64) {
     STREAM.with(|stream| *stream.borrow_mut() = Some(ChaCha8Rng::seed_from_u64(seed)));
 }
@@ -32,10 +31,10 @@ fn fill(bytes: &mut [u8]) -> bool {
     filled.unwrap_or(false)
 }
 
-/// Takes the place of the C library's function of this name.
+/// Replaces the C library's `getrandom`.
 ///
 /// # Safety
-/// As there: `buffer` must be valid for writes of `length` bytes.
+/// `buffer` must be valid for writes of `length` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(
     buffer: *mut libc::c_void,

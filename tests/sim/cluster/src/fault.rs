@@ -7,7 +7,7 @@ use crate::network::{Host, Quality};
 use crate::placement_failover::LeaderFault;
 use crate::wal_fault::WalFault;
 
-/// One thing that happens to the cluster, or that an operator does to it.
+/// A fault, or an action of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     Crash {
@@ -15,7 +15,7 @@ pub enum Fault {
         crash: Crash,
         down_ms: u64,
     },
-    /// The machine loses power at one of its next writes to the disk: after so many.
+    /// The machine loses power after `syncs` more syncs.
     CutPower {
         host: Host,
         syncs: u32,
@@ -50,12 +50,12 @@ pub enum Fault {
         host: Host,
         ms: u64,
     },
-    /// More requests come to a store than it can admit.
+    /// A store gets more requests than it can admit.
     Flood {
         host: Host,
         ms: u64,
     },
-    /// The process does nothing, and time goes on.
+    /// The process is paused, while its clocks keep running.
     Suspend {
         host: Host,
         ms: u64,
@@ -65,12 +65,12 @@ pub enum Fault {
         host: Host,
         ms: u64,
     },
-    /// Nothing is free on the disk but a part of what is kept for when it is full.
+    /// The disk is full, except for a part of the store's reserve.
     FillDisk {
         host: Host,
         ms: u64,
     },
-    /// The log cannot be synced any more, until the node was started again.
+    /// Syncs of the log fail until the node restarts.
     FailDisk {
         host: Host,
     },
@@ -78,8 +78,8 @@ pub enum Fault {
         host: Host,
         down_ms: u64,
     },
-    /// The process dies, and the synced tail of its log's WAL is corrupted while it is down. It
-    /// waits until the other stores have a quorum in every region.
+    /// The process dies, and the synced tail of its log's WAL is corrupted while it is down. The
+    /// fault is delayed until the other stores have a quorum in every region.
     CorruptWal {
         host: Host,
         fault: WalFault,
@@ -94,7 +94,7 @@ pub enum Fault {
     Split {
         position: usize,
     },
-    /// The region goes into the next one.
+    /// The region is merged into the next one.
     Merge {
         position: usize,
     },
@@ -128,8 +128,8 @@ pub enum Fault {
     Check {
         position: usize,
     },
-    /// The disk of the store that leads a region is full. This and what follows happens only when
-    /// nothing else does: see [`crate::scenario`].
+    /// The disk of a region's leader fills up. This fault and those below occur only in a
+    /// [scenario](crate::scenario), where nothing else happens.
     FillLeader {
         position: usize,
     },
@@ -143,7 +143,7 @@ pub enum Fault {
         position: usize,
         choice: usize,
     },
-    /// Something happens to the placement member that leads.
+    /// A fault strikes placement's leader.
     PlacementLeader(LeaderFault),
 }
 

@@ -1,10 +1,9 @@
 //! The fault-isolation scenarios: one store of a healthy cluster gets a fault, and the leader
 //! changes are checked.
 //!
-//! A store whose disk does not respond sheds its leaders, soon and once. Nothing
-//! else that happens to one store is a reason for a leader to change: not that it applies nothing, as
-//! when its data engine holds up writes, and not that more requests come than it can take. And no
-//! region of another store ever changes its leader for it.
+//! A store whose disk stalls must shed its leaders, promptly and only once. No other fault of one
+//! store may move a leader: neither stalled applying, as when the data engine throttles writes, nor
+//! overload. Regions that other stores lead must never change their leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,23 +17,24 @@ use crate::machine::{Machine, Stalls};
 use crate::network::Host;
 use crate::world::World;
 
-/// How long a store leads after others have something that its disk does not take.
+/// How long a store may keep leading once the other replicas have entries that its disk has not
+/// taken.
 const SHED_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long every other kind of fault lasts: two election timeouts, and some more.
+/// How long every other kind of fault lasts: a little more than two election timeouts.
 const FAULT_TIME: Duration = Duration::from_millis(2_500);
-/// In which placement would move leaders, had it a reason to.
+/// Long enough for placement to move leaders, if it had a reason to.
 const OBSERVATION_TIME: Duration = Duration::from_millis(1_200);
-/// How long placement may take to spread the leaders before.
+/// How long placement may take to balance the leaders before the fault.
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long it may take until somebody writes to a region that a store leads.
+/// How long to wait for a client to write to a region that the faulty store leads.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Who leads each region, and in which term.
+/// The term and the leader of each region.
 type LeaderTerms = BTreeMap<RegionId, (Term, Host)>;
 
-/// Lets something happen to one store, and watches the leaders until it is over.
+/// Injects a fault into one store, and checks the leaders during and after it.
 pub async fn verify(world: &mut World, fault: Fault) {
     let (host, is_disk) = match fault {
         Fault::StallDisk { host, .. } => (host, true),
@@ -65,8 +65,8 @@ pub async fn verify(world: &mut World, fault: Fault) {
     check(world, fault, &before, from);
 }
 
-/// Whether another store has applied something of a region that this one leads, and this one does not
-/// have it in its log.
+/// Whether another store has applied an entry that is missing from this store's log, in a region
+/// that this store leads.
 fn lacks_something(world: &World, host: Host, leader_terms: &LeaderTerms) -> bool {
     let Some(leader) = world.machines.get(&host).and_then(Machine::on) else { return false };
     let Some((_, other)) = world.running().find(|(other, _)| *other != host) else { return false };
@@ -77,8 +77,8 @@ fn lacks_something(world: &World, host: Host, leader_terms: &LeaderTerms) -> boo
     })
 }
 
-/// Each region has the leader that it had, in the same term; those that `from` led have another one,
-/// the next.
+/// Checks that each region has the same leader and term as before. Regions that `from` led must
+/// instead have another leader, in the next term.
 fn check(world: &World, fault: Fault, before: &LeaderTerms, from: Option<Host>) {
     let now = world.env.leaders.lock().newest();
     for (region, (term, host)) in before {
@@ -94,7 +94,7 @@ fn check(world: &World, fault: Fault, before: &LeaderTerms, from: Option<Host>) 
     }
 }
 
-/// Waits until placement has no reason to move a leader. Returns who leads then, if that comes in time.
+/// Waits until the leaders are balanced, and returns them. Returns `None` after a timeout.
 async fn spread(world: &mut World) -> Option<LeaderTerms> {
     let until = Instant::now() + BALANCE_TIMEOUT;
     while Instant::now() < until {

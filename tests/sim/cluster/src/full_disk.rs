@@ -1,9 +1,9 @@
 //! Simulated full disks, and the checks of a store that runs on one.
 //!
-//! How much is free is what the world says. Then the store knows, and there is space for what it writes
-//! all the same: as on a disk of which a reserve is left. A disk that is full to the last byte makes the
-//! engines' writes wait on their thread. Here all stores share one, so that `tests/system/full_disk.rs` alone
-//! can show what comes of it.
+//! Only the reported free space is simulated. The store sees a full disk, but its writes still
+//! succeed, as they do while its reserve lasts. A disk that is full to the last byte blocks the
+//! engine's writing thread, and all simulated stores share one thread, so only
+//! `tests/system/full_disk.rs` can test that case.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,34 +25,35 @@ use crate::run::serve;
 use crate::scenario;
 use crate::world::{Environment, World};
 
-/// The size of a disk, and what is free of one that is full and of any other.
+/// The size of a disk, and its free space when it is full and when it is not.
 const TOTAL_BYTES: u64 = 100 << 30;
 const AVAILABLE_WHEN_FULL_BYTES: u64 = 1 << 30;
 const AVAILABLE_BYTES: u64 = 60 << 30;
 
-/// Between two requests to a store whose disk is full.
+/// The pause between two requests to a store whose disk is full.
 const PAUSE: Duration = Duration::from_millis(150);
-/// How long one may take.
+/// How long such a request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longer than the leader's disk is full when nothing else happens. Then it gets free space.
+/// Longer than the full-disk scenario lasts. The scenario frees the space itself.
 const FULL_MS: u64 = 60_000;
-/// Until the store and all others know that its disk is full.
+/// How long it takes until all stores know that the disk is full.
 const DISK_FULL_DETECTION_TIME: Duration = Duration::from_secs(2);
-/// How long a key may take to be served then: placement hears of the disk, and moves the leaders.
+/// How long a key may then take to be served, while placement learns of the disk and moves the
+/// leaders.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long clients go on after that.
+/// How long the clients keep writing after that.
 const EXTRA_LOAD_TIME: Duration = Duration::from_secs(2);
-/// Until all others know that there is space again, and send what they have kept back.
+/// How long it takes until the other stores know that there is space again, and resume replication.
 const FREE_SPACE_NOTICE_TIME: Duration = Duration::from_secs(7);
-/// Entries of a region that show whether a follower gets them.
+/// The fewest new entries from which one can tell whether a follower receives them.
 const MIN_ENTRIES: u64 = 8;
 
-/// How much is free on a machine's disk.
+/// The simulated free space of a machine's disk.
 #[derive(Default)]
 pub struct Space(Mutex<Option<Full>>);
 
-/// A time in which there is nothing.
+/// A period during which the disk is full.
 #[derive(Clone, Copy)]
 struct Full {
     since: Instant,
@@ -60,7 +61,7 @@ struct Full {
 }
 
 impl Space {
-    /// The disk is full until then.
+    /// Makes the disk full until `until`.
     pub fn fill(&self, until: Instant) {
         let since = self.full_since().unwrap_or_else(Instant::now);
         *self.0.lock() = Some(Full { since, until });
@@ -70,7 +71,7 @@ impl Space {
         *self.0.lock() = None;
     }
 
-    /// Since when the disk is full, if it is.
+    /// When the disk became full, or `None` if it is not full.
     pub fn full_since(&self) -> Option<Instant> {
         let full = *self.0.lock();
         full.filter(|full| Instant::now() < full.until).map(|full| full.since)
@@ -83,8 +84,8 @@ impl Space {
     }
 }
 
-/// Asks the store of a machine to write for as long as its disk is full. It must refuse whatever adds
-/// data to a region that it leads, and take every delete.
+/// Sends writes to a machine's store for as long as its disk is full. In the regions that it leads,
+/// the store must refuse every put and accept every delete.
 pub async fn ask(env: Environment, host: Host, space: Arc<Space>) {
     let Some(since) = space.full_since() else { return };
     for turn in 0_usize.. {
@@ -132,7 +133,7 @@ pub async fn ask(env: Environment, host: Host, space: Arc<Space>) {
             Ok(Ok(StoreResponse { reply: Reply::RawDelete(response), .. })) => {
                 (response.region_error, response.error)
             }
-            // The store has ended, or does not respond.
+            // The store has stopped, or does not respond.
             _ => {
                 env.history.lock().mark_unknown(ticket, operation);
                 continue;
@@ -159,15 +160,15 @@ pub async fn ask(env: Environment, host: Host, space: Arc<Space>) {
     }
 }
 
-/// The end of a region's log at its leader, and on the machine with the full disk.
+/// The last index of a region's log, on its leader and on the machine with the full disk.
 struct Ends {
     leader_term: (Term, Host),
     leader: u64,
     full: u64,
 }
 
-/// The disk of the store that leads a region is full. Every key can be written all the same, because the
-/// others lead soon, and decide alone. The store gets nothing of what they write.
+/// Fills the disk of a region's leader. Every key must stay writable, because the other replicas
+/// take over and form a quorum by themselves. The full store must not receive their entries.
 pub async fn verify(world: &mut World, position: usize) {
     let env = world.env.clone();
     if !scenario::await_healthy(world).await {
@@ -199,7 +200,7 @@ pub async fn verify(world: &mut World, position: usize) {
     world.drive(sleep(FREE_SPACE_NOTICE_TIME)).await;
 }
 
-/// For each region that another machine leads and this one has.
+/// The log ends of each region that `host` has a replica of, but does not lead.
 fn ends(world: &World, host: Host) -> BTreeMap<RegionId, Ends> {
     let end = |host: Host, region: RegionId| {
         let on = world.machines.get(&host).and_then(Machine::on)?;

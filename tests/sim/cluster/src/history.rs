@@ -1,14 +1,14 @@
 //! The clients' history of raw operations, and its linearizability check.
 //!
-//! Each key is a history of its own. Every value that is written is unique, so that a read says
-//! which write it saw. A write whose outcome is unknown may take effect at any later moment or
-//! never, and a write that failed otherwise must never be seen: its value is one that nobody wrote.
+//! Each key has its own history. Every written value is unique, so a read identifies the write that
+//! it saw. A write with an unknown outcome may take effect at any later moment, or never. A write
+//! that definitely failed is removed from the history, so reading its value is a violation.
 //!
-//! A key is used until its history has [`OPERATIONS_PER_KEY`] operations; then its position in the key
-//! space goes on under another name.
+//! A key is used until its history has [`OPERATIONS_PER_KEY`] operations. Then a new key takes over
+//! its position in the key space.
 //!
-//! Acknowledged writes may be lost when most replicas of a region are, permanently: those that no other
-//! replica has in its log. [`History::lose`] is told which these are. Everything else must be as before.
+//! When most replicas of a region are permanently lost, the acknowledged writes that no surviving
+//! replica has are lost too. [`History::lose`] records these writes. All others must survive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -18,24 +18,24 @@ use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::Action::{self, Call, Response};
 use todc_utils::specifications::Specification;
 
-/// Calls after which a key's history is complete: long enough for most interleavings, short enough
-/// to be decided in no time.
+/// The length at which a key's history is complete: long enough for most interleavings, and short
+/// enough to check quickly.
 pub const OPERATIONS_PER_KEY: usize = 60;
 
-/// What one value is: a number that no other write has.
+/// A written value: a number that is unique to one write.
 pub type Value = u64;
 
 /// An operation on one key, with its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     Read(Option<Value>),
-    /// Nothing: the key was removed.
+    /// A put, or a delete if the value is `None`.
     Write(Option<Value>),
     Swap {
         expected: Option<Value>,
         new: Value,
-        /// What the store said: the value before, and whether it was exchanged. Nothing if it said
-        /// nothing.
+        /// The previous value, and whether it was swapped. It is `None` if the store did not
+        /// respond.
         outcome: Option<(Option<Value>, bool)>,
     },
     /// Most replicas are lost, and with them the writes that no other replica has.
@@ -53,22 +53,22 @@ impl Operation {
     }
 }
 
-/// A register that may lose its last writes, once.
+/// The model of one key: a register that may lose its last writes, once.
 struct Register;
 
-/// What the register holds.
+/// The register's state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Held {
     now: Option<Value>,
-    /// What is left if most replicas are lost.
+    /// The value that remains if most replicas are lost.
     after_loss: Option<Value>,
 }
 
-/// An operation as the register meets it.
+/// An operation, as input to the register.
 #[derive(Clone, Debug)]
 struct Step {
     operation: Operation,
-    /// Only replicas have it that will be lost.
+    /// Whether the write reached only replicas that are later lost.
     is_lost: bool,
 }
 
@@ -112,9 +112,9 @@ pub struct Ticket {
 #[derive(Default)]
 struct KeyHistory {
     actions: Vec<(usize, Action<Operation>)>,
-    /// Operations that may take effect after everything else.
+    /// Operations with an unknown outcome, which may take effect after all others.
     unknown: Vec<(usize, Operation)>,
-    /// Values that [`Operation::Lose`] takes back.
+    /// The values that [`Operation::Lose`] undoes.
     lost: BTreeSet<Value>,
     calls: usize,
 }
@@ -122,30 +122,30 @@ struct KeyHistory {
 /// All histories of one simulation.
 pub struct History {
     keys: BTreeMap<Bytes, KeyHistory>,
-    /// The present name of each position.
+    /// The current key of each position, and its generation.
     positions: Vec<(Bytes, u32)>,
     next_process: usize,
     next_value: Value,
-    /// Operations on whole ranges that may take effect on keys that are used for the first time.
+    /// Range operations that may still take effect, also on keys that have not been used yet.
     ranges: BTreeMap<usize, RangeOperation>,
 }
 
-/// An operation on all keys of a range that is in flight.
+/// An unfinished operation on all keys of a range.
 struct RangeOperation {
     start: Bytes,
     end: Bytes,
     operation: Operation,
     tickets: Vec<Ticket>,
-    /// Nobody will ever know what became of it.
+    /// Whether it has ended with an unknown outcome.
     is_unknown: bool,
 }
 
-/// An operation on all keys of a range.
+/// A range operation that is in flight.
 #[derive(Debug)]
 pub struct RangeTicket(usize);
 
 impl History {
-    /// With keys at so many positions of the key space.
+    /// Creates an empty history with `positions` keys, spread over the key space.
     pub fn new(positions: usize) -> History {
         let positions = (0..positions).map(|position| (name(position, 0), 0)).collect();
         History {
@@ -172,20 +172,20 @@ impl History {
         self.positions.len()
     }
 
-    /// A value that no write had.
+    /// A value that no earlier write has used.
     pub fn fresh_value(&mut self) -> Value {
         self.next_value += 1;
         self.next_value
     }
 
-    /// An operation begins; nothing if the key's history is complete.
+    /// Records the call of an operation. Returns `None` for a read if the key's history is full.
     pub fn begin(&mut self, key: &Bytes, operation: Operation) -> Option<Ticket> {
         if !self.keys.contains_key(key) {
             self.keys.insert(key.clone(), KeyHistory::default());
             self.join_ranges(key);
         }
         let history = self.keys.entry(key.clone()).or_default();
-        // A read need not be checked. A write must be: others see it.
+        // A read can be left out. A write cannot, because other operations see it.
         let is_read = matches!(operation, Operation::Read(_));
         if is_read && history.calls >= OPERATIONS_PER_KEY + OPERATIONS_PER_KEY / 4 {
             return None;
@@ -197,7 +197,7 @@ impl History {
         Some(Ticket { key: key.clone(), process })
     }
 
-    /// The same for every key that was ever used in `[start, end)`.
+    /// Records the call of an operation on every key in `[start, end)` that was ever used.
     pub fn begin_all(&mut self, start: &Bytes, end: &Bytes, operation: &Operation) -> Vec<Ticket> {
         let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.clone()) };
         if !end.is_empty() && start >= end {
@@ -208,7 +208,7 @@ impl History {
         keys.iter().filter_map(|key| self.begin(key, operation.clone())).collect()
     }
 
-    /// A key is used for the first time, within ranges that are being written.
+    /// Adds the unfinished range operations that cover `key` to its new history.
     fn join_ranges(&mut self, key: &Bytes) {
         let covering: Vec<(usize, Operation, bool)> = self
             .ranges
@@ -225,7 +225,8 @@ impl History {
         }
     }
 
-    /// A write to every key of `[start, end)` begins, also to those that are not used yet.
+    /// Records the call of a write to every key in `[start, end)`, including keys that have not
+    /// been used yet.
     pub fn begin_range(&mut self, start: &Bytes, end: &Bytes, operation: Operation) -> RangeTicket {
         let tickets = self.begin_all(start, end, &operation);
         let number = self.next_process;
@@ -236,7 +237,7 @@ impl History {
         RangeTicket(number)
     }
 
-    /// What became of it: known to be done or not to be done, or not known.
+    /// Records a range operation's outcome. `is_done` is `None` if the outcome is unknown.
     pub fn end_range(&mut self, ticket: &RangeTicket, is_done: Option<bool>) {
         let Some(range) = self.ranges.get_mut(&ticket.0) else { return };
         let (tickets, operation) = (std::mem::take(&mut range.tickets), range.operation.clone());
@@ -253,7 +254,7 @@ impl History {
         }
     }
 
-    /// It is done, with this outcome.
+    /// Records an operation's response.
     pub fn finish(&mut self, ticket: Ticket, operation: Operation) {
         if let Some(history) = self.keys.get_mut(&ticket.key) {
             history.actions.push((ticket.process, Response(operation)));
@@ -271,22 +272,23 @@ impl History {
         }
     }
 
-    /// It was not done and will not be.
+    /// Removes an operation that did not take effect, and never will.
     pub fn fail(&mut self, ticket: Ticket) {
         if let Some(history) = self.keys.get_mut(&ticket.key) {
             history.actions.retain(|(process, _)| *process != ticket.process);
         }
     }
 
-    /// Whether it was or will be done is not known.
+    /// Records that an operation's outcome is unknown.
     pub fn mark_unknown(&mut self, ticket: Ticket, operation: Operation) {
         if let Some(history) = self.keys.get_mut(&ticket.key) {
             history.unknown.push((ticket.process, operation));
         }
     }
 
-    /// Most replicas of some regions were lost permanently while [`Operation::Lose`] was in flight, which
-    /// `begun` on all keys. These writes were lost with them, by their keys. No others may be.
+    /// Records the permanent loss of most replicas of some regions. `begun` has an
+    /// [`Operation::Lose`] ticket for every key, and `writes` has the values that each key lost. No
+    /// other write may be lost.
     pub fn lose(&mut self, begun: Vec<Ticket>, mut writes: BTreeMap<Bytes, BTreeSet<Value>>) {
         for ticket in begun {
             let Some(lost) = writes.remove(&ticket.key) else {
@@ -310,7 +312,7 @@ impl History {
         self.keys.keys().cloned().collect()
     }
 
-    /// A read of a key when all else has ended, however long its history is.
+    /// Records the call of a final read, even if the key's history is full.
     pub fn begin_last_read(&mut self, key: &Bytes) -> Option<Ticket> {
         let history = self.keys.get_mut(key)?;
         let process = self.next_process;
@@ -323,10 +325,10 @@ impl History {
         self.keys.values().map(|history| history.calls).sum()
     }
 
-    /// Decides each key's history. What is still in flight counts as unknown.
+    /// Checks that each key's history is linearizable. Operations still in flight count as unknown.
     ///
     /// # Errors
-    /// The first key whose history is impossible, with the history.
+    /// The first key whose history is not linearizable, with that history.
     pub fn check(&self) -> Result<(), String> {
         for (key, history) in &self.keys {
             history.check().map_err(|history| {
@@ -352,7 +354,7 @@ impl KeyHistory {
                 (true, _) => {}
             }
         }
-        // An operation that ends after all others may as well not have happened.
+        // An operation that takes effect after all others is equivalent to one that never does.
         let unknown = self.unknown.iter();
         actions.extend(unknown.map(|(process, operation)| (*process, Response(operation.clone()))));
         if actions.is_empty() {
@@ -402,13 +404,13 @@ pub fn short(key: &[u8]) -> String {
     if key.len() > LONG { format!("{}…", text(&key[..LONG])) } else { text(key) }
 }
 
-/// The bytes that stand for a value; their length differs from value to value.
+/// Encodes a value as bytes. The length varies with the value.
 pub fn encode(value: Value) -> Bytes {
     let padding = usize::try_from(value * 37 % 300).unwrap_or(0);
     format!("{value}:{}", "x".repeat(padding)).into()
 }
 
-/// The value that bytes stand for.
+/// The inverse of [`encode`].
 pub fn decode(bytes: &[u8]) -> Option<Value> {
     let text = std::str::from_utf8(bytes).ok()?;
     let value: Value = text.split_once(':')?.0.parse().ok()?;
@@ -498,7 +500,7 @@ mod tests {
             history.lose(begun, writes);
             read(&mut history, found);
             assert_eq!(history.check().is_ok(), is_possible, "{found:?}");
-            // From here on everything holds again.
+            // After the loss, the register is linearizable again.
             let (ticket, operation) = write(&mut history, 4);
             history.finish(ticket, operation);
             read(&mut history, Some(4));

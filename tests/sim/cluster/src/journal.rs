@@ -10,10 +10,10 @@ use fnv::FnvHasher;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Something that must not happen.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which invariant, in a few words that are the same whenever it is broken.
+    /// The invariant's name. The shrinker compares it to recognise the same failure.
     pub invariant: &'static str,
     pub what: String,
 }
@@ -24,7 +24,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What happened in one simulation. Clones are the same journal.
+/// The record of one simulation. Clones share it.
 #[derive(Clone)]
 pub struct Journal(Arc<Mutex<Inner>>);
 
@@ -32,17 +32,17 @@ struct Inner {
     began: Instant,
     /// Whether each line is printed.
     prints_trace: bool,
-    /// Of all lines.
+    /// The hash of all trace lines so far.
     hash: u64,
     violation: Option<Violation>,
     counts: Counts,
 }
 
-/// How often things happened, by what they are.
+/// How often each kind of event happened.
 pub type Counts = BTreeMap<String, u64>;
 
 impl Journal {
-    /// Prints what happens, or does not.
+    /// Creates an empty journal. With `prints_trace`, it prints each line.
     pub fn new(began: Instant, prints_trace: bool) -> Journal {
         let counts = Counts::new();
         let inner = Inner { began, prints_trace, hash: 0, violation: None, counts };
@@ -63,14 +63,14 @@ impl Journal {
         }
     }
 
-    /// The first one is remembered.
+    /// Reports a violation. Only the first one is kept.
     pub fn violated(&self, invariant: &'static str, what: impl Into<String>) {
         let what = what.into();
         self.trace("VIOLATION", format_args!("{invariant}: {what}"));
         self.0.lock().violation.get_or_insert(Violation { invariant, what });
     }
 
-    /// Something took effect without which a simulation would prove less.
+    /// Counts an event. Tests use the counts to check that the simulation exercises what it should.
     pub fn count(&self, what: &str) {
         self.count_times(what, 1);
     }
@@ -87,20 +87,20 @@ impl Journal {
         self.0.lock().violation.clone()
     }
 
-    /// A number that is the same for the same lines.
+    /// The hash of the trace. Equal traces have equal hashes.
     pub fn hash(&self) -> u64 {
         self.0.lock().hash
     }
 }
 
 thread_local! {
-    /// The first panic of this thread, of whatever task.
+    /// The first panic on this thread, in any task.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
     static WATCHED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-/// From now on panics of this thread are remembered instead of printed: a task that panics ends
-/// without a word to anybody.
+/// Records this thread's panics instead of printing them. The runtime would otherwise swallow a
+/// task's panic.
 pub fn watch_panics() {
     static HOOK: std::sync::Once = std::sync::Once::new();
     HOOK.call_once(|| {
@@ -118,7 +118,7 @@ pub fn watch_panics() {
     PANIC.with_borrow_mut(Option::take);
 }
 
-/// The first panic since, if there was one.
+/// The first panic since [`watch_panics`], if there was one.
 pub fn panicked() -> Option<String> {
     PANIC.with_borrow(Clone::clone)
 }

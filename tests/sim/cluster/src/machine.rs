@@ -1,4 +1,4 @@
-//! One machine: a disk, a clock, and a node on it that runs, starts, or does not.
+//! One simulated machine: a disk, a clock, and a node that is off, starting or running.
 
 mod member;
 mod running;
@@ -48,12 +48,13 @@ pub use running::{On, Stalls};
 /// How long a node that could not start waits before it is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Requests that wait for one worker. No more come by themselves, and a flood costs little.
+/// The capacity of a worker's request queue. Ordinary load never fills it, and a flood fills it
+/// cheaply.
 const INBOX: usize = 64;
 
-/// What a machine is for.
+/// The kind of node that a machine runs.
 pub enum Role {
-    /// A member of the placement driver, with its number from 1. One that is added later has none.
+    /// A placement member. Initial members are numbered from 1, and later ones have no number.
     Member(Option<u64>),
     Store,
 }
@@ -66,11 +67,11 @@ pub struct Machine {
     pub space: Arc<Space>,
     pub clock: Arc<MachineClock>,
     pub stalls: Stalls,
-    /// Since when the machine is down, it comes up again at.
+    /// When the machine starts again, if it is down.
     up_at: Option<Instant>,
-    /// How often it was started.
+    /// How many times the machine has started.
     life: u64,
-    /// What runs here may take the place of a store or a member that has lost its disk.
+    /// Whether the disk was emptied, so that the next start may replace the lost store or member.
     replaces: bool,
     node: Node,
     /// The node's tasks.
@@ -82,7 +83,7 @@ pub struct Machine {
 
 enum Node {
     Off,
-    /// Until it knows what it is, or why it cannot start.
+    /// A store that is registering with placement.
     Starting(oneshot::Receiver<Result<Box<Started>, Refusal>>),
     /// A placement member that is not in the group yet.
     Joining(Joining),
@@ -92,13 +93,13 @@ enum Node {
 /// Why a store does not start.
 struct Refusal {
     reason: String,
-    /// It may be otherwise at the next attempt, with the same directory.
+    /// Whether a later attempt with the same directory may succeed.
     may_pass: bool,
 }
 
 impl Refusal {
     fn of(error: &esker_node::Error) -> Refusal {
-        // What placement says, or does not say, to a store that asks.
+        // An error from placement, or its absence, may be temporary.
         let may_pass = error.source_as::<esker_client::ClientError>().is_some();
         Refusal { reason: error.to_string(), may_pass }
     }
@@ -111,7 +112,7 @@ struct Started {
     versions: VersionFollower,
 }
 
-/// How the engines of a simulated machine are opened.
+/// The engine options of a simulated machine.
 fn options() -> EngineOptions {
     EngineOptions {
         block_cache_bytes: 4 << 20,
@@ -170,14 +171,14 @@ impl Machine {
         &self.disk
     }
 
-    /// Comes up at once.
+    /// Ends the machine's downtime, if it is down.
     pub fn start_now(&mut self) {
         if let Some(up_at) = &mut self.up_at {
             *up_at = Instant::now();
         }
     }
 
-    /// Ends the node, and starts it again after a while.
+    /// Crashes the node, and starts it again after `down`.
     pub fn crash(&mut self, env: &Environment, rng: &mut ChaCha8Rng, crash: Crash, down: Duration) {
         env.journal.trace(self.host, format_args!("crashes: {crash:?}"));
         match crash {
@@ -197,7 +198,7 @@ impl Machine {
         self.empty(env, down);
     }
 
-    /// Whether its disk was emptied, and nothing has taken the place of what ran here yet.
+    /// Whether the disk was emptied, and the lost store or member has not been replaced yet.
     pub fn is_emptied(&self) -> bool {
         self.replaces
     }
@@ -218,14 +219,15 @@ impl Machine {
         env.journal.count(fault.name());
         self.audit.is_corrupt = true;
         let inflicted = fault.inflict(&self.disk.path().join("log"));
-        // For the same reason: the power may go before the next start.
+        // Write back now, so that a power loss before the next start cannot make the watermark
+        // stale.
         if let Err(error) = inflicted.and_then(|()| self.disk.write_back()) {
             env.journal.violated("the simulation works", format!("a corrupt WAL: {error}"));
         }
     }
 
-    /// What an operator does when a node with a corrupt WAL refuses to start. Returns whether that is
-    /// the case.
+    /// Empties the disk if its WAL was corrupted, as an operator would after a refused start.
+    /// Returns whether it did.
     fn replace_if_corrupt(&mut self, env: &Environment) -> bool {
         let is_corrupt = self.audit.is_corrupt;
         if is_corrupt {
@@ -266,7 +268,7 @@ impl Machine {
         self.stalls = Stalls::none();
     }
 
-    /// Whatever the machine does at this moment.
+    /// Advances the machine by one tick.
     pub fn turn(&mut self, env: &Environment, rng: &mut ChaCha8Rng) {
         if env.network.suspended_until(self.host).is_some() {
             return;
@@ -357,7 +359,8 @@ impl Machine {
         let service = TikvService::new(self.store_slot.clone()).into_server();
         let admin = AdminService { store: self.store_slot.clone(), directory: self.disk.path() };
         let mut routes = Routes::new(service).add_service(AdminServer::new(admin));
-        // A route takes random numbers, which would change the traces of other plans.
+        // Adding a route draws random numbers, which would change the traces of plans without
+        // observers.
         if env.observers {
             routes = routes.add_service(FeedService::server(self.store_slot.clone()));
         }
@@ -401,9 +404,9 @@ impl Machine {
         let id = StoreId(ident.store_id);
         let config = StoreConfig {
             features: versions.gate(),
-            // On some stores regions go from worker to worker all the time.
+            // On some stores, regions move between workers all the time.
             worker_excess: if id.0.is_multiple_of(2) { 1 } else { usize::MAX },
-            // On some, workers apply small entries themselves.
+            // On some stores, workers apply small entries themselves.
             inline_apply: if id.0.is_multiple_of(3) { 0 } else { 300 },
             // Several ticks long, so that faults meet writes that wait for a round.
             round_writes: 1 + id.0 as usize % 3,
@@ -412,10 +415,10 @@ impl Machine {
             log_gc_interval: Duration::from_secs(1),
             log_gc_threshold: 20,
             log_gc_max_lag: 60,
-            // Some stores have a short log to send to others, some much to do again after a crash.
+            // Some stores flush often and keep a short log. Others replay a long log after a crash.
             flush_after: Duration::from_secs(1 + id.0 % 3 * 2),
             inbox: INBOX,
-            // Less than a few writes, so that regions have to hold what they have.
+            // Smaller than a few writes, so that regions meet backpressure.
             log_backlog: 2_000,
             region_log_backlog: 600,
             apply_backlog: 1_000,
@@ -424,7 +427,7 @@ impl Machine {
             region_sizes: self.limits.sizes,
             load_limits: self.limits.load,
             dedup_capacity: self.limits.dedup_capacity,
-            // A table or two.
+            // Enough for one or two deduplication tables.
             dedup_cache_bytes: 1 << 10,
             ..StoreConfig::default()
         };
@@ -461,7 +464,7 @@ impl Machine {
         report_sink: ReportSink,
         config: StoreConfig,
     ) -> Result<Box<On>, esker_node::Error> {
-        // What happens after the power has gone has not happened.
+        // A start after the power was cut leaves no trace on the disk, so it is not audited.
         if !self.disk.is_powered_off() {
             match self.audit.admit(id, data.stamp().map_or(0, |mark| mark.log_sequence)) {
                 Ok(true) => env.journal.count("stores rejoined"),
@@ -493,7 +496,7 @@ impl Machine {
         Ok(Box::new(On::new(id, store, log, data)))
     }
 
-    /// Something arrives from another store.
+    /// Delivers a packet from another store. Returns whether this store accepted it.
     pub fn receive(&self, packet: &mut Packet) -> bool {
         let Node::On(on) = &self.node else { return false };
         if on.id != packet.to {
@@ -514,7 +517,7 @@ impl Machine {
         }
     }
 
-    /// Hears what became of a snapshot that it sent.
+    /// Tells the store whether a snapshot that it sent was delivered.
     pub fn snapshot_sent(&self, packet: &Packet, delivered: bool) {
         let PacketContent::Snapshot(message, _) = &packet.content else { return };
         let Node::On(on) = &self.node else { return };

@@ -8,9 +8,9 @@ use clap::Parser;
 use esker_simulator::runner::{Job, Omissions, Report, Runner};
 use esker_simulator::{run, shrink};
 
-/// Simulates whole clusters under every fault that a seed can produce: stores, placement members
-/// and clients, in one thread and on one virtual clock. Checks that what clients saw is
-/// linearizable, and what must be so when the faults are over.
+/// Simulates whole clusters of stores, placement members and clients under faults, in one thread
+/// and on one virtual clock. Checks that the clients' histories are linearizable, and that the
+/// cluster converges after the faults.
 ///
 /// Each seed is one cluster and one run. If an invariant is violated, the run is shrunk to the faults and
 /// actors that cause it, and the exit status is 1.
@@ -31,13 +31,13 @@ struct Arguments {
     /// Replays this seed only
     #[arg(long)]
     seed: Option<u64>,
-    /// Prints what happens
+    /// Prints the trace of the run
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Faults of the seed that do not happen, by their numbers in the head of the trace
+    /// Faults to leave out, by their numbers at the top of the trace
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',', requires = "seed")]
     without_faults: Vec<usize>,
-    /// Clients of the seed that do nothing
+    /// Actors to leave out, by their numbers at the top of the trace
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',', requires = "seed")]
     without_actors: Vec<usize>,
     /// Adds clients that watch and back up all keys, and check their copies
@@ -46,10 +46,10 @@ struct Arguments {
     /// How many seeds run at once [default: one for each core]
     #[arg(long)]
     threads: Option<usize>,
-    /// Goes on when an invariant is violated, and lists all seeds that violate one
+    /// Continues after a violation, and lists all seeds that violate an invariant
     #[arg(long, conflicts_with = "seed")]
     all: bool,
-    /// Prints what a run's process reports to the runner
+    /// Prints the report that the runner parses
     #[arg(long, hide = true)]
     report: bool,
     /// A deliberate bug to plant, in a build with the feature `mutants`
@@ -167,7 +167,7 @@ fn run_many(arguments: &Arguments) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The progress: a line that changes on a terminal, or now and then a new line in a pipe.
+/// A progress line. It is updated in place on a terminal, and printed occasionally to a pipe.
 #[derive(Default)]
 struct Progress {
     shown: Option<Instant>,

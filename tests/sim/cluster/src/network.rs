@@ -1,8 +1,8 @@
 //! The network between the machines, and between machines and clients.
 //!
-//! Connections of clients carry bytes in order, late, and not at all while the network is partitioned; a
-//! connection ends when either machine does. Between stores there are single messages, which may
-//! also be lost and overtake each other.
+//! A connection delivers bytes in order and with a delay, stalls during a partition, and ends when
+//! either machine crashes. Raft traffic between stores consists of single messages, which may also
+//! be lost or reordered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,7 +19,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-/// A machine, or the place of a client.
+/// A machine, or the host of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Host(pub u32);
 
@@ -33,7 +33,7 @@ impl std::fmt::Display for Host {
     }
 }
 
-/// The first host that is a store's, and the first that is a client's.
+/// The first host number of the stores, and of the clients.
 pub const STORES: u32 = 10;
 pub const CLIENTS: u32 = 100;
 
@@ -51,41 +51,41 @@ impl Host {
     }
 }
 
-/// Bytes that wait on one side of a connection.
+/// The buffer size on each side of a connection.
 const BUFFER_BYTES: usize = 64 << 10;
-/// How often a connection checks whether the network is whole again.
+/// How often a stalled connection checks whether the partition has healed.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a machine that lost power is not missed by the other sides of its connections.
+/// How long it takes the other end of a connection to notice that a machine has lost power.
 const SILENCE: Duration = Duration::from_secs(5);
 /// How long a new connection waits for a partitioned network.
 const SYN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the network does to everything that it carries.
+/// The network's delay and loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quality {
-    /// The longest that a message or a chunk of a connection is on its way.
+    /// The longest delay of a message, or of a chunk of a connection.
     pub delay_ms: u64,
-    /// Of a hundred messages between stores, how many are lost.
+    /// The percentage of messages between stores that are lost.
     pub loss_percent: u32,
 }
 
-/// One end where connections arrive.
+/// The queue of a listener's incoming connections.
 type Listener = mpsc::UnboundedSender<DuplexStream>;
 
 struct Inner {
     quality: Quality,
     rng: ChaCha8Rng,
-    /// In one direction each.
+    /// The pairs `(from, to)` between which nothing passes. Each blocks one direction.
     partitions: BTreeSet<(Host, Host)>,
     listeners: BTreeMap<String, (Host, Listener)>,
-    /// Changes when a host's connections all end.
+    /// A counter for each host. Incrementing it ends all of the host's connections.
     lives: BTreeMap<Host, watch::Sender<u64>>,
-    /// Whether the power of a host has gone, so that nothing leaves it.
+    /// Whether each host's power is off, in which case it sends nothing.
     powers: BTreeMap<Host, Arc<AtomicBool>>,
-    /// The old connections of a host that lost power end without a word to the other side, which
-    /// finds out by itself, or at this time.
+    /// When the other ends are told that the connections of a host without power have ended. Until
+    /// then, only their own timeouts can reveal it.
     silences: BTreeMap<Host, Instant>,
-    /// Hosts whose processes are paused until then. Their systems still take what comes for them.
+    /// The time until which each host's process is paused. Its kernel still buffers incoming data.
     suspended: BTreeMap<Host, Instant>,
 }
 
@@ -101,7 +101,7 @@ impl Inner {
     }
 }
 
-/// The network. Clones are the same one.
+/// The simulated network. Clones share it.
 #[derive(Clone)]
 pub struct Network(Arc<Mutex<Inner>>);
 
@@ -136,40 +136,41 @@ impl Network {
         self.0.lock().is_partitioned(from, to)
     }
 
-    /// The host's process is paused until then: it sends nothing, and reads what came for it later.
+    /// Pauses the host's process until `until`. It sends nothing, and reads its incoming data
+    /// afterwards.
     pub fn suspend(&self, host: Host, until: Instant) {
         self.0.lock().suspended.insert(host, until);
     }
 
-    /// The host's process goes on, or has ended.
+    /// Ends the pause of the host's process.
     pub fn resume(&self, host: Host) {
         self.0.lock().suspended.remove(&host);
     }
 
-    /// Until when the host's process is paused, if it is.
+    /// The time until which the host's process is paused, if it is paused.
     pub fn suspended_until(&self, host: Host) -> Option<Instant> {
         self.0.lock().suspended_until(host)
     }
 
-    /// Whether what is on its way from one host to another has to wait.
+    /// Whether data in flight between two hosts must wait, because of a partition or a pause.
     fn is_held_up(&self, from: Host, to: Host) -> bool {
         let inner = self.0.lock();
         let is_suspended = |host| inner.suspended_until(host).is_some();
         inner.is_partitioned(from, to) || is_suspended(from) || is_suspended(to)
     }
 
-    /// Nothing leaves the host while `is_powered_off`.
+    /// Cuts the host off from the network whenever `is_powered_off` is set.
     pub fn watch_power(&self, host: Host, is_powered_off: Arc<AtomicBool>) {
         self.0.lock().powers.insert(host, is_powered_off);
     }
 
-    /// When a message that is sent now arrives, if it does.
+    /// Draws the delay of a message that is sent now. Returns `None` if the message is lost.
     pub fn delivery_delay(&self, from: Host, to: Host) -> Option<Duration> {
         let mut inner = self.0.lock();
         let Quality { delay_ms, loss_percent } = inner.quality;
         let is_lost = inner.rng.random_range(0..100) < loss_percent;
         let delay = Duration::from_micros(inner.rng.random_range(100..=delay_ms.max(1) * 1000));
-        // What a process that is paused would say now, it does not say.
+        // A paused process sends nothing.
         let is_silent = inner.is_partitioned(from, to) || inner.suspended_until(from).is_some();
         (!is_lost && !is_silent).then_some(delay)
     }
@@ -179,34 +180,35 @@ impl Network {
         !self.is_partitioned(from, to)
     }
 
-    /// Connections to `address` from now on; `host` is where it is.
+    /// Listens at `address` on `host`, and returns the incoming connections.
     pub fn listen(&self, host: Host, address: &str) -> mpsc::UnboundedReceiver<DuplexStream> {
         let (listener, arriving) = mpsc::unbounded_channel();
         self.0.lock().listeners.insert(address.to_owned(), (host, listener));
         arriving
     }
 
-    /// Ends all connections of a host, and those of nobody else.
+    /// Ends all connections of a host.
     pub fn hang_up(&self, host: Host) {
         if let Some(life) = self.0.lock().lives.get(&host) {
             life.send_modify(|life| *life += 1);
         }
     }
 
-    /// The same, and for some time the other sides do not hear of it.
+    /// Closes the host, as [`close`](Self::close) does, but the other ends do not notice for
+    /// `SILENCE`.
     pub fn fall_silent(&self, host: Host) {
         let until = Instant::now() + SILENCE;
         self.0.lock().silences.insert(host, until);
         self.close(host);
     }
 
-    /// Until when the end of a connection is not heard of.
+    /// The time until which the end of a connection between these hosts goes unnoticed.
     fn silence(&self, (from, to): (Host, Host)) -> Option<Instant> {
         let inner = self.0.lock();
         [from, to].iter().filter_map(|host| inner.silences.get(host).copied()).max()
     }
 
-    /// The host is gone: nothing listens there any more.
+    /// Removes the host's listeners, and ends its connections.
     pub fn close(&self, host: Host) {
         self.0.lock().listeners.retain(|_, (at, _)| *at != host);
         self.hang_up(host);
@@ -216,12 +218,12 @@ impl Network {
         self.0.lock().lives.entry(host).or_insert_with(|| watch::Sender::new(0)).subscribe()
     }
 
-    /// The way into the network from one host.
+    /// The dialer for programs on `host`.
     pub fn from(&self, host: Host) -> NetworkDial {
         NetworkDial { network: self.clone(), host }
     }
 
-    /// Carries what one side writes to the other until the connection breaks.
+    /// Copies one direction of a connection, until the connection breaks.
     async fn carry(
         self,
         (from, to): (Host, Host),
@@ -256,7 +258,7 @@ impl Network {
             _ = lives.1.changed() => {}
             () = carrying => {}
         }
-        // Both ends are held until then.
+        // Keep both ends open during the silence, so that the other side notices nothing.
         if let Some(until) = self.silence((from, to)) {
             tokio::time::sleep_until(until).await;
         }
@@ -264,7 +266,7 @@ impl Network {
     }
 }
 
-/// How the programs on one host open connections.
+/// Opens simulated connections from one host.
 pub struct NetworkDial {
     network: Network,
     host: Host,

@@ -16,13 +16,13 @@ use tokio::sync::watch;
 use crate::network::Host;
 use crate::world::Environment;
 
-/// Where operators sit.
+/// The operator's host.
 const HOST: Host = Host(crate::network::CLIENTS + 90);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// Between two attempts.
+/// The pause between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A client of the placement driver, as soon as there is one.
+/// Connects to placement, and retries until that succeeds.
 pub async fn connect(env: &Environment, host: Host) -> PlacementClient {
     loop {
         let dialer = Dialer::new(env.network.from(host));
@@ -36,7 +36,7 @@ pub async fn connect(env: &Environment, host: Host) -> PlacementClient {
     }
 }
 
-/// The operators of one cluster.
+/// The operator of one cluster.
 pub struct Operator {
     env: Environment,
     connected: watch::Receiver<Option<PlacementClient>>,
@@ -76,7 +76,7 @@ impl Operator {
         });
     }
 
-    /// Has a region merged into the next one. Placement moves its replicas first, where that is needed.
+    /// Merges a region into the next one. Placement first moves its replicas, if necessary.
     pub fn merge(&self, region: &Region) {
         let Some(placement) = self.placement() else { return };
         let Some(end) = region.range.end().cloned() else { return };
@@ -94,7 +94,7 @@ impl Operator {
         });
     }
 
-    /// Has placement move replicas of a region, each from the first of two stores to the second.
+    /// Asks placement to move replicas of a region. Each move is a pair of stores, `(from, to)`.
     pub fn move_replicas(&self, region: RegionId, moves: Vec<(StoreId, StoreId)>) {
         let Some(placement) = self.placement() else { return };
         let journal = self.env.journal.clone();
@@ -112,7 +112,7 @@ impl Operator {
         });
     }
 
-    /// Has the replicas of a region compared. Nobody has altered one, so none may differ.
+    /// Runs the consistency check on a region. No replica has been altered, so none may differ.
     pub fn check(&self, region: RegionId) {
         let Some(placement) = self.placement() else { return };
         let journal = self.env.journal.clone();
@@ -150,7 +150,7 @@ impl Operator {
         });
     }
 
-    /// Changes the members of a region, as placement orders it. A new peer gets its id.
+    /// Changes a region's peers as placement would. A new peer gets its id from placement.
     pub fn change(&self, region: RegionId, mut changes: Vec<PeerChange>) {
         let Some(placement) = self.placement() else { return };
         let env = self.env.clone();
@@ -167,8 +167,8 @@ impl Operator {
         });
     }
 
-    /// Puts one peer of a region in the place of another, step by step, as placement does it: the
-    /// new one votes when it has caught up.
+    /// Replaces one peer of a region with another, in the steps that placement takes: the new peer
+    /// gets its vote only when it has caught up.
     pub fn swap(&self, region: RegionId, joining: PeerLocation, leaving: PeerLocation) {
         let Some(placement) = self.placement() else { return };
         let env = self.env.clone();
@@ -194,7 +194,7 @@ impl Operator {
     }
 }
 
-/// The location of a new peer with an id from placement.
+/// Allocates an id for a new peer, unless the location already has one.
 async fn with_id(placement: &PlacementClient, location: PeerLocation) -> Option<PeerLocation> {
     if location.peer != PeerId(0) {
         return Some(location);
@@ -203,9 +203,9 @@ async fn with_id(placement: &PlacementClient, location: PeerLocation) -> Option<
     Some(PeerLocation { peer: PeerId(ids.start), ..location })
 }
 
-/// Adds a learner, which gets a new id with each attempt: an id is drawn when the region is known,
-/// and is good for that epoch of the region alone. Another peer may come and go before the next
-/// attempt, and a store takes no peer with a smaller id than one that has left it.
+/// Adds a learner, with a new id for each attempt. An id is valid only for the epoch in which it
+/// was allocated: another peer may come and go between two attempts, and a store refuses a peer
+/// whose id is smaller than that of a peer that has left it.
 async fn add_learner(
     env: &Environment,
     placement: &PlacementClient,
@@ -225,7 +225,7 @@ async fn add_learner(
     None
 }
 
-/// Asks until it is done, for some seconds.
+/// Retries the changes until they succeed or time out. Returns whether they succeeded.
 async fn retry_until_done(env: &Environment, region: RegionId, changes: &[PeerChange]) -> bool {
     let until = tokio::time::Instant::now() + REQUEST_TIMEOUT;
     while tokio::time::Instant::now() < until {
@@ -252,7 +252,8 @@ fn leader_of(env: &Environment, region: RegionId) -> Option<StoreHandle> {
     Some(store_slot.get()?.store().clone())
 }
 
-/// Whether three voters would be left if this peer replaced one of them, by what the leader knows.
+/// Whether the region has three voters and the leader is replicating to `joining`, so that it can
+/// replace one of them.
 async fn is_caught_up(env: &Environment, region: RegionId, joining: PeerLocation) -> bool {
     let Some(store) = leader_of(env, region) else { return false };
     let asked = tokio::time::timeout(Duration::from_secs(1), store.status(region)).await;
@@ -264,8 +265,8 @@ async fn is_caught_up(env: &Environment, region: RegionId, joining: PeerLocation
     voters >= 3 && status.progress.iter().any(replicates)
 }
 
-/// Asks the leader of a region for changes of its members, if the region is as it is known, and
-/// returns whether they were made.
+/// Asks a region's leader to change its peers, provided that its epoch is still that of `known`.
+/// Returns whether the changes were made.
 async fn ask(env: &Environment, known: &Region, changes: Vec<PeerChange>) -> bool {
     let region = known.id;
     let Some(store) = leader_of(env, region) else { return false };

@@ -1,8 +1,9 @@
 //! The failover scenarios: placement's leader crashes, is paused, has a wrong clock, loses its
 //! disk, or leaves.
 //!
-//! Whatever it is, clients get timestamps and find regions soon again, and the time of the timestamps stays
-//! right. That none comes twice, and none is smaller than one before, the [`actors`](crate::actors) check.
+//! In each case, clients must soon get timestamps and find regions again, and the timestamps must
+//! stay close to the true time. The [`actors`](crate::actors) check that timestamps are unique and
+//! increasing.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,40 +22,42 @@ use crate::operator::connect;
 use crate::wal_fault::WalFault;
 use crate::world::{World, member_address};
 
-/// Who was connected before, and who comes afterwards.
+/// The hosts of a client that connected before the fault, and of one that connects after it.
 const CONNECTED: Host = Host(CLIENTS + 97);
 const NEW: Host = Host(CLIENTS + 98);
 /// The placement driver's own region.
 const REGION: RegionId = RegionId(1);
-/// How long nobody may be served: three seconds, and as long as an election takes that has to be repeated.
+/// How long clients may go unserved: three seconds, plus the time for a repeated election.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a member is away.
+/// How long a member is down or paused.
 const DOWNTIME_MS: u64 = 5_000;
-/// How long a clock is wrong at a time: the other members' are checked more than once.
+/// How long a clock stays wrong in each phase: long enough for several comparisons with the other
+/// members' clocks.
 const WRONG_CLOCK_TIME: Duration = Duration::from_secs(6);
-/// How far the time of timestamps may be from the right one. Each new leader begins up to 3 s ahead.
+/// How far timestamps may be from the true time. Each new leader starts up to 3 s ahead.
 const MAX_TIMESTAMP_OFFSET_MS: u64 = 40_000;
-/// How long an operator tries, and how long it may take until all members are there.
+/// How long an operator retries, and how long all members may take to be running.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What happens to the member that leads.
+/// A fault of placement's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderFault {
     Killed,
-    /// It is paused, and believes afterwards that it leads.
+    /// The leader is paused, and still believes that it leads when it resumes.
     Paused,
-    /// It has another one take over that is paused, and has revoked its lease for that.
+    /// The leader revokes its lease to transfer leadership, but the transferee is paused.
     TransferToPaused,
-    /// It leads with a wrong clock, and once more after another one has led.
+    /// The member leads with a wrong clock, and does so again after another member has led.
     WrongClock {
         ahead_ms: i64,
     },
-    /// An operator has it replaced.
+    /// The leader loses its disk, and an operator replaces it.
     DiskLost,
-    /// It refuses to start, and an operator empties its directory and has it replaced.
+    /// The leader's WAL is corrupted. It refuses to start, and an operator empties its directory
+    /// and replaces it.
     WalCorrupted(WalFault),
-    /// A new member comes, it leaves, and the new one leads.
+    /// A new member is added, the leader is removed, and the new member becomes the leader.
     Replaced,
 }
 
@@ -77,7 +80,7 @@ impl fmt::Display for LeaderFault {
     }
 }
 
-/// Has it happen, and checks whether placement goes on.
+/// Injects the fault, and checks that placement keeps serving.
 pub async fn verify(world: &mut World, leader_fault: LeaderFault) {
     let env = world.env.clone();
     let client = world.drive(connect(&env, CONNECTED)).await;
@@ -97,7 +100,7 @@ pub async fn verify(world: &mut World, leader_fault: LeaderFault) {
     }
 }
 
-/// The member that leads, when all members are there.
+/// Waits until all machines run and placement has a leader, and returns the leader.
 async fn leader(world: &mut World) -> Result<Host, String> {
     let until = Instant::now() + OPERATOR_TIMEOUT;
     loop {
@@ -175,7 +178,7 @@ async fn apply(
                 machine.corrupt_wal(&env, rng, fault, Duration::from_millis(DOWNTIME_MS));
             }
             check_service(world, client).await?;
-            // It starts after all where the fault hit nothing but unsynced deletions.
+            // The member starts normally if the fault hit only unsynced deletions.
             let machine = |world: &World| {
                 world.machines.get(&leader).map(|it| (it.on().is_some(), it.is_emptied()))
             };
@@ -202,7 +205,7 @@ async fn apply(
     check_service(world, client).await
 }
 
-/// Has an operator try until it is done.
+/// Retries an operator's action until it succeeds or times out.
 async fn retry_until_done(
     world: &mut World,
     act: impl AsyncFn() -> Result<(), ClientError>,
@@ -218,7 +221,8 @@ async fn retry_until_done(
     Ok(())
 }
 
-/// Whether clients are served in time, and with the right time.
+/// Checks that an old and a new client are served in time, and that their timestamps are close to
+/// the true time.
 async fn check_service(world: &mut World, connected: &PlacementClient) -> Result<(), String> {
     let env = world.env.clone();
     let new = async { served(&connect(&env, NEW).await).await };
@@ -227,7 +231,7 @@ async fn check_service(world: &mut World, connected: &PlacementClient) -> Result
         .drive(timeout(SERVE_TIMEOUT, both))
         .await
         .map_err(|_| format!("somebody is not served within {SERVE_TIMEOUT:?}"))?;
-    // The clocks of stores are right here.
+    // The stores' clocks are correct in this scenario.
     let right = world.machines.values().find(|machine| machine.is_store());
     let right_ms = right.map_or(0, |machine| machine.clock.wall_ms());
     for timestamp in [connected, new] {
@@ -239,7 +243,7 @@ async fn check_service(world: &mut World, connected: &PlacementClient) -> Result
     Ok(())
 }
 
-/// Asks until there is a region and a timestamp.
+/// Retries until placement returns both a region and a timestamp.
 async fn served(placement: &PlacementClient) -> Timestamp {
     loop {
         if let Ok(Some(_)) = placement.region_by_key(Bytes::new()).await

@@ -20,7 +20,7 @@ use crate::network::{Host, Quality};
 use crate::placement_failover::LeaderFault;
 use crate::wal_fault::WalFault;
 
-/// One client, which does one thing over and over.
+/// A simulated client that repeats one kind of operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Actor {
     Put,
@@ -37,16 +37,16 @@ pub enum Actor {
     FollowerRead,
     /// Makes one region hot.
     HotKeys(HotKeys),
-    /// Runs transactions, with up to so long between two.
+    /// Runs transactions, with a pause of up to `pause_ms` between them.
     Transact {
         workload: Workload,
         pause_ms: u64,
     },
-    /// Collects their garbage. The safe point is about one pause behind.
+    /// Collects the garbage of transactions. The safe point trails by about one pause.
     Collect {
         pause_ms: u64,
     },
-    /// The same without resolving locks: see [`crate::safe_points`].
+    /// Moves the safe point without resolving locks: see [`crate::safe_points`].
     CollectCarelessly {
         pause_ms: u64,
     },
@@ -57,10 +57,10 @@ pub enum Actor {
     BackUp(BackupTask),
 }
 
-/// What an actor does for the check of backups: see [`crate::backup`].
+/// An actor's part in the check of backups: see [`crate::backup`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupTask {
-    /// Backs up all keys, about so often.
+    /// Backs up all keys, on average every `pause_ms`.
     Create { pause_ms: u64 },
     /// Writes raw keys in several regions in a known order, which a consistent backup must keep.
     Sequence,
@@ -69,7 +69,7 @@ pub enum BackupTask {
 }
 
 impl Actor {
-    /// Of which most plans have most.
+    /// The basic actors. Most plans have most of them.
     const ALL: [Actor; 10] = [
         Actor::Put,
         Actor::Get,
@@ -84,8 +84,8 @@ impl Actor {
     ];
 }
 
-/// The kinds of faults, so that each seed has some of them and not others: a run in which
-/// everything happens at once never comes to the rarer states.
+/// The kinds of faults. Each seed enables only some, because a run in which everything fails at
+/// once never reaches the rarer states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Crashes,
@@ -117,54 +117,56 @@ impl Kind {
     ];
 }
 
-/// The farthest that a wall clock is set, in milliseconds.
+/// The largest offset of a wall clock, in milliseconds.
 pub const MAX_STEP_MS: i64 = 2_000;
 /// How long the cluster is under faults.
 const LENGTH_MS: u64 = 20_000;
-/// The first moment of a fault: the cluster comes up without faults.
+/// The earliest time of a fault, so that the cluster starts undisturbed.
 const WARM_UP_MS: u64 = 3_000;
-/// Every so many seeds there is one in which one thing happens at a time.
+/// Every seed that is a multiple of this is a scenario, in which one fault happens at a time.
 pub const SCENARIO_SEED_INTERVAL: u64 = 8;
-/// Between two of these, the same for the placement driver.
+/// The offset of the seeds with failover scenarios, halfway between two other scenario seeds.
 const FAILOVER_SEED_OFFSET: u64 = SCENARIO_SEED_INTERVAL + SCENARIO_SEED_INTERVAL / 2;
-/// Where a hot-key client reads. Other clients come to a part of this.
+/// The load limits in plans with a hot-key client. The other clients stay well below them.
 const HOT_REGION_LIMITS: LoadLimits = LoadLimits { requests: 150, percent: 50 };
-/// A store that is added while the simulation runs comes after these.
+/// The most stores in a cluster, including those that are added during the run.
 pub const MAX_STORES: u32 = 6;
 
-/// How much a region holds.
+/// The limits of each region.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limits {
-    /// Writes of clients that each region's deduplication table holds.
+    /// The number of client writes in each region's deduplication table.
     pub dedup_capacity: usize,
     pub sizes: RegionSizes,
     pub load: LoadLimits,
 }
 
-/// A whole run.
+/// The description of a whole run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     pub seed: u64,
     pub members: u32,
     pub stores: u32,
-    /// Positions in the key space that have a key.
+    /// The number of raw keys in use at a time. Faults name a region by the position of one of
+    /// them.
     pub positions: usize,
-    /// Of its transactions. Their keys are further positions: see [`crate::transactions::positions`].
+    /// The transactional workloads. Their keys are further positions: see
+    /// [`crate::transactions::positions`].
     pub workloads: Vec<Workload>,
     pub limits: Limits,
-    /// So many programs are clients, each with several actors.
+    /// The number of client programs. The actors of one program share a client.
     pub programs: u32,
     pub quality: Quality,
-    /// Each with its number.
+    /// The actors, each with its number.
     pub actors: Vec<(usize, Actor)>,
-    /// By the millisecond at which they happen.
+    /// The faults, each with its time in milliseconds.
     pub faults: Vec<(u64, Fault)>,
     pub length_ms: u64,
-    /// One thing happens after another, and what must come of it is checked: see [`crate::scenario`].
+    /// Whether faults happen one at a time, and each outcome is checked: see [`crate::scenario`].
     pub is_scenario: bool,
     /// Whether it has [observers](Self::with_observers).
     pub observers: bool,
-    /// What is broken on purpose in all that is simulated.
+    /// The deliberate bug that is planted in the simulated code.
     #[cfg(feature = "mutants")]
     pub bug: Option<esker_mutants::Bug>,
 }
@@ -172,15 +174,16 @@ pub struct Plan {
 impl Plan {
     /// How far two wall clocks may be apart.
     pub fn skew(&self) -> Duration {
-        /// What the drift of two clocks adds.
+        /// The skew that clock drift can add.
         const DRIFT_MS: u64 = 1_500;
         let is_set = |(_, fault): &(u64, Fault)| matches!(fault, Fault::StepClock { .. });
         let step = if self.faults.iter().any(is_set) { MAX_STEP_MS.unsigned_abs() } else { 0 };
         Duration::from_millis(2 * step + DRIFT_MS)
     }
 
-    /// How much longer than its time to live a value may last, besides the skew. Its expiry is rounded up to a
-    /// whole second, and a store's time lacks its pauses until placement next tells it the time.
+    /// How long a value may outlast its time to live, in addition to the skew. Its expiry is
+    /// rounded up to a whole second, and a frozen store's time lags until placement next sends the
+    /// time.
     pub fn expiry_delay(&self) -> Duration {
         let frozen_ms = |(_, fault): &(u64, Fault)| match fault {
             Fault::Freeze { ms, .. } => *ms,
@@ -189,7 +192,7 @@ impl Plan {
         Duration::from_millis(1_000 + self.faults.iter().map(frozen_ms).sum::<u64>())
     }
 
-    /// Whether a disk may be lost, so that no region may do with two voters.
+    /// Whether the plan loses a disk. If so, no region may shrink to two voters.
     pub fn loses_disks(&self) -> bool {
         self.faults.iter().any(|(_, fault)| matches!(fault, Fault::LoseDisk { .. }))
     }
@@ -229,14 +232,14 @@ impl Plan {
             stores,
             positions,
             workloads: Vec::new(),
-            // A region that is split because of its size moves leaders, too.
+            // The default sizes prevent splits by size, which would also move leaders.
             limits: Limits {
                 dedup_capacity: 200,
                 sizes: RegionSizes::default(),
                 load: HOT_REGION_LIMITS,
             },
             programs: 2,
-            // A message that is lost may cost an election, whoever gets a fault.
+            // A lost message could cause an election that has nothing to do with the fault.
             quality: Quality { delay_ms: rng.random_range(1..15), loss_percent: 0 },
             actors: actors.into_iter().enumerate().collect(),
             faults: faults.collect(),
@@ -248,11 +251,11 @@ impl Plan {
         }
     }
 
-    /// One store after another gets a fault, each in another way, and nothing else happens.
+    /// A plan in which each store in turn gets a different fault, and nothing else happens.
     fn store_fault_scenarios(seed: u64) -> Plan {
-        /// Between two of them, so that the cluster is healthy again.
+        /// The time between two faults, in which the cluster becomes healthy again.
         const FAULT_INTERVAL_MS: u64 = 5_000;
-        /// Longer than it takes to see what comes of it. Then it ends.
+        /// Longer than the scenario takes. The scenario ends the fault itself.
         const FAULT_MS: u64 = 10_000;
         let rng = &mut ChaCha8Rng::seed_from_u64(seed);
         let stores = 3;
@@ -264,26 +267,27 @@ impl Plan {
             Fault::Flood { host: hosts[1], ms: FAULT_MS },
         ];
         faults.shuffle(rng);
-        // Last: when the disk is well again, placement moves leaders back to its store.
+        // This fault comes last, because placement moves leaders back to the store when its disk
+        // recovers.
         faults.push(Fault::StallDisk { host: hosts[2], ms: FAULT_MS });
-        // The hot region stays whole: to split it would move leaders.
+        // A single hot key causes no split, which would move leaders.
         let mut plan = Plan::fault_free(seed, rng, stores, positions, HotKeys::OneKey);
         let due = (1..).map(|number| number * FAULT_INTERVAL_MS);
         plan.faults.extend(due.zip(faults));
         plan
     }
 
-    /// Faults that need an operator happen, one thing after another.
+    /// A plan with faults that need an operator, one after another.
     fn recovery_scenarios(seed: u64) -> Plan {
         const BEGIN_MS: u64 = 5_000;
-        /// Three are left when two are lost.
+        /// Three stores remain after two are lost.
         const STORES: u32 = 5;
         let rng = &mut ChaCha8Rng::seed_from_u64(seed);
         let positions = rng.random_range(8..=16);
         let at: [usize; 4] = std::array::from_fn(|_| rng.random_range(0..positions));
         let choices: [usize; 2] = std::array::from_fn(|_| rng.random_range(1..1_000));
         let scenarios = [
-            // The leader's.
+            // Choice 0 alters the leader's replica.
             Fault::AlterReplica { position: at[0], choice: 0 },
             Fault::AlterReplica { position: at[1], choice: choices[0] },
             Fault::FillLeader { position: at[2] },
@@ -295,10 +299,10 @@ impl Plan {
         plan
     }
 
-    /// The placement driver's leader is put to the test, in one way after another.
+    /// A plan in which placement's leader gets several faults, one after another.
     fn failover_scenarios(seed: u64) -> Plan {
         const BEGIN_MS: u64 = 5_000;
-        /// Faults of the leader in one plan. Each takes the longer part of a minute at most.
+        /// The number of leader faults in one plan. Each takes less than a minute.
         const LEADER_FAULTS: usize = 4;
         const HOUR_MS: i64 = 3_600_000;
         const YEARS_MS: i64 = 30 * 365 * 24 * HOUR_MS;
@@ -333,14 +337,14 @@ impl Plan {
     fn mixed_faults(seed: u64) -> Plan {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed);
         let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|_| rng.random_bool(0.55)).collect();
-        // Replicas that move need somewhere to go.
+        // Moving or replacing a replica needs a spare store.
         let moves = kinds.iter().any(|kind| matches!(kind, Kind::Replicas | Kind::LostDisks));
         let stores = rng.random_range(if moves { 4 } else { 3 }..=5);
         let members = if rng.random_bool(0.5) { 3 } else { 1 };
         let positions = rng.random_range(8..=16);
         let dedup_capacity = [3, 20, 200, 1_000][rng.random_range(0..4)];
         let quality = quality(rng, false);
-        // Each of most of them, and some twice.
+        // Most of the basic actors, and some of them twice.
         let mut actors: Vec<Actor> =
             Actor::ALL.into_iter().filter(|_| rng.random_bool(0.85)).collect();
         actors.extend([Actor::Put, Actor::Get, Actor::Oracle]);
@@ -370,7 +374,7 @@ impl Plan {
             #[cfg(feature = "mutants")]
             bug: None,
         };
-        // Something to move before the faults begin.
+        // Split early, so that there are several regions when the faults begin.
         for at in [1_500, 2_000] {
             let position = rng.random_range(0..positions);
             plan.faults.push((at, Fault::Split { position }));
@@ -397,8 +401,8 @@ impl Plan {
         plan
     }
 
-    /// Adds merges to half of the plans. They are drawn by themselves: the rest of each plan is as it was
-    /// before there were any.
+    /// Adds merges to half of the plans. This and each of the following steps has its own random
+    /// generator, so adding a step leaves the rest of a seed's plan unchanged.
     fn merge(&mut self, seed: u64) {
         let rng = &mut ChaCha8Rng::seed_from_u64(!seed);
         if rng.random_bool(0.5) {
@@ -411,7 +415,7 @@ impl Plan {
         }
     }
 
-    /// The same for replicas that placement is to move, where there is a store for them.
+    /// Adds replica moves to half of the plans that have a spare store.
     fn move_replicas(&mut self, seed: u64) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x307e5);
         if self.stores < 4 || rng.random_bool(0.5) {
@@ -425,7 +429,7 @@ impl Plan {
         }
     }
 
-    /// Adds witnesses to a third of the plans, drawn by themselves like the merges.
+    /// Adds witnesses to a third of the plans.
     fn place_witnesses(&mut self, seed: u64) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed.rotate_left(32) ^ 0x317);
         if !rng.random_bool(1.0 / 3.0) {
@@ -439,7 +443,7 @@ impl Plan {
         }
     }
 
-    /// The same for processes that are paused, in half of the plans.
+    /// Adds process pauses to half of the plans.
     fn suspend(&mut self, seed: u64) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x5709);
         if rng.random_bool(0.5) {
@@ -466,7 +470,7 @@ impl Plan {
         }
     }
 
-    /// The same for full disks, in a third.
+    /// Adds full disks to a third of the plans.
     fn fill_disks(&mut self, seed: u64) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0xf011);
         if !rng.random_bool(1.0 / 3.0) {
@@ -480,10 +484,10 @@ impl Plan {
         }
     }
 
-    /// The same for corrupt WALs, in most of the plans in which no region comes down to two voters. A
-    /// store is then as good as lost, and the cluster tolerates one such at a time.
+    /// Adds corrupt WALs to most of the plans in which no region shrinks to two voters. A store
+    /// with a corrupt WAL is as good as lost, and the cluster tolerates only one loss at a time.
     fn corrupt_wals(&mut self, seed: u64) {
-        /// Where disks are lost too, the corruption comes in so many last milliseconds.
+        /// In plans that also lose disks, the corruption comes this close to the end.
         const LATE_MS: u64 = 3_000;
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x3a1);
         let removes = |(_, fault): &(u64, Fault)| matches!(fault, Fault::RemoveReplica { .. });
@@ -502,7 +506,7 @@ impl Plan {
         }
     }
 
-    /// The same for comparisons of replicas, in half.
+    /// Adds consistency checks to half of the plans.
     fn check(&mut self, seed: u64) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0xc4ec);
         if rng.random_bool(0.5) {
@@ -515,7 +519,7 @@ impl Plan {
         }
     }
 
-    /// Adds a hot-key client to a third of the plans, drawn by itself like the merges.
+    /// Adds a hot-key client to a third of the plans.
     fn add_hot_keys(&mut self, seed: u64) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0xc20d);
         if !rng.random_bool(1.0 / 3.0) {
@@ -527,8 +531,7 @@ impl Plan {
         self.actors.push((self.actors.len(), Actor::HotKeys(hot_keys)));
     }
 
-    /// The same without some of the faults and actors, by their numbers. The others do what they
-    /// did.
+    /// Removes the faults and actors with these numbers. The others keep their behaviour.
     pub fn without(mut self, faults: &BTreeSet<usize>, actors: &BTreeSet<usize>) -> Plan {
         let mut numbered = self.faults.drain(..).enumerate().collect::<Vec<_>>();
         numbered.retain(|(number, _)| !faults.contains(number));
@@ -537,7 +540,7 @@ impl Plan {
         self
     }
 
-    /// A store; sometimes the next one to be added, if it was.
+    /// Picks a random store. Sometimes it is the first added store, which may not exist.
     fn store(&self, rng: &mut ChaCha8Rng) -> Host {
         let added = u32::from(rng.random_bool(0.1));
         Host::store(rng.random_range(0..self.stores) + added)
@@ -548,7 +551,7 @@ impl Plan {
         actor as u32 % self.programs
     }
 
-    /// Any machine, or a client's.
+    /// Picks a random machine, or sometimes a client's host.
     fn any_host(&self, rng: &mut ChaCha8Rng) -> Host {
         if rng.random_bool(0.2) {
             Host::client(rng.random_range(0..self.programs))
@@ -557,7 +560,7 @@ impl Plan {
         }
     }
 
-    /// Any machine, mostly a store's.
+    /// Picks a random machine, usually a store.
     fn host(&self, rng: &mut ChaCha8Rng) -> Host {
         if rng.random_bool(0.75) {
             self.store(rng)
@@ -581,7 +584,7 @@ impl Plan {
                     Fault::Crash { host, crash, down_ms }
                 })
             }
-            // Each costs a start of every machine.
+            // Blackouts are kept rare, because each one restarts every machine.
             Kind::Blackouts => {
                 if rng.random_bool(0.3) {
                     now(Fault::Blackout { down_ms: rng.random_range(50..1_000) })
@@ -635,7 +638,7 @@ impl Plan {
     }
 }
 
-/// As often within the last record or two as farther from the end.
+/// Picks a WAL fault. Half of them hit the last record or two, and half reach farther back.
 fn wal_fault(rng: &mut ChaCha8Rng) -> WalFault {
     let reach = if rng.random_bool(0.5) { 200 } else { 50_000 };
     match rng.random_range(0..3) {

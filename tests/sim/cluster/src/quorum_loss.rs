@@ -1,10 +1,10 @@
 //! The quorum-loss scenario: all stores of a region but one are lost permanently, and an operator
 //! runs unsafe recovery.
 //!
-//! Acknowledged writes may be lost with them: those that no store has that is left. Nothing else may be.
-//! So the logs of the lost stores are read at the moment of the loss, and compared with what the others
-//! have when the operator begins. The [`history`](crate::history) of each key is told which of its writes
-//! are gone. Nobody deletes anything shortly before: so each value says which write it is.
+//! Only the acknowledged writes that no surviving store has may be lost. To find them, the scenario
+//! reads the lost stores' logs at the moment of the loss, and compares them with the survivors'
+//! logs when the recovery begins. It records the lost writes in each key's
+//! [`history`](crate::history). No client deletes in this plan, so each value identifies its write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,33 +28,35 @@ use crate::operator::connect;
 use crate::scenario;
 use crate::world::{Environment, World};
 
-/// Where the operator sits, and who reads the keys afterwards.
+/// The hosts of the operator, and of the client that reads the keys afterwards.
 const OPERATOR: Host = Host(CLIENTS + 95);
 const READER: Host = Host(CLIENTS + 96);
-/// How long the store that is left does not hear the others before: less than an election timeout.
+/// How long the survivor is partitioned from the others before the loss: less than an election
+/// timeout.
 const PARTITION_TIME: Duration = Duration::from_millis(600);
-/// Until placement takes the stores for dead. Nothing of theirs is in flight any more then.
+/// How long it takes until placement considers the stores down. By then none of their messages is
+/// in flight.
 const DOWN_DETECTION_TIME: Duration = Duration::from_secs(11);
 /// How long the recovery may take, and the pause between two attempts.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a key may take to be served then.
+/// How long a key may take to be served after the recovery.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long clients go on after that.
+/// How long the clients keep writing after that.
 const EXTRA_LOAD_TIME: Duration = Duration::from_secs(3);
 
-/// What an entry writes: keys, and their new values.
+/// The keys that a log entry writes, with their new values.
 type Writes = Vec<(Bytes, Value)>;
 
 /// The log of one region on one store.
 struct Log {
-    /// Up to here it is forgotten, and was committed.
+    /// The entries up to this index were committed, and have been truncated.
     truncated: LogIndex,
     last: (Term, LogIndex),
     entries: BTreeMap<LogIndex, (Term, Writes)>,
 }
 
-/// Loses all stores of the region at a position but one, and follows the recovery.
+/// Loses all but one of the stores of the region at `position`, and checks the recovery.
 pub async fn recover(world: &mut World, position: usize, choice: usize) {
     let env = world.env.clone();
     if !scenario::await_healthy(world).await {
@@ -101,7 +103,7 @@ pub async fn recover(world: &mut World, position: usize, choice: usize) {
     world.drive(sleep(EXTRA_LOAD_TIME)).await;
 }
 
-/// Does what `esker region recover` does, as often as it takes.
+/// Does what `esker region recover` does, and retries until no region is left to recover.
 async fn operate(env: &Environment, lost: &[StoreId]) -> Result<(), String> {
     let admin = AdminClient::new(connect(env, OPERATOR).await);
     let until = Instant::now() + RECOVERY_TIMEOUT;
@@ -147,7 +149,7 @@ async fn read_all(env: &Environment) {
     }
 }
 
-/// The logs of some machines' regions.
+/// Reads the logs of all regions on the selected machines.
 fn logs(
     world: &World,
     is_meant: impl Fn(Host) -> bool,
@@ -194,8 +196,8 @@ fn writes(payload: Payload) -> Writes {
     written.collect()
 }
 
-/// The writes that nobody has any more, of regions whose majority was on the `lost` stores. Of what
-/// remains of such a region, the log that ends last counts.
+/// The writes that no store has any more, in regions whose majority was on the `lost` stores. Of a
+/// region's surviving logs, the most up-to-date one counts.
 fn missing(
     world: &World,
     lost: &BTreeMap<StoreId, Host>,
@@ -203,7 +205,7 @@ fn missing(
 ) -> Result<BTreeMap<Bytes, BTreeSet<Value>>, String> {
     let left = logs(world, |_| true)?;
     let entries = left.values().flatten().flat_map(|log| log.entries.values());
-    // A write that was sent again may be in two regions' logs.
+    // A retried write may be in the logs of two regions.
     let known: BTreeSet<Value> =
         entries.flat_map(|(_, writes)| writes.iter().map(|(_, value)| *value)).collect();
     let mut missing: BTreeMap<Bytes, BTreeSet<Value>> = BTreeMap::new();

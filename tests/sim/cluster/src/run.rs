@@ -33,23 +33,23 @@ const CLEANUP_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The stack of a simulation's thread. Unoptimised builds poll futures with frames that overflow the default 2 MiB.
 const STACK_BYTES: usize = 32 << 20;
 
-/// What became of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     pub violation: Option<Violation>,
-    /// The same for the same events.
+    /// The hash of the trace.
     pub hash: u64,
-    /// Operations on keys.
+    /// The number of operations on raw keys.
     pub operations: usize,
-    /// How often what the simulation is made of took effect.
+    /// How often each kind of event happened.
     pub counts: Counts,
-    /// From the end of the faults until the cluster had converged.
+    /// The time from the end of the faults until the cluster had converged.
     pub converged_after: Duration,
 }
 
-/// Simulates what is planned, on a thread of its own. `prints_trace` prints what happens.
+/// Simulates a plan on a new thread. With `prints_trace`, it prints the trace.
 ///
-/// Only the first run of a process is one that replays: see [`crate::runner`].
+/// Only the first run in a process is deterministic: see [`crate::runner`].
 pub fn run(plan: &Plan, prints_trace: bool) -> Outcome {
     let plan = plan.clone();
     let simulating = std::thread::Builder::new()
@@ -94,8 +94,8 @@ fn simulate(plan: &Plan, prints_trace: bool) -> Outcome {
     outcome
 }
 
-/// Where the machines' files are: in memory where the system has such a place, because making many
-/// small files costs a disk more time than everything else together.
+/// The directory for the machines' files. It is in memory if possible, because on a disk, creating
+/// many small files takes longer than the rest of the simulation.
 fn disks() -> std::path::PathBuf {
     let memory = std::path::PathBuf::from("/dev/shm");
     if memory.is_dir() { memory } else { std::env::temp_dir() }
@@ -161,9 +161,9 @@ async fn execute(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usi
     if regions.is_some() {
         journal.trace("settle", format_args!("converged after {converged_after:?}"));
         serve(&mut world, journal, SERVE_TIMEOUT).await;
-        // Before it restarts the stores, which empties the directory of snapshots.
+        // This must precede the restart below, which empties the snapshot directories.
         await_snapshot_cleanup(&mut world, journal).await;
-        // Whatever was acknowledged is on the disks.
+        // Every acknowledged write must survive a power loss.
         world.env.journal.trace("settle", "all lose power once more");
         world.black_out(Duration::from_millis(100));
         if converge(&mut world, journal).await.is_some() {
@@ -171,7 +171,7 @@ async fn execute(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usi
             transactions::conclude(&mut world).await;
         }
     }
-    // The replicas apply what was just written, and what was removed goes.
+    // Wait until the replicas have applied the last writes, and removed data has been cleaned up.
     let mut regions = None;
     let until = Instant::now() + CONVERGENCE_TIMEOUT;
     while !is_broken(journal) {
@@ -214,7 +214,7 @@ async fn execute(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usi
     (operations, converged_after)
 }
 
-/// Waits until the cluster has converged and placement knows it as it is.
+/// Waits until the cluster has converged, and placement's map matches it.
 async fn converge(world: &mut World, journal: &Journal) -> Option<settle::Regions> {
     let env = world.env.clone();
     let host = Host(CLIENTS + 91);
@@ -256,7 +256,7 @@ async fn converge(world: &mut World, journal: &Journal) -> Option<settle::Region
     None
 }
 
-/// The files of snapshots go when these are installed or not wanted.
+/// Waits until the stores have deleted the files of all installed or rejected snapshots.
 async fn await_snapshot_cleanup(world: &mut World, journal: &Journal) {
     let until = Instant::now() + CONVERGENCE_TIMEOUT;
     while let Err(what) = settle::has_no_files_of_snapshots(world) {
@@ -268,7 +268,7 @@ async fn await_snapshot_cleanup(world: &mut World, journal: &Journal) {
     }
 }
 
-/// Every key can be read and written within this time.
+/// Checks that every key can be read and written within `max_wait`.
 pub async fn serve(world: &mut World, journal: &Journal, max_wait: Duration) {
     let env = world.env.clone();
     let history = env.history.clone();
@@ -312,8 +312,8 @@ pub async fn serve(world: &mut World, journal: &Journal, max_wait: Duration) {
     world.drive(serving).await;
 }
 
-/// Reads every key that was ever written, also under names that are no longer in use, one by one
-/// and all at once.
+/// Reads every key that was ever written, including retired ones: first one by one, and then with
+/// one scan.
 async fn read_all(world: &mut World, journal: &Journal) {
     let env = world.env.clone();
     let history = env.history.clone();

@@ -1,9 +1,9 @@
 //! The runner, which executes many seeds in parallel, each in a process of its own, and collects
 //! their reports.
 //!
-//! A process and not a thread: the runtime's choices depend on how many runtimes the process had
-//! before, and a run must not depend on other runs. It also keeps a run that never ends, or takes
-//! its process with it, from ending the others.
+//! Each run needs a process and not just a thread, because tokio's choices depend on how many
+//! runtimes the process has created before. A process also keeps a run that hangs or crashes from
+//! affecting the others.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,20 +18,20 @@ use crate::journal::{Counts, Violation};
 use crate::plan::Plan;
 use crate::run::Outcome;
 
-/// How long one run may take by the clock on the wall: some thirty times what the longest take.
+/// How long one run may take in real time: about thirty times as long as the slowest ones take.
 const RUN_TIMEOUT: Duration = Duration::from_secs(180);
 /// The interval at which a run's process is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The invariant that a run violates which takes its process with it, or never ends.
+/// The invariant that a run violates if its process crashes or hangs.
 const RUN_ENDS: &str = "a run ends";
 
-/// Which part of a plan is run: what its seed decides, without what shrinking has omitted.
+/// The parts of a seed's plan that shrinking has left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Omissions {
-    /// Faults that do not happen, by their indexes in the plan.
+    /// The faults to leave out, by their indexes in the plan.
     pub faults: BTreeSet<usize>,
-    /// Actors that do not act.
+    /// The actors to leave out, by their numbers.
     pub actors: BTreeSet<usize>,
 }
 
@@ -42,11 +42,11 @@ pub struct Job {
     pub omissions: Omissions,
     /// See [`Plan::with_observers`].
     pub observers: bool,
-    /// A mistake to make on purpose, by its name.
+    /// The name of a deliberate bug to plant.
     pub bug: Option<String>,
 }
 
-/// What a run's process said.
+/// The result that a run's process reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     pub seed: u64,
@@ -62,7 +62,7 @@ impl Job {
         Job { seed, omissions: Omissions::default(), observers: false, bug: None }
     }
 
-    /// The same with observers.
+    /// A job for this seed, with observers.
     pub fn observed(seed: u64) -> Job {
         Job { observers: true, ..Job::of(seed) }
     }
@@ -73,10 +73,10 @@ impl Job {
         if self.observers { plan.with_observers() } else { plan }
     }
 
-    /// What is run.
+    /// The plan to run, with the omissions and the bug applied.
     ///
     /// # Errors
-    /// When this build knows no such mistake.
+    /// When this build does not have the deliberate bug.
     pub fn plan(&self) -> Result<Plan, String> {
         let plan = self.whole_plan().without(&self.omissions.faults, &self.omissions.actors);
         let Some(name) = &self.bug else { return Ok(plan) };
@@ -87,7 +87,7 @@ impl Job {
         Err(format!("this build has no deliberate bug {name}"))
     }
 
-    /// The arguments by which the program runs it.
+    /// The command-line arguments that run this job.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec!["--seed".to_owned(), self.seed.to_string()];
         let lists = [
@@ -109,10 +109,10 @@ impl Job {
         arguments
     }
 
-    /// Runs it in a process of its own, with `program`, and waits for the end.
+    /// Runs the job in a new process of `program`, and waits for its report.
     ///
     /// # Errors
-    /// When there is no process.
+    /// When the process cannot be started.
     pub fn run(&self, program: &Path) -> io::Result<Report> {
         let mut child = Command::new(program)
             .args(self.arguments())
@@ -163,7 +163,7 @@ impl Job {
 }
 
 impl fmt::Display for Report {
-    /// What `Report::parse` reads.
+    /// Writes the form that `Report::parse` reads.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Report { seed, hash, operations, converged_ms, counts, violation } = self;
         writeln!(f, "report {seed} {hash} {operations} {converged_ms}")?;
@@ -217,7 +217,7 @@ impl Report {
     }
 }
 
-/// What many runs came to.
+/// The totals of many runs.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     pub runs: u64,
@@ -227,24 +227,24 @@ pub struct Summary {
     pub counts: Counts,
 }
 
-/// Runs on all cores.
+/// Runs jobs in parallel.
 pub struct Runner {
-    /// The program that a run's process is.
+    /// The simulator's executable.
     pub program: PathBuf,
     pub threads: usize,
-    /// Goes on when an invariant was violated, and says so each time.
+    /// Whether to print each violation and continue, instead of stopping at the first.
     pub keep_going: bool,
 }
 
 impl Runner {
-    /// One run for each core at a time.
+    /// Creates a runner with one thread for each core.
     pub fn new(program: PathBuf) -> Runner {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         Runner { program, threads, keep_going: false }
     }
 
-    /// Runs the jobs in their order, until one violates an invariant: its report then is the error.
-    /// `progress` is called with the number of those that are done.
+    /// Runs the jobs in order, until one violates an invariant. `progress` is called with the
+    /// number of finished jobs.
     ///
     /// # Errors
     /// The first report of a violation, or why a process could not be started.

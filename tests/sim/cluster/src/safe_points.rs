@@ -1,9 +1,9 @@
 //! The invariant of garbage collection: no safe point is in the future, and none that stores act on passes
 //! the commit of a transaction that still has a lock.
 //!
-//! A careless client ([`Careless`]) provokes both. It commits primaries, abandons their secondaries where no
-//! reader resolves them, and moves the safe point without resolving anything, or ahead of time. [`audit`] runs
-//! after each of its turns and at the end of every seed.
+//! A careless client ([`Careless`]) tries to violate both parts. It commits primaries, abandons
+//! their secondaries where no reader resolves them, and then moves the safe point without resolving
+//! locks, or into the future. [`audit`] runs after each of its turns and at the end of every run.
 
 use std::time::Duration;
 
@@ -23,15 +23,15 @@ pub const LIFE_TIME: Duration = Duration::from_secs(6);
 const LOCK_TTL_MS: u64 = 600;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A client that leaves everything to the cluster.
+/// A client that never resolves its locks, and relies on the cluster's safeguards.
 pub struct Careless<'a> {
     pub client: TxnClient,
     pub env: &'a Environment,
 }
 
 impl Careless<'_> {
-    /// Abandons one transaction, and moves the safe point past it after `pause`. Also asks for a safe
-    /// point that is `ahead` of time.
+    /// Abandons one transaction, and moves the safe point past it after `pause`. Then requests a
+    /// safe point that lies `ahead` in the future.
     pub async fn act(
         &self,
         pause: impl Future<Output = ()>,
@@ -43,7 +43,7 @@ impl Careless<'_> {
         if let Some(abandoned) = self.abandon(&primary).await {
             self.env.transactions.lock().abandoned.push(abandoned);
         }
-        // Now the primary's commit record is garbage.
+        // This write makes the primary's commit record garbage.
         self.client.put(primary, "later").await?;
         let point = self.client.timestamp().await?;
         pause.await;
@@ -57,13 +57,14 @@ impl Careless<'_> {
             Err(ClientError::PlacementRefused { .. }) => {
                 journal.count("future safe points refused")
             }
-            // Its time may have come meanwhile. The audit decides.
+            // That time may have come by now, so acceptance is no violation. The audit decides.
             _ => self.env.transactions.lock().record_safe_point(future),
         }
         Ok(())
     }
 
-    /// Commits the primary of two keys. Returns the other key and the commit, if that was acknowledged.
+    /// Prewrites two keys and commits only the primary. Returns the secondary key and the commit
+    /// timestamp, if the commit was acknowledged.
     async fn abandon(&self, primary: &Bytes) -> Option<(Bytes, Timestamp)> {
         let start = self.client.timestamp().await.ok()?;
         let secondary = Bytes::from(format!("{PREFIX}~secondary/{}", start.0));
@@ -120,8 +121,8 @@ async fn send<R: Into<Request>>(
     tokio::time::timeout(REQUEST_TIMEOUT, asked).await.ok()?.ok()
 }
 
-/// Checks the invariant for the safe points of this moment. It resolves no lock. With `is_final`, all
-/// locks have been resolved, and every abandoned secondary must be committed.
+/// Checks the invariant for the current safe points, without resolving any lock. `is_final` means
+/// that all locks have been resolved, so every abandoned secondary must be committed.
 pub async fn audit(
     client: &TxnClient,
     env: &Environment,

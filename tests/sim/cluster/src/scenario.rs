@@ -12,14 +12,14 @@ use crate::settle::REPLICAS;
 use crate::world::World;
 use crate::{corruption, fault_isolation, full_disk, placement_failover, quorum_loss};
 
-/// How long a cluster may take to be whole again after the last thing that happened.
+/// How long a cluster may take to become healthy after the previous fault.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Entries that a replica may have yet to apply while clients write.
+/// How many entries a healthy replica may lag behind while clients write.
 const MAX_APPLY_LAG: u64 = 20;
 
-/// Has it happen, and returns when it is over.
+/// Injects the fault, checks its outcome, and returns when it is over.
 pub async fn run_scenario(world: &mut World, fault: Fault) {
     match fault {
         Fault::StallDisk { .. } | Fault::StallApply { .. } | Fault::Flood { .. } => {
@@ -37,8 +37,8 @@ pub async fn run_scenario(world: &mut World, fault: Fault) {
     }
 }
 
-/// Waits until every region has a leader and all its replicas, and these have what it has. Returns false
-/// if that takes too long, which is a violation.
+/// Waits until every region has a leader and a full set of replicas that have caught up. After a
+/// timeout, it reports a violation and returns `false`.
 pub async fn await_healthy(world: &mut World) -> bool {
     let until = Instant::now() + HEALTH_TIMEOUT;
     loop {
@@ -52,7 +52,7 @@ pub async fn await_healthy(world: &mut World) -> bool {
     }
 }
 
-/// What is missing.
+/// Returns the first reason why the cluster is not healthy.
 fn check_health(world: &World) -> Result<(), String> {
     let (leader_terms, regions) = (world.env.leaders.lock().newest(), world.regions());
     if regions.is_empty() {

@@ -16,10 +16,10 @@ use crate::world::World;
 /// How many replicas placement gives each region.
 pub const REPLICAS: usize = 3;
 
-/// The regions of a converged cluster, by where they begin.
+/// The regions of a converged cluster, sorted by start key.
 pub type Regions = Vec<Arc<Region>>;
 
-/// Whether the cluster has converged: its regions, or what is still in motion.
+/// Returns the regions if the cluster has converged, or else the first reason why it has not.
 pub fn converged_regions(world: &World) -> Result<Regions, String> {
     if let Some(down) = world.machines.values().find(|machine| machine.on().is_none()) {
         return Err(format!("{} is down", down.host));
@@ -39,7 +39,7 @@ pub fn converged_regions(world: &World) -> Result<Regions, String> {
     Ok(regions)
 }
 
-/// Each key belongs to exactly one region.
+/// Checks that each key belongs to exactly one region.
 fn tile(regions: &[Arc<Region>]) -> Result<(), String> {
     let mut reached = Some(bytes::Bytes::new());
     for region in regions {
@@ -92,7 +92,7 @@ fn has_settled(
     }
 }
 
-/// Whether placement's map of the regions is the stores'.
+/// Checks that placement's map has exactly the regions that the stores have.
 pub fn agrees(regions: &Regions, known: &[RegionInfo]) -> Result<(), String> {
     let show = |region: &Region| {
         format!("{} [{}] {}", region.id, short(region.range.start()), region.epoch)
@@ -110,8 +110,8 @@ pub fn agrees(regions: &Regions, known: &[RegionInfo]) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether the replicas of each region are equal, byte for byte. A witness has no pairs and has no
-/// deduplication records.
+/// Checks that the replicas of each region are equal, byte for byte. A witness must have no pairs
+/// and no deduplication records.
 ///
 /// # Errors
 /// The first difference.
@@ -122,7 +122,8 @@ pub fn compare(world: &World, regions: &Regions) -> Result<(), String> {
             let kv = on.store.handle.engine();
             let said = |error: StoreError| format!("store {}: {error}", on.id);
             let content = content(kv, &region.range).map_err(said)?;
-            // Which writes it would recognise if they came again.
+            // The deduplication records decide which retried writes a replica recognises, so they
+            // must be equal too.
             let dedup = dedup_records(kv, region.id).map_err(said)?;
             if region.has_witness_on(on.id) {
                 if (content.len(), dedup.len()) != (0, 0) {
@@ -164,7 +165,7 @@ pub fn compare(world: &World, regions: &Regions) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether the stores hold nothing but their regions.
+/// Checks that the stores hold nothing but their own regions.
 ///
 /// # Errors
 /// The first thing that is left over.
@@ -174,8 +175,8 @@ pub fn is_clean(world: &World, regions: &Regions) -> Result<(), String> {
         leftovers(kv, &held).map_err(|what| format!("store {}: {what}", on.id))?;
         let mut groups = Vec::new();
         on.log.states(|group, _| groups.push(group)).map_err(|error| error.to_string())?;
-        // What a peer has promised that was never filled stays after its removal, because nobody
-        // tells it: it must not vote twice in a term should it be filled yet.
+        // A peer that never received data is not told of its removal, so its vote stays on disk.
+        // That is correct: it must not vote twice in a term if it is initialized later.
         groups.retain(|group| {
             let promised = state::raft_state(&on.log, RegionId(*group));
             !promised.is_ok_and(|state| state.is_some_and(|state| state.last == LogIndex(0)))
@@ -189,11 +190,11 @@ pub fn is_clean(world: &World, regions: &Regions) -> Result<(), String> {
     has_no_files_of_snapshots(world)
 }
 
-/// Whether no store keeps the files of a snapshot. A store that starts removes those that it finds,
-/// so this says something only about stores that have been up since they got snapshots.
+/// Checks that no store keeps snapshot files. A store deletes them when it starts, so the check is
+/// meaningful only for stores that have not restarted since they received snapshots.
 ///
 /// # Errors
-/// The first store that has some.
+/// The first store that has such files.
 pub fn has_no_files_of_snapshots(world: &World) -> Result<(), String> {
     for on in stores(world) {
         let waiting = std::fs::read_dir(on.data.snap()).map_or(0, Iterator::count);
@@ -212,7 +213,7 @@ fn held(regions: &Regions, store: StoreId) -> Vec<&Arc<Region>> {
     regions.iter().filter(|region| region.peer_on(store).is_some()).collect()
 }
 
-/// A family, a key in it, and its value.
+/// A column family, a key in it, and its value.
 type Pair = (Cf, Vec<u8>, Vec<u8>);
 
 /// All pairs of a range.
@@ -231,7 +232,7 @@ fn content(kv: &KvEngine, range: &KeyRange) -> Result<Vec<Pair>, StoreError> {
     Ok(pairs)
 }
 
-/// Data, and records of regions, that belong to no region of the store.
+/// Checks that the store has no data and no region records beyond those of the regions in `held`.
 fn leftovers(kv: &KvEngine, held: &[&Arc<Region>]) -> Result<(), String> {
     for (region, state) in state::region_states(kv).map_err(|error| error.to_string())? {
         let is_held = held.iter().any(|held| held.id == region);

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use crate::runner::{Job, Omissions, Report};
 
-/// Runs that are spent on shrinking one.
+/// The most runs that are spent on shrinking one failure.
 const MAX_ATTEMPTS: usize = 120;
 
-/// The shortest run that was found which violates the same invariant, and its report.
+/// Returns the smallest job that it finds to violate the same invariant, and that job's report.
 pub fn shrink(
     program: &Path,
     job: Job,
@@ -30,7 +30,8 @@ pub fn shrink(
         }
         is_same
     };
-    // Large chunks first, then smaller ones; once more while that still takes something away.
+    // Leave out large chunks first, then smaller ones. Repeat the last size while it still removes
+    // something.
     let mut chunk = faults.max(1).div_ceil(2);
     let mut left = MAX_ATTEMPTS;
     loop {

@@ -1,7 +1,7 @@
 //! The transactional workloads of a run: the positions of their keys, and their final checks.
 //!
-//! The workloads and the checkers are those of `esker_histories`. Plans in which data is lost on purpose
-//! have no transactions: nobody promises that one is whole when a part of it is lost.
+//! The workloads and the checkers come from `esker_histories`. Plans that lose data on purpose have
+//! no transactions, because atomicity is not promised when a part of a transaction is lost.
 
 use std::time::Duration;
 
@@ -20,13 +20,14 @@ use crate::safe_points;
 use crate::settle::Regions;
 use crate::world::{Environment, World};
 
-/// Who resolves the last locks.
+/// The host of the client that resolves the last locks.
 const HOST: Host = Host(CLIENTS + 99);
-/// How long a request may take then.
+/// How long each of its requests may take.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where operators split and what they move: each key as it is stored. The last one of a workload
-/// comes once more with something behind it. That is among its versions, where no region may end.
+/// The stored keys at which the operator splits and moves regions. Each workload's last key appears
+/// a second time with a suffix. That position lies among the key's versions, where no region may
+/// end.
 pub fn positions(workloads: &[Workload]) -> Vec<Bytes> {
     let mut positions = Vec::new();
     for workload in workloads {
@@ -44,7 +45,7 @@ pub async fn conclude(world: &mut World) {
         let client = KvClient::new(connect(&env, HOST).await, []).with_deadline(SERVE_TIMEOUT);
         let client = TxnClient::new(client);
         safe_points::audit(&client, &env, false).await?;
-        // Only the actors of transactions set it.
+        // Only transactional actors set the life time, so without it there were no transactions.
         if env.transactions.lock().gc_life_time.is_none() {
             return Ok(());
         }
@@ -77,7 +78,7 @@ pub fn inspect(world: &World, regions: &Regions) {
     }
 }
 
-/// Has the history checked, and counts what happened in it.
+/// Checks the history of transactions, and adds its event counts to the journal.
 pub fn check(env: &Environment) {
     let (history, journal) = (env.transactions.lock(), &env.journal);
     if let Err(violation) = check::all(&history) {

@@ -1,7 +1,8 @@
 //! Faults that lose or corrupt the synced tail of a log's WAL, and the audit of their outcome.
 //!
-//! [`LogAudit`] follows each machine's log in every run, whatever the faults. A store or a member
-//! never runs with less than it had synced, and none is taken for corrupt whose WAL was left alone.
+//! [`LogAudit`] follows each machine's log in every run, whatever the faults. A store or member
+//! must never run with less than it had synced, and must never be abandoned as corrupt if its WAL
+//! was left intact.
 
 use std::fs;
 use std::io;
@@ -11,22 +12,22 @@ use esker_model::StoreId;
 
 use crate::disk::written_bytes;
 
-/// What happens to the newest WAL file while its machine is down.
+/// A fault that hits the newest WAL file while its machine is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalFault {
-    /// So many bytes are truncated from its end.
+    /// This many bytes are truncated from its end.
     Shortened {
         bytes: usize,
     },
     Missing,
-    /// One bit flips, so many bits before its end.
+    /// One bit is flipped, this many bits before its end.
     BitFlipped {
         bits_from_end: usize,
     },
 }
 
 impl WalFault {
-    /// Does it to the log in `folder`. Positions before the file's beginning wrap around.
+    /// Applies the fault to the log in `folder`. Positions before the file's beginning wrap around.
     pub fn inflict(self, folder: &Path) -> io::Result<()> {
         let files = fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
         let mut files = files.collect::<io::Result<Vec<_>>>()?;
@@ -56,23 +57,24 @@ impl WalFault {
     }
 }
 
-/// What the simulation knows of one machine's log, apart from what is on its disk.
+/// The simulator's own record of one machine's log, independent of the disk.
 #[derive(Default)]
 pub struct LogAudit {
     /// The store or member that ran last, and how far it had synced its log.
     synced: Option<(StoreId, u64)>,
-    /// Whether a [`WalFault`] came since then.
+    /// Whether a [`WalFault`] has been inflicted since then.
     pub is_corrupt: bool,
 }
 
 impl LogAudit {
-    /// The store runs, and may have sent promises for all up to `sequence`.
+    /// Records that the running store has synced its log up to `sequence`, and may have
+    /// acknowledged that much.
     pub fn record(&mut self, store: StoreId, sequence: u64) {
         self.synced = Some((store, sequence));
     }
 
-    /// A store is about to speak, with a log that was recovered up to `sequence`. Returns whether it
-    /// takes the place of one with a corrupt WAL.
+    /// Checks a store that is about to run with a log recovered up to `sequence`. Returns whether
+    /// it replaces a store with a corrupt WAL.
     ///
     /// # Errors
     /// When it has lost synced writes, or replaces a store whose log was intact.

@@ -20,10 +20,10 @@ use crate::actors::hot_keys::HotKeys;
 use crate::journal::Journal;
 use crate::network::{Host, Network};
 
-/// What is on its way from one store to another.
+/// A packet in flight from one store to another.
 pub struct Packet {
     pub from: Host,
-    /// Which life of the sending machine it comes from.
+    /// The sending machine's start count when it sent the packet.
     pub life: u64,
     pub sender: StoreId,
     pub to: StoreId,
@@ -31,9 +31,9 @@ pub struct Packet {
 }
 
 pub enum PacketContent {
-    /// As gRPC carries it.
+    /// A Raft message in the form that gRPC carries.
     Message(RaftMessage),
-    /// As a peer stream carries it.
+    /// A Raft message in the form that a peer stream carries.
     Frame(FrameBuilder),
     Snapshot(RaftMessage, Box<RegionSnapshotSource>),
 }
@@ -50,7 +50,7 @@ pub fn read_frame(sent: &FrameBuilder) -> Frame {
     }
 }
 
-/// All that is on its way, by when it arrives.
+/// All packets in flight, ordered by arrival time.
 #[derive(Default)]
 pub struct Wire {
     packets: BTreeMap<(Instant, u64), Packet>,
@@ -58,20 +58,20 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// It arrives then.
+    /// Queues a packet to arrive at `at`.
     pub fn put(&mut self, at: Instant, packet: Packet) {
         self.sent += 1;
         self.packets.insert((at, self.sent), packet);
     }
 
-    /// What has arrived.
+    /// Removes and returns the packets that have arrived by `now`.
     pub fn due(&mut self, now: Instant) -> Vec<Packet> {
         let later = self.packets.split_off(&(now, u64::MAX));
         std::mem::replace(&mut self.packets, later).into_values().collect()
     }
 }
 
-/// Which store leads each region, by what the stores said.
+/// The stores that claim to lead each region.
 #[derive(Default)]
 pub struct Leaders(BTreeMap<RegionId, BTreeMap<Host, Term>>);
 
@@ -85,14 +85,14 @@ impl Leaders {
         }
     }
 
-    /// A host has ended.
+    /// Forgets the leaderships of a host that has stopped.
     pub fn end(&mut self, host: Host) {
         for leaders in self.0.values_mut() {
             leaders.remove(&host);
         }
     }
 
-    /// Of each region the newest leader, and its term.
+    /// The newest term and leader of each region.
     pub fn newest(&self) -> BTreeMap<RegionId, (Term, Host)> {
         let newest = |leaders: &BTreeMap<Host, Term>| {
             leaders.iter().map(|(host, term)| (*term, *host)).max()
@@ -100,7 +100,8 @@ impl Leaders {
         self.0.iter().filter_map(|(region, leaders)| Some((*region, newest(leaders)?))).collect()
     }
 
-    /// Those that lead a region: more than one while the older ones do not know better.
+    /// The hosts that claim to lead a region, newest first. There are several until deposed leaders
+    /// learn of it.
     pub fn of(&self, region: RegionId) -> Vec<Host> {
         let mut leaders: Vec<(Term, Host)> = self
             .0
@@ -120,7 +121,7 @@ pub struct SimulatedOutbox {
     pub report_sink: ReportSink,
     pub wire: Arc<Mutex<Wire>>,
     pub network: Network,
-    /// Where each store is.
+    /// The host of each store.
     pub hosts: Arc<Mutex<BTreeMap<StoreId, Host>>>,
     pub leaders: Arc<Mutex<Leaders>>,
     pub kv: KvEngine,
@@ -138,11 +139,11 @@ impl SimulatedOutbox {
         true
     }
 
-    /// Reads back what a message promises: a vote and an acknowledgement say that something is in
-    /// the log.
+    /// Checks that a vote or an acknowledgement is in the log before its message is sent.
     fn check_durability(&self, region: RegionId, message: &Message) {
         let broken = |what: String| {
-            // A peer that has left permanently may still say what it had promised before.
+            // A removed peer has deleted its log, but may still send messages that it queued
+            // before.
             if let Ok(Some(RegionState::Tombstone { peer, .. })) = region_state(&self.kv, region)
                 && peer == message.from
             {
@@ -200,7 +201,7 @@ impl Outbox for SimulatedOutbox {
             self.check_durability(message.address.region, &consensus.message);
         }
         let to = message.address.to.store;
-        // Every run has both forms, as a cluster has during an upgrade.
+        // Every run uses both forms, so that the receiver's code for each is tested.
         let content = if (self.store.0 ^ to.0 ^ self.life).is_multiple_of(4) {
             PacketContent::Message(message.into_wire())
         } else {
@@ -216,13 +217,15 @@ impl Outbox for SimulatedOutbox {
         let (to, region) = (message.address.to.store, message.address.region);
         self.journal.trace(self.host, format_args!("sends {to} a snapshot of region {region}"));
         self.journal.count("snapshots sent");
-        // One that is lost is reported by whoever waits for it: see the machine's deliveries.
+        // The sender learns the outcome from `Machine::snapshot_sent`, also if the snapshot is
+        // lost.
         let (from, life, sender) = (self.host, self.life, self.store);
         let there = self.hosts.lock().get(&to).copied();
         let delivery_delay = there.and_then(|there| self.network.delivery_delay(self.host, there));
         let content = PacketContent::Snapshot(message.into_wire(), Box::new(source));
         let packet = Packet { from, life, sender, to, content };
-        // A lost one arrives nowhere, late, so that its sender hears of it.
+        // A lost snapshot is addressed to no store and arrives late, so that its sender learns of
+        // the failure.
         let to = if delivery_delay.is_some() { packet.to } else { StoreId(0) };
         let delay = delivery_delay.unwrap_or(std::time::Duration::from_millis(500)) * 4;
         self.wire.lock().put(Instant::now() + delay, Packet { to, ..packet });

@@ -31,24 +31,25 @@ use crate::wire::{Leaders, PacketContent, Wire};
 /// How often the parts of the stores get a turn.
 pub const TICK: Duration = Duration::from_millis(5);
 
-/// What every machine and client has around it.
+/// The state that all machines and clients share.
 #[derive(Clone)]
 pub struct Environment {
     pub journal: Journal,
     pub network: Network,
     pub wire: Arc<Mutex<Wire>>,
     pub hosts: Arc<Mutex<BTreeMap<StoreId, Host>>>,
-    /// Of the regions of the data.
+    /// The leaders of the data regions.
     pub leaders: Arc<Mutex<Leaders>>,
-    /// Of the placement driver's own region.
+    /// The leader of the placement driver's own region.
     pub member_leaders: Arc<Mutex<Leaders>>,
-    /// Where the stores of this moment serve.
+    /// The services of the stores that currently respond.
     pub store_slots: Arc<Mutex<BTreeMap<Host, Arc<StoreSlot>>>>,
     /// The addresses of the placement driver's members.
     pub members: Vec<String>,
     pub history: Arc<Mutex<History>>,
     pub transactions: Arc<Mutex<esker_histories::History>>,
-    /// The directory that all disks are in; another one each time.
+    /// The directory that holds all disks. It differs between runs, so it must not appear in the
+    /// trace.
     pub root: PathBuf,
     /// Whether the plan has observers, whose services the machines then serve.
     pub observers: bool,
@@ -60,18 +61,19 @@ pub struct World {
     pub env: Environment,
     pub machines: BTreeMap<Host, Machine>,
     rng: ChaCha8Rng,
-    /// When the clocks began, also those of machines that come later.
+    /// The origin of all clocks, including those of machines that are added later.
     began: Instant,
     members: u32,
     stores: u32,
     limits: Limits,
-    /// The positions after those of raw keys.
+    /// The keys of the transactional positions, which follow the raw ones.
     further_positions: Vec<Bytes>,
-    /// How many voters a region has at least when an operator removes one.
+    /// The fewest voters that a region must have for the operator to remove one.
     least_voters: usize,
-    /// What is done to the cluster from outside.
+    /// Performs the plan's administrative actions.
     operator: crate::operator::Operator,
-    /// It happens as soon as the cluster can lose that store, which is then down for so long.
+    /// A WAL fault that waits until the cluster can afford to lose that store, and the store's
+    /// downtime.
     pending_wal_fault: Option<(Host, WalFault, Duration)>,
 }
 
@@ -96,7 +98,7 @@ impl World {
             backups: Arc::default(),
         };
         let operator = crate::operator::Operator::new(&env);
-        // A disk that is lost while a region comes down to two voters may take data with it.
+        // Losing a disk while a region has only two voters could lose data.
         let least_voters = if plan.loses_disks() { 4 } else { 3 };
         let mut world = World {
             env,
@@ -120,7 +122,8 @@ impl World {
         Ok(world)
     }
 
-    /// A machine for a placement member: an initial member by its number, or one that waits to be let in.
+    /// Adds a machine for a placement member: an initial member if it has a number, or else one
+    /// that waits to be added.
     pub fn add_member(&mut self, number: Option<u64>) -> std::io::Result<Host> {
         let host = Host::member(self.members);
         self.members += 1;
@@ -186,7 +189,7 @@ impl World {
             let waits = there.and_then(|there| self.env.network.suspended_until(there));
             let is_frozen = there.is_some_and(|there| self.machines[&there].clock.is_frozen());
             if let Some(until) = waits.filter(|_| !is_frozen) {
-                // The system of the receiver has it. Its process reads it when it goes on.
+                // The receiver's kernel buffers the packet until the process resumes.
                 self.env.wire.lock().put(until, packet);
                 continue;
             }
@@ -250,7 +253,7 @@ impl World {
         Some((*region).clone())
     }
 
-    /// A machine ends, and starts again after a while.
+    /// Crashes a machine, and starts it again after `down`.
     pub fn crash(&mut self, host: Host, crash: Crash, down: Duration) {
         if let Some(machine) = self.machines.get_mut(&host) {
             self.env.journal.count("crashes");
@@ -258,7 +261,7 @@ impl World {
         }
     }
 
-    /// A machine is lost permanently.
+    /// Removes a machine permanently.
     pub fn lose(&mut self, host: Host) {
         if let Some(machine) = self.machines.remove(&host) {
             machine.lose_permanently(&self.env);
@@ -267,7 +270,7 @@ impl World {
         self.env.hosts.lock().retain(|_, there| *there != host);
     }
 
-    /// All machines lose power.
+    /// Cuts the power of all machines.
     pub fn black_out(&mut self, down: Duration) {
         for machine in self.machines.values_mut() {
             machine.crash(&self.env, &mut self.rng, Crash::Power, down);
@@ -399,7 +402,7 @@ impl World {
                 match learner {
                     Some(learner) => Some(vec![PeerChange::AddVoter((*learner).into())]),
                     None if free.is_empty() => None,
-                    // Its id comes from placement.
+                    // The operator replaces id 0 with an id from placement.
                     None => {
                         let location =
                             PeerLocation { peer: PeerId(0), store: free[choice % free.len()] };
@@ -418,7 +421,7 @@ impl World {
                 let Some(region) = self.region_at(position) else { return };
                 let leaving = region.peers[choice % region.peers.len()];
                 if leaving.witness {
-                    // It cannot become a learner first.
+                    // A witness cannot be demoted to a learner, which a swap requires.
                     return;
                 }
                 let free = self.free_stores(&region);
@@ -435,7 +438,7 @@ impl World {
                 let store = *free.get(choice % free.len().max(1))?;
                 let leaving = match region.peers.iter().find(|peer| peer.witness) {
                     Some(witness) => PeerChange::Remove(witness.into()),
-                    // Placement removes it when it has no vote any more.
+                    // Placement removes the replica once it has been demoted.
                     None => {
                         let peer = region.peers[choice % region.peers.len()];
                         PeerChange::AddLearner(peer.into())
@@ -468,8 +471,8 @@ impl World {
         self.operator.change(region.id, changes);
     }
 
-    /// Whether everything that was acknowledged survives the loss of this disk: each region with a
-    /// replica there has two others that are whole and run.
+    /// Whether all acknowledged writes survive the loss of this disk: each region with a replica on
+    /// it has two other voters that run and are up to date.
     fn can_lose(&self, host: Host) -> bool {
         let Some(lost) = self.machines.get(&host).and_then(Machine::on).map(|on| on.id) else {
             return false;
@@ -502,7 +505,7 @@ impl World {
         })
     }
 
-    /// The faults are over.
+    /// Ends all faults, and starts the machines that are down.
     pub fn clear_faults(&mut self, plan: &Plan) {
         self.env.journal.trace("fault", "no more");
         self.pending_wal_fault = None;
@@ -591,7 +594,7 @@ impl World {
     }
 }
 
-/// Where the placement member on a machine is.
+/// The address of the placement member on `host`.
 pub fn member_address(host: Host) -> String {
     format!("{host}:2379")
 }

@@ -17,7 +17,7 @@ const SEEDS: u64 = 50;
 /// Seeds in which one fault happens at a time. Half of them have each of the two kinds of scenario.
 const SCENARIO_SEEDS: u64 = 6;
 
-/// The seeds of which one must find the bug.
+/// The seeds to try. At least one of them must find the bug.
 fn seeds_for(bug: Bug) -> Vec<u64> {
     match bug {
         Bug::ReplicateToFullDisk
@@ -35,7 +35,7 @@ fn needs_observers(bug: Bug) -> bool {
     matches!(bug, Bug::ResolvePastLocks | Bug::ExportPastLocks | Bug::ResumeWatchWithoutScan)
 }
 
-/// The violation that a seed ends in with this bug, or with none.
+/// Runs a seed with or without a bug, and returns its violation, if any.
 fn violation((seed, observers): (u64, bool), bug: Option<Bug>) -> Option<String> {
     const MAX_DETAIL_CHARS: usize = 120;
     let job = Job { observers, bug: bug.map(|bug| format!("{bug:?}")), ..Job::of(seed) };

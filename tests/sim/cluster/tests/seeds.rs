@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use esker_simulator::journal::Counts;
 use esker_simulator::runner::{Job, Runner};
 
-/// Seeds of the short test.
+/// The number of seeds in the short test.
 const SEEDS: u64 = 10;
-/// How often something takes effect at least, in a hundred seeds. A simulation in which it does not
-/// happen would find nothing wrong with it.
+/// The minimum count of each event in a hundred seeds. A simulation cannot find bugs in something
+/// that never happens in it.
 const IN_A_HUNDRED: [(&str, u64); 39] = [
     ("crashes", 200),
     ("power lost between two steps", 40),
@@ -54,8 +54,8 @@ const IN_A_HUNDRED: [(&str, u64); 39] = [
     ("future safe points refused", 5),
 ];
 
-/// Seeds of the short test with observers, and what takes effect in them. In seed 4 a watched leader has no
-/// lease after a failed transfer.
+/// The number of seeds in the short test with observers, and the events that must occur in them. In
+/// seed 4, a watched leader has no lease after a failed transfer.
 const OBSERVED_SEEDS: u64 = 5;
 const OBSERVED: [&str; 7] = [
     "backups restored",
@@ -114,14 +114,14 @@ fn run_observed(count: u64) {
     }
 }
 
-/// Returns how many seeds have run, and what took effect in them.
+/// Runs the seeds, and returns their number and their event counts.
 fn run(count: u64, job: fn(u64) -> Job) -> (u64, Counts) {
     let jobs: Vec<Job> = esker_testing::seeds(count).map(job).collect();
     let seeds = jobs.len() as u64;
     match Runner::new(program()).run(&jobs, |_| {}) {
         Ok(summary) => {
             println!("{summary:?}");
-            // Clients that get nothing done would see nothing wrong.
+            // Clients that complete no operations could not detect a violation.
             assert!(summary.operations > seeds * 500, "hardly anything was done: {summary:?}");
             (seeds, summary.counts)
         }
@@ -141,7 +141,7 @@ fn run(count: u64, job: fn(u64) -> Job) -> (u64, Counts) {
 
 #[test]
 fn a_seed_replays_word_for_word() {
-    // In the second, one thing happens at a time.
+    // Seed 12 is a scenario.
     replay([3, 12]);
 }
 

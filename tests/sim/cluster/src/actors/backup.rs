@@ -1,4 +1,4 @@
-//! Actors that back up and restore, and are killed now and then: see [`crate::backup`].
+//! Actors that back up and restore, and whose attempts are sometimes killed. See [`crate::backup`].
 
 use std::time::Duration;
 
@@ -19,20 +19,21 @@ use crate::backup::{
 use crate::history::Operation;
 use crate::plan::BackupTask;
 
-/// Backups of one run. Each is restored in the end.
+/// The most backups in one run. Each is restored at the end.
 const MAX_BACKUPS: usize = 8;
-/// Rehearsals of one run. The first ones get a region boundary among their keys.
+/// The most rehearsals in one run. The first few split a region among their keys.
 const MAX_REHEARSALS: u32 = 6;
 const SPLIT_REHEARSALS: u32 = 2;
-/// The keys of each kind that a rehearsal has.
+/// The number of raw keys, and of transactional keys, in a rehearsal.
 const REHEARSAL_KEYS: usize = 8;
-/// A store keeps a value of more than 2 KiB apart from its version.
+/// Long enough that a store keeps the value apart from its version record, which it does above 2
+/// KiB.
 const LONG_VALUE_BYTES: usize = 2_100;
 
-/// The share of attempts that are killed, and after how long at most.
+/// The fraction of attempts that are killed, and the longest time until the kill.
 const KILLED: f64 = 0.3;
 const MAX_KILLED_AFTER_MS: u64 = 400;
-/// How long a turn may take when the faults are over: twice the time to converge.
+/// How long a turn may take after the faults have ended: twice the convergence timeout.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const SCAN_PAIRS: u32 = 256;
@@ -48,7 +49,7 @@ fn options() -> CreateOptions {
 }
 
 impl Client<'_> {
-    /// One turn. One that the faults have held up must complete when they are over.
+    /// Runs one turn of the task. A turn that the faults have delayed must complete after they end.
     pub(super) async fn back_up(&mut self, task: BackupTask) {
         let mut stopped = self.work.stopped.clone();
         let turn = async {
@@ -87,7 +88,7 @@ impl Client<'_> {
         if self.rng.random_bool(KILLED) { killed_after } else { Duration::from_secs(3_600) }
     }
 
-    /// Runs the command until it has completed a backup.
+    /// Retries the backup until one attempt completes.
     async fn create(&mut self, location: &Location, options: &CreateOptions) -> Created {
         let (client, journal) = (self.txn(), self.work.env.journal.clone());
         loop {
@@ -98,7 +99,8 @@ impl Client<'_> {
                         Some(_) => "backups: incremental",
                         None => "backups: full",
                     });
-                    // A faulty chain fails no backup: it causes a full one, whose note names the file.
+                    // A faulty chain does not fail a backup. It causes a full backup, with a note
+                    // that names the file.
                     let file = format!("{location}/");
                     if let Some(note) = created.notes.iter().find(|note| note.contains(&file)) {
                         self.violated("a backup can be read", note.clone());
@@ -132,12 +134,13 @@ impl Client<'_> {
             let mut history = self.work.env.transactions.lock();
             (history.now(), history.abandoned.iter().map(|(key, _)| key.clone()).collect())
         };
-        // A read that never ends is no part of a history.
+        // The backup counts as a read of every raw key. If it never finishes, the check ignores
+        // these reads.
         let (first, end) = (Bytes::new(), Bytes::from_static(EXPIRING));
         let reads = self.history().begin_all(&first, &end, &Operation::Read(None));
 
         let created = self.create(&location, &options).await;
-        // What they found is filled in when the backup is restored.
+        // The values that these reads found are filled in when the backup is restored.
         for read in &reads {
             self.history().finish(read.clone(), Operation::Read(None));
         }
@@ -157,7 +160,7 @@ impl Client<'_> {
         });
     }
 
-    /// Puts the next keys of the sequence, each when the one before is acknowledged.
+    /// Puts the next keys of the sequence, each after the previous one is acknowledged.
     async fn write_sequence(&mut self) {
         if !self.has_own_region {
             let parts = SEQUENCE_PARTS[1..].iter().map(|part| Bytes::from(*part)).collect();
@@ -174,13 +177,14 @@ impl Client<'_> {
         }
     }
 
-    /// Ingests, backs up, deletes and restores keys of its own, all under the faults.
+    /// Rehearses a restore under faults: ingests, backs up, deletes and restores a private range of
+    /// keys.
     async fn rehearse(&mut self) {
         sleep(Duration::from_millis(self.rng.random_range(0..2_000))).await;
         if self.drawn >= MAX_REHEARSALS {
             return;
         }
-        // A write that has failed may still happen, so each rehearsal has other keys.
+        // A failed write may still take effect later, so each rehearsal uses new keys.
         self.drawn += 1;
         match self.rehearsal(&format!("t~drill/{}/", self.drawn)).await {
             Ok(()) => self.work.env.journal.count("restores under faults"),
@@ -208,7 +212,8 @@ impl Client<'_> {
         let (mut txn, mut raw) = (Pairs::new(), Pairs::new());
         let entries = self.change(&mut raw, &format!("{prefix}raw"));
         bulk.ingest(Space::Raw(Family::Default), entries, KeyModes::Check).await?;
-        // What the transactional keys were after each ingest. The first and the last are backed up.
+        // The state of the transactional keys after each ingest. The first and the last state are
+        // backed up.
         let (mut states, mut last) = (Vec::new(), None);
         for is_backed_up in [true, false, true] {
             let entries = self.change(&mut txn, &format!("{prefix}txn"));
@@ -243,7 +248,8 @@ impl Client<'_> {
         Ok(())
     }
 
-    /// Writes and deletes some of the keys with a prefix. Returns the entries that do the same.
+    /// Puts and deletes random keys with this prefix in `pairs`. Returns the same changes as
+    /// entries to ingest.
     fn change(&mut self, pairs: &mut Pairs, prefix: &str) -> Vec<Entry> {
         let mut entries = Vec::new();
         for _ in 0..REHEARSAL_KEYS {

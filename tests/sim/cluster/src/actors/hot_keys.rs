@@ -1,9 +1,10 @@
 //! The hot-key client, whose many reads of few keys make one region hot.
 //!
-//! A region with most of its store's requests is split where they divide. Where they do not, it is left
-//! alone: see `raftstore/src/split/load.rs`. The hot keys have no values, and come before those of all
-//! other clients, in a region of their own. They are read at the store that leads it, without a way
-//! through the network: what matters is that this store counts them.
+//! A region that gets most of its store's requests is split at a key that divides the load. If no
+//! key divides it, the region is left alone: see `raftstore/src/split/load.rs`. The hot keys have
+//! no values, and sort before all other keys, in a region of their own. The client reads them
+//! directly from the leader's store, bypassing the network, because the store only needs to count
+//! the reads.
 
 use std::sync::Arc;
 
@@ -16,24 +17,24 @@ use super::Client;
 
 /// The first key after the hot keys.
 const END: &[u8] = b"k";
-/// Keys that are read at once: some hundreds in a second.
+/// Reads in one turn, which comes to a few hundred each second.
 const READS: u32 = 24;
-/// Keys over which the spread pattern reads.
+/// The number of keys in the spread pattern.
 const KEYS: u32 = 32;
 
 /// The access pattern of a hot-key client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HotKeys {
-    /// Some keys, each as often as the others.
+    /// Reads a fixed set of keys, all equally often.
     Spread,
-    /// One key.
+    /// Reads a single key.
     OneKey,
-    /// Each key once, in their order.
+    /// Reads ascending keys, each of them once.
     MovingOn,
 }
 
 impl HotKeys {
-    /// What the keys of this pattern begin with.
+    /// The prefix of this pattern's keys.
     fn prefix(self) -> &'static str {
         match self {
             HotKeys::Spread => "h/",
@@ -51,8 +52,8 @@ impl HotKeys {
         format!("{}{number:08}", self.prefix())
     }
 
-    /// Whether a region may be split at this key because of its load. No part may have all of it, or all
-    /// that is to come.
+    /// Whether load may split a region at this key. A split is useless if one half would get all of
+    /// the present load, or all of the future load.
     pub fn may_split_at(key: &[u8]) -> bool {
         let belongs_to = |hot_keys: HotKeys| key.starts_with(hot_keys.prefix().as_bytes());
         !belongs_to(HotKeys::OneKey) && !belongs_to(HotKeys::MovingOn)
@@ -65,7 +66,7 @@ impl HotKeys {
 }
 
 impl Client<'_> {
-    /// Reads some keys. First of all their region is split off from the others.
+    /// Reads a batch of hot keys. The first call splits their region off instead.
     pub(super) async fn read_hot_keys(&mut self, hot_keys: HotKeys) {
         if !self.has_own_region {
             let split = self.client.split_region(vec![Bytes::from_static(END)]).await;
@@ -85,14 +86,14 @@ impl Client<'_> {
             self.drawn += 1;
             let key = hot_keys.key(self.drawn);
             if !stores.iter().any(|(store, regions)| reads(store, regions, key.as_bytes())) {
-                // Nobody leads the region now.
+                // The region has no leader at the moment.
                 return;
             }
         }
     }
 }
 
-/// Reads a key where its region is led, and returns whether that is here.
+/// Reads a key if this store leads its region. Returns whether it does.
 fn reads(store: &StoreHandle, regions: &[Arc<Region>], key: &[u8]) -> bool {
     let Some(region) = regions.iter().find(|region| region.contains(key)) else { return false };
     let context = RequestContext { epoch: region.epoch, ..RequestContext::default() };

@@ -41,7 +41,7 @@ impl Client<'_> {
         self.trace(format_args!("collects carelessly: {acted:?}; audit: {audited:?}"));
     }
 
-    /// Ends early when the actor is told to stop.
+    /// Sleeps for `ms`, or until the actor is told to stop.
     async fn pause(&self, ms: u64) {
         let mut stopped = self.work.stopped.clone();
         let _ =

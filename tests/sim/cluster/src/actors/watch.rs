@@ -1,4 +1,4 @@
-//! Actors that watch all keys, and compare what they replay with what the cluster has.
+//! Actors that watch all keys, replay the events, and compare the result with the cluster's data.
 //!
 //! | keys | invariant |
 //! |---|---|
@@ -20,17 +20,18 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::Client;
 use crate::history::text;
 
-/// How long a watch may take to catch up when the faults are over: twice the time to converge.
+/// How long a watch may take to catch up after the faults have ended: twice the convergence
+/// timeout.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time between two scans of raw keys, and between two checks for the end of the faults.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
-/// More than any run has.
+/// A scan limit that no run reaches.
 const MAX_PAIRS: u32 = 100_000;
 const SCAN_PAIRS: u32 = 256;
-/// A buffer that a few unresolved changes fill.
+/// A watch buffer so small that a few unresolved changes fill it.
 const SMALL_BUFFER_BYTES: usize = 400;
-/// The same in commit order, where it must hold a transaction.
+/// A small buffer for a watch in commit order, which must still hold a whole transaction.
 const SMALL_ORDERED_BUFFER_BYTES: usize = 12 << 10;
 
 const EQUALS: &str = "a watcher's state is the cluster's at each resolved timestamp";
@@ -39,14 +40,14 @@ const CATCHES_UP: &str = "a watch catches up";
 
 type State = BTreeMap<Bytes, Bytes>;
 
-/// What a watcher of transactional keys has been told.
+/// The state that a watcher of transactional keys has built from its events.
 #[derive(Default)]
 struct Replay {
     /// `None` until a snapshot is complete.
     resolved: Option<Timestamp>,
-    /// As of `resolved`.
+    /// The pairs as of `resolved`.
     state: State,
-    /// The changes after that, each key's oldest first.
+    /// The changes after `resolved`, oldest first for each key.
     unresolved: BTreeMap<Bytes, Vec<(Timestamp, Option<Bytes>)>>,
     last_transaction: (Timestamp, Timestamp),
 }
@@ -86,7 +87,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns the timestamp that the event resolves.
+    /// Applies an event. Returns the timestamp that it resolves, if any.
     fn apply(&mut self, event: Event, has_previous: bool) -> Result<Option<Timestamp>, String> {
         match event {
             Event::Change(change) => self.take(change, has_previous)?,
@@ -124,7 +125,7 @@ fn is_collected(error: &ClientError) -> bool {
 }
 
 impl Client<'_> {
-    /// Completes when the watch should have caught up long ago.
+    /// Completes [`CATCH_UP_TIMEOUT`] after the faults have ended.
     fn catch_up_timeout(&self) -> impl Future<Output = ()> + use<> {
         let mut stopped = self.work.stopped.clone();
         async move {
@@ -196,8 +197,9 @@ impl Client<'_> {
         }
     }
 
-    /// Checks the events of one watch. Returns whether it has caught up with `end`, a timestamp from after
-    /// the faults; otherwise it was given up, to be resumed.
+    /// Checks the events of one watch. Returns `true` when it has caught up with `end`, a timestamp
+    /// from after the faults. Returns `false` when it drops the watch on purpose, so that the
+    /// caller resumes it.
     async fn follow(
         &mut self,
         client: &TxnClient,
@@ -224,7 +226,8 @@ impl Client<'_> {
             else {
                 continue;
             };
-            // A resolved timestamp is checked however long the cluster takes, unless its versions are gone.
+            // Retry until the snapshot can be read, unless its versions have been collected or
+            // fenced.
             let read = loop {
                 match client.snapshot(at).scan("", "", MAX_PAIRS).await {
                     Ok(pairs) => break Some(pairs.into_iter().collect::<State>()),
@@ -273,7 +276,8 @@ impl Client<'_> {
             }
         };
         let (mut state, mut is_synced) = (State::new(), false);
-        // The pairs that the watch has delivered, and those that it owes because a scan has found them.
+        // The pairs that the watch has delivered, and those that it still owes because a scan found
+        // them.
         let (mut delivered, mut owed) = (BTreeSet::new(), BTreeSet::<(Bytes, Bytes)>::new());
         loop {
             let until = Instant::now() + CHECK_INTERVAL;

@@ -1,4 +1,4 @@
-//! A placement member on a machine: an initial member, or one that an operator lets in later.
+//! A placement member on a machine: an initial member, or one that an operator adds later.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use tonic::service::Routes;
 use super::{Machine, Node, options};
 use crate::world::Environment;
 
-/// Ready when the member has learnt which one it is.
+/// Completes when the member has joined the group and knows its identity.
 pub(super) type Joining = oneshot::Receiver<Result<Box<Joined>, String>>;
 
 pub(super) struct Joined {
@@ -143,7 +143,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Opens the member if it has been let in.
+    /// Opens the member if it has joined the group.
     pub(super) fn join(&mut self, env: &Environment) -> Result<(), String> {
         let Node::Joining(joined) = &mut self.node else { return Ok(()) };
         match joined.try_recv() {

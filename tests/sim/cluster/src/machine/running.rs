@@ -1,4 +1,5 @@
-//! A store that runs on a machine: its parts, which get their turns here, and what holds them up.
+//! A running store on a machine. The simulator runs its parts one turn at a time, unless they are
+//! stalled.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,18 +12,18 @@ use tokio::time::Instant;
 
 use crate::clock::MachineClock;
 
-/// What holds up the parts of a store, and until when.
+/// The time until which each part of a store is stalled.
 #[derive(Clone, Copy)]
 pub struct Stalls {
     pub disk: Instant,
     pub apply: Instant,
     pub workers: Instant,
-    /// More requests come than the store can admit.
+    /// Until this time, the store gets more requests than it can admit.
     pub flood: Instant,
 }
 
 impl Stalls {
-    /// Nothing is held up from now on.
+    /// No part is stalled.
     pub fn none() -> Stalls {
         let now = Instant::now();
         Stalls { disk: now, apply: now, workers: now, flood: now }
@@ -34,7 +35,7 @@ pub struct On {
     pub store: Store,
     pub log: LogEngine,
     pub data: DataDir,
-    /// Snapshots that came in.
+    /// The number of snapshots received so far.
     received: AtomicU64,
 }
 
@@ -50,7 +51,7 @@ impl On {
         source: &mut esker_raftstore::RegionSnapshotSource,
     ) -> Option<()> {
         let handle = &self.store.handle;
-        // Unique, as in a node: the same snapshot may come twice.
+        // The file name must be unique, as in a node, because the same snapshot may arrive twice.
         let number = self.received.fetch_add(1, Ordering::Relaxed);
         let stem = format!("{}-from-{sender}-{number}", message.region_id);
         let mut receiver: SnapshotReceiver =
@@ -62,7 +63,7 @@ impl On {
         handle.snapshot_received(message.clone(), files.clone()).map_err(|_| files.discard()).ok()
     }
 
-    /// A turn of every part that is not held up, in any order; some have two, some none.
+    /// Gives each part that is not stalled up to two turns, in random order.
     pub(super) fn turn(
         &mut self,
         clock: &MachineClock,
@@ -120,11 +121,11 @@ impl On {
         Ok(())
     }
 
-    /// Leaves no worker capacity for a further request.
+    /// Fills every worker's request queue.
     fn flood(&self) {
         let handle = &self.store.handle;
         for worker in 0..self.store.workers.len() {
-            // Any that the worker has, or would have.
+            // Any region id that routes to this worker will do, whether or not the region exists.
             let region = (0..).map(RegionId).find(|region| handle.worker_of(*region) == worker);
             while region.is_some_and(|region| handle.status(region).start().is_ok()) {}
         }

@@ -1,13 +1,14 @@
 //! The observers of a plan: actors that copy the cluster's data as it changes, and check their copies.
 //!
-//! They are a switch, and no part of a seed's plan. So a seed without them keeps its plan and its trace.
+//! Observers are an option, and not part of a seed's plan. So a seed without them keeps its plan
+//! and its trace.
 
 use super::{Actor, BackupTask, Plan};
 use crate::fault::Fault;
 
 impl Plan {
-    /// The same plan with watchers and backups, and with transactions for them. A plan in which data is
-    /// altered or lost on purpose gets none.
+    /// Adds watchers and backups, and transactions for them to observe. A plan that alters or loses
+    /// data on purpose stays unchanged.
     #[must_use]
     pub fn with_observers(mut self) -> Plan {
         let loses_data = |(_, fault): &(u64, Fault)| matches!(fault, Fault::LoseMajority { .. });
@@ -23,7 +24,7 @@ impl Plan {
         if !self.workloads.is_empty() {
             actors.push(Actor::Watch { is_raw: false });
         }
-        // A scenario checks what comes of one thing alone.
+        // A scenario tests one fault in isolation, and backups would interfere.
         if !self.is_scenario {
             let create = BackupTask::Create { pause_ms: self.length_ms / 32 };
             actors.extend([create, BackupTask::Sequence, BackupTask::Rehearse].map(Actor::BackUp));

@@ -1,4 +1,5 @@
-//! The transactions of a plan, and what operators do to their regions. They are drawn by themselves.
+//! The transactions of a plan, and the operator's actions on their regions. They have their own
+//! random generator, so they leave the rest of the plan unchanged.
 
 use std::ops::Range;
 
@@ -9,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{Actor, LENGTH_MS, Plan, WARM_UP_MS};
 use crate::fault::Fault;
 
-/// Enough for two to meet while a third one reads.
+/// Enough actors for two to conflict while a third one reads.
 const ACTORS: usize = 3;
 
 impl Plan {
@@ -22,7 +23,7 @@ impl Plan {
         }
     }
 
-    /// Adds one to a plan of the other half.
+    /// Adds a workload unconditionally, for a plan that did not draw one.
     pub(super) fn transact_always(&mut self, seed: u64) {
         self.add_moving_workload(&mut ChaCha8Rng::seed_from_u64(seed ^ 0x0b5e));
     }
@@ -43,12 +44,13 @@ impl Plan {
         }
     }
 
-    /// Adds a slow one to a plan that lasts for minutes. Its regions are left alone once they are split.
+    /// Adds a slow workload, for a plan that lasts for minutes. Its regions are split once and then
+    /// left alone.
     pub(super) fn transact_slowly(&mut self, seed: u64) {
         self.add_workload(&mut ChaCha8Rng::seed_from_u64(seed ^ 0x7a45), 1_500);
     }
 
-    /// Returns the positions of its keys.
+    /// Adds a random workload and its actors, and returns the positions of its keys.
     fn add_workload(&mut self, rng: &mut ChaCha8Rng, pause_ms: u64) -> Range<usize> {
         let workload = Workload::ALL[rng.random_range(0..Workload::ALL.len())];
         self.workloads.push(workload);

@@ -1,4 +1,4 @@
-//! A whole simulated cluster without faults, in which a test does what no plan does.
+//! Regression tests on a whole simulated cluster, with fault sequences that no plan generates.
 
 use std::fs;
 use std::ops::Range;
@@ -17,17 +17,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::copy;
 
-/// How long the cluster comes up.
+/// How long the cluster gets to start.
 const START: Duration = Duration::from_secs(8);
 /// How long a machine is down.
 const DOWN: Duration = Duration::from_secs(2);
 /// How long an operation may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two attempts.
+/// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Runs a test in a cluster of three stores and one placement member, which is up. To be called on
-/// a thread that has done nothing else.
+/// Runs a test on a started cluster of three stores and one placement member. Call it on a fresh
+/// thread.
 fn within<T>(test: impl AsyncFnOnce(&mut World) -> T) -> T {
     entropy::seed_thread(1);
     let root = tempfile::tempdir().expect("a directory");
@@ -52,13 +52,13 @@ fn within<T>(test: impl AsyncFnOnce(&mut World) -> T) -> T {
     })
 }
 
-/// A client of placement at another place than all before.
+/// Connects to placement from the client host with this number.
 async fn placement(world: &mut World, position: u32) -> PlacementClient {
     let env = world.env.clone();
     world.drive(connect(&env, Host(CLIENTS + 50 + position))).await
 }
 
-/// From now on what is written there does not become durable.
+/// Stalls the host's disk permanently, so that no further write becomes durable.
 fn stall(world: &mut World, host: Host) {
     const FOR_EVER: Duration = Duration::from_secs(3_600);
     let machine = world.machines.get_mut(&host).expect("it is there");
@@ -84,10 +84,10 @@ fn an_epoch_error_corrects_the_clients_region_cache() {
     })
 }
 
-/// More than half of what one window holds.
+/// More than half of the ids that placement reserves at once.
 const MANY: u32 = 600;
 
-/// Ids, if there are any in time.
+/// Allocates ids. Returns `None` after an error or a timeout.
 async fn ids(world: &mut World, placement: &PlacementClient) -> Option<Range<u64>> {
     let drawn = world.drive(timeout(REQUEST_TIMEOUT, placement.alloc_id(MANY))).await;
     world.drive(sleep(PAUSE)).await;
@@ -110,7 +110,7 @@ fn ids_are_not_reused_after_power_loss_on_a_stalled_disk() {
     })
 }
 
-/// A timestamp, if there is one in time.
+/// Gets a timestamp. Returns `None` after an error or a timeout.
 async fn timestamp(world: &mut World, placement: &PlacementClient) -> Option<u64> {
     let drawn = world.drive(timeout(REQUEST_TIMEOUT, placement.tso(1))).await;
     Some(drawn.ok()?.ok()?.0)
@@ -121,7 +121,7 @@ fn timestamps_advance_after_power_loss_on_a_stalled_disk_and_a_clock_set_back() 
     within(async |world: &mut World| {
         let (member, before) = (Host::member(0), placement(world, 0).await);
         stall(world, member);
-        // Longer than what was durable, and shorter than the window after it.
+        // Long enough to pass the durable timestamp limit, but not the window after it.
         world.drive(sleep(Duration::from_secs(4))).await;
         let earlier = timestamp(world, &before).await;
         world.crash(member, Crash::Power, DOWN);
@@ -150,7 +150,8 @@ fn a_store_does_not_start_from_an_older_copy_of_its_directory() {
         let directory = disk(world, host);
         fs::remove_dir_all(&directory).expect("it is removed");
         copy(&aside, &directory).expect("it is put back");
-        // It may soon stop again, because others know that it has lost something.
+        // Poll often: a store that did start might soon stop again, when others reveal that it has
+        // lost data.
         let until = Instant::now() + DOWN + START;
         while Instant::now() < until {
             world.drive(sleep(Duration::from_millis(10))).await;

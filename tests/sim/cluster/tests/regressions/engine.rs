@@ -7,7 +7,8 @@ use esker_engine::{DataDir, DirError, EngineOptions, Ident, Kind};
 
 use crate::copy;
 
-/// One start of the store that has this directory, up to its first message.
+/// Opens the directory as a starting store does, up to the point where it would send its first
+/// message.
 fn start(directory: &Path) -> Result<(), DirError> {
     let options = EngineOptions {
         block_cache_bytes: 4 << 20,

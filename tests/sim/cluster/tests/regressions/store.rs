@@ -34,7 +34,7 @@ use tokio::sync::watch;
 
 const REGION: RegionId = RegionId(7);
 
-/// A clock that is paused until it is moved.
+/// A clock that only the test advances.
 #[derive(Clone)]
 struct Noon(Arc<AtomicU64>);
 
@@ -48,7 +48,7 @@ impl Clock for Noon {
     }
 }
 
-/// What the store has sent.
+/// An outbox that records what the store sends.
 #[derive(Default)]
 struct Sent {
     messages: Mutex<Vec<Envelope>>,
@@ -69,7 +69,7 @@ impl Outbox for Sent {
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
 }
 
-/// A region of these peers.
+/// A region with these peers.
 fn region(peers: &[Peer]) -> Region {
     let (epoch, peers) = (Epoch::FIRST, peers.to_vec());
     Region { id: REGION, range: KeyRange::all(), epoch, peers }
@@ -79,7 +79,7 @@ fn voter(id: u64) -> Peer {
     Peer::voter(PeerId(id), StoreId(id))
 }
 
-/// The store, with one region.
+/// The store under test, with one region.
 struct Bench {
     store: Store,
     region: Region,
@@ -94,7 +94,7 @@ impl Bench {
         Bench::with(id, region, true)
     }
 
-    /// One that does not have the region.
+    /// A store that has no replica of the region yet.
     fn without(id: StoreId, region: Region) -> Bench {
         Bench::with(id, region, false)
     }
@@ -111,7 +111,7 @@ impl Bench {
         Bench { store, region, kv, log, sent, clock }
     }
 
-    /// Starts again from what is stored.
+    /// Reopens the store from its engines.
     fn restart(&mut self) {
         let id = self.store.handle.store_id();
         self.store = open(id, &self.kv, &self.log, &self.sent, &self.clock);
@@ -122,7 +122,7 @@ impl Bench {
         self.clock.0.fetch_add(time.as_millis() as u64, Ordering::SeqCst);
     }
 
-    /// One that leads a region, of which it has the only vote.
+    /// A store that leads a region as its only voter.
     fn leading(learners: &[Peer]) -> Bench {
         let peers: Vec<Peer> = [voter(1)].iter().chain(learners).copied().collect();
         let mut bench = Bench::new(StoreId(1), region(&peers));
@@ -131,9 +131,9 @@ impl Bench {
         bench
     }
 
-    /// Lets everything happen that waits.
+    /// Runs the store's parts until none has work left.
     fn settle(&mut self) -> Result<(), StoreError> {
-        /// Many more than it takes.
+        /// Far more turns than any test needs.
         const TURNS: usize = 1_000;
         for _ in 0..TURNS {
             let Store { workers, log_writer, appliers, installer, .. } = &mut self.store;
@@ -159,7 +159,7 @@ impl Bench {
         writing.start().expect("the request is admitted")
     }
 
-    /// Writes a value as it is stored.
+    /// Writes a value in its stored encoding.
     fn put(&mut self, key: &Bytes, value: Bytes) {
         let put = Mutation::Put { cf: Cf::Default, key: key.clone(), value };
         let mut response = self.write(put);
@@ -172,7 +172,7 @@ impl Bench {
         stored.expect("the region is here")
     }
 
-    /// A message of another peer's group arrives.
+    /// Delivers a Raft message from another peer.
     fn hear(&self, address: Address, term: Term, body: MessageBody, creates: Option<KeyRange>) {
         let Address { region, from, to, .. } = address;
         let group = GroupId(region.0);
@@ -197,7 +197,7 @@ impl Bench {
         })
     }
 
-    /// The term and the beginning of the newest append.
+    /// The term and the previous index of the newest append message.
     fn append(&self) -> (Term, LogIndex) {
         let messages = self.sent.messages.lock();
         let newest = messages.iter().rev().find_map(|sent| match &sent.content {
@@ -227,7 +227,7 @@ fn open(id: StoreId, kv: &KvEngine, log: &LogEngine, sent: &Arc<Sent>, clock: &N
     Store::open(parts).expect("the store opens")
 }
 
-/// A request for a vote, whose sender has nothing.
+/// A vote request from a candidate that knows no commit point.
 fn ask_for_vote(last_index: LogIndex, last_term: Term) -> MessageBody {
     MessageBody::Vote { last_index, last_term, transfer: false, commit: CommitPoint::default() }
 }
@@ -244,7 +244,8 @@ fn an_uninitialized_peer_keeps_its_vote_across_a_restart() {
     assert!(bench.voted_for(PeerId(2)), "it has no reason to refuse");
     bench.restart();
     for _ in 0..2 {
-        // The first finds it in the lease of a leader that there may have been.
+        // The first request is ignored, because a restarted peer honours the lease of a possible
+        // leader.
         bench.hear(asked_by(3), TERM, ask_for_vote(LogIndex(9), TERM.prev()), range());
         bench.settle().expect("it is asked");
         bench.wait(Duration::from_secs(60));
@@ -276,7 +277,7 @@ fn a_restarted_follower_honours_the_leaders_lease() {
 #[test]
 fn a_compare_and_swap_that_stops_the_store_is_not_applied() {
     let (mut bench, key) = (Bench::leading(&[]), Bytes::from_static(b"k"));
-    // Nothing that a value could begin with.
+    // This byte is not a valid start of a stored value.
     bench.put(&key, Bytes::from_static(b"\x07"));
     let before = bench.applied();
     let swap =
@@ -303,7 +304,7 @@ fn a_vote_request_that_precedes_the_split_gets_a_response() {
     let mut bench = Bench::leading(&[]);
     let (here, there) = (Peer::voter(PeerId(21), StoreId(1)), Peer::voter(PeerId(22), StoreId(2)));
     let (child, key) = (RegionId(9), Bytes::from_static(b"m"));
-    // The candidate knows of a change of members that is not known here.
+    // The candidate knows of a membership change that this store has not seen.
     let epoch = Epoch { conf_ver: 2, version: 2 };
     let address = Address { region: child, from: there, to: here, epoch };
     let body = ask_for_vote(LogIndex(INITIAL_INDEX), Term(INITIAL_TERM));
@@ -341,7 +342,7 @@ fn a_delivered_snapshot_is_not_sent_again_while_it_is_installed() {
     let (term, prev_index) = bench.append();
     let epoch = bench.region.epoch;
     let address = Address { region: REGION, from: learner, to: voter(1), epoch };
-    // It has nothing at all.
+    // The learner's log is empty.
     let (hint_index, hint_term) = (LogIndex(0), Term(0));
     let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
     let stamp = Stamp::default();
