@@ -1,4 +1,5 @@
-//! Compiles what RocksDB's C interface cannot do, with the headers of the RocksDB that is linked.
+//! Compiles the C++ extensions that RocksDB's C interface cannot express, against the headers of the
+//! linked RocksDB.
 
 use std::env;
 use std::path::PathBuf;
@@ -24,17 +25,18 @@ const HEADERS: [&str; 6] = [
 fn main() {
     let sources = env::var_os("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
     let sources = PathBuf::from(sources.expect("librocksdb-sys tells where it is")).join("rocksdb");
-    // As the crate that compiles or finds RocksDB looks for them.
+    // Find the headers in the same way as librocksdb-sys does.
     let headers =
         env::var_os("ROCKSDB_INCLUDE_DIR").map_or_else(|| sources.join("include"), PathBuf::from);
     let mut build = cc::Build::new();
     build.cpp(true).std("c++23").define("NDEBUG", None);
     // A memtable needs headers that RocksDB does not install.
     build.include(headers).include(sources);
-    // A RocksDB that was built as its makefile does for a release has no type information to link with.
+    // A release build from RocksDB's makefile has no run-time type information to link against.
     build.flag_if_supported("-fno-rtti");
     build.clone().files(SOURCES).compile("esker_rocksdb");
-    // Only RocksDB calls it, and a linker may have passed this archive when it comes to those calls.
+    // Only RocksDB calls these functions, and the linker may have passed this archive before it reaches
+    // those calls. So link the whole archive.
     build.file(CHECKSUM).link_lib_modifier("+whole-archive").compile("esker_checksum");
     for file in SOURCES.into_iter().chain(HEADERS).chain([CHECKSUM]) {
         println!("cargo:rerun-if-changed={file}");

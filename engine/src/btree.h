@@ -1,4 +1,4 @@
-// The order of a memtable's entries: a B+ tree with optimistic lock coupling, for any number of threads.
+// A concurrent B+ tree with optimistic lock coupling, which orders a memtable's entries.
 //
 // A skip list misses the processor's cache at most steps. Here a node has, beside each entry's address, the
 // eight bytes of its key that follow the node's common prefix: the key's head. So a search reads few entries.
@@ -35,7 +35,7 @@ struct Key {
     sequence = (std::endian::native == std::endian::little ? sequence : __builtin_bswap64(sequence)) >> 8;
   }
 
-  // Before every version of the user key.
+  // The key that sorts before every version of the user key.
   static Key Latest(std::string_view user) { return Key(user, UINT64_MAX); }
 
   // An entry is `length, internal key, length, value`, with lengths as varints.
@@ -50,7 +50,8 @@ struct Key {
     return order != 0 ? order : (sequence < other.sequence) - (sequence > other.sequence);
   }
 
-  // Of two keys with the same `prefix` bytes, the smaller never has the greater head.
+  // The eight bytes that follow `prefix`, as a number. Among keys with the same prefix, heads sort as
+  // the keys do, though different keys may have equal heads.
   uint64_t Head(size_t prefix) const {
     uint64_t head = 0;
     if (prefix + sizeof head <= user.size()) {
@@ -76,7 +77,8 @@ class BTree {
   static constexpr size_t kSampledChildren = 4;
   static constexpr size_t kPrefetchedEntryBytes = 40;
 
-  // A field that is read while it may change. Its orderings keep every access between those of the version.
+  // A field that may be read during a write. Its memory orderings keep each access between the
+  // surrounding accesses to the node's version.
   template <typename T>
   class Shared {
    public:
@@ -94,12 +96,13 @@ class BTree {
     __builtin_prefetch(reinterpret_cast<const char*>(reinterpret_cast<uintptr_t>(entry) + kPrefetchedEntryBytes - 1));
   }
 
-  // The first of some slots, and the one behind the last.
+  // A half-open range of slots.
   using Slots = std::pair<size_t, size_t>;
 
   struct Inner;
 
-  // It has the keys from `lower` up to `upper`. Each of these is the first entry of a leaf, or null for no bound.
+  // A node covers the keys from `lower` up to `upper`. Each bound is the first entry of a leaf, or null
+  // if there is no bound.
   struct Node {
     explicit Node(bool is_leaf) : is_leaf(is_leaf) {}
 
@@ -111,18 +114,19 @@ class BTree {
       }
     }
 
-    // The slots that have the head of `key`.
+    // The slots whose head equals that of `key`.
     Slots EqualHeads(const Key& key) const {
       const uint64_t head = key.Head(prefix);
       const size_t end = count;
-      // Appended keys go along the right edge, whose nodes have no prefix and so often only one head.
+      // Ascending keys are inserted along the right edge. Its nodes have no common prefix, so their
+      // heads are often all equal.
       if (end > 0 && heads[0] == head && heads[end - 1] == head) return {0, end};
       const size_t low = Partition(0, end, [&](uint64_t other) { return other < head; });
       if (low == end || heads[low] != head) return {low, low};
       return {low, Partition(low + 1, end, [&](uint64_t other) { return other == head; })};
     }
 
-    // The first of the slots from `low` up to `end` whose head is not before, by a binary search without branches.
+    // The first slot in `[low, end)` whose head fails `is_before`, found by a branchless binary search.
     template <typename IsBefore>
     size_t Partition(size_t low, size_t end, IsBefore is_before) const {
       if (low == end) return low;
@@ -132,7 +136,7 @@ class BTree {
       return low + is_before(heads[low]);
     }
 
-    // The number of slots before `key`, and with `or_equal` also at it.
+    // The number of entries below `key`. With `or_equal`, an equal entry counts too.
     size_t Rank(const Key& key, bool or_equal) const { return Rank(key, or_equal, EqualHeads(key)); }
 
     size_t Rank(const Key& key, bool or_equal, Slots equal_heads) const {
@@ -197,7 +201,7 @@ class BTree {
     std::atomic<uint64_t> version{0};
     const bool is_leaf;
     Shared<uint8_t> count;
-    // The bytes that the user keys of both bounds, and so all between them, have in common.
+    // The length of the common prefix of both bounds' user keys, which every key in the node shares.
     Shared<uint32_t> prefix;
     Shared<const char*> lower, upper;
     Shared<uint64_t> heads[kSlots];
@@ -209,7 +213,7 @@ class BTree {
     Shared<Node*> nodes[kSlots + 1];
   };
 
-  // A place in a node, as the node was at a version.
+  // A slot in a node, with the version at which the node was read.
   struct Position {
     bool IsCurrent() const { return node->version.load(std::memory_order_acquire) == version; }
 
@@ -230,7 +234,7 @@ class BTree {
   };
 
  public:
-  // Null at first, and then the leaf of an earlier insert or prefetch, which is tried first.
+  // The leaf that an insert tries first: that of an earlier insert or prefetch, or null.
   using Hint = Shared<Node*>;
 
   explicit BTree(ROCKSDB_NAMESPACE::Allocator& allocator) : allocator_(allocator) { root_ = NewNode(true); }
@@ -299,12 +303,12 @@ class BTree {
     }
   }
 
-  // About the number of entries from `from` up to `to`.
+  // Estimates the number of entries from `from` up to `to`.
   uint64_t Count(const Key& from, const Key& to) const {
     return from.Compare(to) < 0 ? CountIn(*static_cast<Node*>(root_), &from, &to) : 0;
   }
 
-  // It sees at least the entries that were inserted before each of its moves.
+  // A cursor over the tree. Each move sees at least the entries that were inserted before the move.
   class Cursor {
    public:
     explicit Cursor(const BTree& tree) : tree_(tree) {}
@@ -339,7 +343,7 @@ class BTree {
    private:
     static constexpr size_t kPrefetchSlots = 4;
 
-    // The entry behind a leaf's last is its upper bound.
+    // The entry that follows a leaf's last one is the leaf's upper bound.
     bool MoveTo(size_t rank) {
       const Node& leaf = *at_.node;
       const size_t count = leaf.count;
@@ -361,7 +365,7 @@ class BTree {
       while (!MoveTo(at_.rank));
     }
 
-    // A leaf has its lower bound, so only the first leaf can have no entry before the rank.
+    // A leaf contains its own lower bound, so only the first leaf can lack an entry before the rank.
     template <typename Rank>
     void FindBackward(Rank rank) {
       entry_ = nullptr;
@@ -380,7 +384,8 @@ class BTree {
     return is_leaf ? new (place) Node(true) : new (place) Inner;
   }
 
-  // It has no node unless the leaf can take the key.
+  // The position of `key` in `leaf`. Its node is null unless the leaf covers the key and has a free
+  // slot.
   static Position PlaceIn(Node& leaf, const Key& key) {
     leaf.Prefetch();
     const uint64_t version = leaf.version.load(std::memory_order_acquire);
@@ -391,8 +396,8 @@ class BTree {
     return fits ? Position{&leaf, version, leaf.Rank(key, true)} : Position{};
   }
 
-  // Follows `rank` to a leaf, or with `stops_at_full` to a full node before it. The caller checks the version
-  // of that node.
+  // Descends to a leaf, choosing each child by `rank`. With `stops_at_full`, it stops at the first full
+  // node. The caller checks the version of the node that is returned.
   template <typename Rank>
   Path Descend(Rank rank, bool stops_at_full) const {
     Position parent;
@@ -416,7 +421,8 @@ class BTree {
   // Splits a full node, unless it or its parent has changed.
   void Split(const Path& path) {
     const auto& [parent, full] = path;
-    // Before the locks, because fresh memory may take long. A lost race wastes it.
+    // Allocate before locking, because touching fresh memory can be slow. Losing the race wastes the
+    // nodes.
     Node* const right = NewNode(full.node->is_leaf);
     Node* const above = parent.node ? parent.node : NewNode(false);
     if (parent.node && !parent.TryLock()) return;
@@ -429,7 +435,8 @@ class BTree {
     if (parent.node) parent.Unlock();
   }
 
-  // A bound is null if it lies outside the node. Of the children between the outer two, it counts a sample.
+  // Estimates the entries in a subtree by sampling the children between the first and the last. A bound
+  // is null if it lies outside the node.
   static uint64_t CountIn(Node& node, const Key* from, const Key* to) {
     const size_t first = from ? node.Rank(*from, false) : 0;
     const size_t last = std::max(first, to ? node.Rank(*to, false) : size_t{node.count});

@@ -1,7 +1,7 @@
-// Stands in for RocksDB's util/crc32c.cc. See checksum.rs.
+// Replaces RocksDB's util/crc32c.cc. See checksum.rs.
 //
-// This file has all of that file's functions, so the linker has no reason to take the other from RocksDB's
-// archive. They are weak, so that the program still links if it does.
+// This file defines all of that file's functions, so the linker does not pull the original from
+// RocksDB's archive. They are weak symbols, so the program still links if it does.
 
 #include "util/crc32c.h"
 

@@ -1,15 +1,15 @@
-//! RocksDB's CRC32C, by the processor's instruction wherever it has one.
+//! CRC32C for RocksDB, computed by the processor's instruction where there is one.
 //!
 //! RocksDB uses the instruction only if it was compiled for it, and the crate `crc32c` checks at run
 //! time. `checksum.cc` sends RocksDB's calls here, also in a program that embeds the engine.
 
 use crc32c::crc32c_append;
 
-/// As long as a block of a WAL.
+/// One WAL block of zeros.
 static ZEROS: [u8; 32 << 10] = [0; 32 << 10];
 
 /// # Safety
-/// So many bytes are at `data`.
+/// `data` must point to `bytes` readable bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn esker_crc32c_extend(crc: u32, data: *const u8, bytes: usize) -> u32 {
     if bytes == 0 {
@@ -19,10 +19,10 @@ unsafe extern "C" fn esker_crc32c_extend(crc: u32, data: *const u8, bytes: usize
     crc32c_append(crc, unsafe { std::slice::from_raw_parts(data, bytes) })
 }
 
-/// The checksum of two pieces in a row, from the checksum of each.
+/// The checksum of two concatenated pieces, computed from the checksum of each.
 ///
-/// RocksDB calls it for every record of a WAL. The crate's own function multiplies matrices, which takes
-/// longer than a pass over as many zeros as a record has bytes.
+/// RocksDB calls it for every WAL record. The crate's own `combine` multiplies matrices, which is
+/// slower than checksumming one zero for each byte of the record.
 #[unsafe(no_mangle)]
 extern "C" fn esker_crc32c_combine(first: u32, second: u32, second_bytes: usize) -> u32 {
     let rests = (0..second_bytes).step_by(ZEROS.len()).map(|done| second_bytes - done);

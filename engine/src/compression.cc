@@ -1,4 +1,5 @@
-// Compression that stops trying where it does not pay. RocksDB's C interface has no function for it.
+// Compression that skips blocks while the data proves incompressible. RocksDB's C interface has no
+// function for it.
 
 #include "options.h"
 #include "rocksdb/advanced_compression.h"

@@ -1,9 +1,8 @@
-//! The corruption latch: an engine's first finding that stored bytes are not what was written.
+//! The corruption latch, which remembers the first corruption that an engine detects.
 //!
-//! A reader of a block that does not match its checksum gets an error: a client's read, a snapshot
-//! being sent, an entry being applied. But the whole store must stop, because the next read could
-//! hit the next bad block. So each engine keeps its first such finding and calls the listeners that
-//! were registered for it.
+//! A checksum mismatch fails only the operation that read the block: a client's read, the sending of a
+//! snapshot, or the application of an entry. But the whole store must stop, because the next read could
+//! hit another bad block. So each engine keeps its first finding, and notifies its listeners.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,8 +1,8 @@
 //! The deleter, which frees the space of large deleted files a little at a time.
 //!
-//! A file system that discards freed blocks holds up the disk for as long as that takes: a fifth of a
-//! second for one WAL. So a file loses its name at once, and a background thread then shortens it in
-//! steps. The system frees what is left when the process ends.
+//! On a file system that discards freed blocks, a deletion stalls the disk: for a fifth of a second in
+//! the case of one WAL. So a file is unlinked at once, and a background thread then truncates it in
+//! steps. The operating system frees the remainder when the process ends.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,10 +18,12 @@ use rustix::process::{Resource, getrlimit};
 
 /// A smaller file is freed at once.
 const MIN_FILE_BYTES: u64 = 4 << 20;
-/// So is one that finds this many waiting. Each holds a descriptor, so a low limit of those allows fewer.
+/// With this many files waiting, another is freed at once. Each holds a file descriptor, so a low
+/// descriptor limit lowers this bound.
 const MAX_WAITING_FILES: u64 = 32;
 const DESCRIPTORS_PER_WAITING_FILE: u64 = 128;
-/// A step frees this much at least, and at least this share of what waits. So steps keep up with any rate.
+/// A step frees at least `MIN_STEP_BYTES`, and at least one part in `STEPS_PER_BACKLOG` of the backlog.
+/// So the deleter keeps up with any rate of deletions.
 const MIN_STEP_BYTES: u64 = 1 << 20;
 const STEPS_PER_BACKLOG: u64 = 256;
 const STEP_INTERVAL: Duration = Duration::from_millis(20);
@@ -53,7 +55,7 @@ struct Deleter {
 }
 
 impl Deleter {
-    /// Also returns the work of its thread, which calls `pause` behind each step.
+    /// Returns the deleter and the body of its thread, which calls `pause` after each step.
     fn new(max_waiting: usize, mut pause: impl FnMut()) -> (Deleter, impl FnOnce()) {
         let (files, waiting) = sync_channel::<(File, u64)>(max_waiting);
         let backlog = Arc::new(AtomicU64::new(0));
@@ -77,7 +79,7 @@ impl Deleter {
     fn close(&self, file: File) {
         let Ok(metadata) = file.metadata() else { return };
         let bytes = metadata.len();
-        // With another name, it is still somebody's data.
+        // A file with another hard link is still in use, and must not be truncated.
         if metadata.nlink() > 0 || bytes < MIN_FILE_BYTES {
             return;
         }
@@ -100,7 +102,7 @@ mod tests {
         file
     }
 
-    /// Closes the files. Returns the MiB that they have together behind each step.
+    /// Closes the files. Returns their total size in MiB after each step.
     fn steps(files: &[File]) -> Vec<u64> {
         let mut sizes = Vec::new();
         let size = || files.iter().map(|file| file.metadata().unwrap().len()).sum::<u64>() / MIB;

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! `IDENT` is written last, when both engines carry the same stamp (see [`crate::stamp`]). So a
-//! directory with an `IDENT` must have both engines, and a directory without one was never used.
+//! directory with an `IDENT` must have both engines, and a directory without an `IDENT` was never used.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, TryLockError};
@@ -41,7 +41,7 @@ pub(crate) const KV: &str = "kv";
 pub(crate) const LOG: &str = "log";
 pub(crate) const SNAP: &str = "snap";
 
-/// What a directory holds, for error messages that advise an operator.
+/// The kind of data in a directory, which selects the advice in error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Users' data.
@@ -76,14 +76,14 @@ impl Kind {
 /// Why a data directory cannot be used.
 #[derive(Debug, Error)]
 pub enum DirError {
-    /// A part of the directory is missing, new, older than the others, or another owner's. To be
-    /// expected when a disk is not mounted, or when a part was restored from a backup. Put the
-    /// newest part back; if it is permanently lost, do what the message says.
+    /// A part of the directory is missing, new, older than the others, or belongs to another owner. The
+    /// usual causes are a disk that is not mounted, and a part that was restored from a backup. Put the
+    /// newest part back. If it is permanently lost, follow the message.
     #[error(
         "{} is incomplete: {} {what}; {}", kind.name(*owner), part.display(), kind.remedy(part)
     )]
     NotWhole {
-        /// What the directory is for.
+        /// The kind of directory.
         kind: Kind,
         /// The store or member whose directory it is.
         owner: Ident,
@@ -92,14 +92,14 @@ pub enum DirError {
         /// What is wrong with the part.
         what: String,
     },
-    /// The file that names the owner is missing, although there is data. To be dealt with like
+    /// The file that names the owner is missing, although the directory has data. The remedy is as for
     /// [`NotWhole`](Self::NotWhole).
     #[error(
         "{} is missing, although the directory was used: {} holds data; {}",
         path.display(), part.display(), kind.remedy(path)
     )]
     NoIdent {
-        /// What the directory is for.
+        /// The kind of directory.
         kind: Kind,
         /// The file that is missing.
         path: PathBuf,
@@ -116,29 +116,29 @@ pub enum DirError {
         }
     )]
     Damaged {
-        /// What the directory is for.
+        /// The kind of directory.
         kind: Kind,
         /// The store or member whose directory it is.
         owner: Ident,
         /// The directory.
         path: PathBuf,
-        /// What was found.
+        /// The corruption that was found.
         what: String,
     },
     /// An engine in the directory cannot be opened or used.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The file system refused. The reason is the system's own.
+    /// A file system operation failed.
     #[error("cannot use the data directory {}: {what} failed: {source}", path.display())]
     Io {
         /// The directory, or the file in it.
         path: PathBuf,
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
         /// The system's reason.
         source: io::Error,
     },
-    /// The path is that of a file.
+    /// The path names a file, not a directory.
     #[error("the data directory {} cannot be used: it is not a directory", path.display())]
     NotADirectory {
         /// The path as it was given.
@@ -166,10 +166,10 @@ pub enum DirError {
     UnknownFormat {
         /// The directory.
         path: PathBuf,
-        /// The version of the layout that the directory has.
+        /// The directory's format number.
         found: u64,
     },
-    /// The file that names the owner cannot be read, or makes no sense.
+    /// The file that names the owner is unreadable or malformed.
     #[error("{} is corrupt: {reason}", path.display())]
     BadIdent {
         /// The file.
@@ -177,7 +177,7 @@ pub enum DirError {
         /// What is wrong with it.
         reason: String,
     },
-    /// The directory was about to be given to another owner than the one that it has.
+    /// The directory already belongs to a different owner.
     #[error(
         "the data directory {} belongs to store {} of cluster {}, not to store {} of cluster {}",
         path.display(), found.store_id, found.cluster_id, wanted.store_id, wanted.cluster_id
@@ -185,15 +185,15 @@ pub enum DirError {
     OtherOwner {
         /// The directory.
         path: PathBuf,
-        /// The owner that it has.
+        /// The current owner.
         found: Ident,
-        /// The owner that it was to get.
+        /// The requested owner.
         wanted: Ident,
     },
 }
 
 impl DirError {
-    /// Whether the disk is full. Then it may work later.
+    /// Whether the cause is a full disk, in which case a later attempt may succeed.
     pub fn is_no_space(&self) -> bool {
         match self {
             DirError::Engine(error) => error.is_no_space(),
@@ -209,7 +209,7 @@ pub struct DataDir {
     path: PathBuf,
     kind: Kind,
     stamp: Option<Stamp>,
-    /// Removed again if the directory is never used.
+    /// The files and folders that the opening created. They are removed if the directory is never used.
     created: Created,
 }
 
@@ -222,9 +222,9 @@ impl Drop for DataDir {
 }
 
 impl DataDir {
-    /// Opens a directory and locks it. The directory and its parents are made where they are
-    /// missing, and the directory is made private. After an error everything is as it was before.
-    /// What was made is also removed when the directory is dropped before it was used.
+    /// Opens a directory, locks it and makes it private. Creates it and its parents if they are
+    /// missing. Whatever this call creates is removed after an error, and also if the directory is
+    /// dropped before its first use.
     ///
     /// # Errors
     /// See [`DirError`]. A directory that was used is refused when a part of it is missing or
@@ -269,8 +269,8 @@ impl DataDir {
         Ok(stamp)
     }
 
-    /// Removes what is left of snapshots that were in flight when the directory was last used. To
-    /// be called when the store has finished the work that it had begun with them.
+    /// Removes the leftover files of snapshots that were in flight during the last run. Call it after
+    /// the store has finished installing the snapshots that it had begun to install.
     pub fn empty_snapshots(&self) -> Result<(), DirError> {
         empty(&self.snap()).map_err(|source| DirError::Io {
             path: self.path.clone(),
@@ -284,7 +284,8 @@ impl DataDir {
         self.stamp.map(|stamp| stamp.owner)
     }
 
-    /// Whether the directory's owner was ever started. Until then the owner has promised nothing.
+    /// Whether the directory's owner was ever started. Before that, it has cast no vote and
+    /// acknowledged no write.
     pub fn was_started(&self) -> bool {
         self.stamp.is_some_and(|stamp| stamp.generation > 0)
     }
@@ -302,8 +303,8 @@ impl DataDir {
         self.kind
     }
 
-    /// Deletes the owner's identity and all its data, so that the directory is as new. After a crash
-    /// the next [`open`](Self::open) finishes that. The engines must not be open.
+    /// Deletes the owner's identity and all its data, which leaves the directory as if new. After a
+    /// crash, the next [`open`](Self::open) finishes the deletion. The engines must not be open.
     ///
     /// # Errors
     /// When the disk fails.
@@ -320,8 +321,8 @@ impl DataDir {
         self.stamp
     }
 
-    /// Writes a small record of the owner's, beside the engines. It is durable when this returns. A
-    /// crash leaves the old or the new record.
+    /// Writes a small file for the owner, beside the engines. It is durable when this returns. A crash
+    /// leaves either the old or the new record.
     ///
     /// # Errors
     /// When the disk fails.
@@ -329,7 +330,7 @@ impl DataDir {
         self.write_file(name, record, "writing a record")
     }
 
-    /// What [`DataDir::write_record`] wrote under this name, if anything.
+    /// Reads the record that [`DataDir::write_record`] stored under this name, if there is one.
     ///
     /// # Errors
     /// When the file cannot be read.
@@ -342,7 +343,7 @@ impl DataDir {
         }
     }
 
-    /// Removes a record; one that is not there is no error.
+    /// Removes a record. A missing record is not an error.
     ///
     /// # Errors
     /// When the disk fails.
@@ -358,7 +359,7 @@ impl DataDir {
         })
     }
 
-    /// The last step of a first use, and of every start.
+    /// Writes the stamp to `IDENT`. This is the last step of the first use, and of every start.
     pub(crate) fn write_stamp(&mut self, stamp: Stamp) -> Result<(), DirError> {
         if let Some(found) = self.ident()
             && found != stamp.owner
@@ -371,11 +372,11 @@ impl DataDir {
         Ok(())
     }
 
-    /// Records permanently that the directory's content cannot be relied on: the directory does not
-    /// open again. `what` names the file or the entry.
+    /// Marks the directory as corrupt, so that it never opens again. `what` names the corrupt file or
+    /// entry.
     ///
     /// # Errors
-    /// When the disk fails here, too.
+    /// When the mark cannot be written.
     pub fn mark_corrupt(path: &Path, what: &str) -> Result<(), DirError> {
         let line = what.replace('\n', " ");
         replace_file(path, DAMAGED, line.as_bytes()).map_err(|source| DirError::Io {
@@ -455,7 +456,7 @@ fn resume_discard(path: &Path, stamp: Option<Stamp>) -> Result<bool, DirError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         named => named.map_err(failed("reading DISCARD"))?,
     };
-    // `IDENT` goes after the data, so without it nothing of the named owner is left.
+    // `IDENT` is deleted after the data, so without it nothing of the named owner remains.
     if stamp.is_some_and(|stamp| named == ident::identity(&stamp).as_bytes()) {
         return finish_discard(path).map(|()| true);
     }
@@ -469,7 +470,7 @@ fn finish_discard(path: &Path) -> Result<(), DirError> {
         removed => removed,
     };
     let discard = || {
-        // The folders stay, and so do folders in them: each may be the root of a disk.
+        // Keep the folders and their subfolders, because each may be a mount point.
         for folder in [KV, LOG, SNAP].map(|name| path.join(name)).iter().filter(|it| it.is_dir()) {
             for entry in fs::read_dir(folder)? {
                 let entry = entry?;
@@ -479,7 +480,7 @@ fn finish_discard(path: &Path) -> Result<(), DirError> {
             }
             File::open(folder)?.sync_all()?;
         }
-        // `DISCARD` goes last, and durably before the directory gets its next owner.
+        // `DISCARD` is deleted last, and durably before the directory gets its next owner.
         for name in [WATERMARK, IDENT, DISCARD] {
             remove(path.join(name))?;
             File::open(path)?.sync_all()?;
@@ -514,12 +515,12 @@ pub(crate) fn require_parts(path: &Path, kind: Kind, owner: Ident) -> Result<(),
     }
 }
 
-/// The files and folders that the opening of a directory has made.
+/// The files and folders that were created while a directory was opened.
 #[derive(Debug, Default)]
 pub(crate) struct Created {
     /// Outermost first.
     paths: Vec<PathBuf>,
-    /// Held for as long as the directory is open, and until everything is removed again.
+    /// The directory's lock. It is held while the directory is open, and until these paths are removed.
     lock: Option<File>,
 }
 
@@ -551,8 +552,8 @@ fn create_dirs(path: &Path, created: &mut Created) -> io::Result<()> {
         match private::create_dir(folder) {
             Ok(()) => {
                 created.paths.push(folder.to_path_buf());
-                // Data that is acknowledged later lies in this folder, so its name must outlive a
-                // power failure, too.
+                // Acknowledged data will be stored in this folder, so its name must survive a power
+                // failure too.
                 sync_parent(folder)?;
             }
             // Another process made it first. The lock decides which process may use it.
@@ -600,8 +601,8 @@ pub(crate) fn lock(path: &Path, created: &mut Created) -> Result<(), DirError> {
         Ok(there) if (there.dev(), there.ino()) == (ours.dev(), ours.ino()) => {}
         _ => return Err(locked()),
     }
-    // Only now may we remove the file: before, that could have been the file of another process
-    // that made it at the same time and holds its lock.
+    // Only the holder of the lock may remove the file. Until now, it could have belonged to another
+    // process that created it at the same time.
     if !existed {
         created.paths.push(name);
     }

@@ -1,13 +1,13 @@
 //! Full-disk handling: a write that fails for lack of space waits for free space, and is retried.
 //!
-//! A store refuses data long before its disk is full. But another program may fill the disk within
-//! a second, and a store that stopped then could not even start again. So a write that finds no
-//! free space is tried again until there is some. It returns when it is done, and so nothing is
-//! acknowledged meanwhile, and nothing is lost.
+//! A store refuses new data long before its disk is full. But another program may fill the disk within
+//! a second, and a store that stopped then could not even restart. So a write that fails for lack of
+//! space is retried until it succeeds. The call blocks meanwhile, so nothing is acknowledged early, and
+//! nothing is lost.
 //!
-//! After the first such write RocksDB refuses all others. It checks every five seconds whether a
-//! memtable would fit on the disk. When one does, it flushes what it has in memory, begins a new
-//! WAL, and takes writes again.
+//! After the first such failure, RocksDB refuses all writes. It checks every five seconds whether a
+//! memtable would fit on the disk. Once one does, it flushes its memtables, begins a new WAL, and
+//! accepts writes again.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,20 +17,20 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::error::EngineName;
 
-/// How often a write that waits is tried.
+/// The interval between the attempts of a waiting write.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long RocksDB may refuse writes although there is free space. There are places where it takes
-/// a lack of space for something worse, and does not recover before it is opened again.
+/// How long RocksDB may refuse writes although there is free space. In some code paths it treats a full
+/// disk as a fatal error, and does not recover until it is reopened.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Whether writes wait for free space, and whether any does.
+/// Decides whether writes wait for free space, and tracks whether any is waiting.
 #[derive(Default)]
 pub struct DiskFullPolicy {
-    /// Free bytes with which RocksDB recovers.
+    /// The free space that RocksDB needs to recover.
     required_free_bytes: u64,
     waits_for_space: AtomicBool,
-    /// Some write has found no free space, and none has found any since.
+    /// Whether a write has failed for lack of space, and none has succeeded since.
     is_full: AtomicBool,
     outage: Mutex<Option<Outage>>,
     changed: Condvar,
@@ -51,9 +51,8 @@ impl DiskFullPolicy {
         }
     }
 
-    /// Whether writes are to wait for free space from now on. At first they do not: an engine that
-    /// does not open, or a store that does not start, is tried again from the beginning. When a
-    /// store stops, writes that wait fail.
+    /// Sets whether writes wait for free space. Initially they fail instead, because a failed start is
+    /// simply repeated. A store that stops turns waiting off, which fails the waiting writes.
     pub fn set_wait_for_space(&self, waits_for_space: bool) {
         let _outage = self.outage.lock();
         self.waits_for_space.store(waits_for_space, Ordering::Release);
@@ -83,7 +82,7 @@ impl DiskFullPolicy {
         self.waits_for_space.load(Ordering::Acquire)
     }
 
-    /// A write was done.
+    /// Records a successful write, which ends an outage.
     pub(crate) fn record_success(&self, engine: EngineName, dir: &Path) {
         if !self.is_full.load(Ordering::Acquire) {
             return;
@@ -98,7 +97,7 @@ impl DiskFullPolicy {
     }
 }
 
-/// Zero where the system does not report it.
+/// The free space on the disk of `dir`, or zero if the system does not report it.
 fn free_bytes(dir: &Path) -> u64 {
     rustix::fs::statvfs(dir).map_or(0, |space| space.f_bavail.saturating_mul(space.f_frsize))
 }

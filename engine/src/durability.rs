@@ -1,8 +1,7 @@
-//! The log's durability check: the one place that decides whether a log still has everything that
-//! it synced.
+//! The log's durability check: the one place that decides whether a log has lost synced writes.
 //!
 //! A replica that has lost a suffix of its synced log has forgotten votes and acknowledgements, and
-//! must never speak again. Stores and placement members get their engines only from
+//! must never send a message again. Stores and placement members get their engines only from
 //! [`DataDir::open_engines`], which refuses such a log.
 //!
 //! In: the [watermark](crate::watermark) and a [scan](crate::wal) of the WAL files. Out: a
@@ -51,14 +50,14 @@ impl fmt::Display for LogLoss {
 }
 
 enum Verdict {
-    /// The log has all that is known to have been synced, and perhaps a torn tail.
+    /// The log has every write that is known to have been synced, and perhaps a torn tail.
     Intact {
         scan: Scan,
         synced: u64,
     },
     Lost(LogLoss),
     NoLog,
-    /// Not the log of the last start. The [stamps](crate::stamp) say what it is.
+    /// This is not the log of the last start. The check of the [stamps](crate::stamp) reports why.
     OtherLog,
 }
 
@@ -110,7 +109,8 @@ impl DataDir {
         let watermark = Slot::read(self.path()).map_err(self.io_error("reading WATERMARK"))?;
         let ident = self.stamp();
         let watermark = watermark.filter(|slot| ident.is_none_or(|it| it.lineage == slot.lineage));
-        // Without a watermark of the last run, nothing says that a bad last record was unacknowledged.
+        // Without a watermark from the last run, there is no proof that a bad last record was never
+        // acknowledged.
         let is_current =
             watermark.is_some_and(|slot| ident.is_none_or(|it| slot.generation >= it.generation));
         let scan = match scan.tail {

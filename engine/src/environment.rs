@@ -17,7 +17,7 @@ pub enum Environment {
 /// engine is closed, so one `MemoryEnv` is the disk of a simulated store, or of
 /// a whole simulated cluster.
 ///
-/// Nothing is made on the real disk: a path is only a name here.
+/// Nothing is created on the real disk: paths are only names here.
 #[derive(Clone)]
 pub struct MemoryEnv {
     env: rocksdb::Env,
@@ -25,7 +25,7 @@ pub struct MemoryEnv {
     directories: Arc<Mutex<HashMap<PathBuf, usize>>>,
 }
 
-/// Bits in a directory's number: the most directories that one environment has.
+/// The bits in a directory's number, which bound the directories of one environment.
 const DIRECTORY_BITS: u32 = 16;
 
 impl MemoryEnv {
@@ -43,11 +43,10 @@ impl MemoryEnv {
 
     /// The path by which RocksDB opens `dir`.
     ///
-    /// The Rust binding makes a database's directory on the real disk before
-    /// RocksDB asks the environment. So a directory is renamed to a spelling of
-    /// the root, such as `/././..`, which exists everywhere. The environment
-    /// compares names letter by letter, so it keeps the spellings apart. All
-    /// spellings have the same number of parts, so none is inside another.
+    /// The Rust binding creates a database's directory on the real disk before RocksDB consults the
+    /// environment. To prevent that, each directory is mapped to a different spelling of the root, such
+    /// as `/././..`, which always exists. The environment compares names as strings, so it tells the
+    /// spellings apart. All spellings have the same number of components, so none lies inside another.
     pub(crate) fn spelling(&self, dir: &Path) -> PathBuf {
         let mut directories = self.directories.lock();
         let next = directories.len();

@@ -9,7 +9,7 @@ use thiserror::Error;
 /// Which of the two RocksDB instances of a store an error comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EngineName {
-    /// What the log's entries were applied to.
+    /// The key-value engine, to which the log's entries are applied.
     Kv,
     /// The Raft log of all regions of a store.
     Log,
@@ -24,13 +24,13 @@ impl fmt::Display for EngineName {
     }
 }
 
-/// Why an engine does not open, read or write.
+/// Why an engine failed to open, read or write.
 #[derive(Debug, Error)]
 pub enum EngineError {
-    /// RocksDB does not open the files in a directory.
+    /// RocksDB cannot open the files in a directory.
     #[error("cannot open the {engine} in {}: {reason}", dir.display())]
     Open {
-        /// Which of the store's engines.
+        /// The engine that failed.
         engine: EngineName,
         /// Its directory.
         dir: PathBuf,
@@ -45,7 +45,7 @@ pub enum EngineError {
         dir.display()
     )]
     Corruption {
-        /// Which of the store's engines.
+        /// The engine that failed.
         engine: EngineName,
         /// Its directory.
         dir: PathBuf,
@@ -54,11 +54,11 @@ pub enum EngineError {
         /// RocksDB's own message. For a failed checksum it names the file and the offset.
         reason: String,
     },
-    /// The disk or RocksDB refused, for want of space, say. After a failed write nothing of its
-    /// batch can be relied on.
+    /// The disk or RocksDB failed, for example for lack of space. After a failed write, it is unknown
+    /// which of the batch's changes are stored.
     #[error("{action} failed in the {engine} in {}: {reason}", dir.display())]
     Storage {
-        /// Which of the store's engines.
+        /// The engine that failed.
         engine: EngineName,
         /// Its directory.
         dir: PathBuf,
@@ -67,21 +67,21 @@ pub enum EngineError {
         /// RocksDB's own message.
         reason: String,
     },
-    /// An entry was asked for that the log has not got, or no longer.
+    /// A requested entry is not in the log: it was never written, or has been deleted.
     #[error("the raft log of group {group} has no entry {index}")]
     Gap {
-        /// The id of the group, which is that of its region.
+        /// The id of the Raft group, which equals that of its region.
         group: u64,
-        /// The entry's place in the log.
+        /// The entry's index.
         index: u64,
     },
-    /// A scan that was to be over soon came to more deleted pairs than it may pass in one step.
+    /// A short scan met more deleted pairs than it may skip in one step.
     #[error("there are too many deleted pairs for a short scan")]
     TooManyDeleted,
-    /// A file of sorted pairs, of a snapshot that is received, cannot be written or used.
+    /// An SST file of an incoming snapshot cannot be written or used.
     #[error("cannot {action} the SST file {}: {reason}", path.display())]
     Sst {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
         /// The file.
         path: PathBuf,
@@ -96,7 +96,7 @@ impl EngineError {
         matches!(self, EngineError::Corruption { .. })
     }
 
-    /// Whether the disk is full. Then it may work later.
+    /// Whether the cause is a full disk, in which case a later attempt may succeed.
     pub fn is_no_space(&self) -> bool {
         match self {
             EngineError::Open { reason, .. }
@@ -114,7 +114,7 @@ impl EngineError {
 /// # Safety
 /// `message` is null, or a string that RocksDB allocated and that is not used afterwards.
 pub(crate) unsafe fn take_message(message: *mut c_char) -> Option<String> {
-    // Safety: the caller's promise.
+    // Safety: the caller guarantees that RocksDB allocated the string, and does not use it again.
     (!message.is_null()).then(|| unsafe {
         let reason = CStr::from_ptr(message).to_string_lossy().into_owned();
         librocksdb_sys::rocksdb_free(message.cast());
@@ -122,7 +122,7 @@ pub(crate) unsafe fn take_message(message: *mut c_char) -> Option<String> {
     })
 }
 
-/// How RocksDB and the system name a full disk.
+/// The message with which RocksDB and the operating system report a full disk.
 const NO_SPACE: &str = "No space left on device";
 
 /// Whether RocksDB gives this reason because the disk is full.

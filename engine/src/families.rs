@@ -1,9 +1,7 @@
 //! The open column families of the key-value engine.
 //!
 //! An [optional](Cf::is_optional) family is created by the first pair that is written to it. RocksDB
-//! opens a database only for a program that names all of its families, so a store that never held
-//! such a pair can still be opened by a release that does not know them. An absent family reads as
-//! empty.
+//! opens a database only for a program that names all of its families. An absent family reads as empty.
 
 use std::ffi::{CString, c_char};
 use std::path::Path;
@@ -25,7 +23,8 @@ use crate::partitioner::Regions;
 /// RocksDB's handle of a column family. It must be dropped before its database.
 pub(crate) struct Family {
     handle: *mut ffi::rocksdb_column_family_handle_t,
-    /// The handles of the families that were opened with the database belong to the database.
+    /// Whether this value must destroy the handle. The database owns the handles that were opened with
+    /// it.
     is_owned: bool,
 }
 
@@ -52,9 +51,9 @@ impl Drop for Family {
 /// The families of one database. It must be dropped before that database.
 #[derive(Default)]
 pub(crate) struct Families {
-    /// By [`Cf::number`].
+    /// Indexed by [`Cf::number`].
     slots: [OnceLock<Family>; Cf::ALL.len()],
-    /// Taken to write while a family is created: see [`Families::with_all`].
+    /// Locked for writing while a family is created: see [`Families::with_all`].
     creation: RwLock<()>,
 }
 
@@ -66,7 +65,7 @@ pub(crate) fn options_of(
     memtables: &Memtables,
 ) -> Options {
     let mut family = options.kv_family(cf);
-    // These two are asked for single keys all the time.
+    // These two families get frequent point reads, so their memtables have a hash index.
     memtables.install(&mut family, matches!(cf, Cf::Default | Cf::Lock));
     if Cf::DATA.contains(&cf) {
         regions.partition(&mut family);

@@ -12,7 +12,7 @@ pub enum Cf {
     Lock,
     /// The versions of keys that transactions wrote, and rollbacks.
     Write,
-    /// Values of transactions that are too long to lie in their lock or version.
+    /// Transactional values that are too long to be stored inside their lock or version.
     Value,
     /// Raw keys that a client put into the column family `lock`.
     RawLock,
@@ -25,17 +25,15 @@ pub enum Cf {
 impl Cf {
     pub const ALL: [Cf; 7] =
         [Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::RawLock, Cf::RawWrite, Cf::Meta];
-    /// The families that hold users' data, so that a region's content is a
-    /// range of each.
+    /// The families that hold user data. A region's content is a range of each.
     pub const DATA: [Cf; 6] =
         [Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::RawLock, Cf::RawWrite];
-    /// Those of them that transactions use.
+    /// The families that hold transactional keys.
     pub const TRANSACTIONAL: [Cf; 3] = [Cf::Lock, Cf::Write, Cf::Value];
-    /// Those of them that hold raw keys.
+    /// The families that hold raw keys.
     pub const RAW: [Cf; 3] = [Cf::Default, Cf::RawLock, Cf::RawWrite];
 
-    /// Whether the family is created only by the first pair written to it. Version 0.1.0 can neither
-    /// open a store that has such a family, nor apply an entry or a snapshot that names one.
+    /// Whether the family is created only when the first pair is written to it.
     pub fn is_optional(self) -> bool {
         matches!(self, Cf::RawLock | Cf::RawWrite)
     }
@@ -72,7 +70,7 @@ impl Cf {
     }
 }
 
-/// The last bytes of a key of [`Cf::Write`], which tell the versions of one key apart.
+/// The length of the suffix that distinguishes the versions of one key in [`Cf::Write`].
 pub const VERSION_BYTES: usize = 8;
 
 impl fmt::Display for Cf {

@@ -26,34 +26,36 @@
 
 using namespace ROCKSDB_NAMESPACE;
 
-// A busy WAL preallocates so many blocks in one step.
+// The number of blocks that a busy WAL preallocates in one step.
 extern "C" const uint64_t esker_busy_wal_blocks = 32;
 
 namespace {
 
 // A WAL is written in whole pages, which suits both direct I/O and the page cache.
 constexpr size_t kPageBytes = 4 << 10;
-// The most that one write to a WAL takes.
+// The largest single write to a WAL file.
 constexpr size_t kWalBufferBytes = 1 << 20;
-// The zeros behind a write that extends a WAL.
+// The zero padding that follows a write that extends a WAL.
 constexpr size_t kPaddingBytes = 64 << 10;
-// The fewest zeros behind a write to a recycled file: they cover the next header, also in the next block.
+// The fewest zeros that follow a write to a recycled file. They cover the next record header, even if
+// it lies in the next block.
 constexpr size_t kTerminatorBytes = 2 * 11;
-// A larger write is not padded: too few like it would fit.
+// A larger write is not padded, because too few such writes would fit into the padding.
 constexpr size_t kMaxPaddedWriteBytes = 8 << 10;
-// A WAL is busy if it fills what was preallocated within this time. It then takes large steps, if the disk has
-// space for `kMinFreeSteps` of those.
+// A WAL is busy if it fills its preallocated space within this time. It then preallocates in large
+// steps, if the disk has space for `kMinFreeSteps` of them.
 constexpr std::chrono::seconds kBusyTime{10};
 constexpr uint64_t kMinFreeSteps = 64;
-// A disk with less free space gets that of a deleted file back at once.
+// With less free space than this, deleted files are freed at once instead of in steps.
 constexpr uint64_t kMinFreeBytes = uint64_t{8} << 30;
 
-// An SST file pauses only while it grows so many times as fast as the WALs, so it cannot fall behind them.
+// Writes to an SST file pause only while it grows this many times as fast as the WALs, so that it
+// cannot fall behind them.
 constexpr uint64_t kMinLead = 4;
 // A pause lasts as long as the write before it, up to this.
 constexpr std::chrono::milliseconds kMaxPause{5};
 
-// What was written to all WALs of the process, which usually share a disk.
+// The bytes written to all WALs of the process, which usually share a disk.
 std::atomic<uint64_t> wal_bytes{0};
 
 size_t RoundUp(size_t bytes, size_t unit) { return (bytes + unit - 1) / unit * unit; }
@@ -63,8 +65,8 @@ uint64_t FreeBytes(const std::string& path) {
   return statvfs(path.c_str(), &disk) == 0 ? uint64_t{disk.f_bavail} * disk.f_frsize : 0;
 }
 
-// The paths of the process's WALs that are not closed. RocksDB may ask to recycle one while another of its
-// threads closes it, which sets the file's length.
+// The paths of the process's open WALs. RocksDB may ask to recycle a WAL while another of its threads
+// is still closing it, and closing sets the file's length.
 class OpenWals {
  public:
   void Add(const std::string& path) {
@@ -90,7 +92,8 @@ class OpenWals {
 // It is never destroyed, because RocksDB's threads may outlive `main`.
 OpenWals& open_wals = *new OpenWals;
 
-// A WAL whose writes replace zeros, or the `recycled_bytes` of an earlier WAL. Zeros follow its records.
+// A WAL whose writes overwrite zero padding, or the `recycled_bytes` of an earlier WAL. Zeros always
+// follow its last record.
 class Wal final : public FSWritableFileOwnerWrapper {
  public:
   Wal(std::unique_ptr<FSWritableFile> file, std::string path, uint64_t recycled_bytes)
@@ -103,12 +106,13 @@ class Wal final : public FSWritableFileOwnerWrapper {
     open_wals.Add(path_);
   }
 
-  // RocksDB is to leave alignment to this class.
+  // This class aligns the writes, so RocksDB must not.
   bool use_direct_io() const override { return false; }
 
   uint64_t GetFileSize(const IOOptions&, IODebugContext*) override { return start_ + used_; }
 
-  // A busy WAL gets few, large extents. With many, each sync would write a block of their tree too.
+  // A busy WAL gets a few large extents. With many extents, each sync would also write a block of the
+  // extent tree.
   void PrepareWrite(size_t offset, size_t bytes, const IOOptions& options, IODebugContext* debug) override {
     size_t block, blocks, end = offset + bytes;
     target()->GetPreallocationStatus(&block, &blocks);
@@ -139,7 +143,7 @@ class Wal final : public FSWritableFileOwnerWrapper {
     return Append(data, options, debug);
   }
 
-  // RocksDB calls this behind each record, and before each sync.
+  // RocksDB calls this after each record, and before each sync.
   IOStatus Flush(const IOOptions& options, IODebugContext* debug) override {
     if (used_ == written_) return IOStatus::OK();
     size_t bytes = RoundUp(used_ + (start_ + used_ < recycled_bytes_ ? kTerminatorBytes : 0), page_);
@@ -159,12 +163,13 @@ class Wal final : public FSWritableFileOwnerWrapper {
     return status;
   }
 
-  // Nothing waits in the page cache for long: the next sync is near.
+  // Early writeback is pointless for a WAL, because the next sync comes soon.
   IOStatus RangeSync(uint64_t, uint64_t, const IOOptions&, IODebugContext*) override {
     return IOStatus::OK();
   }
 
-  // Drops the padding, and what a failed write has left. A recycled file keeps its length for the next WAL.
+  // Removes the padding, and the remains of a failed write. A recycled file keeps its length for the
+  // next WAL.
   IOStatus Close(const IOOptions& options, IODebugContext* debug) override {
     const uint64_t kept = used_ == written_ ? recycled_bytes_ : 0;
     const IOStatus truncated = target()->Truncate(std::max(start_ + written_, kept), options, debug);
@@ -176,18 +181,19 @@ class Wal final : public FSWritableFileOwnerWrapper {
  private:
   const std::string path_;
   const size_t page_;
-  // Holds `used_` bytes of the file from `start_` on, of which the file has `written_`.
+  // Holds `used_` bytes from file offset `start_` on. The first `written_` of them are already in the
+  // file.
   const std::unique_ptr<char, void (*)(void*)> buffer_;
   uint64_t start_ = 0;
   size_t used_ = 0;
   size_t written_ = 0;
   const uint64_t recycled_bytes_;
-  // With the padding.
+  // The file's length, including the padding.
   uint64_t file_bytes_;
   std::chrono::steady_clock::time_point preallocated_at_;
 };
 
-// An SST file whose writes to the disk leave gaps for the WAL's.
+// An SST file that pauses between its writes, so that the WAL's writes get through.
 class PacedFile final : public FSWritableFileOwnerWrapper {
  public:
   PacedFile(std::unique_ptr<FSWritableFile> file, const std::string& path)
@@ -199,17 +205,18 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
 
   using FSWritableFileOwnerWrapper::PositionedAppend;
 
-  // A compaction asks for its largest file, but a region's boundary may end this one after a 30th of that.
+  // Preallocate nothing. A compaction asks for its maximum file size, but a region boundary may end the
+  // file at a 30th of that.
   void SetPreallocationBlockSize(size_t) override {}
 
-  // With direct I/O.
+  // With direct I/O, RocksDB writes through this call.
   IOStatus PositionedAppend(const Slice& data, uint64_t offset, const IOOptions& options,
                             IODebugContext* debug) override {
     return Pace(data.size(), options,
                 [&] { return target()->PositionedAppend(data, offset, options, debug); });
   }
 
-  // Without it, this begins to write a range back.
+  // Without direct I/O, RocksDB calls this to begin the writeback of a range.
   IOStatus RangeSync(uint64_t offset, uint64_t bytes, const IOOptions& options,
                      IODebugContext* debug) override {
     return Pace(bytes, options, [&] {
@@ -218,8 +225,9 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
   }
 
  private:
-  // Waits for the last writeback, and begins that of all up to `end`. RocksDB's `strict_bytes_per_sync` does the
-  // same, but with a full sync where the call is missing. The file's own sync reports any error.
+  // Waits for the previous writeback, and begins to write back everything up to `end`. RocksDB's
+  // `strict_bytes_per_sync` does this too, but falls back to a full sync where the system call is
+  // missing. The file's final sync reports any error.
   bool WriteBack([[maybe_unused]] uint64_t end) const {
 #ifdef __linux__
     return sync_file_range(descriptor_, 0, end, SYNC_FILE_RANGE_WAIT_BEFORE | SYNC_FILE_RANGE_WRITE) == 0;
@@ -243,12 +251,12 @@ class PacedFile final : public FSWritableFileOwnerWrapper {
     return status;
   }
 
-  // For writeback, because RocksDB does not give out its own.
+  // A second descriptor for writeback, because RocksDB does not expose its own.
   const int descriptor_;
   uint64_t logged_ = wal_bytes.load(std::memory_order_relaxed);
 };
 
-// An SST file whose reads wait for the pacer if a compaction makes them.
+// An SST file whose reads wait for the pacer if they come from a compaction.
 class PacedInput final : public FSRandomAccessFileOwnerWrapper {
  public:
   using FSRandomAccessFileOwnerWrapper::FSRandomAccessFileOwnerWrapper;
@@ -259,7 +267,8 @@ class PacedInput final : public FSRandomAccessFileOwnerWrapper {
     return target()->Read(offset, bytes, options, result, scratch, debug);
   }
 
-  // RocksDB then reads ahead into a buffer of its own. Otherwise each block takes a system call.
+  // Refusing the call makes RocksDB read ahead into its own buffer. Otherwise each block would cost a
+  // system call.
   IOStatus Prefetch(uint64_t offset, size_t bytes, const IOOptions& options, IODebugContext* debug) override {
     if (options.io_activity == Env::IOActivity::kCompaction) return IOStatus::NotSupported();
     return target()->Prefetch(offset, bytes, options, debug);
@@ -336,7 +345,7 @@ IOStatus MakePrivate(IOStatus created, const std::string& path) {
   return created;
 }
 
-// Takes over the descriptor of a deleted file. See deleter.rs.
+// Takes ownership of a deleted file's descriptor. See deleter.rs.
 using CloseDeleted = void (*)(int);
 
 class Files final : public FileSystemWrapper {
@@ -390,11 +399,12 @@ class Files final : public FileSystemWrapper {
   }
 #endif
 
-  // Only WALs are recycled. Whatever keeps one from that, it is deleted and a new file takes its place.
+  // Recycles a WAL. If the old file cannot be reused for any reason, it is deleted and a new file is
+  // created.
   IOStatus ReuseWritableFile(const std::string& path, const std::string& old_path, const FileOptions& given,
                              std::unique_ptr<FSWritableFile>* file, IODebugContext* debug) override {
     struct stat old;
-    // With another name, it is still somebody's data.
+    // A file with another hard link is still in use, and must not be overwritten.
     if (!open_wals.Contains(old_path) && lstat(old_path.c_str(), &old) == 0 && S_ISREG(old.st_mode) &&
         old.st_nlink == 1) {
       FileOptions options = given;
@@ -427,7 +437,7 @@ class Files final : public FileSystemWrapper {
 
   IOStatus DeleteFile(const std::string& path, const IOOptions& options, IODebugContext* debug) override {
     const bool is_paced = (path.ends_with(".log") || path.ends_with(".sst")) && FreeBytes(path) >= kMinFreeBytes;
-    // A link's target may be anybody's file.
+    // Do not follow a symbolic link: its target must not be truncated.
     const int descriptor = is_paced ? open(path.c_str(), O_WRONLY | O_NOFOLLOW | O_CLOEXEC) : -1;
     const IOStatus status = target()->DeleteFile(path, options, debug);
     if (descriptor >= 0) close_deleted_(descriptor);

@@ -1,20 +1,20 @@
 //! The file system of engines on a disk, which makes a sync of the log cheap. It is implemented in
 //! `file_system.cc`, because RocksDB's C interface cannot replace a file.
 //!
-//! A sync of a growing file must also write the file's size and its new extents. So a WAL recycles the file
-//! of one that was flushed. In a new file, a small write is padded with zeros, and the next writes only
-//! replace those. A closed WAL has no padding, but a recycled file keeps its stale end.
+//! A sync of a growing file must also write the file's size and its new extents. So a WAL recycles the
+//! file of one that was flushed. In a new file, a small write is padded with zeros, and the next writes
+//! only overwrite them. A closed WAL has no padding, but a recycled file keeps its stale end.
 //!
-//! A busy WAL in a new file takes a memtable's worth of the disk at once, so that its extents fit into its
-//! inode.
+//! A busy WAL in a new file preallocates the size of a memtable at once, so that its extents fit into
+//! its inode.
 //!
-//! A WAL is read only after a restart, so it is written past the page cache. Wherever a file system
+//! A WAL is read only after a restart, so its writes bypass the page cache. Wherever a file system
 //! refuses direct I/O, the file is opened without it.
 //!
-//! A sync also waits for whatever else the disk was given. So an SST file has one small write in flight,
-//! and pauses between its writes while it outruns the WALs. Most flushes and compactions also wait for the
-//! [pacer](crate::pacer), and the [deleter] frees the space of large files. An SST file preallocates nothing,
-//! because the disk may have to discard what it leaves unused.
+//! A sync also waits for all other pending writes to the disk. So an SST file has one small write in
+//! flight, and pauses between its writes while it outruns the WALs. Most flushes and compactions also
+//! wait for the [pacer](crate::pacer), and the [deleter] frees the space of large files. An SST file
+//! preallocates nothing, because the disk may have to discard what it leaves unused.
 //!
 //! Only the owner may read a file. On macOS a sync also flushes the drive's cache, which RocksDB as
 //! `librocksdb-sys` builds it does not do.
@@ -29,7 +29,7 @@ use rocksdb::{AsRawPtr, Options};
 use crate::deleter;
 
 unsafe extern "C" {
-    /// A busy WAL preallocates so many blocks at once.
+    /// The number of blocks that a busy WAL preallocates at once.
     #[link_name = "esker_busy_wal_blocks"]
     pub(crate) safe static BUSY_WAL_BLOCKS: u64;
 
@@ -41,12 +41,12 @@ unsafe extern "C" {
 }
 
 unsafe extern "C" fn close_deleted(descriptor: c_int) {
-    // Safety: the file system has opened it, and gives it up.
+    // Safety: the file system has opened the descriptor, and passes its ownership to this call.
     let file = unsafe { File::from_raw_fd(descriptor) };
     crate::callback::or_default(|| deleter::close(file));
 }
 
-/// Has a database keep its files in this file system.
+/// Makes a database use this file system.
 pub(crate) fn install(database: &mut Options, direct_wal: bool) {
     // Safety: the options are alive, and the file system lives as long as the process.
     unsafe { esker_use_file_system(database.as_raw_ptr(), direct_wal, close_deleted) };

@@ -1,14 +1,15 @@
 //! Ingestion and deletion of whole SST files of the key-value engine.
 //!
-//! A region comes to a store and leaves it as files. That costs neither a memtable nor a compaction,
-//! if the engine has nothing else where a file is to go. RocksDB puts a file at the lowest level at
-//! which no other file reaches over its keys, and not below a level that has any of them. A deletion
-//! counts as a key, and one of a range as all keys of that range. So a range in which nothing is must
-//! not be deleted: the files would begin at level 0, and be rewritten level by level. And files should end
-//! where regions do: see `partitioner.rs`.
+//! A region arrives at a store, and leaves it, as whole files. That costs neither a memtable nor a
+//! compaction, provided that nothing else in the engine overlaps the files. RocksDB puts a file at the
+//! lowest level where no other file overlaps its range, but never below a level that has any of its
+//! keys. A deletion counts as a key, and a range deletion as all keys of its range. So an empty range
+//! must not be deleted first: the files would start at level 0, and be rewritten level by level. For
+//! the same reason, files should end at region boundaries: see `partitioner.rs`.
 //!
-//! What a memtable has of a file's keys would win over the file, and is flushed before. RocksDB does
-//! that by itself, but holds up all writes until it is done. Here it is done while others write.
+//! Keys in a memtable would shadow those of an ingested file, so overlapping memtables are flushed
+//! first. RocksDB can do that itself, but blocks all writes meanwhile. This module flushes while other
+//! writes continue.
 
 use std::path::{Path, PathBuf};
 
@@ -21,14 +22,14 @@ use crate::kv::KvEngine;
 use crate::operations::KEYS_END;
 use crate::sst::SstFile;
 
-/// RocksDB's name for the oldest snapshot that is open. It is 0 where none is.
+/// The RocksDB property with the sequence number of the oldest open snapshot, or 0 if none is open.
 const OLDEST_SNAPSHOT: &str = "rocksdb.oldest-snapshot-sequence";
 
-/// RocksDB's reason where a memtable has keys of a file, and is not to be flushed by RocksDB.
+/// RocksDB's error when a memtable overlaps an ingested file, and RocksDB may not flush it.
 const NEEDS_FLUSH: &str = "requires flush";
 
-/// How often memtables are flushed for the files of one family while others write. One time is enough
-/// where nobody writes to the range of the files.
+/// The most flushes that one family's ingestion tries before it blocks other writes. One is enough if
+/// nothing writes to the files' range.
 const MAX_INGEST_FLUSHES: usize = 3;
 
 /// How the data of one family is stored.
@@ -41,10 +42,10 @@ pub struct LsmShape {
 }
 
 impl KvEngine {
-    /// Adds whole files, made by [`SstBuilder`](crate::SstBuilder) in the same environment. Their
-    /// pairs win over everything written before. Files of one family must not overlap. The files
-    /// stay at their path until the caller removes them, so that an interrupted ingestion can be
-    /// repeated. On a disk the engine links the files and copies no byte.
+    /// Adds whole files, made by [`SstBuilder`](crate::SstBuilder) in the same environment. Their pairs
+    /// override everything written before. Files of one family must not overlap. The files stay at
+    /// their path until the caller removes them, so that an interrupted ingestion can be repeated. On a
+    /// disk the engine links the files and copies no byte.
     ///
     /// Each family's files are durable at once, but the families follow one after the other, and
     /// the files may outlive writes that were made before. So a caller first records its intention
@@ -65,8 +66,8 @@ impl KvEngine {
         Ok(())
     }
 
-    /// Returns whether the files are in. They are not where a memtable has some of their keys, unless
-    /// all writes may wait until that is flushed.
+    /// Returns whether the files were ingested. They are not if a memtable overlaps them, unless
+    /// `writes_may_wait` allows blocking all writes until it is flushed.
     fn ingest_family(
         &self,
         cf: Cf,
@@ -93,7 +94,7 @@ impl KvEngine {
         })
     }
 
-    /// A path that the engine may move away without a loss for the caller.
+    /// Returns a path to the file that the engine may move away, so that the caller keeps the original.
     fn ingestible(&self, path: &Path) -> Result<PathBuf, EngineError> {
         if !self.is_on_disk() {
             return Ok(path.to_path_buf());
@@ -105,7 +106,7 @@ impl KvEngine {
             reason: error.to_string(),
         };
         match std::fs::remove_file(&link) {
-            // An earlier attempt was interrupted.
+            // An interrupted attempt may have left the link.
             Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(failed(error)),
@@ -114,8 +115,7 @@ impl KvEngine {
         Ok(link)
     }
 
-    /// Whether a snapshot is open that was taken before the engine had seen more than so many changes:
-    /// see [`sequence`](Self::sequence).
+    /// Whether an open snapshot has a [sequence number](Self::sequence) of at most `sequence`.
     pub fn has_snapshot_up_to(&self, sequence: u64) -> Result<bool, EngineError> {
         let shared = self.shared();
         let oldest = shared
@@ -158,10 +158,10 @@ impl KvEngine {
         })
     }
 
-    /// Has the files of the last level begin where regions do: then a region that comes later fits
-    /// there between its neighbours. `starts` returns where regions begin, above the first key that
-    /// it gets and up to the second. The engine's threads call it when they begin to rewrite files.
-    /// It may wait for others that use the engine, and should not take long.
+    /// Aligns the files of the last level with region boundaries, so that a region that arrives later
+    /// fits between its neighbours. `starts` returns the regions' start keys above its first argument
+    /// and up to its second. The engine's threads call it when they begin a compaction. It may wait for
+    /// other users of the engine, but should be quick.
     pub fn partition_files_at(
         &self,
         starts: impl Fn(&[u8], &[u8]) -> Vec<Bytes> + Send + Sync + 'static,
@@ -181,7 +181,7 @@ impl KvEngine {
             let entries = shared.db.property_int_value_cf(family, name).map_err(failed())?;
             shape.in_memory += entries.unwrap_or_default();
         }
-        // There is no such property behind the last level.
+        // The property does not exist beyond the last level.
         for level in 0.. {
             let name = properties::num_files_at_level(level);
             let files = shared.db.property_int_value_cf(family, name).map_err(failed())?;

@@ -14,7 +14,7 @@ using namespace ROCKSDB_NAMESPACE;
 
 namespace {
 
-// Which keys are entries, and how much of such a key names its group.
+// The first byte of an entry's key, and the length of the key prefix that names its group.
 struct Layout {
   char entry_kind;
   size_t prefix_bytes;
@@ -24,7 +24,7 @@ struct Layout {
 class TruncationFilter final : public CompactionFilter {
  public:
   TruncationFilter(DB& db, Layout layout) : layout_(layout) {
-    // The flushed memtables are among these, and so is every later deletion.
+    // Read only the memtables. They include the ones being flushed, and every later deletion.
     ReadOptions memtables;
     memtables.read_tier = kMemtableTier;
     memtables.total_order_seek = true;
@@ -34,8 +34,9 @@ class TruncationFilter final : public CompactionFilter {
 
   const char* Name() const override { return "esker.TruncationFilter"; }
 
-  // A deleted entry keeps its key. RocksDB would put a tombstone in a removed entry's place, expect it to free an
-  // average value, and soon compact the log for that. To skip a range would lose the tombstones in it.
+  // A deleted entry keeps its key, and only loses its value. If the entry were removed, RocksDB would
+  // write a tombstone, assume that it frees an average value, and soon compact the log for it. Skipping
+  // a range would lose the tombstones in that range.
   bool Filter(int, const Slice& key, const Slice&, std::string* new_value, bool* is_changed) const override {
     new_value->clear();
     *is_changed = IsDeleted(key);
@@ -55,11 +56,11 @@ class TruncationFilter final : public CompactionFilter {
 
   const Layout layout_;
   std::unique_ptr<Iterator> live_;
-  // Logs are truncated from the front, so the entries behind a live one are kept without a seek.
+  // Logs are truncated from the front, so the entries that follow a live one are kept without a seek.
   mutable std::string kept_group_;
 };
 
-// Learns the database, which does not exist yet when its options are made.
+// Captures a pointer to the database, which does not exist yet when its options are built.
 class Listener final : public EventListener {
  public:
   const char* Name() const override { return "esker.FlushFilter"; }

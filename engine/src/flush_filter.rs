@@ -1,9 +1,10 @@
 //! The flush filter, which keeps the values of truncated entries out of the log's SST files.
 //!
-//! RocksDB drops what is deleted within the memtables that it flushes. But an entry is truncated only after
-//! the key-value engine has flushed its data, and by then the log often has a newer memtable. The filter
-//! empties the values of what is deleted there. The [pacer](crate::pacer) delays a flush until that memtable is
-//! full, so most entries are written to the WAL alone.
+//! RocksDB drops an entry from a flush only if its deletion is in the memtables being flushed. But an
+//! entry is truncated only after the key-value engine has flushed its data, and by then the deletion
+//! often goes to a newer memtable. The filter empties the values of such entries. The
+//! [pacer](crate::pacer) delays a flush until that newer memtable is full, so most entries are written
+//! only to the WAL.
 //!
 //! A deletion that the filter sees must survive a crash, or the log would have empty entries. So **every
 //! deletion of entries is synced**; RocksDB shows a synced write to readers only after the sync.
@@ -24,8 +25,8 @@ unsafe extern "C" {
     );
 }
 
-/// Filters the keys that begin with `entry_kind`. `family` is the default one, and the two options are for
-/// opening one database once.
+/// Installs the filter for keys that begin with `entry_kind`. `family` holds the options of the default
+/// family. Both options must be used to open only one database, once.
 pub(crate) fn install(database: &mut Options, family: &mut Options, entry_kind: u8) {
     // Safety: the pointers are used while the options live.
     unsafe {

@@ -32,7 +32,8 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// No version of this program writes a longer `IDENT`.
 const MAX_IDENT_BYTES: u64 = 4 << 10;
 
-/// Held while an `IDENT` is rewritten: a start and [`forbid_rollback`] each keep what the other wrote.
+/// Held while an `IDENT` is rewritten, so that a start and [`forbid_rollback`] do not undo each other's
+/// changes.
 static REWRITE: Mutex<()> = Mutex::new(());
 
 /// The text of a directory's `IDENT`, of any format.
@@ -145,8 +146,8 @@ pub fn forbid_rollback(directory: &Path, format: u64) -> Result<(), DirError> {
     if file.format()? >= format { Ok(()) } else { write(directory, format, &stamp) }
 }
 
-/// The end of the message of [`DirError::UnknownFormat`]. That variant cannot gain a field without
-/// breaking its callers, so the writer's version is read here.
+/// Builds the end of the message of [`DirError::UnknownFormat`], with the writer's version from
+/// `IDENT`.
 pub(crate) fn explain_format(directory: &Path, found: u64) -> String {
     if found < BASE_FORMAT {
         return format!(

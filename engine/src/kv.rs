@@ -2,12 +2,12 @@
 //!
 //! # What survives
 //!
-//! It has **no WAL**. The raft log is the truth: every change here comes from a committed entry
-//! that is synced there, and the applied index of a region is written in the same batch as the
-//! changes. A crash loses the memtables. All families are flushed together ([atomic flush]), so the
-//! state after some prefix of the writes survives, and the log replays the others. An entry may leave
-//! the log only when a [flush watermark](KvEngine::set_flush_watermark) that was set behind its
-//! effects is durable.
+//! It has **no WAL**, because the Raft log is the source of truth: every change here comes from a
+//! committed entry that is synced there, and a region's applied index is written in the same batch as
+//! the changes. A crash loses the memtables. All families are flushed together ([atomic flush]), so
+//! some prefix of the writes survives, and the log replays the remainder. An entry may leave the log
+//! only when a [flush watermark](KvEngine::set_flush_watermark) that was set after its changes is
+//! durable.
 //!
 //! [atomic flush]: https://github.com/facebook/rocksdb/wiki/Atomic-flush
 
@@ -68,7 +68,7 @@ pub(crate) struct KvShared {
     pacer: Arc<Pacer>,
     pub sequential: Detector,
     pub newest_snapshot: RwLock<NewestSnapshot>,
-    /// Taken to write while files are taken in, which holds up every other write.
+    /// Locked for writing during an ingestion, which blocks every other write.
     pub ingests: RwLock<()>,
 }
 
@@ -126,9 +126,9 @@ impl KvEngine {
         })
     }
 
-    /// The same if that is possible at once. Returns whether it was: there are times when the engine
-    /// holds up writes, because flushes and compactions do not keep up with them, because it takes in
-    /// files, because the disk is full, or because a column family must be created.
+    /// Like [`write`](Self::write), but never waits. Returns `false`, without writing, if the write
+    /// would block: because flushes and compactions have fallen behind, files are being ingested, the
+    /// disk is full, or a column family must be created.
     pub fn try_write(&self, batch: &KvBatch) -> Result<bool, EngineError> {
         let Some(_no_ingestion) = self.shared.ingests.try_read() else { return Ok(false) };
         if batch.0.optional_families().any(|cf| self.shared.family(cf).is_none()) {
@@ -168,12 +168,12 @@ impl KvEngine {
         Arc::strong_count(&self.shared)
     }
 
-    /// Whether the engine's data was found corrupt.
+    /// The latch that records whether the engine's data was found corrupt.
     pub fn corruption_latch(&self) -> &CorruptionLatch {
         &self.shared.at.corruption_latch
     }
 
-    /// Whether writes wait when the disk is full.
+    /// The policy that decides whether writes wait when the disk is full.
     pub fn disk_full_policy(&self) -> &DiskFullPolicy {
         &self.shared.at.disk_full_policy
     }
@@ -203,8 +203,8 @@ impl KvEngine {
         shared.db.get_cf_opt(family, key, &options).map_err(shared.at.error("a read"))
     }
 
-    /// Sets a flush watermark: a position in the order of the writes. When it is durable, all
-    /// writes that returned before this call are. Flush watermarks ascend.
+    /// Sets a flush watermark, which marks a position in the order of writes. Once it is durable, so
+    /// are all writes that returned before this call. Flush watermarks ascend.
     pub fn set_flush_watermark(&self, number: u64) -> Result<(), EngineError> {
         let mut batch = KvBatch::new();
         batch.put(Cf::Meta, FLUSH_WATERMARK, &number.to_be_bytes());
@@ -217,7 +217,7 @@ impl KvEngine {
         Ok(stored.and_then(|stored| stored.try_into().ok()).map_or(0, u64::from_be_bytes))
     }
 
-    /// How many changes the engine has seen. It grows with every write.
+    /// The engine's sequence number, which grows with every write.
     pub fn sequence(&self) -> u64 {
         self.shared.db.latest_sequence_number()
     }
@@ -283,8 +283,8 @@ impl KvEngine {
         self.compact_paced(cf, start, end, Duration::ZERO)
     }
 
-    /// The same, but compactions keep their pace for up to `timeout`. Then all run at full speed, so that this
-    /// one does not starve behind those that have its files.
+    /// Like [`compact`](Self::compact), but compactions stay paced for up to `timeout`. After that they
+    /// all run at full speed, so that this one does not starve behind others that hold its files.
     pub fn compact_paced(
         &self,
         cf: Cf,
@@ -313,8 +313,8 @@ impl KvEngine {
         self.shared.memtables.prefault()
     }
 
-    /// Returns the memory of flushed memtables to the system, unless writes have needed more since the last
-    /// call. Call it about once a second. Returns how many bytes that were.
+    /// Returns the memory of flushed memtables to the system, unless writes have needed more since the
+    /// last call. Call it about once a second. Returns the number of bytes freed.
     pub fn trim_memory(&self) -> usize {
         self.shared.memtables.trim()
     }
@@ -398,7 +398,7 @@ impl KvBatch {
         self.0.is_empty()
     }
 
-    /// About the bytes that the batch takes in a memtable.
+    /// The approximate size of the batch in a memtable.
     pub fn bytes(&self) -> usize {
         self.0.bytes()
     }

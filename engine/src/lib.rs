@@ -2,12 +2,11 @@
 //!
 //! # What flows in and out
 //!
-//! In: batches of changes ([`KvBatch`], [`LogBatch`]) and SST files
-//! ([`SstBuilder`] to [`SstFile`]). Out: values, iterators over consistent
-//! snapshots ([`KvSnapshot`], [`KvIter`]), and what a restart finds. This crate
-//! knows column families and groups of numbered entries; it knows no region, no
-//! raft and no transaction. It has no threads of its own: every call works on the
-//! thread of its caller, and RocksDB flushes and compacts on its own.
+//! In: batches of changes ([`KvBatch`], [`LogBatch`]) and SST files ([`SstBuilder`] to [`SstFile`]).
+//! Out: values, iterators over consistent snapshots ([`KvSnapshot`], [`KvIter`]), and what a restart
+//! finds. This crate knows column families and groups of numbered entries, but nothing about regions,
+//! Raft or transactions. Every call runs on its caller's thread. RocksDB's background threads flush and
+//! compact, and one more thread frees the space of deleted files.
 //!
 //! # What it promises
 //!
@@ -19,9 +18,9 @@
 //! | a write returns when | it is synced to disk | it is visible |
 //! | after a crash | every returned write is there | a prefix of the writes is there |
 //!
-//! So the log is the truth. One fsync of the log serves all groups, and the applied state costs no
-//! fsync at all. [`KvEngine::get_durable`] reads only the applied state that a crash would leave;
-//! an entry stays in the log until its changes are part of that state.
+//! So the log is the source of truth. One fsync of the log serves all groups, and the applied state
+//! costs no fsync at all. [`KvEngine::get_durable`] reads only the applied state that a crash would
+//! leave; an entry stays in the log until its changes are part of that state.
 //!
 //! Both engines verify the checksum of every block that they read. Instead of wrong data they
 //! return [`EngineError::Corruption`], which names the file. The engine also reports the corruption

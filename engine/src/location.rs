@@ -13,7 +13,7 @@ use crate::error::{EngineError, EngineName};
 pub(crate) struct Location {
     pub engine: EngineName,
     pub dir: PathBuf,
-    /// Every corruption that is turned into an error here is reported to it.
+    /// Receives every corruption that is converted to an error here.
     pub corruption_latch: CorruptionLatch,
     pub disk_full_policy: DiskFullPolicy,
 }

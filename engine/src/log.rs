@@ -16,13 +16,13 @@
 //! | `03` group, index (8 bytes)  | the entry                                  |
 //! | `04` number (8 bytes)        | a record of the store's journal            |
 //!
-//! The first nine bytes of a key are its group's, in each kind. The memtable remembers where it put
-//! the last key with such a beginning, and the next one comes right behind: what an append costs
-//! does not depend on how much is in the memtable, nor on how many groups there are.
+//! The first nine bytes of a key identify its kind and group. The memtable remembers where it inserted
+//! the last key with each such prefix, and the next key goes right after it. So the cost of an append
+//! depends neither on the size of the memtable nor on the number of groups.
 //!
 //! Values are the caller's bytes. RocksDB's checksums guard them: WAL records are checked when the
-//! engine opens, a block whenever it is read. That the WAL has lost no synced write is checked
-//! before: see [`crate::durability`].
+//! engine opens, a block whenever it is read. Before that, [`crate::durability`] checks that the WAL
+//! has lost no synced write.
 
 mod batch;
 
@@ -73,7 +73,8 @@ const STATE: u8 = 0x02;
 const ENTRY: u8 = 0x03;
 const JOURNAL: u8 = 0x04;
 
-/// A kind and one number: a group's, or a journal record's.
+/// The length of a key that consists of a kind and one number: a group id, or a journal record's
+/// number.
 const NUMBER_KEY_BYTES: usize = 1 + 8;
 const ENTRY_KEY_BYTES: usize = 1 + 8 + 8;
 const _: () = assert!(LOG_PREFIX_BYTES == NUMBER_KEY_BYTES, "insert hints go by kind and number");
@@ -102,7 +103,7 @@ fn entry_key(group: u64, index: u64) -> [u8; ENTRY_KEY_BYTES] {
     key
 }
 
-/// The first key behind all entries of a group.
+/// The first key after all entries of a group.
 fn entries_end(group: u64) -> Vec<u8> {
     match group.checked_add(1) {
         Some(next) => entry_key(next, 0).to_vec(),
@@ -130,12 +131,13 @@ struct LogShared {
     /// Shared by synced writes, exclusive for an unsynced one. So when a synced write returns,
     /// everything that RocksDB has published is synced, and synced writes still share an fsync.
     sync_order: RwLock<()>,
-    /// Follows `synced` from the start of a data directory on. A log without a directory has none.
+    /// Tracks `synced` on disk, once the data directory has been started. A log without a directory has
+    /// none.
     watermark: RwLock<Option<Watermark>>,
     /// Whether closing the log stands for a crash: see [`EngineOptions::lose_memtables_on_close`].
     crashes_on_close: bool,
     pacer: Arc<Pacer>,
-    /// The part of a memtable that a range deletion uses up.
+    /// The bytes that one range deletion counts for when it fills a memtable.
     range_deletion_bytes: usize,
     /// No WAL with a lower number waits to be recycled. `None` in memory, where the path is only a name.
     spare_below: Option<AtomicU64>,
@@ -156,7 +158,7 @@ impl Drop for LogShared {
     }
 }
 
-/// What a log has without its WALs.
+/// The state of a log's SST files, without its WALs.
 pub(crate) struct Flushed {
     /// The last sequence number in its SST files.
     pub sequence: u64,
@@ -204,13 +206,13 @@ impl LogShared {
         self.db.raw_iterator_cf_opt(self.family(), options)
     }
 
-    /// RocksDB's batch of these parts, which have so many bytes.
+    /// Builds one RocksDB batch from `parts`, whose total size is `bytes`.
     fn write_batch<'a>(
         &self,
         parts: impl IntoIterator<Item = &'a Operations>,
         bytes: usize,
     ) -> WriteBatch {
-        // With room for the salt, its tag and its length.
+        // Reserve space for the salt, its tag and its length.
         let mut batch = WriteBatch::with_capacity_bytes(bytes + 2 * size_of::<Salt>());
         if let Some(salt) = self.salt {
             batch.put_log_data(salt);
@@ -219,7 +221,7 @@ impl LogShared {
         batch
     }
 
-    /// Writes and syncs the batches, which have so many bytes, as one.
+    /// Writes and syncs the batches as one. `bytes` is their total size.
     fn write_synced<'a>(
         &self,
         batches: impl IntoIterator<Item = &'a LogBatch> + Clone,
@@ -241,7 +243,7 @@ impl LogShared {
             Ok(self.db.latest_sequence_number())
         })?;
         assert!(synced >= synced_before, "the log went back from {synced_before} to {synced}");
-        // After the fsync, and before the caller acknowledges anything.
+        // Advance the watermark after the fsync, and before the caller acknowledges anything.
         if let Some(watermark) = &*self.watermark.read() {
             watermark.advance(synced);
         }
@@ -253,8 +255,8 @@ impl LogShared {
         self.pacer.count_fill(batch.0.range_deletions() * self.range_deletion_bytes);
     }
 
-    /// Only for deletions: [`crate::wal`] takes a put for a synced write. Not for those of entries: see
-    /// [`flush_filter`].
+    /// Writes without a sync. The batch may only delete, because [`crate::wal`] treats every put as a
+    /// synced write. It must not delete entries: see [`flush_filter`].
     fn write_unsynced(&self, batch: &LogBatch) -> Result<(), EngineError> {
         assert!(batch.0.only_deletes(), "an unsynced write to the log may only delete");
         if batch.is_empty() {
@@ -280,8 +282,8 @@ impl LogEngine {
         LogEngine::open_with(dir, options, require_intact_wals, None).map(drop)
     }
 
-    /// Opens a log whose WALs are recycled. It must be new, or [recovered](Self::recover): RocksDB would drop
-    /// a record that it cannot replay, and all behind it.
+    /// Opens a log whose WALs are recycled. It must be new, or [recovered](Self::recover): RocksDB
+    /// would drop a record that it cannot replay, and all later ones.
     pub(crate) fn open_recycling(
         dir: &Path,
         options: &EngineOptions,
@@ -356,7 +358,7 @@ impl LogEngine {
         self.write_all([batch])
     }
 
-    /// The same for several batches, one after another, as if they were one.
+    /// Like [`write`](Self::write), for several batches that are written in order as one.
     pub fn write_all<'a>(
         &self,
         batches: impl IntoIterator<Item = &'a LogBatch> + Clone,
@@ -429,7 +431,7 @@ impl LogEngine {
         Ok(last)
     }
 
-    /// About the bytes that a group's entries take.
+    /// The approximate size of a group's entries.
     pub fn size_of(&self, group: u64) -> Result<u64, EngineError> {
         let LogShared { db, at, .. } = &*self.shared;
         let (start, end) = (entry_key(group, 0), entries_end(group));
@@ -477,7 +479,7 @@ impl LogEngine {
         self.shared.write_unsynced(&batch)
     }
 
-    /// About the bytes that were written since the log was opened.
+    /// The approximate number of bytes written since the log was opened.
     pub fn written_bytes(&self) -> u64 {
         self.shared.pacer.written_bytes()
     }
@@ -487,12 +489,12 @@ impl LogEngine {
         Arc::strong_count(&self.shared)
     }
 
-    /// Whether the log's data was found corrupt.
+    /// The latch that records whether the log's data was found corrupt.
     pub fn corruption_latch(&self) -> &CorruptionLatch {
         &self.shared.at.corruption_latch
     }
 
-    /// Whether writes wait when the disk is full.
+    /// The policy that decides whether writes wait when the disk is full.
     pub fn disk_full_policy(&self) -> &DiskFullPolicy {
         &self.shared.at.disk_full_policy
     }
@@ -550,11 +552,11 @@ impl LogEngine {
         EngineStatistics::read(&shared.db, &shared.at, &[shared.family()])
     }
 
-    /// About the bytes that the log takes on its disk: its WALs, and its files with the deleted entries
-    /// that are still in them. A spare WAL and the stale ends of recycled ones do not count.
+    /// The log's approximate size on disk: its WALs and its SST files, including deleted entries that
+    /// are still in them. A spare WAL and the stale ends of recycled ones do not count.
     pub fn disk_bytes(&self) -> Result<u64, EngineError> {
         let EngineStatistics { memtable_bytes, sst_bytes, .. } = self.statistics()?;
-        // A WAL stays as long as the memtable that has the same.
+        // A WAL is kept for as long as its memtable, and has about the same size.
         Ok(memtable_bytes + sst_bytes)
     }
 
@@ -582,7 +584,7 @@ impl LogEngine {
         if spare_below.swap(needed, Ordering::Relaxed) == needed {
             return;
         }
-        // A file that RocksDB has renamed meanwhile is not found. One that stays does no harm.
+        // Ignore errors: RocksDB may have renamed a file meanwhile, and a file that stays does no harm.
         let files = wal::files(&at.dir).unwrap_or_default();
         for (_, path) in files.iter().filter(|(number, _)| *number < needed) {
             let _ = deleter::delete(path);
@@ -610,7 +612,8 @@ impl LogEngine {
         self.shared.memtables.trim()
     }
 
-    /// Has [`reclaim`](Self::reclaim) return soon, now and from now on: for a store that stops.
+    /// Makes the current and all later calls of [`reclaim`](Self::reclaim) return soon. A store calls
+    /// it when it stops.
     pub fn cancel_compactions(&self) {
         // Safety: the database is open for as long as this handle is there.
         unsafe {
@@ -627,7 +630,7 @@ impl LogEngine {
         Ok(value.map(Bytes::from))
     }
 
-    /// Returns the error, if an iterator stands on no entry because of one.
+    /// Returns the error that has made an iterator invalid, if there is one.
     fn check(&self, iter: &DBRawIterator<'_>) -> Result<(), EngineError> {
         iter.status().map_err(self.shared.at.error("a scan"))
     }

@@ -14,30 +14,31 @@
 
 namespace esker {
 
-// As `Upcoming` in lookahead.rs.
+// Mirrors `Upcoming` in lookahead.rs.
 struct Upcoming {
   std::string_view key() const { return {key_data, key_bytes}; }
 
   const char* key_data;
   uint32_t key_bytes;
   uint32_t family;
-  // Null until the key was prefetched, in this tree.
+  // The tree in which the key was prefetched, or null before that.
   const BTree* tree;
   BTree::Hint leaf;
 };
 static_assert(sizeof(Upcoming) == 8 + 3 * sizeof(void*));
 
 class Lookahead {
-  // About the cache misses that a core has in flight.
+  // About the number of cache misses that a core can have in flight.
   static constexpr size_t kMaxProbes = 16;
-  // Keys of other families lie between those of one.
+  // How far to look ahead for the keys of one family, which are interleaved with those of others.
   static constexpr size_t kWindow = 4 * kMaxProbes;
 
  public:
   static void Set(std::span<Upcoming> keys) { upcoming_ = keys; }
 
-  // Returns a hint for the insert of `key`, or null unless it is the next key and was prefetched in this tree: a
-  // thread may insert the batches of others. `prepare` is called for each prefetched key, and may return a hint.
+  // Returns a hint for the insert of `key`. Returns null unless it is the next expected key and was
+  // prefetched in this tree, because a thread may insert other threads' batches. `prepare` is called
+  // for each prefetched key, and may return a hint.
   template <typename Prepare>
   static BTree::Hint* Next(const BTree& tree, std::string_view key, Prepare prepare) {
     if (upcoming_.empty() || upcoming_.front().key() != key) return nullptr;

@@ -15,7 +15,7 @@ const MIN_OPERATIONS: usize = 4;
 /// Of a larger write, only the first keys are prefetched.
 const MAX_KEYS: usize = 16 << 10;
 
-/// As `Upcoming` in `lookahead.h`, which fills in the last two fields.
+/// Mirrors `Upcoming` in `lookahead.h`, which fills in the last two fields.
 #[repr(C)]
 struct Upcoming {
     key: *const u8,
@@ -34,13 +34,13 @@ struct Lookahead<'a>(Vec<Upcoming>, PhantomData<&'a [u8]>);
 
 impl Drop for Lookahead<'_> {
     fn drop(&mut self) {
-        // Safety: the call has no precondition without keys.
+        // Safety: with an empty list of keys, the call has no precondition.
         unsafe { esker_memtables_look_ahead(ptr::null_mut(), 0) };
     }
 }
 
-/// Calls `write`, which makes one write of RocksDB with exactly these changes. There are at most
-/// `operations` of them.
+/// Calls `write`, which must make one RocksDB write with exactly these changes. `operations` is an
+/// upper bound of their number.
 pub(crate) fn with_lookahead<'a, T>(
     changes: impl Iterator<Item = (Cf, BatchChange<'a>)>,
     operations: usize,

@@ -1,4 +1,4 @@
-// A memtable of a B+ tree, a hash index, and memory that is used again. See memtable.rs.
+// A memtable made of a B+ tree, a hash index and recycled memory. See memtable.rs.
 
 #include <sys/mman.h>
 
@@ -36,7 +36,7 @@ namespace {
 constexpr size_t kBlockBytes = 2 << 20;
 // A larger entry comes from RocksDB's arena, so that little of a block stays unused.
 constexpr size_t kMaxPooledBytes = kBlockBytes / 16;
-// The part of a memtable that its hash index takes: a slot for every 256 bytes.
+// The hash index takes one part in this many of a memtable: a slot for every 256 bytes.
 constexpr size_t kHashIndexShare = 32;
 // The most spare blocks that are mapped before they are needed.
 constexpr size_t kMaxPrefaultedBlocks = 4;
@@ -48,7 +48,8 @@ constexpr size_t kCacheLineBytes = 64;
 
 uint64_t Hash(std::string_view key) { return XXH3_64bits(key.data(), key.size()); }
 
-// The blocks of one engine. It never holds more than the memtables once had together, and the prefaulted ones.
+// The memory blocks of one engine. The pool never holds more than the memtables' peak use, plus the
+// prefaulted blocks.
 class Pool {
  public:
   explicit Pool(size_t limit) : limit(std::make_shared<WriteBufferManager>(limit)) {}
@@ -74,7 +75,8 @@ class Pool {
     spare_.insert(spare_.end(), blocks.begin(), blocks.end());
   }
 
-  // Has twice as many blocks ready as were taken since the last call, within the bound. Returns the bytes mapped.
+  // Maps spare blocks: twice as many as were taken since the last call, up to `kMaxPrefaultedBlocks`.
+  // Returns the bytes mapped.
   size_t Prefault() {
     size_t missing;
     {
@@ -131,8 +133,8 @@ class Pool {
   size_t taken_ = 0;
 };
 
-// Lays allocations side by side, for any number of threads. The first block's worth comes from RocksDB's
-// arena, so that a small memtable stays small.
+// A concurrent bump allocator. The first block's worth comes from RocksDB's arena, so that a small
+// memtable stays small.
 class Blocks final : public Allocator {
  public:
   Blocks(Pool& pool, Allocator& arena, AllocTracker& tracker)
@@ -158,7 +160,7 @@ class Blocks final : public Allocator {
 
   size_t BlockSize() const override { return kBlockBytes; }
 
-  // Without what the arena counts.
+  // The bytes in use, apart from those that the arena counts.
   size_t bytes() const { return bytes_.load(std::memory_order_relaxed); }
 
  private:
@@ -166,7 +168,7 @@ class Blocks final : public Allocator {
     std::atomic<size_t> used{kCacheLineBytes};
   };
 
-  // Returns whether there is a block after `full`.
+  // Replaces the block `full`, unless another thread has done so. Returns false if there is no memory.
   bool Replace(Header* full) {
     const std::lock_guard lock(mutex_);
     if (current_.load(std::memory_order_relaxed) != full) return true;
@@ -189,7 +191,7 @@ class Blocks final : public Allocator {
   std::vector<char*> blocks_;
 };
 
-// An array whose zeros the system provides when they are first touched. It is empty if there is no memory.
+// An array that the operating system zeroes on first touch. It is empty if there is no memory.
 template <typename T>
 class Zeroed {
  public:
@@ -211,8 +213,8 @@ class Zeroed {
   std::span<T> items_;
 };
 
-// The newest entry of each key, without locks. A bucket's slots fill in order and never change their key.
-// So an empty slot proves that a key is absent, and a full bucket proves nothing.
+// A lock-free index of each key's newest entry. A bucket's slots fill in order and never change their
+// key. So an empty slot proves that a key is absent, and a full bucket proves nothing.
 class HashIndex {
  public:
   explicit HashIndex(size_t bytes) : slots_(bytes / kCacheLineBytes * kBucketSlots) {}
@@ -310,7 +312,7 @@ class Entries final : public MemTableRep::Iterator {
   void SeekToLast() override { cursor_.SeekToLast(); }
 
  private:
-  // RocksDB may give either form.
+  // The key of a seek, which RocksDB passes either as an internal key or as an encoded entry.
   static Key Sought(const Slice& key, const char* entry) { return entry ? Key::Of(entry) : Key(key); }
 
   BTree::Cursor cursor_;
@@ -341,7 +343,7 @@ class Memtable final : public MemTableRep {
       return hint;
     });
     if (!prefetched) hash_.Prefetch(key);
-    // The hint of a prefix has followed the inserts since the prefetch.
+    // Prefer the prefix's hint, which has followed the inserts since the prefetch.
     BTree::Hint* const of_prefix = hints_.Of(key);
     if (!tree_.Insert(entry, of_prefix ? of_prefix : prefetched)) return false;
     hash_.Add(entry);

@@ -1,7 +1,7 @@
 //! The memtables of an engine. They are implemented in `memtable.cc`, because RocksDB's C interface
 //! cannot replace a memtable.
 //!
-//! A search is bound by misses of the processor's caches, so these have few:
+//! The processor's cache misses dominate the cost of a search, so these memtables avoid them:
 //!
 //! - A B+ tree (`btree.h`) orders the entries, in place of a skip list. It knows only the bytewise order.
 //! - The searches for the keys of one write [overlap](crate::lookahead).
@@ -9,14 +9,15 @@
 //! - Memory comes in huge pages, and passes from a flushed memtable to the next without a page fault.
 //!   Fresh pages can be faulted in ahead, on another thread than the writer's.
 //!
-//! Nothing of this reaches a file.
+//! None of this affects the files on disk.
 
 use std::ffi::c_void;
 
 use librocksdb_sys::rocksdb_options_t;
 use rocksdb::{AsRawPtr, Options};
 
-/// A smaller memtable is RocksDB's own: huge pages would be too large a part of it.
+/// A smaller memtable uses RocksDB's own implementation, because huge pages would be too large a part
+/// of it.
 const MIN_MEMTABLE_BYTES: usize = 16 << 20;
 
 unsafe extern "C" {
@@ -38,7 +39,7 @@ pub(crate) struct Memtables {
     memtable_bytes: usize,
 }
 
-// Safety: what the pointer leads to has a lock of its own.
+// Safety: the C++ object behind the pointer has its own lock.
 unsafe impl Send for Memtables {}
 // Safety: as above.
 unsafe impl Sync for Memtables {}
@@ -50,14 +51,14 @@ impl Memtables {
         Memtables { raw: unsafe { esker_memtables_new(limit_bytes.unwrap_or(0)) }, memtable_bytes }
     }
 
-    /// Has a database keep to the limit.
+    /// Applies the limit to a database.
     pub fn limit(&self, database: &mut Options) {
         // Safety: both pointers are alive.
         unsafe { esker_memtables_limit(self.raw, database.as_raw_ptr()) };
     }
 
-    /// Has a column family use these memtables, with or without a hash index. They take over its option for
-    /// insert hints, which must be set before.
+    /// Makes a column family use these memtables, with or without a hash index. They adopt the family's
+    /// option for insert hints, so set that first.
     pub fn install(&self, family: &mut Options, is_hashed: bool) {
         family.set_write_buffer_size(self.memtable_bytes);
         if self.memtable_bytes >= MIN_MEMTABLE_BYTES {
@@ -66,14 +67,15 @@ impl Memtables {
         }
     }
 
-    /// Maps the memory that writes will need next at their present rate. Returns how many bytes that were.
+    /// Maps the memory that writes will need next at their present rate. Returns the number of bytes
+    /// mapped.
     pub fn prefault(&self) -> usize {
         // Safety: the pointer is alive.
         unsafe { esker_memtables_prefault(self.raw) }
     }
 
-    /// Returns the memory of flushed memtables to the system, unless some was needed since the last call.
-    /// Returns how many bytes that were.
+    /// Returns the memory of flushed memtables to the system, unless some was needed since the last
+    /// call. Returns the number of bytes freed.
     pub fn trim(&self) -> usize {
         // Safety: the pointer is alive.
         unsafe { esker_memtables_trim(self.raw) }

@@ -94,7 +94,7 @@ impl Migration {
         self.path.join(STAGING).exists()
     }
 
-    /// The bytes that the old log takes. The new one takes about as much.
+    /// The size of the old log. The new one will be about as large.
     pub fn log_bytes(&self) -> u64 {
         let files = staging::files(&self.path.join(LOG)).unwrap_or_default();
         files.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
@@ -142,7 +142,8 @@ impl Migration {
     /// When the disk fails.
     pub fn seal(&self, engines: Engines, lineage: u64) -> Result<(), DirError> {
         let Engines { kv, log } = engines;
-        // Generation 0 would say that the owner has promised nothing, and may begin anew.
+        // Generation 0 would mean that the owner has never voted or acknowledged a write, and may start
+        // afresh.
         let stamp =
             Stamp { owner: self.owner, lineage, generation: 1, log_sequence: log.sequence() };
         log.put_stamp(&stamp)?;
@@ -157,12 +158,13 @@ impl Migration {
         staging::sync(&self.path).map_err(self.failed("syncing its migration"))
     }
 
-    /// Replaces the directory's content by what was [sealed](Self::seal).
+    /// Replaces the directory's content with the [sealed](Self::seal) files.
     ///
     /// # Errors
     /// When the disk fails. The next start then migrates the directory, or finishes the replacement.
     pub fn commit(mut self) -> Result<(), DirError> {
-        // Also after an error: the rename may have taken effect, and then the staged files are the data.
+        // Set this before the attempt. Even after an error the rename may have taken effect, and then
+        // the staged files are the data.
         self.is_committed = true;
         staging::commit(&self.path).map_err(self.failed("committing its migration"))?;
         staging::install(&self.path)

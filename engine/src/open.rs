@@ -34,7 +34,7 @@ impl DataDir {
                 whole.map_err(|(part, mismatch)| self.incomplete(ident.owner, part, mismatch))?;
             }
             None => {
-                // A first use that a crash interrupted left a stamp of no generation.
+                // A crash during the first use may have left a stamp of generation 0.
                 let used = |stamp: Option<Stamp>| stamp.is_some_and(|stamp| stamp.generation > 0);
                 let parts: [(PathBuf, bool); 2] = [
                     (self.kv(), used(kv.stamp()?) || !kv.is_blank()?),
@@ -98,9 +98,9 @@ impl DataDir {
 }
 
 impl KvEngine {
-    /// Records how far the log has come, so that an older copy of the log is detected. The record
-    /// is durable with the next [`persist`](Self::persist). Engines without a directory have no
-    /// stamp and need none. Returns whether there was anything to record.
+    /// Records the log's sequence number, so that an older copy of the log is detected. The record is
+    /// durable with the next [`persist`](Self::persist). Engines without a directory have no stamp and
+    /// need none. Returns whether there was anything to record.
     ///
     /// # Errors
     /// When the disk fails.

@@ -16,7 +16,7 @@ pub(crate) static KEYS_END: [u8; MAX_KEY_BYTES + 1] = [0xff; MAX_KEY_BYTES + 1];
 /// longer than the user's key, and the end of a range may be longer still.
 pub const MAX_KEY_BYTES: usize = 10 << 10;
 
-/// What RocksDB's batch adds to each operation at most: kind, family, lengths.
+/// The most bytes that RocksDB's batch adds to an operation, for its kind, family and lengths.
 const OVERHEAD_BYTES: usize = 16;
 
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +46,7 @@ pub enum BatchChange<'a> {
     Delete {
         key: &'a [u8],
     },
-    /// An end that is longer than any key stands for none.
+    /// An end that is longer than any key means that the range has no end.
     DeleteRange {
         start: &'a [u8],
         end: &'a [u8],
@@ -116,7 +116,7 @@ impl Operations {
         self.list.is_empty()
     }
 
-    /// About the bytes that the batch will take in RocksDB.
+    /// The approximate size of the batch in RocksDB.
     pub fn bytes(&self) -> usize {
         self.arena.len() + self.list.len() * OVERHEAD_BYTES
     }
@@ -151,8 +151,8 @@ impl Operations {
         batch
     }
 
-    /// Adds these operations to those that `batch` has. Deletions from a family without a handle are
-    /// left out: it is empty.
+    /// Appends these operations to `batch`. Deletions from a family without a handle are skipped,
+    /// because that family is empty.
     pub fn add_to<'db, F: AsColumnFamilyRef + 'db>(
         &self,
         batch: &mut WriteBatch,

@@ -5,7 +5,7 @@
 #include "rocksdb/c.h"
 #include "rocksdb/options.h"
 
-// As RocksDB's c.cc has it.
+// Mirrors the definition in RocksDB's c.cc.
 struct rocksdb_options_t {
   ROCKSDB_NAMESPACE::Options rep;
 };

@@ -1,9 +1,8 @@
 //! The tuning of the two RocksDB instances of a store.
 //!
-//! The block cache is shared by both, because a node has one memory. The `kv`
-//! instance is tuned for mixed reads and writes of small values. The `log`
-//! instance is written in order, read rarely and soon deleted: large memtables
-//! so that most entries are gone before they are ever flushed.
+//! The block cache is shared by both, because a node has one memory budget. The `kv` instance is tuned
+//! for mixed reads and writes of small values. The `log` instance is written in order, read rarely and
+//! soon deleted. So it has large memtables, and most entries are gone before they are ever flushed.
 
 use std::sync::{Arc, OnceLock};
 use std::thread;
@@ -24,8 +23,8 @@ const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
-/// The part of a memtable that its filter takes: ten bits for a record of 125 bytes, and ten for its key
-/// without the version.
+/// The share of a memtable that its Bloom filter takes: ten bits for a record of 125 bytes, and ten for
+/// its key without the version.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 const KV_BLOCK_BYTES: usize = 16 * KIB;
 const KV_SST_BYTES: u64 = 32 * MIB as u64;
@@ -34,42 +33,43 @@ const BASE_LEVEL_MEMTABLES: u64 = 4;
 /// Memtables per family, the active one included, before writes wait for a flush.
 const MAX_KV_MEMTABLES: i32 = 4;
 const MAX_LOG_MEMTABLES: i32 = 3;
-/// The files in a family's level 0 at which RocksDB slows writes, and at which it stops them. A flush adds a file
-/// to every family, however little it has, and all wait for the same few compaction threads. RocksDB's 20 files
-/// gather during one long compaction.
+/// The numbers of files in a family's level 0 at which RocksDB slows and stops writes. A flush adds a
+/// file to every family, however small, and all families share a few compaction threads. So RocksDB's
+/// default of 20 files would be reached during one long compaction.
 const SLOWDOWN_FILES: i32 = 48;
 const STOP_FILES: i32 = 64;
 /// One flush and two compactions, so that a long compaction of one family does not hold up the others.
 const MIN_BACKGROUND_JOBS: usize = 3;
-/// A compaction of the `kv` instance takes in about this much, unless level 0 has more, so that the other
-/// families soon have their turn.
+/// The approximate input of one compaction of the `kv` instance, unless level 0 is larger. The bound
+/// lets the other families have their turn soon.
 const KV_COMPACTION_BYTES: u64 = 8 * KV_SST_BYTES;
-/// A file of which this part is deletions is compacted at once. Deletions are small, so by sizes alone
-/// the space of collected versions and of expired values would return only after many more writes.
+/// A file with this share of deletions is compacted at once. Deletions are small, so compaction by size
+/// alone would free collected versions and expired values only after many more writes.
 const COMPACTION_DELETION_RATIO: f64 = 0.3;
-/// RocksDB rewrites each file that reaches the last level without a compaction, only to zero its sequence numbers.
-/// That waits so long, so that it does not double the writes of a load or of a snapshot. It is not turned off,
-/// because it also drops what a reader's snapshot has kept.
+/// RocksDB rewrites each file that reaches the last level without a compaction, only to zero its
+/// sequence numbers. That rewrite is delayed by this time, so that it does not double the writes of a
+/// load or of a snapshot. It is not turned off, because it also drops the versions that a reader's
+/// snapshot has kept.
 const LAST_LEVEL_REWRITE_DELAY_SECONDS: u32 = 24 * 3_600;
 /// Reads get slower with every range deletion in a memtable. A memtable with this many is full.
 pub(crate) const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 1_024;
 /// Flushes and compactions read and write this much at a time, so that they do not hold up the log's fsync.
 pub(crate) const BACKGROUND_IO_BYTES: usize = 128 * KIB;
-/// A block of the `kv` instance stays uncompressed unless a KiB shrinks to this: every read that misses the
-/// cache would pay for a small saving.
+/// A block of the `kv` instance stays uncompressed unless each KiB shrinks to this size. Otherwise
+/// every read that misses the cache would pay for a small saving.
 const MAX_COMPRESSED_BYTES_PER_KIB: usize = 768;
-/// RocksDB takes disk space for the log this much at a time, before it is written. By default
-/// RocksDB takes 1.1 memtables at once, of which an idle store never uses anything.
+/// The step in which RocksDB preallocates disk space for the log. Its default is 1.1 memtables, which
+/// an idle store never uses.
 const LOG_PREALLOCATION_BYTES: u64 = 4 * MIB as u64;
 /// Flushed WALs that wait to be recycled. A busy log flushes one for each that it begins.
 const SPARE_WALS: usize = 1;
-/// RocksDB takes this much at a time for the list of an instance's files.
+/// The step in which RocksDB preallocates an instance's manifest.
 const MANIFEST_PREALLOCATION_BYTES: usize = 64 * KIB;
 const INFO_LOG_BYTES: usize = 8 * MIB;
 const INFO_LOG_FILES: usize = 4;
-/// How many bytes of a key of the log say whose it is: the kind, and a group or a number.
+/// The length of a log key's prefix: the kind, and a group id or a record number.
 pub(crate) const LOG_PREFIX_BYTES: usize = 9;
-/// The same of the family for what a store knows of its regions.
+/// The length of a key's prefix in the family `meta`, which holds a store's records about its regions.
 const META_PREFIX_BYTES: usize = 9;
 /// A simulated store's memory grows in steps of this size.
 const MEMORY_ARENA_BYTES: usize = 32 * KIB;
@@ -102,13 +102,14 @@ pub struct EngineOptions {
     pub write_buffer_bytes: usize,
     /// The size of each memtable of the `log` instance.
     pub log_write_buffer_bytes: usize,
-    /// What the `log` instance takes of the disk at a time, before it is written; 0 is 1.1 memtables.
-    /// Otherwise it is at most a 32nd of a memtable, and a busy log takes 32 times as much.
+    /// The step in which the `log` instance preallocates disk space. 0 means 1.1 memtables. Any other
+    /// value is capped at a 32nd of a memtable, and a busy log takes 32 steps at once.
     pub log_preallocation_bytes: u64,
-    /// Whether the files of the `log` instance bypass the page cache, where the file system allows
-    /// it. A simulation's writes would then wait for the real disk.
+    /// Whether the files of the `log` instance bypass the page cache, where the file system allows it.
+    /// A simulation turns it off, because its writes would wait for the real disk.
     pub direct_io: bool,
-    /// Flushes and compactions at one time in the `kv` instance. The `log` instance has one of each.
+    /// The number of concurrent flushes and compactions in the `kv` instance. The `log` instance has
+    /// one of each.
     pub max_background_jobs: i32,
     /// SST files that an instance holds open; it has about a dozen other files besides.
     pub max_open_files: i32,
@@ -199,7 +200,8 @@ impl EngineOptions {
         options.set_block_based_table_factory(table);
         options.set_disable_auto_compactions(!self.compacts);
         options.set_compression_type(DBCompressionType::Lz4);
-        // It samples blocks at random, so the sizes of a simulation's files would not replay.
+        // Skipping compression samples blocks at random, so a simulation's file sizes would not be
+        // reproducible.
         if self.compacts {
             // Safety: the pointer is used while `options` lives.
             unsafe { esker_skip_futile_compression(options.as_raw_ptr()) };
@@ -215,7 +217,7 @@ impl EngineOptions {
     }
 
     pub(crate) fn kv_memtables(&self) -> Memtables {
-        // Transactions fill three families at once, which together may have what one has.
+        // Transactions fill three families at once. Together they get the budget of one family.
         let limit = self.write_buffer_bytes * MAX_KV_MEMTABLES as usize;
         Memtables::new(self.write_buffer_bytes, Some(limit))
     }
@@ -243,7 +245,7 @@ impl EngineOptions {
     /// The options of a family, in the database and in SST files that are built beside it.
     pub(crate) fn kv_family(&self, cf: Cf) -> Options {
         let mut options = match cf {
-            // How far each region is applied is written again with every batch.
+            // Every batch rewrites the applied indexes of its regions, so insert hints pay off.
             Cf::Meta => with_insert_hints(META_PREFIX_BYTES),
             Cf::Default | Cf::Lock | Cf::Write | Cf::Value | Cf::RawLock | Cf::RawWrite => {
                 Options::default()
@@ -261,7 +263,8 @@ impl EngineOptions {
             table.set_optimize_filters_for_memory(true);
             options.add_compact_on_deletion_collector_factory(0, 0, COMPACTION_DELETION_RATIO);
         }
-        // A read knows its key but not the version. So the filters have keys without it, too.
+        // A read knows its key but not the version. So the filters also hold each key without its
+        // version.
         if cf == Cf::Write {
             options.set_prefix_extractor(SliceTransform::create(
                 "esker.without_version",
@@ -269,7 +272,8 @@ impl EngineOptions {
                 Some(|key| key.len() > VERSION_BYTES),
             ));
         }
-        // Each commit and each read asks these for a record that is hardly ever there: a lock, or a rollback.
+        // Every commit and read looks in these families for a record that rarely exists: a lock, or a
+        // rollback. A Bloom filter answers most of those lookups.
         if matches!(cf, Cf::Lock | Cf::Write) && matches!(self.environment, Environment::Disk) {
             options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
             options.set_memtable_whole_key_filtering(true);
@@ -306,7 +310,7 @@ impl EngineOptions {
         // Unless they are recycled, RocksDB refuses corrupt WALs. They stay uncompressed for `wal.rs`.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         // With a single column family this bounds the preallocation and nothing else: a memtable is
-        // still flushed when it is full. A busy WAL is to take no more than a memtable at once.
+        // still flushed when it is full. A busy WAL should preallocate no more than a memtable at once.
         let step = (self.log_write_buffer_bytes as u64).div_ceil(file_system::BUSY_WAL_BLOCKS);
         options.set_max_total_wal_size(self.log_preallocation_bytes.min(step));
         options
@@ -319,8 +323,7 @@ impl EngineOptions {
         self.family(&mut options, &mut table);
         memtables.install(&mut options, false);
         options.set_max_write_buffer_number(MAX_LOG_MEMTABLES);
-        // Most of what is flushed is deleted soon, so the files gather before work is spent on
-        // them.
+        // Most flushed entries are deleted soon, so let files accumulate before compacting them.
         options.set_level_zero_file_num_compaction_trigger(8);
         options.set_target_file_size_base(self.log_write_buffer_bytes as u64);
         options.set_max_bytes_for_level_base(
@@ -337,19 +340,18 @@ impl EngineOptions {
     }
 }
 
-/// Has a log refuse to open unless it can replay every byte of its WALs.
+/// Makes a log refuse to open unless it can replay every byte of its WALs.
 pub(crate) fn require_intact_wals(database: &mut Options) {
     database.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
 }
 
-/// Has a log recycle its WALs. RocksDB then takes any bad record for the end of the log.
+/// Makes a log recycle its WALs. RocksDB then treats any bad record as the end of the log.
 pub(crate) fn recycle_wals(database: &mut Options) {
     database.set_recycle_log_file_num(SPARE_WALS);
     database.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
 }
 
-/// The default options, with memtables that remember for each beginning of a key where the last such
-/// key went.
+/// The default options, with memtables that remember the last insert position for each key prefix.
 fn with_insert_hints(prefix_bytes: usize) -> Options {
     let hints = format!("memtable_insert_with_hint_prefix_extractor=fixed:{prefix_bytes}");
     with_option(Options::default(), &hints)

@@ -16,7 +16,7 @@
 
 using namespace ROCKSDB_NAMESPACE;
 
-// As pacer.rs has it.
+// Mirrors `Calls` in pacer.rs.
 struct esker_pacer_calls {
   const void* pacer;
   void (*set_debt)(const void* pacer, uint64_t debt, bool is_stalled);
@@ -63,7 +63,7 @@ class Listener final : public EventListener, public std::enable_shared_from_this
 
   void OnFlushBegin(DB* db, const FlushJobInfo& job) override {
     flushing.reset();
-    // Something waits for a flush that has any other reason.
+    // A flush with any other reason has a caller waiting for it, so it is not paced.
     if (job.flush_reason != FlushReason::kWriteBufferFull &&
         job.flush_reason != FlushReason::kMemtableMaxRangeDeletions) {
       return;
@@ -85,7 +85,8 @@ class Listener final : public EventListener, public std::enable_shared_from_this
     ReportDebt(db);
   }
 
-  // The debt sets the pace, and has only compactions of a full level. A manual one does some of their work.
+  // Pace the compactions of a full level, because the debt that sets the pace counts only those. Pace
+  // manual ones too, because they do some of the same work.
   void OnSubcompactionBegin(const SubcompactionJobInfo& job) override {
     compacting.reset();
     if (job.compaction_reason == CompactionReason::kLevelL0FilesNum ||

@@ -1,4 +1,4 @@
-// What the file system needs of the pacer. See pacer.rs.
+// The pacer's functions that the file system calls. See pacer.rs.
 
 #pragma once
 
@@ -9,7 +9,8 @@ namespace esker {
 // Waits for the pacer if this thread runs a paced compaction, which is about to read `bytes`.
 void PaceCompaction(uint64_t bytes);
 
-// The same if it runs a paced flush, which has written `bytes`. Returns whether it has waited.
+// Waits for the pacer if this thread runs a paced flush, which has written `bytes`. Returns whether it
+// has waited.
 bool PaceFlush(uint64_t bytes);
 
 }  // namespace esker

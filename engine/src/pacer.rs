@@ -2,9 +2,9 @@
 //!
 //! RocksDB flushes and compacts at full speed and then idles, and all replicas of a region do so at the
 //! same time. Where processors or the disk are the limit, such a burst halves the rate of requests, and
-//! makes each sync of the log wait for the disk. So each may use only some bytes for each byte that is
-//! written to the engine, and keeps up with any write rate. RocksDB's rate limiter needs to be told the
-//! disk's speed.
+//! makes each sync of the log wait for the disk. So both get a budget in proportion to the bytes
+//! written to the engine, which keeps up with any write rate. RocksDB's own rate limiter is not used,
+//! because it must be told the disk's speed.
 //!
 //! `pacer.cc` connects this to RocksDB's events and to the reads and writes of SST files. It also gives each
 //! engine background threads of its own, so that none waits for another's paced job.
@@ -26,10 +26,10 @@ use self::compactions::CompactionPace;
 use self::flushes::FlushPace;
 use crate::callback;
 
-/// A suspension takes effect after so long at the latest.
+/// The longest delay before a suspension takes effect.
 const MAX_PACING_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
-/// When each [`Suspension`] of one kind takes effect.
+/// The times at which the [`Suspension`]s of one kind take effect.
 #[derive(Default)]
 struct Suspensions(Mutex<Vec<Instant>>);
 
@@ -64,8 +64,8 @@ impl Drop for Suspension<'_> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FlushStart {
     Immediate,
-    /// When the next one is full too, for the [filter](crate::flush_filter). Only for an engine with one column
-    /// family.
+    /// When the next memtable is full too, so that the [filter](crate::flush_filter) drops more. Only
+    /// for an engine with one column family.
     Delayed,
 }
 
@@ -73,12 +73,13 @@ pub(crate) enum FlushStart {
 pub(crate) struct Pacer {
     /// The bytes that were written to the engine.
     written: AtomicU64,
-    /// The same, and what else fills memtables.
+    /// The bytes written, plus the equivalent of other changes that fill memtables, such as range
+    /// deletions.
     filled: AtomicU64,
     flush_start: FlushStart,
     flushes: Mutex<FlushPace>,
     compactions: Mutex<CompactionPace>,
-    /// Of flushes alone, and of both.
+    /// The suspensions of flush pacing alone, and those of all pacing.
     flush_suspensions: Suspensions,
     suspensions: Suspensions,
     /// Whether the engine delays or stops writes.
@@ -111,8 +112,8 @@ impl Pacer {
             flush_pause,
             forget,
         };
-        // Safety: the listener copies the calls. It has a count of the pacer, which it gives back by
-        // `forget`.
+        // Safety: the listener copies the calls. It holds a reference count of the pacer, which it
+        // releases through `forget`.
         unsafe { esker_install_pacer(database.as_raw_ptr(), &calls) };
     }
 
@@ -121,7 +122,7 @@ impl Pacer {
         self.count_fill(bytes);
     }
 
-    /// Counts what brings the next flush as much nearer as a write of so many bytes would.
+    /// Counts a change that fills the memtable as much as a write of `bytes` would.
     pub fn count_fill(&self, bytes: usize) {
         self.filled.fetch_add(bytes as u64, Relaxed);
     }
@@ -189,7 +190,7 @@ impl Pacer {
     }
 }
 
-/// As `pacer.cc` has it. Pauses are in microseconds.
+/// Mirrors `esker_pacer_calls` in `pacer.cc`. Pauses are in microseconds.
 #[repr(C)]
 struct Calls {
     pacer: *const c_void,
@@ -206,37 +207,37 @@ unsafe extern "C" {
 }
 
 unsafe extern "C" fn set_debt(pacer: *const c_void, debt: u64, is_stalled: bool) {
-    // Safety: the listener that calls this has a count of the pacer.
+    // Safety: the listener that calls this holds a reference count of the pacer.
     let pacer = unsafe { &*pacer.cast::<Pacer>() };
     callback::or_default(|| pacer.set_debt(debt, is_stalled));
 }
 
 unsafe extern "C" fn compaction_pause(pacer: *const c_void, bytes: u64) -> u64 {
-    // Safety: the listener that calls this has a count of the pacer.
+    // Safety: the listener that calls this holds a reference count of the pacer.
     let pacer = unsafe { &*pacer.cast::<Pacer>() };
     callback::or_default(|| pacer.compaction_pause(bytes).as_micros() as u64)
 }
 
 unsafe extern "C" fn delays_flush(pacer: *const c_void) -> bool {
-    // Safety: the listener that calls this has a count of the pacer.
+    // Safety: the listener that calls this holds a reference count of the pacer.
     let pacer = unsafe { &*pacer.cast::<Pacer>() };
     callback::or_default(|| pacer.delays_flush())
 }
 
 unsafe extern "C" fn begin_flush(pacer: *const c_void) {
-    // Safety: the listener that calls this has a count of the pacer.
+    // Safety: the listener that calls this holds a reference count of the pacer.
     let pacer = unsafe { &*pacer.cast::<Pacer>() };
     callback::or_default(|| pacer.begin_flush());
 }
 
 unsafe extern "C" fn flush_pause(pacer: *const c_void, bytes: u64) -> u64 {
-    // Safety: the listener that calls this has a count of the pacer.
+    // Safety: the listener that calls this holds a reference count of the pacer.
     let pacer = unsafe { &*pacer.cast::<Pacer>() };
     callback::or_default(|| pacer.flush_pause(bytes).as_micros() as u64)
 }
 
 unsafe extern "C" fn forget(pacer: *const c_void) {
-    // Safety: the count comes from `install`, and the listener is being destroyed.
+    // Safety: the reference count comes from `install`, and the listener is being destroyed.
     drop(unsafe { Arc::from_raw(pacer.cast::<Pacer>()) });
 }
 

@@ -1,5 +1,5 @@
-// RocksDB asks a partitioner where the files of a compaction end. Its C interface has one that goes by
-// prefixes of keys, and takes no other. This one passes the question on to partitioner.rs.
+// RocksDB asks a partitioner where the output files of a compaction end. Its C interface offers only
+// one that splits by key prefix. This one forwards the question to partitioner.rs.
 
 #include <cstddef>
 #include <cstdint>
@@ -16,12 +16,12 @@ using ROCKSDB_NAMESPACE::Slice;
 using ROCKSDB_NAMESPACE::SstPartitioner;
 using ROCKSDB_NAMESPACE::SstPartitionerFactory;
 
-// As RocksDB's c.cc has it.
+// Mirrors the definition in RocksDB's c.cc.
 struct rocksdb_sst_partitioner_factory_t {
   std::shared_ptr<SstPartitionerFactory> rep;
 };
 
-// As partitioner.rs has it.
+// Mirrors `Calls` in partitioner.rs.
 struct esker_partitioner_calls {
   const void* regions;
   void* (*begin)(const void* regions, int output_level, const char* smallest, size_t smallest_bytes,

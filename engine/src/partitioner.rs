@@ -1,9 +1,9 @@
 //! The SST partitioner, which begins the files of the last level at region boundaries.
 //!
-//! A region comes to a store as files. They land at the last level, where they stay, if no file there
-//! reaches over their keys. But between two regions of a store there are often others, which it does not
-//! have yet. RocksDB fills files up to their size, and would put the end of one region and the beginning of
-//! the next into one file. So a compaction into the last level begins a file with each region.
+//! A region arrives at a store as files. They land at the last level, and need no compaction, if no
+//! file there overlaps them. But a store often lacks the regions that lie between two of its own.
+//! RocksDB fills each file to its target size, so one file would span that gap, and overlap a region
+//! that arrives later. So a compaction into the last level begins a new file at each region's start.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::mem::ManuallyDrop;
@@ -21,13 +21,13 @@ use rocksdb::{AsRawPtr, Options};
 /// The levels of a column family.
 pub(crate) const LEVELS: c_int = 7;
 
-/// A file that has less does not end at a region's beginning. There may be very many small regions.
+/// A smaller file does not end at a region boundary, because there may be very many small regions.
 const MIN_FILE_BYTES: u64 = 1 << 20;
 
 /// See [`KvEngine::partition_files_at`](crate::KvEngine::partition_files_at).
 type Starts = dyn Fn(&[u8], &[u8]) -> Vec<Bytes> + Send + Sync;
 
-/// Where the regions begin whose data is in an engine, as far as somebody says so.
+/// The source of an engine's region boundaries, once a caller has provided one.
 #[derive(Default)]
 pub(crate) struct Regions {
     starts: RwLock<Option<Box<Starts>>>,
@@ -43,12 +43,12 @@ impl Regions {
         starts.as_ref().map(|starts| starts(after, to)).unwrap_or_default()
     }
 
-    /// Has the compactions of a column family begin files with these regions.
+    /// Makes the compactions of a column family begin new files at these regions' start keys.
     pub fn partition(self: &Arc<Self>, family: &mut Options) {
         let regions = Arc::into_raw(self.clone()).cast();
         let calls = Calls { regions, begin, should_partition, end, forget };
-        // Safety: the factory copies the calls. It has a count of `regions`, which it gives back by
-        // `forget`. The options share the factory with whatever is opened with them.
+        // Safety: the factory copies the calls. It holds a reference count of `regions`, which it
+        // releases through `forget`. The options share the factory with whatever is opened with them.
         unsafe {
             let factory = esker_partitioner_new(&calls);
             rocksdb_options_set_sst_partitioner_factory(family.as_raw_ptr(), factory);
@@ -59,13 +59,13 @@ impl Regions {
 
 /// A compaction that is in flight. Its keys ascend.
 struct Compaction {
-    /// Who is yet to be asked where regions begin, between the smallest and the largest key. RocksDB makes a
-    /// partitioner while it holds the lock that every reader needs. Whoever knows the regions may read
-    /// under a lock of its own, and the two threads would wait for each other for ever. So the question waits
-    /// for the first key, when RocksDB holds no lock.
+    /// The deferred lookup of the region boundaries between the smallest and the largest key. RocksDB
+    /// creates a partitioner while it holds the mutex that every reader needs. The source of the
+    /// boundaries may read the engine under a lock of its own, so asking it then could deadlock. So the
+    /// lookup waits for the first key, when RocksDB holds no lock.
     pending_lookup: Option<(Arc<Regions>, [Vec<u8>; 2])>,
     starts: Vec<Bytes>,
-    /// The first of them that is not passed.
+    /// The index of the first start key that the compaction has not passed.
     next: usize,
 }
 
@@ -81,7 +81,7 @@ impl Compaction {
         Compaction { pending_lookup, starts: Vec::new(), next: 0 }
     }
 
-    /// Whether a file of so many bytes ends between these neighbouring keys.
+    /// Whether the current file, of `file_bytes`, should end between these adjacent keys.
     fn should_partition(&mut self, before: &[u8], next: &[u8], file_bytes: u64) -> bool {
         if let Some((regions, [smallest, largest])) = self.pending_lookup.take() {
             self.starts = regions.between(&smallest, &largest);
@@ -94,7 +94,7 @@ impl Compaction {
     }
 }
 
-/// As `partitioner.cc` has it.
+/// Mirrors `esker_partitioner_calls` in `partitioner.cc`.
 #[repr(C)]
 struct Calls {
     regions: *const c_void,
@@ -117,7 +117,7 @@ unsafe extern "C" {
 }
 
 /// # Safety
-/// So many bytes are there, and stay for as long as the key is used.
+/// `data` must point to `bytes` bytes that stay valid while the key is used.
 unsafe fn key<'a>(data: *const c_char, bytes: usize) -> &'a [u8] {
     match bytes {
         0 => &[],
@@ -127,7 +127,8 @@ unsafe fn key<'a>(data: *const c_char, bytes: usize) -> &'a [u8] {
 }
 
 /// # Safety
-/// `regions` is what a factory was made with, and both keys are there for the call.
+/// `regions` must be the pointer that a factory was created with, and both keys must be valid during
+/// the call.
 unsafe extern "C" fn begin(
     regions: *const c_void,
     output_level: c_int,
@@ -148,8 +149,8 @@ unsafe extern "C" fn begin(
 }
 
 /// # Safety
-/// `compaction` comes from `begin` and has not ended, nobody else uses it, and both keys are there for the
-/// call.
+/// `compaction` must come from `begin`, must not have ended, and must not be used elsewhere. Both keys
+/// must be valid during the call.
 unsafe extern "C" fn should_partition(
     compaction: *mut c_void,
     before: *const c_char,
@@ -173,7 +174,7 @@ unsafe extern "C" fn end(compaction: *mut c_void) {
 }
 
 /// # Safety
-/// `regions` is what a factory was made with that is not there any more.
+/// `regions` must be the pointer of a factory that has been destroyed.
 unsafe extern "C" fn forget(regions: *const c_void) {
     // Safety: as above.
     drop(unsafe { Arc::from_raw(regions.cast::<Regions>()) });
@@ -187,7 +188,7 @@ mod tests {
     fn a_file_of_the_last_level_begins_with_each_region_unless_the_one_before_is_small() {
         let regions: Arc<Regions> = Arc::default();
         let mut last = Compaction::new(&regions, LEVELS - 1, b"a", b"e");
-        // It is asked for them when the first key comes.
+        // The boundaries are looked up when the first key arrives.
         regions.begin_at(Box::new(|after, to| {
             let starts = ["b", "d", "f"].map(Bytes::from);
             starts.into_iter().filter(|start| start[..] > *after && start[..] <= *to).collect()

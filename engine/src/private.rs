@@ -28,13 +28,14 @@ pub(crate) fn restrict(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode & !NON_OWNER_BITS))
 }
 
-/// Takes all rights to a folder, and to the regular files in it, from everybody but their owner.
+/// Removes the permissions of the group and of other users from a folder and its regular files.
 /// Releases up to 0.2.0 left the modes to the umask.
 ///
 /// # Errors
 /// When another user owns one of them, or the file system has no modes.
 pub fn make_private(folder: &Path) -> io::Result<()> {
-    // The root of a volume may be another user's, and the files in it must be private all the same.
+    // Continue after an error: a volume's root may belong to another user, and its files must still
+    // become private.
     let mut outcome = restrict(folder);
     for entry in fs::read_dir(folder)? {
         let entry = entry?;

@@ -17,7 +17,7 @@ use crate::operations::KEYS_END;
 /// `2 / MAX_CHUNKS` of the whole.
 const MAX_CHUNKS: usize = 4096;
 
-/// About the bytes that `[start, end)` takes in one family, memtables included.
+/// The approximate size of `[start, end)` in one family, memtables included.
 pub(crate) fn approximate_size(
     db: &DB,
     family: &impl AsColumnFamilyRef,
@@ -29,9 +29,8 @@ pub(crate) fn approximate_size(
         | ffi::rocksdb_size_approximation_flags_include_files;
     let mut size = 0;
     let mut message: *mut c_char = ptr::null_mut();
-    // Safety: the database and its family are open, and each array has the
-    // one element that is announced. The binding's own call leaves out the
-    // memtables, so it is not used.
+    // Safety: the database and its family are open, and each array has exactly one element, as the call
+    // states. The binding's own call leaves out the memtables, so it is not used.
     unsafe {
         ffi::rocksdb_approximate_sizes_cf_with_flags(
             db.as_raw_ptr(),
@@ -54,9 +53,8 @@ pub(crate) fn approximate_size(
 }
 
 impl KvEngine {
-    /// About the bytes that the users' data in the range takes, memtables
-    /// included. Data on disk counts with its compressed size. The call is
-    /// cheap: it reads indexes, not data.
+    /// The approximate size of the user data in the range, memtables included. Data on disk counts with
+    /// its compressed size. The call is cheap: it reads indexes, not data.
     pub fn approximate_size(&self, start: &[u8], end: Option<&[u8]>) -> Result<u64, EngineError> {
         let end = end.unwrap_or(&KEYS_END);
         if start >= end {
@@ -80,15 +78,16 @@ impl KvEngine {
         approximate_size(&shared.db, family, &shared.at, start, end)
     }
 
-    /// How the users' data in the range is spread over its keys. Reads the whole range, past the
-    /// block cache. Returns nothing if `should_continue`, which is asked now and then, says `false`.
+    /// Measures how the user data in the range is spread over its keys. Reads the whole range,
+    /// bypassing the block cache. Calls `should_continue` periodically, and returns `None` if that
+    /// returns `false`.
     pub fn size_distribution(
         &self,
         start: &[u8],
         end: Option<&[u8]>,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<SizeDistribution>, EngineError> {
-        /// How many pairs are read before it is asked again.
+        /// The pairs that are read between two calls of `should_continue`.
         const CANCELLATION_CHECK_PAIRS: u64 = 4_096;
         let mut pairs: u64 = 0;
         let snapshot = self.snapshot();
@@ -137,14 +136,16 @@ impl SizeDistribution {
         self.split_keys(parts - 1, |part| (part * total).div_ceil(parts))
     }
 
-    /// The same for parts of so many bytes. The last one has between a half and one and a half of that.
+    /// Keys that split the data into parts of about `bytes` each. The last part has between half and
+    /// one and a half times that size.
     pub fn split_keys_by_size(&self, bytes: u64) -> Vec<Vec<u8>> {
         let (total, bytes) = (u128::from(self.bytes), u128::from(bytes.max(1)));
         let count = (2 * total).saturating_sub(bytes) / (2 * bytes);
         self.split_keys(count, |part| part * bytes)
     }
 
-    /// The keys at which the parts end, which are counted from 1.
+    /// Returns up to `count` split keys. `end_of` gives the byte offset at which each part ends,
+    /// counting parts from 1.
     fn split_keys(&self, count: u128, end_of: impl Fn(u128) -> u128) -> Vec<Vec<u8>> {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         let mut before: u128 = 0;

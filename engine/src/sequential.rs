@@ -1,8 +1,8 @@
 //! The detection of sequential loads, such as imports and restores, whose files are written only once.
 //!
-//! Such a load flushes files that overlap nothing, and RocksDB takes those down the levels by trivial moves. But
-//! it rewrites a file for a level of another compression, which the last level has. So while a load lasts, all
-//! levels have the last one's compression.
+//! Such a load flushes files that overlap nothing, so RocksDB moves them down the levels without
+//! rewriting them. But it does rewrite a file when the target level uses another compression, as the
+//! last level does. So during a load, all levels use the last level's compression.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,16 +12,16 @@ use crate::family::Cf;
 use crate::kv::KvEngine;
 use crate::operations::{BatchChange, Operations};
 
-/// The keys of a smaller batch are not compared: it is no part of a load.
+/// A smaller batch is not considered part of a load, so its keys are not compared.
 const MIN_BATCH_BYTES: usize = 256 << 10;
 
-/// So many bytes are written between two decisions.
+/// The bytes that are written between two decisions.
 const WINDOW_BYTES: u64 = 32 << 20;
 
 /// Watches the batches of one engine.
 #[derive(Default)]
 pub(crate) struct Detector {
-    /// All that was written in this window.
+    /// The bytes written in this window.
     bytes: AtomicU64,
     state: Mutex<State>,
 }
@@ -30,7 +30,7 @@ pub(crate) struct Detector {
 struct State {
     /// The largest key of the last large batch.
     last_key: Vec<u8>,
-    /// The bytes in this window of batches that began behind the one before them.
+    /// The bytes in this window of batches whose keys followed those of the previous batch.
     ascending_bytes: u64,
     is_loading: bool,
 }

@@ -1,9 +1,8 @@
 //! Consistent views of the key-value engine, and iterators over them.
 //!
-//! RocksDB's snapshots and iterators borrow the database. Ours share its
-//! ownership, so that a read can outlive the call that began it and move
-//! between threads. An open snapshot keeps deleted data on disk, so hold it for
-//! a request or a transfer, not for longer.
+//! RocksDB's snapshots and iterators borrow the database. These wrappers share its ownership, so that a
+//! read can outlive the call that began it and move between threads. An open snapshot keeps deleted
+//! data on disk, so hold it for a request or a transfer, not for longer.
 
 use std::mem;
 use std::sync::{Arc, Weak};
@@ -18,15 +17,16 @@ use crate::kv::{KvShared, get_many};
 /// The read-ahead of a scan that does not fill the block cache.
 const READAHEAD_BYTES: usize = 2 << 20;
 
-/// Deleted pairs and older versions that a short scan passes over in one step. A step over them
-/// takes a tenth of a millisecond.
+/// The most deleted pairs and older versions that a short scan skips in one step. Skipping them takes a
+/// tenth of a millisecond.
 const MAX_SKIPPED_KEYS: u64 = 1_000;
 
-/// The same among locks. Each commit leaves a lock and its deletion until they are compacted, and a
-/// short scan of a thousand keys that were just written passes them all in one step.
+/// The most keys that a short scan of locks skips in one step. Each commit leaves a lock and its
+/// deletion until they are compacted, and a scan over a thousand freshly written keys skips them all in
+/// one step.
 const MAX_SKIPPED_LOCK_KEYS: u64 = 4_096;
 
-/// All families at one moment. Clones share that moment.
+/// A consistent view of all families at one moment. Clones share the view.
 #[derive(Clone)]
 pub struct KvSnapshot {
     shared: Arc<SnapshotShared>,
@@ -50,8 +50,9 @@ pub(crate) struct NewestSnapshot {
 }
 
 impl KvSnapshot {
-    /// RocksDB takes and releases a snapshot under the mutex of the whole database, which many cores would queue
-    /// for. So concurrent readers share one until the next write. Nobody waits in order to share.
+    /// RocksDB takes and releases a snapshot under the mutex of the whole database, which many cores
+    /// would queue for. So concurrent readers share one until the next write. A reader that cannot
+    /// share without waiting takes its own.
     pub(crate) fn latest(engine: &Arc<KvShared>) -> KvSnapshot {
         let (newest, sequence) = (&engine.newest_snapshot, engine.db.latest_sequence_number());
         let current = newest.try_read().filter(|newest| newest.sequence == sequence);
@@ -103,15 +104,15 @@ impl KvSnapshot {
         get_many(&self.shared.engine, cf, keys, &self.shared.read)
     }
 
-    /// Iterates `[lower, upper)` of a family, or up to the family's end without
-    /// an upper bound. A new iterator stands on no pair, so seek first.
+    /// Iterates `[lower, upper)` of a family, or up to the family's end without an upper bound. A new
+    /// iterator is not positioned, so seek first.
     pub fn iter(&self, cf: Cf, lower: &[u8], upper: Option<&[u8]>) -> KvIter {
         self.iter_with(cf, lower, upper, ReadOptions::default())
     }
 
-    /// The same for a scan on a thread that must not be held up. A step over deleted pairs cannot be
-    /// interrupted, so the scan fails with [`EngineError::TooManyDeleted`] where it would take long.
-    /// Begin such a scan again elsewhere.
+    /// Like [`iter`](Self::iter), for a thread that must not be blocked. A step over deleted pairs
+    /// cannot be interrupted, so the scan fails with [`EngineError::TooManyDeleted`] where a step would
+    /// take long. The caller should then restart the scan on another thread.
     pub fn iter_skip_limited(&self, cf: Cf, lower: &[u8], upper: Option<&[u8]>) -> KvIter {
         let mut options = ReadOptions::default();
         let max_skipped = if cf == Cf::Lock { MAX_SKIPPED_LOCK_KEYS } else { MAX_SKIPPED_KEYS };
@@ -119,8 +120,7 @@ impl KvSnapshot {
         self.iter_with(cf, lower, upper, options)
     }
 
-    /// For a long scan that is not repeated: it leaves the block cache to other
-    /// reads.
+    /// Like [`iter`](Self::iter), for a long one-time scan that should not fill the block cache.
     pub fn iter_uncached(&self, cf: Cf, lower: &[u8], upper: Option<&[u8]>) -> KvIter {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
@@ -174,16 +174,15 @@ impl KvSnapshot {
 /// A cursor over a range of one family at one snapshot. The cursor keeps the
 /// snapshot open.
 ///
-/// It stands on a pair or on none. [`valid`](Self::valid) returns which, and
-/// returns the error of a seek or step that failed. The other calls that need a
-/// pair panic without one.
+/// It is either positioned on a pair or invalid. [`valid`](Self::valid) tells which, and returns the
+/// error of a failed seek or step. Calls that need a pair panic on an invalid iterator.
 pub struct KvIter {
     /// Dropped before the snapshot that it borrows. `None` for an absent family, which is empty.
     raw: Option<DBRawIterator<'static>>,
     snapshot: KvSnapshot,
 }
 
-const INVALID_ITERATOR: &str = "an iterator was used that stands on no pair: valid() was not asked";
+const INVALID_ITERATOR: &str = "an invalid iterator was used: call valid() first";
 
 impl KvIter {
     /// Moves to the first key at or after `key`, within the bounds.
@@ -220,8 +219,8 @@ impl KvIter {
         self.raw.as_mut().filter(|raw| raw.valid()).expect(INVALID_ITERATOR).prev();
     }
 
-    /// Whether the iterator stands on a pair. `Ok(false)` is the end of the
-    /// range. After an error the range may go on.
+    /// Whether the iterator is positioned on a pair. `Ok(false)` means the end of the range. An error
+    /// does not: the range may have more pairs.
     pub fn valid(&self) -> Result<bool, EngineError> {
         let Some(raw) = &self.raw else { return Ok(false) };
         if raw.valid() {
@@ -249,7 +248,7 @@ impl KvIter {
     }
 }
 
-/// Carries out a read on this thread, and returns how many deleted pairs it passed over.
+/// Runs `read` on this thread, and also returns how many deleted pairs it skipped.
 pub fn counting_deleted<T>(read: impl FnOnce() -> T) -> (T, u64) {
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut counts = PerfContext::default();

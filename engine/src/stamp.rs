@@ -1,19 +1,19 @@
 //! Directory stamps, which show whether the parts of a data directory belong together.
 //!
-//! `IDENT`, `kv/` and `log/` may lie on different disks, and be lost, restored from a copy or
-//! exchanged one by one. A store that went on with only a part of its durable state would break its
-//! promises: votes and acknowledged writes. So each part carries a stamp. The stamp holds the
-//! owner, a number drawn when the directory was first used, and the **generation**: how often the
-//! directory was started. A start writes the next generation
+//! `IDENT`, `kv/` and `log/` may lie on different disks, and be lost, restored from a copy or exchanged
+//! one by one. A store that continued with only a part of its durable state would break its promises:
+//! votes and acknowledged writes. So each part carries a stamp. The stamp holds the owner, a number
+//! drawn when the directory was first used, and the **generation**: how often the directory was
+//! started. A start writes the next generation
 //!
 //! ```text
 //! 1. into log/   (synced)      2. into kv/   (made durable)      3. into IDENT
 //! ```
 //!
-//! so a crash between two steps leaves a part that is one generation *ahead* of `IDENT`, never a
-//! part that is behind. A part that is behind is an old copy. Within a generation, `kv/` also
-//! records how far the log had come when `kv/` was last made durable ([`Stamp::log_sequence`]). A
-//! log that ends before that is an old copy, too.
+//! so a crash between two steps leaves a part that is one generation *ahead* of `IDENT`, never a part
+//! that is behind. A part that is behind is an old copy. Within a generation, `kv/` also records the
+//! log's sequence number from when `kv/` was last made durable ([`Stamp::log_sequence`]). A log that
+//! ends before that is an old copy, too.
 //!
 //! No stamp can show that a copy of the whole directory was put back. Only placement and the other
 //! replicas, which remember the store, can find that out.
@@ -61,7 +61,7 @@ impl Stamp {
         out
     }
 
-    /// Returns `None` for bytes that are no stamp of this version.
+    /// Returns `None` if the bytes are not a stamp of this version.
     pub(crate) fn decode(mut stored: &[u8]) -> Option<Stamp> {
         if stored.len() != BYTES || stored.get_u8() != FORMAT {
             return None;
@@ -79,11 +79,11 @@ impl Stamp {
 /// What is wrong with a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StampMismatch {
-    /// The part holds nothing of the owner's: it was made anew.
+    /// The part is newly created, and holds none of the owner's data.
     New,
     /// The part is from an earlier start than the others.
     Older { generation: u64, newest: u64 },
-    /// The log ends before a sequence number that a stamp has recorded of it.
+    /// The log ends before a sequence number that a stamp has recorded.
     Behind { sequence: u64, seen: u64 },
     /// The part was taken from another directory.
     Foreign { owner: Ident },
@@ -97,8 +97,8 @@ pub enum Part {
     Log,
 }
 
-/// Checks that three stamps belong to one directory, and that no part is old. `sequence` is the
-/// log's own.
+/// Checks that three stamps belong to one directory, and that no part is old. `sequence` is the log's
+/// current sequence number.
 pub(crate) fn check(
     ident: &Stamp,
     kv: Option<&Stamp>,
@@ -114,7 +114,7 @@ pub(crate) fn check(
     }
     let newest = ident.generation.max(kv.generation).max(log.generation);
     let older = |generation| StampMismatch::Older { generation, newest };
-    // In the order in which a start writes them: log, kv, IDENT.
+    // Check them in the order in which a start writes them: log, kv, IDENT.
     if log.generation < newest {
         return Err((Part::Log, older(log.generation)));
     }
@@ -170,7 +170,7 @@ mod tests {
             check(&ours, Some(&ours), Some(&foreign), 0),
             Err((Part::Log, StampMismatch::Foreign { owner: other_store }))
         );
-        // The same ids, but another directory: an earlier life of the store.
+        // Another directory with equal ids: an earlier incarnation of the store.
         let earlier = Stamp { lineage: 8, ..ours };
         assert_eq!(
             check(&ours, Some(&earlier), Some(&ours), 0),

@@ -11,14 +11,13 @@ use crate::location::Location;
 pub struct EngineStatistics {
     pub memtable_bytes: u64,
     pub sst_bytes: u64,
-    /// What compaction still has to rewrite. Writes slow down when this is
-    /// large.
+    /// The bytes that compactions still have to rewrite. Writes slow down when this is large.
     pub pending_compaction_bytes: u64,
     /// Bytes in the cache that all engines with the same options share.
     pub block_cache_bytes: u64,
     /// Whether RocksDB delays or stops writes now.
     pub is_stalled: bool,
-    /// For how long it has held writes up since the engine was opened.
+    /// The total time for which writes have stalled since the engine was opened.
     pub stalled: Duration,
 }
 

@@ -11,36 +11,37 @@ use crate::family::{Cf, VERSION_BYTES};
 use crate::kv::KvEngine;
 use crate::operations::KEYS_END;
 
-/// The most that a file takes for a live pair besides its key and value: sequence number, lengths, filter.
+/// The most bytes that an SST file needs for a live pair besides its key and value: sequence number,
+/// lengths and filter.
 const PAIR_OVERHEAD_BYTES: u64 = 16;
-/// How many bytes are read between two questions whether to go on.
+/// The bytes that are read between two calls of `should_continue`.
 const CANCELLATION_CHECK_BYTES: u64 = 1 << 20;
 
-/// What one column family holds of a range.
+/// The space and the keys that a range takes in one column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FamilyUsage {
     pub cf: Cf,
     /// Users' keys. All versions of a transactional key count once, in [`Cf::Write`].
     pub keys: u64,
-    /// What the live pairs would take in files without compression.
+    /// The size that the live pairs would have in uncompressed files.
     pub live_bytes: u64,
-    /// What the range takes in files, roughly, with deleted and overwritten pairs.
+    /// The approximate size of the range in files, including deleted and overwritten pairs.
     pub file_bytes: u64,
-    /// What it takes in memtables, very roughly.
+    /// A very rough size of the range in memtables.
     pub memtable_bytes: u64,
 }
 
 impl FamilyUsage {
-    /// What a compaction of the range would free at least.
+    /// A lower bound of the bytes that a compaction of the range would free.
     pub fn dead_bytes(&self) -> u64 {
         self.file_bytes.saturating_sub(self.live_bytes)
     }
 }
 
 impl KvEngine {
-    /// Reads the whole range of a family, past the block cache. Returns `None` if `should_continue`, which is
-    /// asked now and then, returns `false`.
+    /// Measures a range of one family by reading all of it, bypassing the block cache. Calls
+    /// `should_continue` periodically, and returns `None` if that returns `false`.
     pub fn usage(
         &self,
         cf: Cf,
@@ -48,7 +49,7 @@ impl KvEngine {
         end: Option<&[u8]>,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<FamilyUsage>, EngineError> {
-        // The sizes come first: what is written during the scan must not count as dead.
+        // Read the sizes first, so that data written during the scan does not count as dead.
         let shared = self.shared();
         let Some(family) = shared.family(cf) else {
             let empty =
@@ -89,8 +90,8 @@ impl KvEngine {
         Ok(Some(usage))
     }
 
-    /// Guesses how many keys take so many [bytes](Self::approximate_size), by the average of the whole
-    /// engine. Reads no data.
+    /// Estimates the number of keys in data of this [size](Self::approximate_size), from the whole
+    /// engine's average. Reads no data.
     pub fn approximate_keys(&self, bytes: u64) -> Result<u64, EngineError> {
         if bytes == 0 {
             return Ok(0);
@@ -105,7 +106,8 @@ impl KvEngine {
         Ok((u128::from(keys) * u128::from(bytes) / u128::from(total)) as u64)
     }
 
-    /// Makes [`compact`](Self::compact) return soon, now and from now on: for a store that stops.
+    /// Makes the current and all later calls of [`compact`](Self::compact) return soon. A store calls
+    /// it when it stops.
     pub fn cancel_compactions(&self) {
         // Safety: the database is open for as long as this handle exists.
         unsafe {

@@ -1,9 +1,9 @@
 //! The WAL scanner, which reads the log's WAL files before RocksDB recovers them.
 //!
-//! RocksDB's recovery cannot be the judge of a WAL. It takes a corrupt length in the last block for
-//! the end of the file, replays a file whose predecessor is missing, refuses a torn record that was
-//! never acknowledged, and then deletes the evidence. [`scan`] changes nothing. It returns how far
-//! the sequence numbers run without a gap, and what lies behind that point.
+//! RocksDB's recovery cannot tell whether a WAL is intact. It treats a corrupt length in the last block
+//! as the end of the file, replays a file whose predecessor is missing, refuses a torn record that was
+//! never acknowledged, and then deletes the evidence. [`scan`] changes nothing. It returns how far the
+//! sequence numbers run without a gap, and what follows that point.
 
 mod format;
 
@@ -16,17 +16,17 @@ use self::format::Wal;
 pub use self::format::wal_bytes;
 use crate::stamp::Stamp;
 
-/// What the WAL files hold.
+/// The result of scanning the WAL files.
 #[derive(Debug)]
 pub(crate) struct Scan {
     /// The last sequence number before the first gap or flaw.
     pub end: u64,
-    /// The last stamp of the directory up to there.
+    /// The last directory stamp up to `end`.
     pub stamp: Option<Stamp>,
     pub tail: Tail,
-    /// RocksDB always leaves at least one file.
+    /// Whether any WAL file exists. RocksDB always leaves at least one.
     pub has_files: bool,
-    /// The files that hold anything behind `end`.
+    /// The files that have bytes after `end`.
     excess: Vec<Excess>,
 }
 
@@ -34,18 +34,19 @@ pub(crate) struct Scan {
 struct Excess {
     file: PathBuf,
     intact_bytes: u64,
-    /// Whether nothing was written behind those.
+    /// Whether the bytes after the intact ones are only padding.
     is_padding: bool,
 }
 
-/// What lies behind the intact prefix.
+/// What follows the intact prefix.
 #[derive(Debug)]
 pub(crate) enum Tail {
     /// Nothing, or a batch that is truncated or ends in zeros.
     Torn,
-    /// Writes that a power loss tore, or corrupt last ones: the bytes do not say which.
+    /// Either writes that a power loss tore, or last writes that are corrupt. The bytes do not tell
+    /// which.
     Ambiguous(Position),
-    /// A flaw or a gap with a completed sync behind it. No power loss leaves that.
+    /// A flaw or a gap that is followed by a completed sync. No power loss leaves that.
     Corrupt(Position),
 }
 
@@ -56,7 +57,7 @@ pub(crate) struct Position {
 }
 
 impl Scan {
-    /// Removes what lies behind the intact prefix, so that RocksDB recovers exactly that prefix. It
+    /// Removes everything after the intact prefix, so that RocksDB recovers exactly that prefix. It
     /// need not be durable: after a crash the next scan finds the same.
     pub fn truncate(&self) -> io::Result<()> {
         for Excess { file, intact_bytes, is_padding } in &self.excess {
@@ -77,9 +78,10 @@ pub(crate) fn scan(directory: &Path, first_wal: u64, flushed: u64) -> io::Result
     let has_files = !files.is_empty();
     let mut scan =
         Scan { end: flushed, stamp: None, tail: Tail::Torn, has_files, excess: Vec::new() };
-    // Set behind a flaw or a gap: whether the last batch there was certainly synced. A power loss may
-    // take some unsynced writes and leave later ones. But a sync covers all earlier writes, and ends
-    // before the next one begins. So a batch behind a synced one proves that the gap was synced.
+    // `Some` once a flaw or a gap has been found: whether the last batch after it was certainly synced.
+    // A power loss may lose some unsynced writes and keep later ones. But a sync covers all earlier
+    // writes, and ends before the next write begins. So a batch that follows a synced one proves that
+    // the gap had been synced.
     let mut orphan_was_synced: Option<bool> = None;
     for (number, file) in files.into_iter().filter(|(number, _)| *number >= first_wal) {
         let data = fs::read(&file)?;

@@ -29,10 +29,10 @@ const SLOT_BYTES: usize = 1 + 3 * 8 + 4;
 /// From one slot to the next, so that they share no sector.
 const SLOT_STRIDE_BYTES: usize = 4 << 10;
 
-/// What a slot says.
+/// The content of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Slot {
-    /// Of the directory: see [`Stamp`](crate::Stamp).
+    /// The directory's lineage: see [`Stamp`](crate::Stamp).
     pub lineage: u64,
     /// The start that wrote the slot. A release without a watermark may have run since.
     pub generation: u64,
@@ -78,12 +78,12 @@ pub(crate) struct Watermark {
     file: File,
     path: PathBuf,
     writer: Mutex<Writer>,
-    /// The sequence number that a power loss would leave at least.
+    /// The lowest sequence number that the file could show after a power loss.
     durable: AtomicU64,
 }
 
 struct Writer {
-    /// What was written last.
+    /// The slot that was written last.
     slot: Slot,
     /// The slot that is written next: 0 or 1.
     next: usize,

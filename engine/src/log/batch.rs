@@ -23,13 +23,12 @@ impl LogBatch {
         self.append_with(group, index, |value| value.extend_from_slice(entry));
     }
 
-    /// The same for an entry that `write` appends in place.
+    /// Like [`append`](Self::append), for an entry that `write` encodes in place.
     pub fn append_with(&mut self, group: u64, index: u64, write: impl FnOnce(&mut Vec<u8>)) {
         self.0.put_with(FAMILY, &entry_key(group, index), write);
     }
 
-    /// Deletes the entries `[from, to)`: a stale tail, or what was applied long
-    /// ago.
+    /// Deletes the entries `[from, to)`: a conflicting tail, or a prefix that was applied long ago.
     pub fn delete_entries(&mut self, group: u64, from: u64, to: u64) {
         self.delete_numbers(from, to, |index| entry_key(group, index));
     }
@@ -79,7 +78,7 @@ impl LogBatch {
         self.0.is_empty()
     }
 
-    /// About the bytes that the batch takes in the WAL.
+    /// The approximate size of the batch in the WAL.
     pub fn bytes(&self) -> usize {
         self.0.bytes()
     }

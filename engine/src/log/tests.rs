@@ -68,7 +68,7 @@ fn entries_that_a_flush_empties_cause_no_compaction() {
     const ENTRIES: u64 = 1_000;
     let (log, _dir) = small_log();
     let property = |name| log.shared.db.property_int_value(name).unwrap().unwrap();
-    // So that one stays pending.
+    // Turn compactions off, so that one stays pending.
     log.shared.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
     append_large(&log, 1);
     log.shared.db.flush().unwrap();

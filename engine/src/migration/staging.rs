@@ -18,7 +18,7 @@ fn folders(directory: &Path) -> [PathBuf; 3] {
     [directory.join(KV), directory.join(LOG), directory.to_owned()].map(|part| part.join(STAGING))
 }
 
-/// The entries of a folder that are no folders.
+/// The files in a folder, without its subfolders.
 pub(super) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -56,7 +56,7 @@ pub(super) fn create(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes all staged files durable, and their names.
+/// Makes all staged files and their names durable.
 pub(super) fn sync(directory: &Path) -> io::Result<()> {
     for folder in folders(directory) {
         files(&folder)?.iter().try_for_each(|file| sync_path(file))?;
@@ -73,10 +73,10 @@ pub(super) fn commit(directory: &Path) -> io::Result<()> {
 /// Puts the staged files of a committed migration in place.
 pub(super) fn install(directory: &Path) -> Result<(), DirError> {
     let steps = || {
-        // The commit is durable before the first old file goes.
+        // The commit must be durable before the first old file is deleted.
         sync_path(directory)?;
         for engine in [KV, LOG].map(|name| directory.join(name)) {
-            // The staged files are linked, not moved: a repetition needs them all.
+            // The staged files are linked, not moved, because a retry after a crash needs them all.
             let staged = files(&engine.join(STAGING))?;
             files(&engine)?.iter().try_for_each(fs::remove_file)?;
             staged.iter().try_for_each(|file| fs::hard_link(file, within(&engine, file)))?;
@@ -94,12 +94,12 @@ pub(super) fn install(directory: &Path) -> Result<(), DirError> {
 }
 
 fn clean_up(directory: &Path) -> io::Result<()> {
-    // The final `IDENT` is durable before the staged files go.
+    // The final `IDENT` must be durable before the staged files are deleted.
     sync_path(directory)?;
     remove(directory)
 }
 
-/// Removes the staging folders. The one of the directory itself goes last.
+/// Removes the staging folders, the top-level one last.
 pub(super) fn remove(directory: &Path) -> io::Result<()> {
     folders(directory).iter().filter(|folder| folder.is_dir()).try_for_each(fs::remove_dir_all)
 }

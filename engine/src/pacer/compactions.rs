@@ -8,23 +8,24 @@ use crate::options::BACKGROUND_IO_BYTES;
 
 /// The bytes that compactions may read for each byte written when there is no debt.
 const MIN_RATIO: f64 = 1.5;
-/// The ratio is higher by as much as pays the debt while this many memtables fill. So no compaction
-/// holds its thread for long enough that level 0 of another family could slow writes.
+/// The ratio is raised enough to repay the debt while this many memtables fill. So no compaction holds
+/// its thread until level 0 of another family slows writes.
 const REPAYMENT_MEMTABLES: f64 = 32.0;
-/// A larger debt is not paced. It is a quarter of that at which RocksDB slows writes, which large
+/// A larger debt is not paced. This is a quarter of the debt at which RocksDB slows writes, which large
 /// memtables and a high write amplification would otherwise reach.
 const MAX_PACED_DEBT: u64 = 16 << 30;
-/// Compactions are paced for [`BUSY_PERIOD`] each time so much was written.
+/// Each time this many bytes have been written, compactions are paced for [`BUSY_PERIOD`].
 const BUSY_BYTES: u64 = 1 << 20;
 const BUSY_PERIOD: Duration = Duration::from_secs(1);
 /// Slower writes count as this fast, which bounds how long a compaction holds its thread.
 const MIN_BYTES_PER_SECOND: f64 = (4 << 20) as f64;
 /// How far compactions may be ahead of their pace.
 const MAX_ADVANCE_BYTES: f64 = (256 << 10) as f64;
-/// Compactions may save up the credit for this much of the writes, of which one may be as large.
+/// Compactions may save the credit for this many written bytes, because a single write may be that
+/// large.
 const MAX_SAVED_BYTES: f64 = (4 << 20) as f64;
-/// A compaction that is ahead asks again when the writes should have paid for this much, which is one
-/// read. Every wake-up takes a core from a request.
+/// A compaction that is ahead of its pace pauses until the writes should have earned this much credit,
+/// which is one read. Shorter pauses would take a core from requests more often.
 const PAUSE_BYTES: f64 = BACKGROUND_IO_BYTES as f64;
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(10);
@@ -35,15 +36,16 @@ pub(super) struct CompactionPace {
     repayment_bytes: f64,
     /// The bytes that compactions may read before they are ahead of their pace.
     credit: f64,
-    /// What the minimum rate has counted beyond the writes. Later writes do not count it again.
+    /// The bytes that the minimum rate has credited beyond the actual writes. Later writes earn no
+    /// credit for them.
     counted_ahead: f64,
     pub refilled_at: Option<Instant>,
-    /// What had been written at the last refill.
+    /// The engine's total of written bytes at the last refill.
     written: u64,
-    /// The same when the present busy period began.
+    /// The engine's total of written bytes when the current busy period began.
     busy_from_bytes: u64,
     busy_until: Option<Instant>,
-    /// How long the writes took for a byte, between the beginnings of the last two busy periods.
+    /// The time per written byte, measured between the starts of the last two busy periods.
     seconds_per_byte: f64,
     /// RocksDB's estimate of the bytes that compactions have yet to read.
     debt: u64,
@@ -99,7 +101,7 @@ mod tests {
         run(bytes_per_second, batch_bytes, debt).0
     }
 
-    /// The same, and how often it pauses.
+    /// Returns the MiB that the compaction reads, and the number of its pauses.
     fn run(bytes_per_second: u64, batch_bytes: u64, debt: u64) -> (u64, u64) {
         let (mut pace, start) = (CompactionPace::new(MEMTABLE as usize), Instant::now());
         pace.set_debt(debt);

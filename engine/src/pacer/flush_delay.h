@@ -38,11 +38,12 @@ class FlushDelay {
   }
 
  private:
-  // A delayed flush checks this often whether it is to begin, and begins after the longer time in any case.
+  // A delayed flush checks every `kStep` whether it should begin, and begins after `kMaxDelay` at the
+  // latest.
   static constexpr std::chrono::milliseconds kStep{25};
   static constexpr std::chrono::seconds kMaxDelay{60};
-  // A flush keeps the files that were there when it was scheduled. So it is not delayed beyond a compaction that has
-  // replaced as much as so many memtables hold.
+  // A flush pins the files that existed when it was scheduled. So its delay ends once compactions have
+  // replaced files of this many memtables' size.
   static constexpr uint64_t kMaxPinnedMemtables = 2;
 
   std::atomic<uint64_t> interruptions_{0};

@@ -1,18 +1,18 @@
-//! The pace of flushes: one may take most of the time in which the next memtable fills.
+//! The pace of flushes: a flush may last for most of the time in which the next memtable fills.
 //!
-//! A flush pauses at most once behind each of its writes, so it has a minimum rate. It does not pause
+//! A flush pauses at most once after each of its writes, so it has a minimum rate. It does not pause
 //! while nothing is written to the engine, so a write that waits for it ends the pacing.
 
 use std::time::{Duration, Instant};
 
 /// The bytes that a flush may write for each byte that is written to the engine.
 const RATIO: f64 = 1.5;
-/// How far a flush counts as ahead of its pace.
+/// The most bytes by which a flush counts as ahead of its pace.
 const MAX_ADVANCE_BYTES: f64 = (512 << 10) as f64;
 /// A flush that is ahead of its pace writes no faster than this.
 const MIN_BYTES_PER_SECOND: f64 = (12 << 20) as f64;
 const MAX_PAUSE: Duration = Duration::from_millis(25);
-/// An engine is idle when nothing was written to it for so long.
+/// An engine is idle when nothing was written to it for this long.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
 
 /// The bucket that the flushes of one engine share.
@@ -20,7 +20,7 @@ const IDLE_AFTER: Duration = Duration::from_millis(50);
 pub(super) struct FlushPace {
     /// The bytes that the flush may write before it is ahead of its pace.
     pub credit: f64,
-    /// What had been written to the engine when the credit last changed.
+    /// The engine's total of written bytes when the credit last changed.
     written: u64,
     busy_until: Option<Instant>,
 }

@@ -10,8 +10,9 @@ namespace esker {
 
 using ROCKSDB_NAMESPACE::Env;
 
-// An engine's part of one of RocksDB's thread pools. All engines of a process share the pools, and RocksDB makes
-// only as many threads as one may use. A paced job sleeps on its thread, which must hold up no other engine.
+// An engine's share of one of RocksDB's thread pools. All engines of a process share the pools, and
+// RocksDB creates only as many threads as one engine may use. A paced job sleeps on its thread, so each
+// engine adds its own threads in order not to delay the others.
 template <Env::Priority kPool>
 class Threads {
  public:

@@ -9,7 +9,7 @@
 //! batch                first sequence number (8), count of changes (4), optional salt (10), changes
 //! ```
 //!
-//! A file has one kind of fragments. Behind its last batch it may have [padding](crate::file_system) of
+//! A file has one kind of fragment. After its last batch it may have [padding](crate::file_system) of
 //! zeros. A recycled file has zeros up to the end of a page, and then stale fragments of earlier WALs.
 
 use std::fs::File;
@@ -30,7 +30,7 @@ const RECYCLABLE_HEADER_BYTES: usize = 11;
 const BATCH_HEADER_BYTES: usize = 12;
 /// How much of a batch is read: enough for one that holds the directory's stamp.
 const BATCH_PREFIX_BYTES: usize = 128;
-/// A bad fragment that ends in so many zeros is of a write whose data did not all reach the disk.
+/// A bad fragment that ends in this many zeros comes from a write that only partly reached the disk.
 const MIN_UNWRITTEN_BYTES: usize = 32;
 
 /// The types of fragments.
@@ -38,24 +38,26 @@ const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
-/// What a recyclable fragment adds to its type.
+/// The amount that is added to the type of a recyclable fragment.
 const RECYCLABLE: u8 = 4;
 /// The tag of a put in a batch.
 const PUT: u8 = 1;
 /// The tag of bytes in a batch that RocksDB logs and does not apply.
 const LOG_DATA: u8 = 3;
 
-/// Random bytes with which all batches of a recycling log begin until it is closed. A user can guess
-/// everything else of a record, and store it in a value that becomes part of a stale end.
+/// Random bytes that begin every batch of a recycling log, until the log is closed. Without them a user
+/// could guess all of a record, and store it in a value that later lies in the stale end of a recycled
+/// file.
 pub(crate) type Salt = [u8; 8];
 
 /// The content of a WAL file, from the beginning of a block on.
 #[derive(Clone, Copy)]
 pub(super) struct Wal<'a> {
     data: &'a [u8],
-    /// What its fragments carry, if they are recyclable.
+    /// The WAL number in its fragments, if they are recyclable.
     number: Option<u32>,
-    /// What its batches must begin with, if the file's first fragment says so. No value can lie there.
+    /// The salt that its batches must begin with, taken from the file's first fragment. No user's value
+    /// can lie at that offset.
     salt: Option<Salt>,
 }
 
@@ -64,19 +66,20 @@ pub(super) struct Wal<'a> {
 pub(super) enum Flaw {
     /// The file ends inside the batch.
     Truncated,
-    /// A fragment is bad. Nothing would follow this offset if its write had been interrupted.
+    /// A fragment is bad. If the cause is an interrupted write, nothing was written from
+    /// `unwritten_from` on.
     Invalid { unwritten_from: usize },
 }
 
 /// A fragment, unverified.
 struct Fragment<'a> {
-    /// `None` if it is not of this WAL.
+    /// Its type; `None` if it belongs to another WAL.
     kind: Option<u8>,
     payload: &'a [u8],
     /// What the checksum covers.
     checked: &'a [u8],
     masked_checksum: u32,
-    /// The offset behind it.
+    /// The offset just after the fragment.
     end: usize,
 }
 
@@ -85,12 +88,13 @@ pub(super) struct Batch {
     count: u32,
     /// The beginning of its changes.
     changes: Vec<u8>,
-    /// The offset behind it.
+    /// The offset just after the batch.
     pub end: usize,
 }
 
 impl<'a> Wal<'a> {
-    /// The whole file that is named after `number`, and should continue behind sequence number `end`.
+    /// Wraps the whole content of the WAL file `number`, whose batches should follow sequence number
+    /// `end`.
     pub fn new(data: &'a [u8], number: u64, end: u64) -> Self {
         let plain = Wal { data, number: None, salt: None };
         let recyclable = Wal { number: Some(number as u32), ..plain };
@@ -103,7 +107,8 @@ impl<'a> Wal<'a> {
         }
         let kinds =
             if first_number(data).is_some() { [recyclable, plain] } else { [plain, recyclable] };
-        // A first header of another kind or WAL may be damaged, so it decides only if no checksum does.
+        // A first header that names another kind or WAL may be corrupt, so it decides the kind only if
+        // no checksum does.
         (0..data.len())
             .step_by(BLOCK_BYTES)
             .find_map(|at| kinds.into_iter().find(|wal| wal.has_own_kind_at(at)))
@@ -111,8 +116,8 @@ impl<'a> Wal<'a> {
             .unwrap_or(kinds[0])
     }
 
-    /// Whether an intact fragment of its kind, of any WAL, is at `at`. The checksum alone would also fit
-    /// one of the other kind whose length is wrong by four.
+    /// Whether an intact fragment of this file's kind, from any WAL, is at `at`. The checksum alone
+    /// would also match a fragment of the other kind whose length is off by four.
     fn has_own_kind_at(&self, at: usize) -> bool {
         self.fragment(at).is_ok_and(|fragment| {
             (fragment.checked[0] > LAST) == self.number.is_some() && fragment.is_intact()
@@ -123,7 +128,7 @@ impl<'a> Wal<'a> {
     fn fragment(&self, at: usize) -> Result<Fragment<'a>, Flaw> {
         let header_bytes = self.number.map_or(HEADER_BYTES, |_| RECYCLABLE_HEADER_BYTES);
         let left = BLOCK_BYTES - at % BLOCK_BYTES;
-        // RocksDB would take a trailer of this length for a header.
+        // RocksDB would mistake a block trailer of this length for a header.
         let is_read = (HEADER_BYTES..header_bytes).contains(&left);
         if is_read && self.data.get(at..at + left).is_some_and(|trailer| !is_zeros(trailer)) {
             return Err(Flaw::Invalid { unwritten_from: at });
@@ -172,8 +177,9 @@ impl<'a> Wal<'a> {
         Ok(Batch { first, count, changes: changes.to_vec(), end: at })
     }
 
-    /// The offset of the first intact batch behind the flaw at `flaw` that comes after sequence number
-    /// `end`. The flaw may be in a length, so every offset is tried that may be of this WAL.
+    /// Finds the first intact batch after offset `flaw` whose sequence number is above `end`, and
+    /// returns its offset. The flaw may be in a length field, so every offset that may belong to this
+    /// WAL is tried.
     pub fn find_later_batch(&self, flaw: usize, end: u64) -> Option<usize> {
         let added = self.number.map_or(0, |_| RECYCLABLE);
         let blocks = (flaw - flaw % BLOCK_BYTES..self.data.len()).step_by(BLOCK_BYTES);
@@ -195,7 +201,8 @@ impl<'a> Wal<'a> {
         })
     }
 
-    /// The offset behind the intact fragments of other WALs with which a block begins.
+    /// Skips the intact fragments of other WALs at the start of a block, and returns the offset after
+    /// them.
     fn skip_stale(&self, block: usize) -> usize {
         let mut at = block;
         while at < block + BLOCK_BYTES
@@ -220,8 +227,8 @@ impl<'a> Wal<'a> {
             && !blocks.any(|at| self.fragment(at).is_ok_and(|fragment| fragment.kind.is_some()))
     }
 
-    /// Whether the flaw of the batch at `at` is what an interrupted write leaves. Zeros behind a complete
-    /// fragment say nothing: they may be padding.
+    /// Whether the flaw of the batch at `at` looks like an interrupted write. Zeros after a complete
+    /// fragment prove nothing, because they may be padding.
     pub fn looks_torn(&self, at: usize, flaw: Flaw) -> bool {
         match flaw {
             Flaw::Truncated => true,
@@ -259,7 +266,7 @@ impl Batch {
     }
 }
 
-/// The salt and the changes in what follows a batch's header.
+/// Splits the body of a batch into its salt and its changes.
 fn split_salt(body: &[u8]) -> (Option<Salt>, &[u8]) {
     let data = body.strip_prefix(&[LOG_DATA, size_of::<Salt>() as u8]);
     data.and_then(<[u8]>::split_first_chunk)

@@ -17,7 +17,7 @@ fn open(path: &Path) -> Result<DataDir, DirError> {
     DataDir::open(path, Kind::Store)
 }
 
-/// What a store does at its start.
+/// Opens and starts a directory, as a store does.
 fn started(path: &Path) -> Result<(DataDir, Engines), DirError> {
     let mut directory = open(path)?;
     let engines = directory.open_engines(&EngineOptions::default())?;

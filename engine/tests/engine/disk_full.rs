@@ -62,8 +62,8 @@ fn options() -> EngineOptions {
     }
 }
 
-/// Calls `write` with one number after another while the disk is full, until a call waits. Then
-/// frees space, and returns how many calls have returned when that one has, too.
+/// Calls `write` with ascending numbers on a full disk, until a call blocks. Then frees space, and
+/// returns the number of completed calls once the blocked one has returned.
 fn write_through(disk: &SmallDisk, write: impl Fn(u64) + Send) -> u64 {
     let filler = disk.fill();
     let (done, is_done) = mpsc::channel();
@@ -87,7 +87,7 @@ fn write_through(disk: &SmallDisk, write: impl Fn(u64) + Send) -> u64 {
         fs::remove_file(&filler).expect("it is there");
         let next = is_done.recv_timeout(TIMEOUT).expect("it goes on");
         assert_eq!(next, last + 1);
-        // The writer ends when nobody listens, after a few more.
+        // The writer ends a few calls after its receiver is dropped.
         drop(is_done);
         next
     })

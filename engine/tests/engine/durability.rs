@@ -20,7 +20,7 @@ struct Stopped {
     folder: TempDir,
     /// The last entry that was acknowledged.
     last: u64,
-    /// Of the fragments in its next WAL.
+    /// The size of a fragment's header in its next WAL: 7 if plain, 11 if recyclable.
     header_bytes: usize,
 }
 
@@ -72,7 +72,7 @@ impl Stopped {
         ends
     }
 
-    /// One run with so many synced writes to a new WAL, none of which the watermark has.
+    /// One run with `writes` synced writes to a new WAL, none of which reaches the watermark.
     fn run_ahead_of_watermark(&self, writes: u64, size: usize) {
         let (directory, engines) = self.start().expect("a start");
         engines.log.reclaim();
@@ -118,7 +118,7 @@ impl Stopped {
         end
     }
 
-    /// Without its padding.
+    /// Reads the newest WAL without its padding.
     fn read_wal(&self) -> Vec<u8> {
         let mut data = fs::read(self.wal()).expect("the WAL");
         let file = fs::File::open(self.wal()).expect("the WAL");
@@ -139,7 +139,7 @@ impl Stopped {
         directory.log_loss(&EngineOptions::default()).expect("a readable log").is_some()
     }
 
-    /// Twice, because a refusal must not destroy its evidence.
+    /// Asserts that two starts in a row are refused, because a refusal must not destroy its evidence.
     fn assert_refused(&self) {
         for _ in 0..2 {
             let line = self.start().err().expect("a refusal").to_string();

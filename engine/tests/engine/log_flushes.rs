@@ -27,7 +27,8 @@ fn a_flush_of_the_kv_engine_is_not_delayed() {
     }
 }
 
-/// What Raft does to one of three logs, to so many entries. Long deletions are ranges, short ones are not.
+/// A change that Raft makes to one of three logs, with its number of entries. Long deletions are
+/// written as range deletions, and short ones are not.
 #[derive(Clone, Copy, Debug)]
 enum Change {
     Append(u64),

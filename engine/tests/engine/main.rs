@@ -63,7 +63,7 @@ impl Fixture {
     }
 }
 
-/// So many bytes that do not get fewer when they are compressed.
+/// Returns incompressible bytes.
 pub fn noise(bytes: usize) -> Vec<u8> {
     let mut state = 1_u64;
     let mut next = || {

@@ -101,10 +101,10 @@ fn files_land_at_the_lowest_level_where_nothing_is_and_nothing_is_flushed_for_th
     });
 }
 
-/// A region comes whose neighbours have been here for long.
+/// A region arrives whose neighbours have long been in the engine.
 #[test]
 fn files_land_at_the_lowest_level_between_those_of_neighbours() {
-    /// More than the least file that ends at a region's beginning.
+    /// More than the smallest file that may end at a region boundary.
     const PAIRS: u8 = 32;
     const VALUE_BYTES: usize = 64 << 10;
     for (begins, lowest) in [(true, 3), (false, 1)] {
@@ -133,10 +133,10 @@ fn files_land_at_the_lowest_level_between_those_of_neighbours() {
     }
 }
 
-/// Who knows where regions begin may be kept from saying so by somebody who reads.
+/// The source of the region boundaries may be blocked by a reader of the engine.
 #[test]
 fn others_read_while_the_engine_asks_where_regions_begin() {
-    /// Far longer than a view takes.
+    /// Far longer than it takes to open a snapshot.
     const TIMEOUT: Duration = Duration::from_secs(10);
     on_disk_and_in_memory(|fixture| {
         let engine = fixture.kv();
@@ -157,7 +157,7 @@ fn others_read_while_the_engine_asks_where_regions_begin() {
         batch.put(Cf::Default, b"z", b"value");
         engine.write(&batch).expect("a write");
         engine.compact(Cf::Default, b"", None).expect("a compaction");
-        // So that the engine holds itself no longer.
+        // Drop the callback, which holds a handle on the engine.
         engine.partition_files_at(|_, _| Vec::new());
         let results: Vec<_> = results.iter().collect();
         assert!(!results.is_empty(), "it was not asked");
@@ -165,7 +165,7 @@ fn others_read_while_the_engine_asks_where_regions_begin() {
     });
 }
 
-/// Why a range in which nothing is must not be deleted before files come.
+/// Shows why an empty range must not be deleted before files are ingested.
 #[test]
 fn a_deletion_of_nothing_keeps_files_at_the_first_level() {
     on_disk_and_in_memory(|fixture| {

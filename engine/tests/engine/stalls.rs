@@ -26,7 +26,7 @@ fn small_flushes_do_not_slow_writes_while_compactions_wait() {
     let kv = fixture.kv();
     rocksdb::Env::new().expect("the default environment").set_low_priority_background_threads(0);
     let (sender, stalls) = mpsc::channel();
-    // A flush that would slow writes waits for a compaction, so here for ever.
+    // A flush that would slow writes waits for a compaction, which never comes here.
     let flusher = std::thread::spawn(move || {
         for flush in 0..FLUSHES {
             let mut batch = KvBatch::new();

@@ -25,7 +25,7 @@ enum Step {
     Compact,
 }
 
-/// Of different lengths, and none begins with another.
+/// The keys have different lengths, and none is a prefix of another.
 fn key(key: u8) -> Vec<u8> {
     vec![key; 1 + usize::from(key % 3) * 9]
 }
@@ -93,7 +93,7 @@ proptest! {
 
     #[test]
     fn the_versions_of_a_key_are_found_wherever_they_lie(steps in prop::collection::vec(steps(), 1..50)) {
-        // Only there do memtables have filters.
+        // Memtables have filters only in an engine on disk.
         let fixture = Fixture::on_disk();
         let (engine, mut model) = (fixture.kv(), BTreeSet::new());
         for step in steps {

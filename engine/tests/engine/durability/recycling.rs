@@ -9,7 +9,7 @@ use rand_chacha::ChaCha8Rng;
 use super::*;
 
 const SECTOR_BYTES: usize = 512;
-/// All entries of a test have it, so that new fragments lie exactly where stale ones did.
+/// All entries of a test have this size, so that new fragments lie exactly where stale ones did.
 const ENTRY_BYTES: usize = 3 * BLOCK_BYTES;
 
 /// A store that runs.
