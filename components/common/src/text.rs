@@ -3,10 +3,7 @@
 //! Printable text stands for itself, in any language. Unprintable parts are `\xNN` for each of
 //! their bytes: control characters, characters that turn the direction of writing, joiners with
 //! nothing to join, unassigned characters, and bytes that are not UTF-8. A backslash is `\\`.
-//!
-//! [`to_utf8`] goes the other way, from a file or a body as an editor saved it.
 
-use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 use icu_properties::props::{
@@ -67,32 +64,6 @@ impl fmt::Display for Inert<'_> {
 /// Removes the UTF-8 byte order mark with which Windows programs begin a text file.
 pub fn without_bom(bytes: &[u8]) -> &[u8] {
     bytes.strip_prefix("\u{FEFF}".as_bytes()).unwrap_or(bytes)
-}
-
-/// Removes a byte order mark, and converts UTF-16, which Windows writes, to UTF-8. Without a mark,
-/// UTF-16 is recognised by the zero byte of a first character that is ASCII. Other bytes stay.
-pub fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
-    let (units, is_little_endian) = match bytes {
-        [0xEF, 0xBB, 0xBF, text @ ..] => return text.into(),
-        [0xFF, 0xFE, units @ ..] => (units, true),
-        [0xFE, 0xFF, units @ ..] => (units, false),
-        [1..=0x7F, 0, ..] => (bytes, true),
-        [0, 1..=0x7F, ..] => (bytes, false),
-        _ => return bytes.into(),
-    };
-    let read = if is_little_endian { u16::from_le_bytes } else { u16::from_be_bytes };
-    let (units, odd) = units.as_chunks::<2>();
-    match char::decode_utf16(units.iter().copied().map(read)).collect::<Result<String, _>>() {
-        Ok(text) if odd.is_empty() => text.into_bytes().into(),
-        _ => bytes.into(),
-    }
-}
-
-/// Whether a character looks like a space or like nothing, and is not ASCII. Text that was copied
-/// from a web page or a document has such characters.
-pub fn is_odd_space(character: char) -> bool {
-    !character.is_ascii() && character.is_whitespace()
-        || matches!(character, '\u{200B}' | '\u{2060}' | '\u{FEFF}')
 }
 
 /// Whether a joiner between these characters is visible by its effect: as in an emoji of several
@@ -207,15 +178,6 @@ mod tests {
     #[test]
     fn inert_text_has_no_control_characters_and_keeps_its_escapes() {
         assert_eq!(Inert("a\\x00 \x1B[2J\n<b>").to_string(), "a\\x00 \\x1B[2J\\x0A<b>");
-    }
-
-    #[test]
-    fn text_is_read_with_a_byte_order_mark_and_in_utf16() {
-        for saved in
-            [&b"ab"[..], b"\xEF\xBB\xBFab", b"\xFF\xFEa\0b\0", b"\xFE\xFF\0a\0b", b"a\0b\0"]
-        {
-            assert_eq!(&*to_utf8(saved), b"ab");
-        }
     }
 
     #[test]
