@@ -14,7 +14,7 @@ TARGET_DIR = $(shell scripts/cargo-target-dir.sh)
 
 # Workspaces of their own: see their Cargo.toml.
 CONSENSUS_BENCH = --manifest-path benches/consensus/Cargo.toml
-SURREAL = --manifest-path tests/apps/surreal/Cargo.toml
+SURREAL = --manifest-path tests/external/apps/surreal/Cargo.toml
 
 MUTANTS = esker-simulator/mutants,esker-raft-simulator/mutants
 
