@@ -1,9 +1,8 @@
 """Measures `esker import` and `esker export` beside `esker ycsb load` with single puts.
 
-    benches/import_export.py ESKER [--mib 256] [--value-bytes 1000]
-
 Every load has a new playground of three stores. The file's keys are in random order, and its values
 do not compress. A smaller --value-bytes shows the memory of the commands with more keys.
+`make bench PARTS=import` runs it.
 """
 
 import argparse
@@ -13,27 +12,12 @@ import random
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
+
+from launcher import Playground
 
 # The load of single puts is slow, so its rate is taken from at most this much.
 MAX_YCSB_MIB = 512
-
-
-@contextmanager
-def playground(esker: str, parent: str) -> Iterator[list[str]]:
-    """Runs a cluster, and yields the arguments that name it."""
-    with tempfile.TemporaryDirectory(dir=parent) as data:
-        command = [esker, "playground", "--port", "0", "--data-dir", data]
-        environment = {**os.environ, "ESKER_LOG": "error"}
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as server:
-            try:
-                assert server.stdout is not None
-                ready = next(line for line in server.stdout if line.startswith("ready:"))
-                yield ["--placement", ready.split()[3]]
-            finally:
-                server.kill()
 
 
 def measure(command: list[str]) -> tuple[float, int]:
@@ -68,7 +52,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
         for mode, flags, name in [("raw", [], "pairs.csv"), ("txn", ["--txn"], "pairs.jsonl")]:
             loaded = min(records, (MAX_YCSB_MIB << 20) // max(value_bytes, 1000))
-            with playground(esker, directory) as cluster:
+            with Playground(esker) as playground:
+                cluster = ["--placement", playground.start()]
                 shape = ["--records", str(loaded), "--fields", "1", "--value-size", str(value_bytes)]
                 seconds, peak = measure(
                     [esker, "ycsb", "load", "--workload", "a", "--mode", mode, *shape, *cluster]
@@ -76,7 +61,8 @@ def main() -> None:
             results = [("ycsb load", loaded / seconds, peak)]
             path = Path(directory, name)
             write_rows(path, records, value_bytes)
-            with playground(esker, directory) as cluster:
+            with Playground(esker) as playground:
+                cluster = ["--placement", playground.start()]
                 for command in ["import", "export"]:
                     seconds, peak = measure([esker, command, str(path), *flags, *cluster])
                     results.append((f"{command} {path.suffix[1:]}", records / seconds, peak))

@@ -2,31 +2,29 @@
 """What TLS costs: updates and reads of 64 clients on three nodes, with and without it.
 
 Each round measures a new plain cluster and a new secure one, every second round in the reverse
-order. The result is the median of the rounds' ratios. The goal is at least 0.85.
+order. The result is the median of the rounds' ratios. `make bench PARTS=tls` runs it.
 """
 
 import argparse
 import statistics
 import sys
-import tempfile
-from pathlib import Path
 
-from local_cluster import call, cluster
+from launcher import NODES, Cluster, SecureCluster
 
-GOAL = 0.85
 WORKLOADS = {"updates": "u", "reads": "c"}
 
 
-def measure(options: argparse.Namespace, root: Path, certs: list[str]) -> dict[str, float]:
+def measure(options: argparse.Namespace, kind: type[Cluster]) -> dict[str, float]:
     """Operations a second of each workload."""
     data = ["--records", str(options.records), "--threads", "64"]
     data += ["--fields", "1", "--value-size", str(options.value_size)]
     rates = {}
-    with cluster(options.esker, root, certs) as client:
-        call(options.esker, "ycsb", "load", "--workload", "u", *data, *client)
+    with kind(options.esker, parent=options.dir) as cluster:
+        cluster.start(*range(NODES))
+        cluster.run("ycsb", "load", "--workload", "u", *data, seconds=None)
         for name, workload in WORKLOADS.items():
             run = ["ycsb", "run", "--workload", workload, "--seconds", str(options.seconds)]
-            (phase,) = call(options.esker, *run, *data, *client)["phases"]
+            (phase,) = cluster.run(*run, *data, seconds=None)["phases"]
             if phase["errors"]:
                 sys.exit(f"{name} failed: {phase['first_error']}")
             rates[name] = phase["throughput"]
@@ -44,26 +42,20 @@ def main() -> None:
     options = parser.parse_args()
     plain: list[dict[str, float]] = []
     secure: list[dict[str, float]] = []
-    with tempfile.TemporaryDirectory(prefix="esker-bench-", dir=options.dir) as folder:
-        root = Path(folder)
-        certs = ["--certs-dir", str(root / "certs")]
-        for words in ["create-ca", "create-node 127.0.0.1", "create-client ops --role admin"]:
-            call(options.esker, "cert", *words.split(), *certs)
-        sides: list[tuple[list[dict[str, float]], list[str]]] = [(plain, []), (secure, certs)]
-        for number in range(1, options.rounds + 1):
-            for samples, flags in sides:
-                samples.append(measure(options, root, flags))
-                rates = ", ".join(f"{rate:.0f} {name}/s" for name, rate in samples[-1].items())
-                print(f"round {number}, {'TLS' if flags else 'plain'}: {rates}", file=sys.stderr)
-            sides.reverse()
-    print("| load | plain, per second | TLS | ratio | range | goal |\n|---|---|---|---|---|---|")
+    sides = [("plain", plain), ("TLS", secure)]
+    for number in range(1, options.rounds + 1):
+        for side, samples in sides:
+            samples.append(measure(options, SecureCluster if side == "TLS" else Cluster))
+            rates = ", ".join(f"{rate:.0f} {name}/s" for name, rate in samples[-1].items())
+            print(f"round {number}, {side}: {rates}", file=sys.stderr)
+        sides.reverse()
+    print("| load | plain, per second | TLS | ratio | range |\n|---|---|---|---|---|")
     for name in WORKLOADS:
         ratios = [ours[name] / base[name] for ours, base in zip(secure, plain, strict=True)]
         base, ours = (statistics.median(it[name] for it in side) for side in (plain, secure))
         ratio = statistics.median(ratios)
-        verdict = "met" if ratio >= GOAL else "missed"
         spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-        print(f"| {name} | {base:,.0f} | {ours:,.0f} | {ratio:.2f} | {spread} | {verdict} |")
+        print(f"| {name} | {base:,.0f} | {ours:,.0f} | {ratio:.2f} | {spread} |")
 
 
 if __name__ == "__main__":

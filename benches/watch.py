@@ -2,29 +2,26 @@
 """What a watch costs writers, and how soon it delivers: three nodes, raw and transactional keys.
 
 Cost: updates of 64 clients, with and without `esker watch` on all their keys, in alternating order.
-The watcher shares the machine, so its own processor time counts too. The goal is at least 0.90.
+The watcher shares the machine, so its own processor time counts too.
 
 Latency: from the acknowledgement of a write until `esker watch` has printed it, while the same watch
-carries at least half of the peak load. The goal is a p99 of 20 ms. The probes are written by the package
-`tikv-client`: run this with the Python of scripts/python-client.sh.
+carries at least half of the peak load. The probes are written by the package `tikv-client`, so
+`make bench PARTS=watch` runs this with the Python of scripts/python-client.sh.
 """
 
 import argparse
 import statistics
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import tikv_client
-from local_cluster import call, cluster
 
-COST_GOAL = 0.90
-LATENCY_GOAL_MS = 20
+from launcher import NODES, Cluster
+
 CLIENTS = 64
 # The first of these that reaches half of the peak is the load under the probes.
 LATENCY_CLIENTS = (4, 6, 8, 12, 16, 24, 32, 48, 64)
@@ -37,23 +34,24 @@ PROBE = "5-probe-"
 class Bench:
     """One kind of keys on one cluster."""
 
-    def __init__(self, options: argparse.Namespace, client: list[str], mode: str) -> None:
-        self.options, self.client, self.mode = options, client, mode
+    def __init__(self, options: argparse.Namespace, cluster: Cluster, mode: str) -> None:
+        self.options, self.cluster, self.mode = options, cluster, mode
         self.data = ["--workload", "u", "--mode", mode, "--records", str(options.records)]
-        self.data += ["--fields", "1", "--value-size", str(options.value_size), *client]
-        call(options.esker, "ycsb", "load", *self.data)
+        self.data += ["--fields", "1", "--value-size", str(options.value_size)]
+        cluster.run("ycsb", "load", *self.data, seconds=None)
 
     def rate(self, clients: int, seconds: int) -> float:
         """Updates a second."""
         run = ["ycsb", "run", "--threads", str(clients), "--seconds", str(seconds)]
-        (phase,) = call(self.options.esker, *run, *self.data)["phases"]
+        (phase,) = self.cluster.run(*run, *self.data, seconds=None)["phases"]
         return float(phase["throughput"])
 
     @contextmanager
     def watch(self, output: int) -> Iterator["subprocess.Popen[bytes]"]:
         """Runs a watcher, and yields it once it has begun."""
         raw = ["--raw", "--changes-only"] if self.mode == "raw" else []
-        command = [self.options.esker, "watch", "--prefix", PREFIXES[self.mode], *raw, *self.client]
+        command = [self.options.esker, "watch", "--prefix", PREFIXES[self.mode], *raw]
+        command += self.cluster.client_flags
         with subprocess.Popen(command, stdout=output, stderr=subprocess.PIPE) as watcher:
             try:
                 assert watcher.stderr is not None
@@ -81,7 +79,7 @@ class Bench:
         return statistics.median(alone), ratios
 
     def writer(self) -> Callable[[bytes], None]:
-        members = self.client[1].split(",")
+        members = self.cluster.addresses
         if self.mode == "raw":
             raw = tikv_client.RawClient.connect(members)
             return lambda key: raw.put(key, b"probe")
@@ -136,14 +134,12 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--dir", help="where the nodes keep their data")
     options = parser.parse_args()
-    print("| keys | peak, per second | with a watcher | load | probes | p50 | p99 | goals |")
-    print("|---|---|---|---|---|---|---|---|")
+    print("| keys | peak, per second | with a watcher | load | probes | p50 | p99 |")
+    print("|---|---|---|---|---|---|---|")
     for mode in options.modes:
-        with (
-            tempfile.TemporaryDirectory(prefix="esker-bench-", dir=options.dir) as folder,
-            cluster(options.esker, Path(folder), []) as client,
-        ):
-            bench = Bench(options, client, mode)
+        with Cluster(options.esker, parent=options.dir) as cluster:
+            cluster.start(*range(NODES))
+            bench = Bench(options, cluster, mode)
             peak, ratios = bench.cost()
             for clients in LATENCY_CLIENTS:
                 rate, delays = bench.latency(clients)
@@ -151,10 +147,9 @@ def main() -> None:
                     break
         ratio = statistics.median(ratios)
         p50, p99 = delays[len(delays) // 2], delays[len(delays) * 99 // 100]
-        verdict = "met" if ratio >= COST_GOAL and p99 <= LATENCY_GOAL_MS else "missed"
         cost = f"{ratio:.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
         latency = f"{rate / peak:.0%} | {len(delays)} | {p50:.1f} ms | {p99:.1f} ms"
-        print(f"| {mode} | {peak:,.0f} | {cost} | {latency} | {verdict} |", flush=True)
+        print(f"| {mode} | {peak:,.0f} | {cost} | {latency} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -5,19 +5,19 @@
 #   PARTS    only these parts, separated by spaces
 #   ESKER    the program to measure, in place of the release build
 #
-# The baseline and etcd are built first, unless the arguments name them or have `--only`. One that
-# cannot be built is left out, and the summary calls the part incomplete.
+# etcd is built first, unless the arguments name a program for it or `--only` leaves it out. If it
+# cannot be built it is left out, and the summary calls the part incomplete.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec </dev/null
 
-readonly BASELINE=256785e
 readonly CARGO=${CARGO:-cargo}
 readonly ARGUMENTS=" $* "
 # The parts that measure ESKER, and those that cargo builds.
 readonly PROGRAM_PARTS="cluster write-tags soak go-ycsb tls watch import backup console etcd etcd-capacity"
 readonly CARGO_PARTS="micro processes idle memory gc-space raft-memory placement"
-export PYTHONDONTWRITEBYTECODE=1
+# The Python scripts start their nodes with tests/external/launcher.py.
+export ESKER PYTHONPATH=$PWD/tests/external PYTHONDONTWRITEBYTECODE=1
 
 # Succeeds if the system $1 is to be measured, and the arguments name no program for it.
 needs() {
@@ -27,10 +27,6 @@ needs() {
 
 cluster() {
     local program others=()
-    if needs baseline; then
-        program=$(scripts/build-baseline.sh "$BASELINE") && others+=(--baseline "$program") ||
-            missing+=" baseline"
-    fi
     if needs etcd; then
         program=$(scripts/build-etcd.sh) && others+=(--etcd "$program") || missing+=" etcd"
     fi
@@ -54,7 +50,7 @@ measure() {
     case $1 in
     # It builds ESKER too. `cargo build` has other features, and would compile everything once more.
     build) "$CARGO" bench --bench cluster --no-run ;;
-    cluster) cluster --esker "$ESKER" --goals ;;
+    cluster) cluster --esker "$ESKER" ;;
     write-tags)
         "$CARGO" bench --bench cluster -- --esker "$ESKER" --rounds 2 --only esker --seconds 60 \
             --load '16 B, 300 regions' --json "${TMPDIR:-/tmp}/esker-write-tags.json"
@@ -63,16 +59,14 @@ measure() {
         "$CARGO" bench --bench cluster -- --esker "$ESKER" --rounds 0 --only esker --soak 30 \
             --json "${TMPDIR:-/tmp}/esker-soak.json"
         ;;
-    go-ycsb)
-        scripts/build-etcd.sh >/dev/null || missing+=" etcd"
-        tests/clients/suite "$ESKER" --compare-ycsb 10000 --etcd "$(scripts/build-etcd.sh)" ;;
+    go-ycsb) tests/external/run -s clients/measure_ycsb.py ;;
     tls) python3 benches/tls.py "$ESKER" --seconds 10 --rounds 8 ;;
     watch) python_with_client benches/watch.py "$ESKER" --rounds 31 ;;
     import) python3 benches/import_export.py "$ESKER" --mib 128 ;;
-    backup) tests/backup/run.sh "$ESKER" speed --seconds 8 --only speed ;;
-    console) tests/console/run.sh "$ESKER" --only scale ;;
-    etcd) tests/etcd/run.sh "$ESKER" -speed 3s ;;
-    etcd-capacity) tests/etcd/run.sh "$ESKER" -load-mib 10240 ;;
+    backup) python_with_client tests/external/backup/speed.py "$ESKER" --seconds 8 --only speed ;;
+    console) tests/external/run -s console -k scale ;;
+    etcd) tests/external/run -s etcd/measure_etcd.py -k speed ;;
+    etcd-capacity) tests/external/run -s etcd/measure_etcd.py -k capacity ;;
     micro) "${MAKE:-make}" --no-print-directory bench-micro ;;
     processes) system_tests processes 10 ;;
     idle) system_tests idle 17 ;;
@@ -103,7 +97,7 @@ for part in "${parts[@]}"; do
         fail "there is no part '$part'. The parts are: $PROGRAM_PARTS $CARGO_PARTS"
 done
 
-# A part that fails does not keep the others from running. One that ran may have missed a goal: see its table.
+# A part that fails does not keep the others from running.
 summary=() status=0
 run() {
     local name=$1 began=$SECONDS result=ran missing=

@@ -21,6 +21,20 @@ jobs:
       - uses: ./.github/actions/setup
       - run: make test-long
 
+  outside-programs:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: make build
+      - run: tests/external/run clients etcd apps backup console
+      # It fills a tmpfs, which only root may mount.
+      - if: ${{ !cancelled() }}
+        run: sudo env PATH="$PATH" CI=true ESKER=target/debug/esker unshare --mount tests/external/run monitoring
+
   packages:
     runs-on: ubuntu-24.04
     timeout-minutes: 120

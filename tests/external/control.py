@@ -16,15 +16,19 @@ POST that returns 200 once the change has happened, or 500 with the reason.
 import collections
 import contextlib
 import http.server
+import json
 import os
 import signal
 import threading
 import traceback
 import urllib.parse
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from cluster import NODES, Cluster, eventually
+from launcher import NODES, Cluster, eventually
+
+# By path. A handler takes the parameters of the query, and its result is sent as JSON.
+type Routes = dict[str, Callable[..., object]]
 
 
 class Faults:
@@ -85,7 +89,7 @@ class Faults:
             urls = [url for member in members if member["leader"] for url in member["addresses"]]
             return [address for address in live if any(url.endswith(address) for url in urls)]
 
-        return int(self.cluster.addresses.index(eventually("placement has a leader", leaders)[0]))
+        return self.cluster.addresses.index(eventually("placement has a leader", leaders)[0])
 
     def transfer_placement(self) -> None:
         address = self.cluster.addresses[(self.placement_leader() + 1) % NODES]
@@ -116,29 +120,30 @@ class Faults:
         for process in self.cluster.processes.values():
             process.send_signal(signal.SIGCONT)
 
+    def routes(self) -> Routes:
+        return {
+            "/split": self.split,
+            "/merge": self.merge,
+            "/transfer-leaders": self.transfer_leaders,
+            "/transfer-placement": self.transfer_placement,
+            "/kill-store": self.kill_store,
+            "/kill-placement-leader": self.kill_placement_leader,
+            "/restart": self.restart,
+            "/pause": self.pause,
+            "/resume": self.resume,
+        }
+
 
 @contextlib.contextmanager
-def serve(cluster: Cluster) -> Iterator[dict[str, str]]:
-    """Serves one request at a time. Yields the environment variables for a client program."""
-    faults = Faults(cluster)
-    routes: dict[str, Any] = {
-        "/split": faults.split,
-        "/merge": faults.merge,
-        "/transfer-leaders": faults.transfer_leaders,
-        "/transfer-placement": faults.transfer_placement,
-        "/kill-store": faults.kill_store,
-        "/kill-placement-leader": faults.kill_placement_leader,
-        "/restart": faults.restart,
-        "/pause": faults.pause,
-        "/resume": faults.resume,
-    }
+def serve(routes: Routes) -> Iterator[str]:
+    """Serves one request at a time, and yields the server's URL."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             url = urllib.parse.urlsplit(self.path)
             try:
-                routes[url.path](**dict(urllib.parse.parse_qsl(url.query)))
-                status, body = 200, b""
+                result = routes[url.path](**dict(urllib.parse.parse_qsl(url.query)))
+                status, body = 200, json.dumps(result).encode()
             except Exception:  # noqa: BLE001 - the program fails, and shows the reason
                 status, body = 500, traceback.format_exc().encode()
             self.send_response(status)
@@ -152,9 +157,6 @@ def serve(cluster: Cluster) -> Iterator[dict[str, str]]:
     with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
-            yield {
-                "ESKER_PLACEMENT": cluster.placement,
-                "ESKER_CONTROL": f"http://127.0.0.1:{server.server_port}",
-            }
+            yield f"http://127.0.0.1:{server.server_port}"
         finally:
             server.shutdown()

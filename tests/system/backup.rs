@@ -1,6 +1,6 @@
 //! Backup and restore between whole clusters, by the embedding API and by the command.
 //!
-//! What was restored is read with the ordinary clients. `tests/backup/run.sh` adds a real S3 server.
+//! What was restored is read with the ordinary clients. `tests/external/backup` adds a real S3 server.
 
 mod bank;
 mod commands;

@@ -1,4 +1,4 @@
-//! etcd's API on whole clusters. `components/etcd/src/tests` has the meaning of requests, and `tests/etcd` has etcd's own
+//! etcd's API on whole clusters. `components/etcd/src/tests` has the meaning of requests, and `tests/external/etcd` has etcd's own
 //! clients.
 
 mod backup;

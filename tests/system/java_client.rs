@@ -1,4 +1,4 @@
-//! Requests as TiKV's Java client sends them, in cases that `tests/clients/java` cannot arrange.
+//! Requests as TiKV's Java client sends them, in cases that `tests/external/clients/java` cannot arrange.
 
 use esker::{Cluster, ClusterOptions};
 use esker_model::Region;

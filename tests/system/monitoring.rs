@@ -1,4 +1,4 @@
-//! The metrics and probes of nodes. `tests/monitoring` tests them with Prometheus itself.
+//! The metrics and probes of nodes. `tests/external/monitoring` tests them with Prometheus itself.
 
 use std::time::Duration;
 

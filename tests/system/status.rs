@@ -1,5 +1,5 @@
 //! `esker status`, `esker debug bundle`, the console's views and the guard against web pages. A
-//! browser tests the console itself, by `tests/console/run.sh`.
+//! browser tests the console itself, by `tests/external/console`.
 
 use std::time::Duration;
 

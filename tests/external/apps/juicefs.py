@@ -1,17 +1,14 @@
 """JuiceFS, as it is, on one cluster: its metadata in transactions, and its data in raw keys.
 
-    juicefs.py ESKER JUICEFS
-
-A tree of files goes in and out by `juicefs sync`, which needs no mount. Run by `tests/apps/run`.
+A tree of files goes in and out by `juicefs sync`, which needs no mount.
 """
 
 import os
 import random
 import re
 import subprocess
-import sys
 
-from cluster import NODES, PATIENCE, Cluster, eventually
+from launcher import MAX_WAIT_SECONDS, NODES, eventually
 
 VOLUME = "volume"
 
@@ -66,7 +63,7 @@ class Volume:
 
     def finish(self, process, log):
         try:
-            status = process.wait(PATIENCE)
+            status = process.wait(MAX_WAIT_SECONDS)
         except subprocess.TimeoutExpired:
             status = "no end"
         finally:
@@ -104,9 +101,8 @@ class Volume:
         print(f"  {len(wanted)} paths are identical; fsck is clean; {counts[0]}; {regions} regions")
 
 
-def main():
-    esker, juicefs = sys.argv[1:]
-    with Cluster(esker, SETTINGS) as cluster:
+def test_a_tree_outlasts_splits_and_kills(launch, juicefs):
+    with launch(settings=SETTINGS) as cluster:
         cluster.start(*range(NODES))
         volume, tree = Volume(juicefs, cluster), cluster.root / "tree"
         volume.format()
@@ -132,6 +128,3 @@ def main():
         other = (victim + 1) % NODES
         cluster.kill(other)
         volume.check(tree)
-
-
-main()

@@ -1,14 +1,12 @@
 """SurrealDB, as it is, on a cluster that is killed and started again.
 
-    surreal.py ESKER ESKER_SURREAL
-
-What is asked of it is in `surreal/src`. Run by `tests/apps/run`.
+What is asked of it is in `surreal/src`.
 """
 
 import subprocess
-import sys
 
-from cluster import NODES, PATIENCE, Cluster, eventually
+import install
+from launcher import MAX_WAIT_SECONDS, NODES, eventually
 
 # Regions are so small that they split by themselves.
 SETTINGS = "region-mib = 1\nregion-max-mib = 1\n"
@@ -17,12 +15,12 @@ SETTINGS = "region-mib = 1\nregion-max-mib = 1\n"
 BOUND = r"client/m\xff" + r"\x00" * 8 + r"\xf7"
 
 
-def main():
-    esker, program = sys.argv[1:]
-    with Cluster(esker, SETTINGS) as cluster:
+def test_a_database_outlasts_a_kill_of_all_nodes(launch):
+    program = install.surreal()
+    with launch(settings=SETTINGS) as cluster:
 
         def step(name):
-            subprocess.run([program, cluster.addresses[0], name], check=True, timeout=PATIENCE)
+            subprocess.run([program, cluster.addresses[0], name], check=True, timeout=MAX_WAIT_SECONDS)
 
         cluster.start(*range(NODES))
         first = str(cluster.regions()[0]["id"])
@@ -37,6 +35,3 @@ def main():
         step("reread")
         # It comes last, because SurrealDB begins only on a cluster without keys.
         step("client")
-
-
-main()

@@ -3,16 +3,15 @@
 A volume's metadata and its blocks both begin with its name, so one certificate covers both.
 """
 
-import argparse
 import os
 import pathlib
 import random
 import re
 import subprocess
 import urllib.parse
+from typing import Any
 
-from cluster import NODES
-from secure_cluster import SecureCluster
+from launcher import NODES, SecureCluster
 
 FILE_SIZES = [0, 1, 5_000, 70_000, (5 << 20) + 1] * 4
 COMMAND_TIMEOUT_SECONDS = 120
@@ -72,26 +71,15 @@ class Volume:
         print(f"  {len(FILE_SIZES)} files are identical; fsck is clean; {counts[0]}")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("esker")
-    parser.add_argument("juicefs")
-    arguments = parser.parse_args()
-    with SecureCluster(arguments.esker) as cluster:
-        cluster.cert("create-client", "whole", "--role", "client", "--safe-point")
-        cluster.cert("create-client", "tenant", "--role", "client", "--prefix", "projects")
-        cluster.start(*range(NODES))
+def test_a_volume_is_confined_to_its_prefix(launch: Any, juicefs: str) -> None:
+    cluster = launch(SecureCluster)
+    cluster.cert("create-client", "whole", "--role", "client", "--safe-point")
+    cluster.cert("create-client", "tenant", "--role", "client", "--prefix", "projects")
+    cluster.start(*range(NODES))
 
-        print("JuiceFS with TLS:")
-        Volume(arguments.juicefs, cluster, "payroll", "whole").exercise()
-        print("and confined to a prefix:")
-        Volume(arguments.juicefs, cluster, "projects", "tenant").exercise()
+    Volume(juicefs, cluster, "payroll", "whole").exercise()
+    Volume(juicefs, cluster, "projects", "tenant").exercise()
 
-        other = Volume(arguments.juicefs, cluster, "payroll", "tenant")
-        refused = other.attempt("status", other.metadata)
-        assert refused.returncode != 0 and "denied: tenant " in refused.stdout, refused.stdout
-        print("  the other volume is refused")
-
-
-if __name__ == "__main__":
-    main()
+    other = Volume(juicefs, cluster, "payroll", "tenant")
+    refused = other.attempt("status", other.metadata)
+    assert refused.returncode != 0 and "denied: tenant " in refused.stdout, refused.stdout

@@ -3,7 +3,6 @@
 Runs `sync`, `fsck`, `gc`, `dump` and `destroy` with the default settings of both systems.
 """
 
-import argparse
 import hashlib
 import json
 import os
@@ -15,7 +14,7 @@ import subprocess
 import time
 from typing import Any
 
-from cluster import NODES, Cluster
+from launcher import NODES, Cluster
 
 # The volume and the prefix of its metadata have the same name, so raw and transactional keys are
 # neighbours in the key order.
@@ -23,6 +22,8 @@ VOLUME = "projects"
 MIB = 1 << 20
 BLOCK_MIB = 4
 FILE_MIB = 32
+VOLUME_MIB = 1024
+SHORT_VOLUME_MIB = 64
 COMMAND_TIMEOUT_SECONDS = 1800
 
 
@@ -102,18 +103,7 @@ def exercise(volume: Volume, files: int) -> None:
     assert volume.first_pairs("txn") == [], "metadata remains"
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("esker")
-    parser.add_argument("juicefs")
-    parser.add_argument("--mib", type=int, default=1024, help="the size of the volume")
-    arguments = parser.parse_args()
-    files = max(1, arguments.mib // FILE_MIB)
-    print(f"JuiceFS on a volume of {files * FILE_MIB} MiB:")
-    with Cluster(arguments.esker) as cluster:
-        cluster.start(*range(NODES))
-        exercise(Volume(arguments.juicefs, cluster), files)
-
-
-if __name__ == "__main__":
-    main()
+def test_a_large_volume_is_maintained_and_destroyed(launch: Any, juicefs: str, short: bool) -> None:
+    cluster = launch()
+    cluster.start(*range(NODES))
+    exercise(Volume(juicefs, cluster), (SHORT_VOLUME_MIB if short else VOLUME_MIB) // FILE_MIB)

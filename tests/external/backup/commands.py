@@ -1,27 +1,17 @@
-"""A cluster in one process, and the commands of `esker` against it."""
+"""The commands of `esker` against a playground, with the variables of an S3 client."""
 
 import contextlib
 import json
-import os
-import pathlib
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from typing import Any
+
+from launcher import Playground, environment
 
 COMMAND_TIMEOUT_SECONDS = 3600
 
 
-def environment(**variables: str) -> dict[str, str]:
-    """This process's variables without those of a cloud, a proxy or Esker, and with these."""
-    return {
-        name: value
-        for name, value in os.environ.items()
-        if not name.startswith(("AWS_", "ESKER_")) and not name.lower().endswith("_proxy")
-    } | variables
-
-
-class Playground:
+class Commands:
     def __init__(self, esker: str, placement: str, variables: dict[str, str]) -> None:
         self.esker, self.placement, self.variables = esker, placement, variables
 
@@ -57,24 +47,7 @@ def finish(process: subprocess.Popen[str]) -> tuple[str, str]:
 
 
 @contextlib.contextmanager
-def playground(esker: str, stores: int, **variables: str) -> Iterator[Playground]:
-    """Starts an empty cluster, whose commands get these variables."""
-    with tempfile.TemporaryDirectory(prefix="esker-backup-") as root:
-        log = pathlib.Path(root) / "log"
-        command = [esker, "playground", "--port", "0", "--stores", str(stores)]
-        with log.open("w") as errors:
-            process = subprocess.Popen(
-                [*command, "--data-dir", f"{root}/data"],
-                env=environment(),
-                stdout=subprocess.PIPE,
-                stderr=errors,
-                text=True,
-            )
-        try:
-            assert process.stdout
-            ready = next((line for line in process.stdout if line.startswith("ready:")), None)
-            assert ready, f"the playground has ended: {log.read_text()}"
-            yield Playground(esker, ready.split()[3], variables)
-        finally:
-            process.kill()
-            process.wait()
+def commands(playground: Playground, **variables: str) -> Iterator[Commands]:
+    """Runs the playground for a `with` block. Its commands get these variables."""
+    with playground:
+        yield Commands(playground.esker, playground.start(), variables)

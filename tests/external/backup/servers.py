@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from playground import environment
+from launcher import environment
 
 HOST = "127.0.0.1"
 BUCKET = "backups"

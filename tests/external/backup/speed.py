@@ -1,7 +1,8 @@
 """The speed and the memory of `esker backup` and `esker import`, beside a scan and single puts.
 
 A cluster has three stores in one process, and records have 1,000 bytes. The part `scale` has ten
-times the keys and regions, with records of 100 bytes.
+times the keys and regions, with records of 100 bytes. It needs a release build, and about eight times
+the size of the data in TMPDIR. `make bench PARTS=backup` runs it.
 """
 
 import argparse
@@ -17,8 +18,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from playground import Playground, playground
 from tikv_client import RawClient
+
+from commands import Commands, commands
+from launcher import Playground
 
 STORES = 3
 RECORDS_PER_MIB = 1024
@@ -30,7 +33,7 @@ UNLIMITED = ["--rate-limit", "off"]
 ROUNDS = 3
 
 
-def measure(cluster: Playground, name: str, *words: str) -> tuple[float, Any]:
+def measure(cluster: Commands, name: str, *words: str) -> tuple[float, Any]:
     """Runs a command, and prints its time and its peak of memory. Returns seconds and result."""
     began = time.monotonic()
     with cluster.begin(*words) as process:
@@ -44,13 +47,13 @@ def measure(cluster: Playground, name: str, *words: str) -> tuple[float, Any]:
     return seconds, json.loads(output)
 
 
-def ycsb(cluster: Playground, phase: str, records: int, *flags: str) -> float:
+def ycsb(cluster: Commands, phase: str, records: int, *flags: str) -> float:
     """Operations a second."""
     result = cluster.run("ycsb", phase, "--workload", "a", "--records", str(records), *flags)
     return float(result["phases"][0]["throughput"])
 
 
-def scan(cluster: Playground, records: int) -> float:
+def scan(cluster: Commands, records: int) -> float:
     """The seconds in which TiKV's client reads all pairs, region by region."""
     starts = [region["start_key"].encode() for region in cluster.run("region", "list")]
     bounds = [b"user", *sorted(key for key in starts if key.startswith(b"user")), b"uses"]
@@ -76,7 +79,7 @@ def scan(cluster: Playground, records: int) -> float:
     return time.monotonic() - began
 
 
-def throughput_during_backups(cluster: Playground, records: int, seconds: str) -> float:
+def throughput_during_backups(cluster: Commands, records: int, seconds: str) -> float:
     """Runs YCSB A while one backup follows another, at the default rate limit."""
     is_over = threading.Event()
 
@@ -113,7 +116,7 @@ def write_rows(path: str, records: int) -> None:
 
 def speed(esker: str, mib: int, seconds: str, folder: str) -> None:
     records = mib * RECORDS_PER_MIB
-    with playground(esker, STORES) as source:
+    with commands(Playground(esker, STORES)) as source:
         puts = ycsb(source, "load", records)
         print(f"{records} records in {len(source.run('region', 'list'))} regions:", flush=True)
         print(f"  single puts: {puts:.0f} a second")
@@ -130,13 +133,13 @@ def speed(esker: str, mib: int, seconds: str, folder: str) -> None:
             ratios.append(throughput_during_backups(source, records, seconds) / alone)
         each = ", ".join(f"{ratio:.2f}" for ratio in ratios)
         print(f"  clients keep: {statistics.median(ratios):.2f} (at least 0.8), of {each}")
-    with playground(esker, STORES) as target:
+    with commands(Playground(esker, STORES)) as target:
         restored, _ = measure(target, "restore", "backup", "restore", folder)
         ratio = records / restored / puts
         print(f"  restore / single puts: {ratio:.1f} (at least 3), {mib / restored:.0f} MiB/s")
     rows = f"{folder}/pairs.csv"
     write_rows(rows, records)
-    with playground(esker, STORES) as target:
+    with commands(Playground(esker, STORES)) as target:
         imported, counts = measure(target, "import", "import", rows, "--no-header")
         assert counts["pairs"] == records
         ratio = records / imported / puts
@@ -145,7 +148,7 @@ def speed(esker: str, mib: int, seconds: str, folder: str) -> None:
 
 def scale(esker: str, mib: int, regions: int | None, folder: str) -> None:
     records, regions = 10 * mib * RECORDS_PER_MIB, regions or 10 * -(-mib // REGION_MIB)
-    with playground(esker, STORES) as source:
+    with commands(Playground(esker, STORES)) as source:
         source.run("config", "set", "merge-below-mib", "0")
         keys = [f"user{100_000 + 830_000 * part // regions}" for part in range(1, regions)]
         for first in range(0, len(keys), MAX_SPLIT_KEYS):
@@ -157,7 +160,7 @@ def scale(esker: str, mib: int, regions: int | None, folder: str) -> None:
         measure(source, "backup", "backup", "create", folder, "--incremental", *UNLIMITED)
         ycsb(source, "run", records, "--fields", "1", "--operations", "10000")
         measure(source, "increment", "backup", "create", folder, "--incremental", *UNLIMITED)
-    with playground(esker, STORES) as target:
+    with commands(Playground(esker, STORES)) as target:
         _, restored = measure(target, "restore", "backup", "restore", folder)
         assert restored["raw_records"] == records
 

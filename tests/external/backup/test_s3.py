@@ -1,6 +1,5 @@
 """`esker backup` against a real S3 server. Every command has keys and a loopback endpoint."""
 
-import argparse
 import hashlib
 import itertools
 import json
@@ -8,11 +7,14 @@ import pathlib
 import random
 import re
 import subprocess
-import tempfile
-import time
+from collections.abc import Iterator
 from typing import Any
 
-from playground import COMMAND_TIMEOUT_SECONDS, Playground, environment, finish, playground
+import pytest
+
+import install
+from commands import COMMAND_TIMEOUT_SECONDS, Commands, commands, finish
+from launcher import Playground, environment
 from servers import BUCKET, HOST, KEY_ID, SECRET, Proxy, Seaweed, request, seaweed
 
 VOLUME = "volume"
@@ -23,13 +25,36 @@ def url(prefix: str) -> str:
     return f"s3://{BUCKET}/{prefix}"
 
 
-def content(cluster: Playground) -> list[Any]:
+def content(cluster: Commands) -> list[Any]:
     return [cluster.run(kind, "scan", "--limit", "100000") for kind in ["kv", "txn"]]
 
 
-class Tests:
-    def __init__(self, arguments: argparse.Namespace, root: pathlib.Path, server: Seaweed) -> None:
-        self.arguments, self.root, self.server = arguments, root, server
+@pytest.fixture(scope="module")
+def root(esker: str, tmp_path_factory: pytest.TempPathFactory) -> pathlib.Path:
+    """A folder with the server's certificates, and with a CA that did not sign them."""
+    root = tmp_path_factory.mktemp("s3")
+    for name, command in [
+        ("certs", ["create-ca"]),
+        ("certs", ["create-node", HOST]),
+        ("other-certs", ["create-ca"]),
+    ]:
+        words = [esker, "cert", *command, "--certs-dir", str(root / name)]
+        subprocess.run(words, env=environment(), capture_output=True, check=True)
+    return root
+
+
+@pytest.fixture(scope="module")
+def server(root: pathlib.Path) -> Iterator[Seaweed]:
+    with seaweed(install.seaweedfs(), root / "seaweed", root / "certs") as server:
+        yield server
+
+
+class TestBackups:
+    @pytest.fixture(autouse=True)
+    def set_up(self, launch: Any, root: pathlib.Path, server: Seaweed, short: bool) -> None:
+        self.launch, self.root, self.server = launch, root, server
+        # A short run kills a command at every fifth request only.
+        self.stride = 5 if short else 1
         self.proxy = Proxy(server.s3)
         self.variables = {
             "AWS_ACCESS_KEY_ID": KEY_ID,
@@ -38,9 +63,15 @@ class Tests:
         }
 
     def cluster(self, stores: int = 1) -> Any:
-        return playground(self.arguments.esker, stores, **self.variables)
+        return commands(self.launch(Playground, stores=stores), **self.variables)
 
-    def fill(self, cluster: Playground) -> None:
+    @pytest.fixture
+    def source(self, set_up: None) -> Iterator[Commands]:
+        with self.cluster() as source:
+            self.fill(source)
+            yield source
+
+    def fill(self, cluster: Commands) -> None:
         """Raw and transactional keys, each in two regions."""
         cluster.run("config", "set", "merge-below-mib", "0")
         for mode in ["raw", "txn"]:
@@ -50,7 +81,7 @@ class Tests:
             region = cluster.run("region", "key", key)[0]
             cluster.run("region", "split", str(region["id"]), "--key", key)
 
-    def a_chain_is_restored_verified_and_pruned(self, source: Playground) -> None:
+    def test_a_chain_is_restored_verified_and_pruned(self, source: Commands) -> None:
         location = url("a chain/ü")
         source.run("backup", "create", location)
         full = source.run("backup", "create", location)
@@ -66,14 +97,14 @@ class Tests:
             target.run("backup", "restore", location)
             assert content(target) == content(source)
 
-    def https_needs_a_trusted_authority(self, source: Playground) -> None:
+    def test_https_needs_a_trusted_authority(self, source: Commands) -> None:
         endpoint = ["--s3-endpoint", f"https://{HOST}:{self.server.https}"]
         trusted, other = (str(self.root / name / "ca.crt") for name in ["certs", "other-certs"])
         source.run("backup", "create", url("https"), *endpoint, AWS_CA_BUNDLE=trusted)
         error = source.refusal("backup", "list", url("https"), *endpoint, AWS_CA_BUNDLE=other)
         assert "certificate" in error, error
 
-    def wrong_credentials_and_a_missing_bucket_are_named(self, source: Playground) -> None:
+    def test_wrong_credentials_and_a_missing_bucket_are_named(self, source: Commands) -> None:
         for variable in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]:
             for command in ["create", "list", "restore"]:
                 error = source.refusal("backup", command, url("denied"), **{variable: "wrong"})
@@ -83,7 +114,7 @@ class Tests:
         assert "create the bucket first" in error, error
         assert source.run("backup", "list", url("denied")) == []
 
-    def a_missing_or_altered_object_is_named(self, source: Playground) -> None:
+    def test_a_missing_or_altered_object_is_named(self, source: Commands) -> None:
         paths: list[str] = []
         self.proxy.fault = lambda _method, path: paths.append(path)
         source.run("backup", "create", url("altered"), "--s3-endpoint", self.proxy.endpoint)
@@ -94,7 +125,7 @@ class Tests:
         request(self.server.filer, "DELETE", f"/buckets{path}")
         assert f"s3:/{path} is missing" in source.refusal("backup", "verify", url("altered"))
 
-    def throttling_is_waited_out_and_a_failure_is_resumed(self, source: Playground) -> None:
+    def test_throttling_is_waited_out_and_a_failure_is_resumed(self, source: Commands) -> None:
         create = ["backup", "create", url("faults"), "--s3-endpoint", self.proxy.endpoint]
         self.proxy.fault = lambda _method, path: (400, "Broken") if ".data" in path else None
         error = source.refusal(*create)
@@ -106,7 +137,7 @@ class Tests:
         assert source.run(*create)["resumed"]
         source.run("backup", "verify", url("faults"), "--s3-endpoint", self.proxy.endpoint)
 
-    def is_killed(self, cluster: Playground, step: int, *words: str) -> bool:
+    def is_killed(self, cluster: Commands, step: int, *words: str) -> bool:
         """Runs a command, and kills it at its request number `step`, which still takes effect."""
         requests = itertools.count()
         with self.proxy.lock:
@@ -118,9 +149,9 @@ class Tests:
         assert process.returncode in (0, -9), errors
         return process.returncode != 0
 
-    def a_backup_is_killed_at_every_request_and_resumed(self, source: Playground) -> None:
+    def test_a_backup_is_killed_at_every_request_and_resumed(self, source: Commands) -> None:
         expected, resumed = source.run("backup", "create", url("whole"))["totals"], 0
-        for step in itertools.count(0, self.arguments.stride):
+        for step in itertools.count(0, self.stride):
             location = url(f"killed/{step}")
             if not self.is_killed(source, step, "backup", "create", location):
                 break
@@ -133,10 +164,10 @@ class Tests:
         assert resumed, "no backup was resumed"
         print(f"    killed up to request {step}, and resumed {resumed} times")
 
-    def a_restore_is_killed_at_every_request_and_resumed(self, source: Playground) -> None:
+    def test_a_restore_is_killed_at_every_request_and_resumed(self, source: Commands) -> None:
         source.run("backup", "create", url("restored"))
         expected, resumed = content(source), 0
-        for step in itertools.count(0, self.arguments.stride):
+        for step in itertools.count(0, self.stride):
             with self.cluster() as target:
                 was_killed = self.is_killed(target, step, "backup", "restore", url("restored"))
                 if was_killed:
@@ -153,12 +184,12 @@ class Tests:
         assert resumed, "no restore was resumed"
         print(f"    killed up to request {step}, and resumed {resumed} times")
 
-    def juicefs(self, cluster: Playground, *words: str) -> None:
+    def juicefs(self, cluster: Commands, *words: str) -> None:
         # `jfs://NAME` finds its metadata in the variable of that name.
         metadata = f"tikv://{cluster.placement}/{VOLUME}"
         done = subprocess.run(
             [
-                self.arguments.juicefs,
+                self.juicefs_binary,
                 "--no-agent",
                 *(metadata if it == "META" else it for it in words),
             ],
@@ -171,7 +202,8 @@ class Tests:
         )
         assert done.returncode == 0, f"{words}: {done.stdout[-4000:]}"
 
-    def a_juicefs_volume_is_restored_and_passes_fsck(self, _: Playground) -> None:
+    def test_a_juicefs_volume_is_restored_and_passes_fsck(self, juicefs: str) -> None:
+        self.juicefs_binary = juicefs
         tree, copy, chance = self.root / "tree", self.root / "copy", random.Random(1)
         location = url("juicefs")
         with self.cluster() as source:
@@ -197,48 +229,3 @@ class Tests:
 def digests(root: pathlib.Path) -> dict[pathlib.Path, str]:
     files = root.rglob("*.bin")
     return {it.relative_to(root): hashlib.sha256(it.read_bytes()).hexdigest() for it in files}
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    for program in ["esker", "weed", "juicefs"]:
-        parser.add_argument(program)
-    parser.add_argument("--short", dest="stride", action="store_const", const=5, default=1)
-    parser.add_argument("--only", default="", help="only the tests whose names contain this")
-    arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="esker-s3-") as folder:
-        root = pathlib.Path(folder)
-        for name, command in [
-            ("certs", ["create-ca"]),
-            ("certs", ["create-node", HOST]),
-            ("other-certs", ["create-ca"]),
-        ]:
-            words = [arguments.esker, "cert", *command, "--certs-dir", root / name]
-            subprocess.run(words, env=environment(), capture_output=True, check=True)
-        with seaweed(arguments.weed, root / "seaweed", root / "certs") as server:
-            tests = Tests(arguments, root, server)
-            chosen = [
-                test
-                for test in [
-                    tests.a_chain_is_restored_verified_and_pruned,
-                    tests.https_needs_a_trusted_authority,
-                    tests.wrong_credentials_and_a_missing_bucket_are_named,
-                    tests.a_missing_or_altered_object_is_named,
-                    tests.throttling_is_waited_out_and_a_failure_is_resumed,
-                    tests.a_backup_is_killed_at_every_request_and_resumed,
-                    tests.a_restore_is_killed_at_every_request_and_resumed,
-                    tests.a_juicefs_volume_is_restored_and_passes_fsck,
-                ]
-                if arguments.only in test.__name__
-            ]
-            assert chosen, f"no test has `{arguments.only}` in its name"
-            with tests.cluster() as source:
-                tests.fill(source)
-                for test in chosen:
-                    began = time.monotonic()
-                    test(source)
-                    print(f"ok  {test.__name__} ({time.monotonic() - began:.0f} s)", flush=True)
-
-
-if __name__ == "__main__":
-    main()

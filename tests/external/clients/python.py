@@ -1,9 +1,9 @@
 """The published Python clients, as they are, against a cluster: their results equal those of a
 dictionary, or are an error.
 
-    python.py ESKER            starts `ESKER playground`, and stops it
+    python.py ESKER ADDRESS
 
-Run by `make clients`, which installs the packages `tikv-client` 0.0.4 and `tikv-python` 0.1.1 into
+Run by `test_clients.py`, which installs the packages `tikv-client` 0.0.4 and `tikv-python` 0.1.1 into
 an environment of their own. Not a part of `make test`, which needs no network.
 """
 
@@ -45,16 +45,9 @@ def crc64(data):
 
 
 class Cluster:
-    def __init__(self, esker):
+    def __init__(self, esker, address):
         self.esker = esker
-        self.process = subprocess.Popen(
-            [esker, "playground", "--port", "0"], stdout=subprocess.PIPE, text=True
-        )
-        for line in self.process.stdout:
-            if line.startswith("ready: placement at "):
-                self.address = line.split()[-1]
-                return
-        raise SystemExit("the cluster did not start")
+        self.address = address
 
     def run(self, *command):
         subprocess.run(
@@ -70,10 +63,6 @@ class Cluster:
                 check=True, capture_output=True, text=True,
             )
             self.run("region", "split", str(json.loads(found.stdout)[0]["id"]), "--key", text)
-
-    def stop(self):
-        self.process.terminate()
-        assert self.process.wait(60) == 0, "the cluster did not stop well"
 
 
 def expected(model, lower, upper, limit=None, reverse=False):
@@ -221,21 +210,18 @@ async def outdated(cluster):
 
 
 def main():
-    cluster = Cluster(sys.argv[1])
-    try:
-        for state in ["fresh", "with the bounds of key spaces", "of 100 regions"]:
-            if state == "with the bounds of key spaces":
-                cluster.split(key + b"\0\0\0\0\xfb" for key in KEY_SPACES)
-            if state == "of 100 regions":
-                cluster.split(f"k/{number * 3:03}".encode() for number in range(100))
-            print(f"a cluster {state}:")
-            pure_python(cluster)
-            print("  tikv-python answers as a dictionary would")
-            refused = asyncio.run(bindings(cluster))
-            print(f"  tikv-client answers as a dictionary would; {refused} scans were refused")
-        asyncio.run(outdated(cluster))
-    finally:
-        cluster.stop()
+    cluster = Cluster(*sys.argv[1:])
+    for state in ["fresh", "with the bounds of key spaces", "of 100 regions"]:
+        if state == "with the bounds of key spaces":
+            cluster.split(key + b"\0\0\0\0\xfb" for key in KEY_SPACES)
+        if state == "of 100 regions":
+            cluster.split(f"k/{number * 3:03}".encode() for number in range(100))
+        print(f"a cluster {state}:")
+        pure_python(cluster)
+        print("  tikv-python answers as a dictionary would")
+        refused = asyncio.run(bindings(cluster))
+        print(f"  tikv-client answers as a dictionary would; {refused} scans were refused")
+    asyncio.run(outdated(cluster))
 
 
 main()

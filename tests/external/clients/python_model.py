@@ -1,6 +1,6 @@
 """The Python clients agree with a dictionary while regions split and merge and a store is killed.
 
-Run by `suite.py`. `python.py` has the edge cases of keys and scans, on a playground.
+Run by `test_clients.py`. `python.py` has the edge cases of keys and scans, on a playground.
 """
 
 import functools

@@ -1,24 +1,16 @@
-"""Clients of a cluster with TLS: their certificates, and the tests with curl and OpenSSL."""
+"""A cluster with TLS, as curl and OpenSSL see it, and with certificates that OpenSSL has issued."""
 
 import json
 import pathlib
 import socket
 import subprocess
+from typing import Any
 
-from cluster import NODES, eventually
-from secure_cluster import SecureCluster
+import pytest
+
+from launcher import NODES, SecureCluster, eventually
 
 TIMEOUT_SECONDS = 60
-
-# The certificates that the programs in go/ and java/ present.
-CLIENTS = {
-    "app": ["--role", "client"],
-    "reader": ["--role", "read-only"],
-    "watch": ["--role", "monitor"],
-    "shop": ["--role", "client", "--prefix", "shop/"],
-    "in-raw": ["--role", "client", "--keyspace", "raw"],
-    "in-DEFAULT": ["--role", "client", "--keyspace", "DEFAULT"],
-}
 
 ROLE_TABLE = """\
 "db.example" = "node"
@@ -28,9 +20,13 @@ old = "admin"
 """
 
 
-def issue_clients(cluster: SecureCluster) -> None:
-    for name, flags in CLIENTS.items():
-        cluster.cert("create-client", name, *flags)
+@pytest.fixture
+def cluster(launch: Any) -> Any:
+    cluster = launch(SecureCluster)
+    cluster.cert("create-client", "app", "--role", "client")
+    cluster.cert("create-client", "watch", "--role", "monitor")
+    cluster.start(*range(NODES))
+    return cluster
 
 
 def run(*command: str, stdin: str = "", cwd: pathlib.Path | None = None) -> tuple[int, str]:
@@ -62,7 +58,11 @@ def is_logged(cluster: SecureCluster, text: str) -> None:
     eventually(f"a node logs `{text}`", lambda: text in cluster.logs())
 
 
-def check_curl(cluster: SecureCluster) -> None:
+def is_audited(cluster: SecureCluster, name: str) -> None:
+    eventually(f"{name} is audited", lambda: f'"{name}"' in cluster.audit())
+
+
+def test_curl_is_served_according_to_its_role(cluster: SecureCluster) -> None:
     for version, flags in [("2", []), ("1.1", ["--http1.1"]), ("2", ["--tls-max", "1.2"])]:
         status, body = curl(cluster, "watch", "/metrics", *flags)
         assert status == f"{version} 200" and "esker_build_info" in body, (flags, status, body)
@@ -73,7 +73,7 @@ def check_curl(cluster: SecureCluster) -> None:
     for name, code in [("watch", 403), ("app", 403), ("admin", 200)]:
         status, body = curl(cluster, name, *change)
         assert status == f"2 {code}", (name, status, body)
-        eventually(f"{name} is audited", lambda name=name: f'"{name}"' in cluster.audit())
+        is_audited(cluster, name)
 
     assert curl(cluster, "", "/healthz")[0].endswith(" 000")
     is_logged(cluster, "no certificate")
@@ -81,7 +81,7 @@ def check_curl(cluster: SecureCluster) -> None:
     assert "TLS" in plain and "store_id" not in plain, plain
 
 
-def check_s_client(cluster: SecureCluster) -> None:
+def test_openssl_verifies_the_node_and_the_revocations(cluster: SecureCluster) -> None:
     ca, certificate, key = cluster.files("watch")
     connect = ["openssl", "s_client", "-connect", cluster.addresses[0], "-ign_eof", "-CAfile", ca]
     connect += ["-verify_return_error", "-x509_strict", "-cert", certificate, "-key", key]
@@ -142,7 +142,9 @@ def issue_with_openssl(cluster: SecureCluster) -> None:
     (folder / "roles.toml").write_text(ROLE_TABLE)
 
 
-def check_other_ca(cluster: SecureCluster) -> None:
+def test_certificates_of_another_ca_are_accepted(launch: Any) -> None:
+    cluster = launch(SecureCluster, issue=False)
+
     def esker(name: str, *words: str) -> tuple[int, str]:
         flags = ["--certs-dir", str(cluster.certs), "--user", name]
         return run(cluster.esker, *words, *flags, "--placement", cluster.placement)

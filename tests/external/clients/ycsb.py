@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import http.client
 import json
 import os
 import pathlib
@@ -10,8 +11,7 @@ import statistics
 import subprocess
 from collections.abc import Callable, Iterable
 
-from cluster import Cluster
-from etcd_cluster import EtcdCluster
+from launcher import MAX_WAIT_SECONDS, Cluster, EtcdCluster, eventually
 
 MODES = ["raw", "txn"]
 # YCSB's recommended order: the workloads that insert come last.
@@ -47,6 +47,22 @@ def processor_seconds(servers: Iterable[subprocess.Popen[bytes]]) -> tuple[float
     ticks = sum(int(field) for stat in stats for field in stat.rpartition(")")[2].split()[11:13])
     times = os.times()
     return times.children_user + times.children_system, ticks / os.sysconf("SC_CLK_TCK")
+
+
+def is_etcd_leader(address: str) -> bool:
+    connection = http.client.HTTPConnection(address, timeout=MAX_WAIT_SECONDS)
+    with contextlib.closing(connection), contextlib.suppress(ConnectionError):
+        connection.request("GET", "/metrics")
+        return b"\netcd_server_is_leader 1\n" in connection.getresponse().read()
+    return False
+
+
+def etcd_leader(etcd: EtcdCluster) -> str:
+    def find() -> str | None:
+        etcd.assert_running()
+        return next(filter(is_etcd_leader, etcd.addresses), None)
+
+    return eventually("etcd has a leader", find)
 
 
 @dataclasses.dataclass
@@ -131,9 +147,7 @@ class Benchmark:
         output = subprocess.check_output([*command, "--json"], timeout=PHASE_TIMEOUT_SECONDS)
         return float(json.loads(output)["phases"][0]["throughput"])
 
-    def compare(
-        self, new_cluster: Callable[[], contextlib.AbstractContextManager[Cluster]]
-    ) -> None:
+    def compare(self, new_cluster: Callable[[], Cluster]) -> None:
         """Prints medians. The programs take turns.
 
         Each has a cluster of its own, because the scans of both have no upper bound.
@@ -160,7 +174,7 @@ class Benchmark:
                     share = conflicts / (rounds * self.records)
                     print(f"| {mode} | {workload} | {cells} | {share:.1%} |")
 
-    def compare_headline(self, cluster: Cluster, etcd: EtcdCluster | None) -> None:
+    def compare_headline(self, cluster: Cluster, etcd: EtcdCluster) -> None:
         """Prints medians of the README's puts and reads. The programs take turns.
 
         go-ycsb reads before each update, so the puts of both programs are repeated loads.
@@ -178,8 +192,7 @@ class Benchmark:
             return benchmark.esker_ycsb(cluster, "raw", workload, HEADLINE_THREADS)
 
         def on_etcd(workload: str) -> float:
-            assert etcd
-            properties = {"etcd.endpoints": etcd.leader(), "fieldlength": ETCD_FIELD_BYTES}
+            properties = {"etcd.endpoints": etcd_leader(etcd), "fieldlength": ETCD_FIELD_BYTES}
             if workload == "load":
                 # go-ycsb also reads the record behind the last, and this binding fails without it.
                 properties["recordcount"] = benchmark.records + 1
@@ -188,9 +201,8 @@ class Benchmark:
         programs = {
             "Esker | `esker ycsb`": (ours, cluster.processes.values()),
             "Esker | go-ycsb": (theirs, cluster.processes.values()),
+            "etcd | go-ycsb": (on_etcd, etcd.processes.values()),
         }
-        if etcd:
-            programs["etcd | go-ycsb"] = (on_etcd, etcd.members.values())
 
         def measure(name: str, workload: str) -> list[float]:
             run, servers = programs[name]

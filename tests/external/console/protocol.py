@@ -1,4 +1,4 @@
-"""The clusters that the console is tested on: real nodes, and a real member with many regions."""
+"""gRPC and HTTP calls that put a cluster into the states that the console is tested on."""
 
 import contextlib
 import importlib
@@ -8,9 +8,7 @@ import queue
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable
@@ -18,16 +16,15 @@ from typing import Any
 
 import grpc
 
-SCHEMAS = pathlib.Path(__file__).resolve().parents[2] / "rpc/proto"
+import launcher
+
+SCHEMAS = pathlib.Path(__file__).resolve().parents[3] / "rpc/proto"
 MAX_WAIT_S = 60
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def eventually(what: str, check: Callable[[], object]) -> None:
-    deadline = time.monotonic() + MAX_WAIT_S
-    while not check():
-        assert time.monotonic() < deadline, f"{what}: not within {MAX_WAIT_S} s"
-        time.sleep(0.2)
+    launcher.eventually(what, check, MAX_WAIT_S)
 
 
 def get(address: str, path: str) -> Any:
@@ -39,49 +36,27 @@ def get(address: str, path: str) -> Any:
         return json.load(error)
 
 
-class Nodes(contextlib.ExitStack):
-    """Processes of `esker` on loopback, which end with the `with` block."""
+class Nodes(launcher.Cluster):
+    """A cluster, with the classes of its protocol's messages."""
 
-    def __init__(self, esker: str, count: int) -> None:
-        super().__init__()
-        self.esker = esker
-        self.directory = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
-        self.addresses = [self.reserve()[1] for _ in range(count)]
-        self.processes: list[subprocess.Popen[str]] = []
+    def __init__(self, esker: str, nodes: int) -> None:
+        super().__init__(esker, nodes=nodes)
         protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{SCHEMAS}"]
         schemas = [schema.name for schema in SCHEMAS.glob("*.proto")]
-        subprocess.run([*protoc, f"--python_out={self.directory}", *schemas], check=True)
-        sys.path.append(str(self.directory))
+        subprocess.run([*protoc, f"--python_out={self.root}", *schemas], check=True)
+        sys.path.append(str(self.root))
         self.pd: Any = importlib.import_module("pdpb_pb2")
         self.kv: Any = importlib.import_module("kvrpcpb_pb2")
 
-    def reserve(self) -> tuple[socket.socket, str]:
-        """A port that stays bound without listening, so that only a node can take it."""
-        reserved = self.enter_context(socket.socket())
-        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reserved.bind(("127.0.0.1", 0))
-        return reserved, f"127.0.0.1:{reserved.getsockname()[1]}"
+    def start_all(self, flags: Callable[[int], list[str]]) -> None:
+        nodes = range(len(self.addresses))
+        self.flags = [flags(node) for node in nodes]
+        self.launch(*nodes)
+        for node in nodes:
+            self.await_ready(node)
 
-    def spawn(self, *arguments: str) -> subprocess.Popen[str]:
-        command = [self.esker, *arguments]
-        process = subprocess.Popen(
-            command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
-        )
-        self.callback(process.communicate)
-        self.callback(process.kill)
-        return process
-
-    def start(self, members: int, arguments: Callable[[int], list[str]]) -> None:
-        join = ",".join(self.addresses[:members])
-        for index, address in enumerate(self.addresses):
-            place = ["--data-dir", f"{self.directory}/{index}", "--listen", address]
-            self.processes.append(self.spawn("start", *place, "--join", join, *arguments(index)))
-        for process in self.processes:
-            assert process.stdout and process.stdout.readline().startswith("ready"), process.args
-
-    def run(self, *arguments: str) -> Any:
-        command = [self.esker, *arguments, "--json", "--placement", self.addresses[0]]
-        return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    def ycsb(self, *words: str) -> subprocess.Popen[bytes]:
+        return self.spawn("ycsb", self.esker, "ycsb", "all", *words, *self.client_flags)
 
     def channel(self, address: str) -> Any:
         return self.enter_context(grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]))

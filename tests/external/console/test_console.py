@@ -3,19 +3,21 @@
 Throughout, a page may log no error and make no request to another host.
 """
 
-import argparse
 import concurrent.futures
 import http.server
 import multiprocessing
 import pathlib
-import shutil
 import statistics
 import threading
 import time
+from collections.abc import Iterator
 from typing import Any
 
-from nodes import MAX_WAIT_S, ManyRegions, Nodes, Placement, eventually, get
+import pytest
 from playwright.sync_api import expect, sync_playwright
+
+import install
+from protocol import MAX_WAIT_S, ManyRegions, Nodes, Placement, eventually, get
 
 MARKUP = "<img src=x onerror=alert(1)>"
 REGIONS = 100_000
@@ -26,6 +28,20 @@ HIDDEN_CELLS = """[...document.querySelectorAll("td:not(details:not([open]) td)"
     const [box, frame] = [cell, cell.closest(".scroll")].map((it) => it.getBoundingClientRect());
     return cell.textContent && (!box.width || box.right > frame.right + 1);
 }).map((cell) => cell.dataset.label)"""
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Any]:
+    expect.set_options(timeout=MAX_WAIT_S * 1_000)
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=install.chromium())
+        yield browser
+        browser.close()
+
+
+@pytest.fixture
+def screenshots(pytestconfig: pytest.Config) -> Any:
+    return pytestconfig.getoption("--screenshots")
 
 
 class Console:
@@ -141,10 +157,10 @@ def use_keyboard(console: Console) -> None:
     console.shows("Key range", "Leader")
 
 
-def failures(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
+def test_failures(browser: Any, launch: Any, screenshots: pathlib.Path | None) -> None:
     """Three members with stores, and a fourth node that has only a store and serves the console."""
-    with Nodes(esker, 4) as nodes:
-        nodes.start(3, lambda index: ["--labels", f"zone={'abcd'[index]}"])
+    with launch(Nodes, nodes=4) as nodes:
+        nodes.start_all(lambda index: ["--labels", f"zone={'abcd'[index]}"])
         entry = nodes.addresses[3]
 
         def is_whole() -> bool:
@@ -162,7 +178,7 @@ def failures(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None
         nodes.run("region", "split", str(region), *(f"--key={key}" for key in keys))
         hold_back_transactions(nodes)
         load = ["--workload", "b", "--records", "2000", "--threads", "2", "--seconds", "600"]
-        ycsb = nodes.spawn("ycsb", "all", *load, "--placement", nodes.addresses[0])
+        ycsb = nodes.ycsb(*load)
         post_from_another_site(browser, nodes)
 
         console.show("", "The cluster is healthy: 4 stores serve")
@@ -188,7 +204,7 @@ def failures(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None
         # A follower dies first, so that the views go on.
         members = get(entry, "/console/api/status")["members"]
         followers = [nodes.addresses.index(it["address"]) for it in members if not it["leads"]]
-        nodes.processes[followers[0]].kill()
+        nodes.kill(followers[0])
         console.show("", "The cluster is degraded", "does not respond", "esker store remove")
         for name, (view, _) in views.items():
             console.show(view, "The cluster is degraded")
@@ -197,7 +213,7 @@ def failures(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None
         console.show("regions", "Need attention", "Under-replicated")
         console.close()
 
-        nodes.processes[followers[1]].kill()
+        nodes.kill(followers[1])
         eventually("the quorum is lost", lambda: not get(entry, "/console/api/status")["regions"])
         console = Console(browser, entry, screenshots)
         for name, (view, _) in views.items():
@@ -205,16 +221,16 @@ def failures(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None
             console.check_layout(f"unavailable-{name}")
         console.show("", "esker placement recover", "of this node alone")
 
-        nodes.processes[3].kill()
+        nodes.kill(3)
         expect(console.main).to_contain_text("This node does not respond")
         console.check_layout("offline")
         console.tab.close()
 
 
-def hot_ranges(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
+def test_hot_ranges(browser: Any, launch: Any, screenshots: pathlib.Path | None) -> None:
     """One transactional key is read, among boundaries that are longer than what is shown."""
-    with Nodes(esker, 1) as nodes:
-        nodes.start(1, lambda _: [])
+    with launch(Nodes, nodes=1) as nodes:
+        nodes.start_all(lambda _: [])
         address = nodes.addresses[0]
 
         def region_of(key: str) -> int:
@@ -227,7 +243,7 @@ def hot_ranges(browser: Any, esker: str, screenshots: pathlib.Path | None) -> No
         eventually("the parts are known", lambda: region_of("txn/user") != region_of("z"))
         hot = region_of("txn/user")
         load = ["--mode", "txn", "--workload", "c", "--records", "1", "--threads", "1"]
-        ycsb = nodes.spawn("ycsb", "all", *load, "--seconds", "600", "--placement", address)
+        ycsb = nodes.ycsb(*load, "--seconds", "600")
         console = Console(browser, address, screenshots)
         title = console.main.locator("h1")
         console.show("heat", "Hottest ranges", "kkk2")
@@ -306,9 +322,9 @@ def opening_ms(console: Console, view: str, text: str) -> int:
     return round(took)
 
 
-def scale(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
-    with Nodes(esker, 1) as nodes:
-        nodes.start(1, lambda _: ["--roles", "placement"])
+def test_scale(browser: Any, launch: Any, screenshots: pathlib.Path | None) -> None:
+    with launch(Nodes, nodes=1) as nodes:
+        nodes.start_all(lambda _: ["--roles", "placement"])
         address = nodes.addresses[0]
         many = ManyRegions(nodes, REGIONS, MARKUP)
         for index in range(REGIONS):
@@ -356,23 +372,3 @@ def scale(browser: Any, esker: str, screenshots: pathlib.Path | None) -> None:
             console.show(view, text)
             console.check_layout(f"scale-{name}")
         console.close()
-
-
-def main() -> None:
-    tests = {"failures": failures, "hot-ranges": hot_ranges, "scale": scale}
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("esker")
-    parser.add_argument("--screenshots", type=pathlib.Path, help="saves every view there")
-    parser.add_argument("--only", choices=tests)
-    arguments = parser.parse_args()
-    expect.set_options(timeout=MAX_WAIT_S * 1_000)
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
-        for name in [arguments.only] if arguments.only else tests:
-            tests[name](browser, arguments.esker, arguments.screenshots)
-            print(f"console: {name} passed")
-        browser.close()
-
-
-if __name__ == "__main__":
-    main()

@@ -1,5 +1,7 @@
 // Package etcd tests Esker's implementation of etcd's API from outside, with real processes and
 // unmodified clients. With -target etcd the same tests run against etcd, which tests the tests.
+//
+// test_etcd.py runs each top-level test, and go_suite.py starts the nodes that it asks for.
 package etcd
 
 import (
@@ -10,8 +12,9 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"math/rand/v2"
-	"net"
+	"io"
+	"net/http"
+	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -28,7 +31,6 @@ import (
 
 var (
 	eskerPath     = flag.String("esker", "", "the esker to test")
-	etcdPath      = flag.String("etcd", "", "the etcd to compare with")
 	etcdctlPath   = flag.String("etcdctl", "", "etcd's command line")
 	kubernetesDir = flag.String("kubernetes", "", "the folder of kube-apiserver and kubectl")
 	target        = flag.String("target", esker, "what is tested: esker or etcd")
@@ -51,12 +53,9 @@ const (
 
 func TestMain(m *testing.M) {
 	flag.Parse()
-	if *eskerPath == "" || (*target != esker && *target != etcd) {
-		fmt.Fprintln(os.Stderr, "run these tests with tests/etcd/run.sh ESKER [-target etcd]")
+	if *target != esker && *target != etcd {
+		fmt.Fprintln(os.Stderr, "-target must be esker or etcd")
 		os.Exit(2)
-	}
-	if (*speedTime > 0 || *loadMiB > 0) && flag.Lookup("test.run").Value.String() == "" {
-		_ = flag.Set("test.run", "^TestMeasure")
 	}
 	os.Exit(m.Run())
 }
@@ -123,21 +122,23 @@ func eventually(t testing.TB, what string, attempt func(context.Context) error) 
 	}
 }
 
-var lastPort = func() *atomic.Int32 {
-	port := new(atomic.Int32)
-	port.Store(rand.Int32N(20_000))
-	return port
-}()
-
-// freeAddress is below the ports of outgoing connections, so it stays free while its node is down.
-func freeAddress() string {
-	for {
-		address := fmt.Sprintf("127.0.0.1:%d", 12_000+lastPort.Add(1)%20_000)
-		if listener, err := net.Listen("tcp", address); err == nil {
-			listener.Close()
-			return address
-		}
+// control calls a route of go_suite.py, and returns its result.
+func control[T any](route string, query url.Values) (result T, err error) {
+	server := os.Getenv("ESKER_CONTROL")
+	if server == "" {
+		return result, errors.New("ESKER_CONTROL is not set; use make test-etcd")
 	}
+	response, err := http.Post(server+"/"+route+"?"+query.Encode(), "", nil)
+	if err != nil {
+		return result, err
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(response.Body)
+	if err != nil || response.StatusCode != http.StatusOK {
+		return result, errors.Join(err, fmt.Errorf("%s %v: %s", route, query, body))
+	}
+	err = json.Unmarshal(body, &result)
+	return result, err
 }
 
 // command is a child that inherits no setting, and that does not outlive the tests.
@@ -148,53 +149,58 @@ func command(ctx context.Context, path string, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// A process is a server that can be killed and started again.
+// A process is a node that can be killed and started again.
 type process struct {
-	t    testing.TB
-	argv []string
-	log  string
-	cmd  *exec.Cmd
-	pid  atomic.Int64
+	t  testing.TB
+	id url.Values
+	// Where it listens for clients, and for other nodes.
+	address, peer string
+	log           string
+	isRunning     bool
+	pid           atomic.Int64
 }
 
-func startProcess(t testing.TB, log string, argv ...string) *process {
-	p := &process{t: t, argv: argv, log: log}
-	p.start()
-	t.Cleanup(func() {
-		p.kill()
-		text, _ := os.ReadFile(log)
-		if bytes.Contains(text, []byte("panicked at")) {
-			t.Errorf("%s has a panic", filepath.Base(log))
-		}
-		if t.Failed() {
-			t.Logf("the end of %s:\n%s", filepath.Base(log), text[max(0, len(text)-6_000):])
-		}
-	})
-	return p
+// launch starts nodes, and does not wait for them. The lists are those of the route /launch.
+func launch(t testing.TB, system string, count int, lists map[string][]string) (nodes []*process) {
+	query := url.Values{"system": {system}, "count": {strconv.Itoa(count)}}
+	for name, list := range lists {
+		query.Set(name, strings.Join(list, "\n"))
+	}
+	type description struct {
+		ID, PID            int64
+		Address, Peer, Log string
+	}
+	for _, node := range try(control[[]description]("launch", query)).of(t) {
+		p := &process{t: t, id: url.Values{"node": {fmt.Sprint(node.ID)}},
+			address: node.Address, peer: node.Peer, log: node.Log, isRunning: true}
+		p.pid.Store(node.PID)
+		t.Cleanup(func() {
+			p.kill()
+			if text := try(os.ReadFile(p.log)).of(t); bytes.Contains(text, []byte("panicked at")) {
+				t.Errorf("%s has a panic:\n%s", p.log, text)
+			}
+		})
+		nodes = append(nodes, p)
+	}
+	return nodes
 }
 
 func (p *process) start() {
-	log := try(os.OpenFile(p.log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)).of(p.t)
-	defer log.Close()
-	p.cmd = command(context.Background(), p.argv[0], p.argv[1:]...)
-	p.cmd.Stdout, p.cmd.Stderr = log, log
-	must(p.t, p.cmd.Start())
-	p.pid.Store(int64(p.cmd.Process.Pid))
+	p.pid.Store(try(control[int64]("start", p.id)).of(p.t))
+	p.isRunning = true
 }
 
 func (p *process) kill() {
-	if p.cmd == nil {
+	if !p.isRunning {
 		return
 	}
-	_ = p.cmd.Process.Kill()
-	_ = p.cmd.Wait()
-	if p.cmd.ProcessState.Exited() {
-		p.t.Errorf("%s ended by itself: %v", filepath.Base(p.log), p.cmd.ProcessState)
+	if _, err := control[any]("kill", p.id); err != nil {
+		p.t.Error(err)
 	}
-	p.cmd = nil
+	p.isRunning = false
 }
 
-func (p *process) signal(signal syscall.Signal) { must(p.t, p.cmd.Process.Signal(signal)) }
+func (p *process) signal(signal syscall.Signal) { must(p.t, syscall.Kill(int(p.pid.Load()), signal)) }
 
 // peakMiB is the most memory that the process has had.
 func (p *process) peakMiB() int {
@@ -218,8 +224,9 @@ type clusterOptions struct {
 }
 
 type cluster struct {
-	t     testing.TB
-	nodes []*process
+	t      testing.TB
+	system string
+	nodes  []*process
 	// Where clients reach each node, past the proxies.
 	endpoints []string
 	network   *network
@@ -235,38 +242,20 @@ func startCluster(t testing.TB, options clusterOptions) *cluster {
 	if options.nodes == 0 {
 		options.nodes = members
 	}
-	c := &cluster{t: t, tls: options.tls, network: newNetwork(t)}
-	dir := t.TempDir()
-	var listens, advertised, peers []string
-	for i := range options.nodes {
-		c.endpoints = append(c.endpoints, freeAddress())
-		listens = append(listens, c.endpoints[i])
-		if options.system == etcd {
-			listens[i] = freeAddress()
+	c := &cluster{t: t, system: options.system, tls: options.tls, network: newNetwork(t)}
+	var proxies []string
+	if options.hasProxies {
+		for i := range options.nodes {
+			proxies = append(proxies, c.network.proxy(i))
 		}
-		advertised = append(advertised, listens[i])
-		if options.hasProxies {
-			advertised[i] = c.network.proxy(i, listens[i])
-		}
-		peers = append(peers, fmt.Sprintf("n%d=http://%s", i, advertised[i]))
 	}
-	for i, endpoint := range c.endpoints {
-		data := filepath.Join(dir, fmt.Sprintf("%s-%d", options.system, i))
-		argv := append([]string{*eskerPath, "start", "--data-dir", data, "--listen", endpoint,
-			"--advertise", advertised[i], "--join", strings.Join(advertised, ","),
-			"--set", fmt.Sprint("memory-mib=", memoryBudgetMiB)}, options.eskerFlags...)
-		if options.system == etcd {
-			argv = []string{*etcdPath, "--name", fmt.Sprintf("n%d", i), "--data-dir", data,
-				"--listen-client-urls", "http://" + endpoint, "--advertise-client-urls", "http://" + endpoint,
-				"--listen-peer-urls", "http://" + listens[i],
-				"--initial-advertise-peer-urls", "http://" + advertised[i],
-				"--initial-cluster", strings.Join(peers, ","), "--log-level", "error",
-				"--quota-backend-bytes", "8589934592", "--watch-progress-notify-interval", "5s"}
-		}
-		c.nodes = append(c.nodes, startProcess(t, data+".log", argv...))
-		c.direct = append(c.direct, c.clientOf(endpoint))
-	}
+	flags := append([]string{"--set", fmt.Sprint("memory-mib=", memoryBudgetMiB)}, options.eskerFlags...)
+	c.nodes = launch(t, options.system, options.nodes, map[string][]string{"advertise": proxies, "flags": flags})
 	c.network.attach(c.nodes)
+	for _, node := range c.nodes {
+		c.endpoints = append(c.endpoints, node.address)
+		c.direct = append(c.direct, c.clientOf(node.address))
+	}
 	c.awaitAll()
 	if options.system == esker && options.tls == nil {
 		eventually(t, "the regions' replicas", c.checkReplicas)
@@ -296,9 +285,7 @@ func (c *cluster) regionCommand(args ...string) ([]byte, error) {
 
 // addStore starts a node of Esker that is no member of placement.
 func (c *cluster) addStore(flags ...string) *process {
-	data := filepath.Join(c.t.TempDir(), "store")
-	return startProcess(c.t, data+".log", append([]string{*eskerPath, "start", "--data-dir", data,
-		"--listen", freeAddress(), "--join", strings.Join(c.endpoints, ",")}, flags...)...)
+	return launch(c.t, esker, 1, map[string][]string{"join": c.endpoints, "flags": flags})[0]
 }
 
 func (c *cluster) regions() (regions []region, err error) {
@@ -360,7 +347,7 @@ func (c *cluster) await(node int) {
 func (c *cluster) leader() (leader int) {
 	eventually(c.t, "a leader", func(ctx context.Context) error {
 		for i, client := range c.direct {
-			if c.nodes[i].cmd == nil {
+			if !c.nodes[i].isRunning {
 				continue
 			}
 			status, err := client.Status(ctx, c.endpoints[i])

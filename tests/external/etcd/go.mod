@@ -1,4 +1,4 @@
-module esker/tests/etcd
+module esker/tests/external/etcd
 
 go 1.27
 

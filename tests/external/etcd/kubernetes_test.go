@@ -2,6 +2,7 @@ package etcd
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"crypto/rand"
 	"crypto/rsa"
@@ -33,7 +34,7 @@ type kubernetes struct {
 }
 
 func startKubernetes(t *testing.T, c *cluster) kubernetes {
-	dir, address, token := t.TempDir(), freeAddress(), rand.Text()
+	dir, address, token := t.TempDir(), try(control[string]("address", nil)).of(t), rand.Text()
 	file := func(name string, content []byte) string {
 		must(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
 		return filepath.Join(dir, name)
@@ -41,7 +42,7 @@ func startKubernetes(t *testing.T, c *cluster) kubernetes {
 	key := x509.MarshalPKCS1PrivateKey(try(rsa.GenerateKey(rand.Reader, 2048)).of(t))
 	keyFile := file("accounts.key", pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: key}))
 	host, port, _ := net.SplitHostPort(address)
-	startProcess(t, filepath.Join(dir, "kube-apiserver.log"), filepath.Join(*kubernetesDir, "kube-apiserver"),
+	server := command(context.Background(), filepath.Join(*kubernetesDir, "kube-apiserver"),
 		"--etcd-servers", "http://"+strings.Join(c.endpoints, ",http://"), "--cert-dir", dir,
 		"--bind-address", host, "--advertise-address", host, "--secure-port", port,
 		"--endpoint-reconciler-type", "none", "--service-cluster-ip-range", "10.0.0.0/24",
@@ -50,6 +51,19 @@ func startKubernetes(t *testing.T, c *cluster) kubernetes {
 		"--token-auth-file", file("tokens.csv", []byte(token+",admin,1,system:masters\n")),
 		// Lists and watches of config maps go to the store. Other kinds keep the usual cache.
 		"--watch-cache-sizes", "configmaps#0")
+	var log bytes.Buffer
+	server.Stdout, server.Stderr = &log, &log
+	must(t, server.Start())
+	t.Cleanup(func() {
+		_ = server.Process.Kill()
+		_ = server.Wait()
+		if server.ProcessState.Exited() {
+			t.Errorf("kube-apiserver ended by itself: %v", server.ProcessState)
+		}
+		if t.Failed() {
+			t.Logf("the end of kube-apiserver's log:\n%s", log.Bytes()[max(0, log.Len()-6_000):])
+		}
+	})
 	k := kubernetes{t, dir, []string{"--kubeconfig", file("kubeconfig", nil), "--server", "https://" + address,
 		"--token", token, "--certificate-authority", filepath.Join(dir, "apiserver.crt"),
 		"--cache-dir", filepath.Join(dir, "cache"), "--namespace", "load"}}

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"path/filepath"
 	"runtime/debug"
 	"slices"
 	"strconv"
@@ -71,7 +70,7 @@ func throughput(t *testing.T, c *cluster, request func(context.Context, *clientv
 		spent[i] = (spent[i] - before[i]) / int(done.Load())
 	}
 	// On a small machine the clients take much of the time, which brings every ratio closer to 1.
-	t.Logf("%s: µs of processor time for a request: clients %d, nodes %v", filepath.Base(c.nodes[0].argv[0]), spent[0], spent[1:])
+	t.Logf("%s: µs of processor time for a request: clients %d, nodes %v", c.system, spent[0], spent[1:])
 	return rate
 }
 
@@ -124,7 +123,7 @@ func watchLatency(t *testing.T, c *cluster) []float64 {
 			slowest = i
 		}
 	}
-	t.Logf("%s: the slowest put took %v, from %s", filepath.Base(c.nodes[0].argv[0]),
+	t.Logf("%s: the slowest put took %v, from %s", c.system,
 		responded[slowest].Sub(due[slowest]).Round(time.Millisecond), due[slowest].UTC().Format("15:04:05.000"))
 	all := slices.Concat(arrivals...)
 	equal(t, "the events", len(all), watchers*rounds)

@@ -47,8 +47,8 @@ func (n *network) isolate(node int) (delayed int) {
 	return delayed
 }
 
-// proxy returns an address that leads to the node that listens at address.
-func (n *network) proxy(node int, address string) string {
+// proxy returns an address that leads to a node. Its connections wait until the nodes are attached.
+func (n *network) proxy(node int) string {
 	listener := try(net.Listen("tcp", "127.0.0.1:0")).of(n.t)
 	n.t.Cleanup(func() { listener.Close() })
 	go func() {
@@ -57,15 +57,16 @@ func (n *network) proxy(node int, address string) string {
 			if err != nil {
 				return
 			}
-			go n.carry(caller, node, address)
+			go n.carry(caller, node)
 		}
 	}()
 	return listener.Addr().String()
 }
 
-func (n *network) carry(caller net.Conn, to int, address string) {
+func (n *network) carry(caller net.Conn, to int) {
 	defer caller.Close()
-	callee, err := net.Dial("tcp", address)
+	<-n.attached
+	callee, err := net.Dial("tcp", n.nodes[to].peer)
 	if err != nil {
 		return
 	}
@@ -110,7 +111,6 @@ func (n *network) awaitLink(findCaller func() int, to int) {
 // the same IP address.
 func (n *network) nodeThatOpened(conn net.Conn) int {
 	port := func(address net.Addr) string { return fmt.Sprintf(":%04X", address.(*net.TCPAddr).Port) }
-	<-n.attached
 	table, _ := os.ReadFile("/proc/net/tcp")
 	for line := range strings.Lines(string(table)) {
 		fields := strings.Fields(line)

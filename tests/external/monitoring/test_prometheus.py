@@ -1,7 +1,5 @@
 """Has a real Prometheus scrape a cluster of five processes, with the shipped rules and board.
 
-    prometheus.py ESKER
-
 Every node's metrics must pass `promtool check metrics`, and every query of the board must return
 data. Then a full disk, a killed store and lost quorums must each fire alerts that were silent
 before. Only the rules' `for` is shortened.
@@ -11,27 +9,25 @@ import json
 import math
 import os
 import re
-import socket
 import subprocess
-import sys
-import tempfile
 import time
 import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-SHIPPED = Path(__file__).resolve().parents[2] / "packaging/monitoring"
+import install
+from launcher import Cluster
+
+SHIPPED = Path(__file__).resolve().parents[3] / "packaging/monitoring"
 TIMEOUT_SECONDS = 120
 POLL_SECONDS = 0.25
-LOG_LINES = 15
 
-# Stores can lose their quorum while placement keeps its own. Node 2 has both roles, and is the
-# one that survives.
-MEMBERS = [0, 1, 2]
+# Stores can lose their quorum while placement keeps its own. The first three nodes are members.
+# Node 2 has both roles, and is the one that survives.
+MEMBERS = 3
 STORES = [2, 3, 4]
 NODES = 5
 SMALL_DISK_NODE = 3
@@ -42,12 +38,6 @@ FULL_DISK_FREE_BYTES = 32 << 20
 VARIABLES = {"$job": "esker", "$instance": ".*", "$__rate_interval": "1m"}
 # Loopback only, whatever proxy the environment names.
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-
-def free_addresses(count: int) -> list[str]:
-    with ExitStack() as stack:
-        bound = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [f"127.0.0.1:{one.getsockname()[1]}" for one in bound]
 
 
 def get(address: str, path: str) -> tuple[int, str]:
@@ -70,37 +60,24 @@ def eventually(what: str, missing: Callable[[], object]) -> None:
     print(f"monitoring: {what} ({time.monotonic() - began:.0f} s)", flush=True)
 
 
-class Deployment:
-    """The nodes and Prometheus. `stack` ends them."""
+class Deployment(Cluster):
+    """The nodes and Prometheus."""
 
-    def __init__(self, esker: str, root: Path, stack: ExitStack) -> None:
-        self.esker, self.root, self.stack = esker, root, stack
-        *self.addresses, self.prometheus = free_addresses(NODES + 1)
-        self.placement = ",".join(self.addresses[node] for node in MEMBERS)
-        self.small_disk = root / "small"
+    def __init__(self, esker: str) -> None:
+        super().__init__(esker, SETTINGS, NODES, MEMBERS)
+        self.prometheus = self.reserve()[1]
+        self.small_disk = self.root / "small"
+
+    def start_all(self) -> None:
         self.small_disk.mkdir()
         mount = ["mount", "-t", "tmpfs", "-o", "size=300m", "tmpfs", str(self.small_disk)]
-        subprocess.run(mount, check=True)
-        stack.callback(subprocess.run, ["umount", "-l", str(self.small_disk)], check=False)
-        (root / "esker.toml").write_text(SETTINGS)
-        self.nodes = [self.start_node(node) for node in range(NODES)]
+        if subprocess.run(mount, check=False).returncode != 0:
+            install.unavailable("this user cannot mount the tmpfs that the test fills")
+        self.callback(subprocess.run, ["umount", "-l", str(self.small_disk)], check=False)
+        self.data_dirs[SMALL_DISK_NODE] = self.small_disk / "node"
+        self.flags = [[] if node in STORES else ["--roles", "placement"] for node in range(NODES)]
+        self.launch(*range(NODES))
         self.start_prometheus()
-
-    def spawn(self, name: str, command: list[str]) -> subprocess.Popen[bytes]:
-        with open(self.root / f"{name}.log", "w") as log:
-            process = subprocess.Popen(command, stdout=log, stderr=log)
-        self.stack.callback(process.wait)
-        self.stack.callback(process.kill)
-        return process
-
-    def start_node(self, node: int) -> subprocess.Popen[bytes]:
-        disk = self.small_disk if node == SMALL_DISK_NODE else self.root
-        command = [self.esker, "start", "--data-dir", str(disk / f"node{node}")]
-        command += ["--listen", self.addresses[node], "--join", self.placement]
-        command += ["--config", str(self.root / "esker.toml")]
-        if node not in STORES:
-            command += ["--roles", "placement"]
-        return self.spawn(f"node{node}", command)
 
     def start_prometheus(self) -> None:
         rules = re.sub(r"for: \d+m", "for: 2s", (SHIPPED / "alerts.yml").read_text())
@@ -115,11 +92,7 @@ class Deployment:
         (self.root / "prometheus.yml").write_text(json.dumps(config))
         command = ["prometheus", f"--config.file={self.root}/prometheus.yml"]
         command += [f"--storage.tsdb.path={self.root}/tsdb"]
-        self.spawn("prometheus", [*command, f"--web.listen-address={self.prometheus}"])
-
-    def run(self, words: str) -> None:
-        command = [self.esker, *words.split(), "--placement", self.placement]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=TIMEOUT_SECONDS)
+        self.spawn("prometheus", *command, f"--web.listen-address={self.prometheus}")
 
     def api(self, path: str) -> Any:
         status, body = get(self.prometheus, f"/api/v1/{path}")
@@ -139,10 +112,6 @@ class Deployment:
         eventually(f"before {fault}, its alerts are silent", lambda: alerts & self.firing())
         inject()
         eventually(f"{fault} fires {', '.join(sorted(alerts))}", lambda: alerts - self.firing())
-
-    def kill(self, *nodes: int) -> None:
-        for node in nodes:
-            self.nodes[node].kill()
 
     def fill_disk(self) -> None:
         space = os.statvfs(self.small_disk)
@@ -169,7 +138,11 @@ def board_queries() -> list[str]:
     return [re.sub(r"\$\w+", lambda name: VARIABLES[name[0]], query) for query in queries]
 
 
-def test(it: Deployment) -> None:
+def test_the_board_has_data_and_each_fault_fires_its_alerts(launch: Any) -> None:
+    install.prometheus()
+    subprocess.run(["promtool", "check", "rules", SHIPPED / "alerts.yml"], check=True)
+    it: Deployment = launch(Deployment)
+    it.start_all()
     eventually(
         "all nodes are ready",
         lambda: [found for at in it.addresses if (found := get(at, "/readyz"))[0] != 200],
@@ -181,7 +154,8 @@ def test(it: Deployment) -> None:
         lambda: it.query("esker_cluster_regions_under_replicated") != [0],
     )
     for mode in ["raw", "txn"]:
-        it.run(f"ycsb all --mode {mode} --workload a --records 200 --operations 400 --threads 4")
+        load = f"--mode {mode} --workload a --records 200 --operations 400 --threads 4"
+        it.run("ycsb", "all", *load.split())
     for address in it.addresses:
         check_metrics(address)
     queries = board_queries()
@@ -214,22 +188,3 @@ def test(it: Deployment) -> None:
     it.expect_alerts("the loss of all nodes", lambda: it.kill(2), {"EskerClusterDown"})
     rules = [rule for group in it.api("rules")["groups"] for rule in group["rules"]]
     assert all(rule["health"] == "ok" for rule in rules), rules
-
-
-def main(esker: str) -> None:
-    subprocess.run(["promtool", "check", "rules", SHIPPED / "alerts.yml"], check=True)
-    with ExitStack() as stack:
-        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="esker-monitoring-")))
-        try:
-            test(Deployment(esker, root, stack))
-        except Exception:
-            for log in sorted(root.glob("*.log")):
-                print(f"{log.name}:", *log.read_text().splitlines()[-LOG_LINES:], sep="\n  ")
-            raise
-    print("monitoring: passed")
-
-
-if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    main(sys.argv[1])

@@ -1,4 +1,4 @@
-//! An S3 server that throttles, fails or refuses, played by a listener on loopback. `tests/backup/run.sh`
+//! An S3 server that throttles, fails or refuses, played by a listener on loopback. `tests/external/backup`
 //! runs a real one.
 
 use esker_client::ErrorKind;

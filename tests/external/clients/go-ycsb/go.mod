@@ -1,4 +1,4 @@
-module esker/tests/clients/ycsb
+module esker/tests/external/clients/ycsb
 
 go 1.27
 

@@ -1,6 +1,6 @@
 // Package clients tests Esker with the published Go client, github.com/tikv/client-go/v2.
 //
-// ../suite runs each top-level test on a new cluster of three processes, and leaves out those
+// ../test_clients.py runs each top-level test on a new cluster of three processes, and leaves out those
 // named TestLong… in its short form. go.mod names the newest client. v2.0.4.mod and the build tag
 // v2.0.4 select the old one; newest_test.go and oldest_test.go hold all that differs.
 //
@@ -93,7 +93,7 @@ func post(url, body string) ([]byte, error) {
 	return text, err
 }
 
-// control asks for a fault, and returns when it has happened. ../control.py lists the routes.
+// control asks for a fault, and returns when it has happened. ../../control.py lists the routes.
 func control(t *testing.T, route string) {
 	t.Helper()
 	_, err := post(os.Getenv("ESKER_CONTROL")+"/"+route, "")

@@ -1,4 +1,4 @@
-module esker/tests/clients
+module esker/tests/external/clients
 
 go 1.27
 

@@ -11,7 +11,7 @@ import (
 	"github.com/tikv/client-go/v2/rawkv"
 )
 
-// The folder of the certificates that ../secure.py issues. It is empty for a plain cluster.
+// The folder of the certificates that ../test_clients.py issues. It is empty for a plain cluster.
 var certsDir = os.Getenv("ESKER_CERTS_DIR")
 
 // security has the files of a client, and nothing for a plain cluster.

@@ -1,5 +1,5 @@
 //! SurrealDB, and the fork of `tikv-client` that it brings, against a cluster that runs already.
-//! `tests/apps/surreal.py` starts the cluster, and this program once for each step.
+//! `tests/external/apps/surreal.py` starts the cluster, and this program once for each step.
 //!
 //!     esker-surreal PLACEMENT client|statements|concurrent|reread
 
