@@ -12,17 +12,24 @@ DESTDIR ?=
 
 TARGET_DIR = $(shell scripts/cargo-target-dir.sh)
 
-# Workspaces of their own: see their Cargo.toml.
-CONSENSUS_BENCH = --manifest-path benches/consensus/Cargo.toml
+# A workspace of its own: see its Cargo.toml.
 SURREAL = --manifest-path tests/external/apps/surreal/Cargo.toml
+
+# Cargo compiles a dependency once for each set of its features, and the tests' own dependencies add
+# features. A command that includes the examples gets those features too, and so shares its
+# dependencies with the tests.
+LIBRARIES = --workspace --lib --examples
+
+# `cargo check` with this wrapper is `cargo clippy`. `cargo doc` with it reuses the crates that
+# clippy has checked, and the C++ that their build scripts have compiled.
+LINT = RUSTC_WORKSPACE_WRAPPER=clippy-driver CARGO_BUILD_WARNINGS=deny $(CARGO)
 
 MUTANTS = esker-simulator/mutants,esker-raft-simulator/mutants
 
 .DEFAULT_GOAL := help
 .PHONY: help prerequisites build build-release playground install package package-pgo check fmt \
-    test test-long test-clients test-python test-apps test-monitoring test-backup test-etcd test-console test-connections test-mutants \
-    sim-raft sim-cluster sim-placement bench bench-micro \
-    clients neighbours simulate clusters placement mutants parts
+    test test-long test-clients test-etcd test-apps test-backup test-monitoring test-console \
+    test-connections test-mutants sim-raft sim-cluster sim-placement bench bench-micro
 
 help: ## shows this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 24
@@ -36,7 +43,7 @@ playground: prerequisites ## builds the dev binary and starts a cluster on this 
 	@exec "$(TARGET_DIR)/debug/esker" playground $(ARGS)
 
 build: prerequisites ## builds the dev binary and the simulators
-	$(CARGO) build --workspace
+	$(CARGO) build $(LIBRARIES) --bins
 
 build-release: prerequisites ## builds the binary that is installed and measured
 	$(CARGO) build --release
@@ -57,49 +64,42 @@ package-pgo: prerequisites ## builds the same packages with profile-guided optim
 check: prerequisites ## checks formatting, lints and the API documentation
 	@scripts/prerequisites.sh lint
 	$(CARGO) fmt --all --check
-	$(CARGO) fmt $(CONSENSUS_BENCH) --check
 	$(CARGO) fmt $(SURREAL) --check
 	scripts/lint.sh
-	$(CARGO) clippy --workspace --all-targets --all-features -- -D warnings
-	$(CARGO) clippy --workspace --no-default-features -- -D warnings
-	$(CARGO) clippy $(CONSENSUS_BENCH) --all-targets --locked -- -D warnings
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --quiet
+	$(LINT) check --workspace --all-targets --all-features --keep-going
+	RUSTDOCFLAGS='-D warnings' $(LINT) doc $(LIBRARIES) --all-features --no-deps
+	$(LINT) check $(LIBRARIES) --no-default-features
 
 fmt: ## formats the code
 	@scripts/prerequisites.sh lint
 	$(CARGO) fmt --all
-	$(CARGO) fmt $(CONSENSUS_BENCH)
 	$(CARGO) fmt $(SURREAL)
 
-test: prerequisites ## builds everything and runs the tests
-	scripts/test.sh
+test: prerequisites ## builds everything and runs the tests; ARGS=NAME for some
+	scripts/test.sh $(ARGS)
 
 test-long: prerequisites ## runs the long tests: upgrades, large data, 2,000 seeds, planted bugs
 	scripts/test.sh --long
 	@$(MAKE) --no-print-directory test-mutants
 
-test-clients: build ## runs the Go, Java and Python clients and go-ycsb on three processes; ARGS=--help
-	@tests/clients/suite "$(TARGET_DIR)/debug/esker" $(ARGS)
+# The suites of outside programs. ARGS goes to pytest, as in ARGS='--short -k java'.
+test-clients: build ## runs TiKV's Go, Java and Python clients, go-ycsb, curl and OpenSSL
+	tests/external/run clients $(ARGS)
 
-test-python: build ## runs the published Python clients against a playground
-	@tests/clients/run "$(TARGET_DIR)"
+test-etcd: build ## tests etcd's API with etcdctl, Go's client, a real etcd and Kubernetes
+	tests/external/run etcd $(ARGS)
 
-# SurrealDB is some hundred packages, which take about ten minutes to compile, once.
-APPS ?= juicefs surreal
-test-apps: build ## runs JuiceFS and SurrealDB on a cluster; APPS=juicefs for one
-	@tests/apps/run "$(TARGET_DIR)" $(APPS)
+test-apps: build ## runs JuiceFS and SurrealDB on a cluster; ARGS='-k juicefs' for one
+	tests/external/run apps $(ARGS)
+
+test-backup: build ## tests backups against SeaweedFS, with kills and JuiceFS
+	tests/external/run backup $(ARGS)
 
 test-monitoring: build ## checks the metrics, alerts and board with Prometheus; needs to mount a tmpfs
-	@tests/monitoring/run.sh "$(TARGET_DIR)/debug/esker"
+	tests/external/run monitoring $(ARGS)
 
-test-backup: build ## tests backups against SeaweedFS, with kills and JuiceFS; ARGS=--short
-	@tests/backup/run.sh "$(TARGET_DIR)/debug/esker" $(ARGS)
-
-test-etcd: build ## tests etcd's API with etcdctl, Go's client, a real etcd and Kubernetes; ARGS=-short
-	@tests/etcd/run.sh "$(TARGET_DIR)/debug/esker" $(ARGS)
-
-test-console: build ## drives the console in headless Chromium; ARGS='--screenshots DIR'
-	@tests/console/run.sh "$(TARGET_DIR)/debug/esker" $(ARGS)
+test-console: build ## drives the console in headless Chromium; ARGS=--screenshots=/DIR
+	tests/external/run console $(ARGS)
 
 test-connections: prerequisites ## holds 21,000 idle connections on one node under load
 	ESKER_TEST_SCALE=$$(( ($${NEIGHBOURS:-20000} + 2999) / 3000 )) \
@@ -120,15 +120,5 @@ sim-placement: ## simulates placement of large clusters; ARGS='loss --stores 100
 bench: prerequisites ## measures the manual's figures, which takes hours; PARTS=tls for one part
 	scripts/bench.sh $(ARGS)
 
-bench-micro: prerequisites ## measures one store, timestamps, transactions, and Raft beside other libraries
+bench-micro: prerequisites ## measures one store, timestamps and transactions
 	$(CARGO) bench --bench store --bench timestamps --bench txn
-	$(CARGO) bench $(CONSENSUS_BENCH)
-
-# Earlier names.
-clients: test-python
-neighbours: test-connections
-mutants: test-mutants
-simulate: sim-raft
-clusters: sim-cluster
-placement: sim-placement
-parts: bench-micro

@@ -22,14 +22,15 @@ pub struct MachineLock {
 }
 
 /// Takes the machine lock exclusively, for a test that saturates the processors or asserts a tight
-/// latency. `scripts/test.sh` lists such tests as `EXCLUSIVE`, and runs no other cluster beside them.
+/// latency. List such a test as exclusive in `.config/nextest.toml`, so that no other cluster runs
+/// beside it.
 pub async fn alone() -> MachineLock {
     lock_machine(File::lock).await
 }
 
 /// Shares the machine lock, for a light test that a saturated machine would fail. Published clients,
-/// for example, give up after a second and a half without a leader. `scripts/test.sh` lists such
-/// tests as `SENSITIVE`.
+/// for example, give up after a second and a half without a leader. List such a test as
+/// sensitive in `.config/nextest.toml`.
 pub async fn undisturbed() -> MachineLock {
     lock_machine(File::lock_shared).await
 }

@@ -1,8 +1,9 @@
 //! System tests: whole nodes and clusters, embedded or as processes of their own.
 //!
-//! All tests share this binary, and `scripts/test.sh` runs several at a time. A test that asserts a
-//! latency calls [`common::undisturbed`] or [`common::alone`], and is listed in that script. A test
-//! that measures or changes its process runs in [`common::in_own_process`].
+//! All tests share this binary, and nextest runs several at a time. A test that asserts a
+//! latency calls [`common::undisturbed`] or [`common::alone`], and is listed in
+//! `.config/nextest.toml`. A test that measures or changes its process runs in
+//! [`common::in_own_process`].
 
 mod common;
 

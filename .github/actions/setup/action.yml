@@ -11,7 +11,7 @@ runs:
         rustup default "$version"
         sudo apt-get update
         sudo apt-get install --yes --no-install-recommends libclang-dev
-    # The scripts install linters and servers with it too.
+    # The scripts install cargo-nextest, linters and servers with it too.
     - uses: mamba-org/setup-micromamba@v2
     - name: Install GCC
       shell: bash
