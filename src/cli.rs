@@ -1,9 +1,9 @@
-//! The command line: arguments in, a table or JSON and an exit status out. It is public for
-//! `src/main.rs` alone, and no promise is made about it.
+//! The command line: it turns arguments into a table or JSON, and an exit status. The module is
+//! public only for `src/main.rs`, and is not part of the stable interface.
 //!
-//! [`main`] is the whole of the `esker` binary. Bytes that the user typed become types here
-//! (addresses, keys, labels), so that nothing behind the command line checks them again. Commands
-//! that need a cluster find it as any client does, through the placement driver.
+//! [`main`] is the whole `esker` binary. The user's text is validated here and becomes types
+//! (addresses, keys, labels), so the layers below do not check it again. Commands that need a
+//! cluster find it as any client does, through placement.
 //!
 //! Guarantees: exit status 0 means done, 1 refused or failed with one line on standard error that
 //! gives the reason, 2 wrong usage, 3 no such key. With `--json` that line is JSON.
@@ -104,16 +104,16 @@ enum Command {
     Version(version::VersionArguments),
 }
 
-/// Reads the process's arguments, carries them out, and reports.
+/// Parses the process's arguments, runs the command, and reports its error.
 pub fn main() -> ExitCode {
     let words: Vec<_> = std::env::args_os().collect();
     let (message, status) = match parse_arguments(&words).map(execute) {
         Ok(Ok(())) => return ExitCode::SUCCESS,
-        // The reader of the output has seen enough of it.
+        // The reader has closed the pipe, as `head` does. That is not a failure.
         Ok(Err(error)) if error.is_broken_pipe() => return ExitCode::SUCCESS,
         Ok(Err(error)) => (one_line(&error), error.exit_status()),
         Err(error) if error.use_stderr() && wants_json(&words) => {
-            // The paragraphs after the first are about usage and help.
+            // Only clap's first paragraph is the error. The others describe usage and help.
             let text = error.to_string();
             let reason = text.split("\n\n").next().and_then(|first| first.strip_prefix("error: "));
             (one_line(reason.unwrap_or("a subcommand is missing: see --help")), EXIT_USAGE)
@@ -130,7 +130,8 @@ pub fn main() -> ExitCode {
     ExitCode::from(status)
 }
 
-/// Reads a command line. Every command takes `--version`, except where that word is a key or a value.
+/// Parses a command line. Every command takes `--version`, except where that word is a key or a
+/// value.
 fn parse_arguments(words: &[OsString]) -> Result<Arguments, clap::Error> {
     let words = command_first(words);
     Arguments::try_parse_from(&words).map_err(|error| {
@@ -154,7 +155,7 @@ fn command_first(words: &[OsString]) -> Vec<OsString> {
     }
     let mut words = words.to_vec();
     match words.get(at).and_then(|word| word.to_str()) {
-        // An alias for `esker --placement …` can still ask for help.
+        // Help must still work through a shell alias for `esker --placement …`.
         None | Some("help" | "completions" | "manpages") => {
             words.drain(words.len().min(1)..words.len().min(at));
         }
@@ -177,11 +178,11 @@ fn wants_json(words: &[OsString]) -> bool {
 fn usage(error: &clap::Error) -> ExitCode {
     let _ = error.print();
     let named = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
-    // Not every argument is text.
+    // An argument need not be UTF-8, so the bytes are compared.
     let is_typed = |argument: OsString| argument.as_encoded_bytes().starts_with(b"--placement");
     if named.starts_with("--placement") && !std::env::args_os().any(is_typed) {
         let _ =
-            writeln!(std::io::stderr(), "The value is that of the variable {PLACEMENT_VARIABLE}.");
+            writeln!(std::io::stderr(), "The value comes from the variable {PLACEMENT_VARIABLE}.");
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE))
 }

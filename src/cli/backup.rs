@@ -70,7 +70,7 @@ enum BackupCommand {
     Prune(PruneArguments),
     /// Removes the mark of an unfinished restore, and leaves its partial data
     ///
-    /// It is for a restore whose backup is gone. Otherwise run the restore again, to finish it or
+    /// Use it when the restore's backup is gone. Otherwise run the restore again, to finish it or
     /// with --abort.
     #[command(after_help = "Examples:\n  esker backup unmark 20260301-020000-0a40001-5d41402a")]
     Unmark {
@@ -137,8 +137,9 @@ impl SelectionArguments {
 
 /// Copies a running cluster, a keyspace or a range to a location
 ///
-/// Transactional and raw keys are of one moment, for which raw writes pause for under a second. Raw
-/// keys keep their expiry. Keyspaces, rules and settings are included. After an interruption the same command resumes.
+/// Transactional and raw keys are captured at one moment, for which raw writes pause for under a
+/// second. Raw keys keep their expiry. Keyspaces, rules and settings are included. After an
+/// interruption, the same command resumes the backup.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  esker backup create /mnt/backups\n  \
                         esker backup create /mnt/backups --incremental --rate-limit 200MiB\n  \
@@ -152,22 +153,24 @@ struct CreateArguments {
     /// Checks only the sizes of the files that an increment builds on, and does not read them
     #[arg(long, requires = "incremental")]
     skip_verify: bool,
-    /// With `false`, raw writes do not pause, and each region's raw keys are of another moment
+    /// With `false`, raw writes do not pause, and each region's raw keys are captured at a
+    /// different moment
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     consistent: bool,
     #[command(flatten)]
     selection: SelectionArguments,
-    /// Keeps versions so long for the next increment, or `off` [default: 25h with --incremental]
+    /// How long old versions are kept for the next increment, or `off` [default: 25h with
+    /// --incremental]
     #[arg(long, value_name = "DURATION", value_parser = hold)]
     hold: Option<Duration>,
     /// How long an interrupted backup can resume, and holds garbage collection back
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = time)]
     resume_within: Duration,
-    /// Begins anew, even if an interrupted backup could resume
+    /// Starts from scratch, even if an interrupted backup could resume
     #[arg(long)]
     restart: bool,
-    /// Bytes a second that are read from the cluster, or `off`
+    /// The most bytes per second to read from the cluster, or `off`
     #[arg(long, value_name = "SIZE", default_value = "10MiB", value_parser = progress::rate_limit)]
     rate_limit: RateLimit,
 }
@@ -179,10 +182,11 @@ fn hold(typed: &str) -> Result<Duration, String> {
     time(typed).map_err(|advice| format!("{advice}, or `off`"))
 }
 
-/// Restores a backup into a cluster of any shape, where its keys are empty
+/// Restores a backup into a cluster of any size that has no keys in the restored ranges
 ///
-/// It splits and scatters, writes through Raft, and reads everything back. Keep clients out until it
-/// ends: `esker status` shows it as unfinished so long. After an interruption the same command resumes.
+/// It splits and scatters the regions, writes through Raft, and reads everything back. Keep clients
+/// out until it ends; until then `esker status` shows it as unfinished. After an interruption, the
+/// same command resumes the restore.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  esker backup restore /mnt/backups\n  \
                         esker backup restore /mnt/backups --at 2026-03-01T14:30:00Z\n  \
@@ -190,7 +194,7 @@ fn hold(typed: &str) -> Result<Duration, String> {
 struct RestoreArguments {
     #[command(flatten)]
     location: LocationArguments,
-    /// The backup [default: the newest, if all are of one cluster and the same keys]
+    /// The backup [default: the newest, if all cover the same keys of one cluster]
     #[arg(long)]
     id: Option<String>,
     /// The moment to restore to: a timestamp, a time such as 2026-03-01T14:30:00Z, or -2h
@@ -201,13 +205,13 @@ struct RestoreArguments {
     /// Leaves the cluster's rules and settings as they are
     #[arg(long)]
     skip_settings: bool,
-    /// Goes on where a deleted range's last versions are in no backup
+    /// Continues even if no backup has the last versions of a range that was deleted
     #[arg(long)]
     allow_gaps: bool,
-    /// Gives up this unfinished restore, and deletes all keys that it was to restore
+    /// Abandons this unfinished restore, and deletes all keys that it was to restore
     #[arg(long)]
     abort: bool,
-    /// Bytes a second that are written to the cluster, or `off`
+    /// The most bytes per second to write to the cluster, or `off`
     #[arg(long, value_name = "SIZE", default_value = "off", value_parser = progress::rate_limit)]
     rate_limit: RateLimit,
 }
@@ -225,19 +229,19 @@ fn restore_point(typed: &str) -> Result<Moment, String> {
 /// Removes old backups, and never one that a remaining increment needs. Needs no cluster
 ///
 /// It first reads the backups that will remain, and removes nothing if one is faulty. The newest
-/// complete backup always stays, unless --id names it. Incomplete backups go when they have written
-/// nothing for a day.
+/// complete backup always stays, unless --id names it. An incomplete backup is removed once it has
+/// written nothing for a day.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  esker backup prune /mnt/backups --keep 7\n  \
                         esker backup prune /mnt/backups --keep-for 30d --dry-run")]
 struct PruneArguments {
     #[command(flatten)]
     location: LocationArguments,
-    /// Keeps so many of the newest backups
+    /// Keeps this many of the newest backups
     #[arg(long, value_name = "N", value_parser = whole(1_u32, 1_000_000),
           required_unless_present_any = ["keep_for", "id", "incomplete"])]
     keep: Option<u32>,
-    /// Keeps the backups of this recent time, such as 30d
+    /// Keeps the backups that are younger than this, such as 30d
     #[arg(long, value_name = "DURATION", value_parser = time)]
     keep_for: Option<Duration>,
     /// Removes exactly this backup; may be repeated
@@ -296,7 +300,7 @@ fn report(cluster: &ClusterArguments, view: &impl View) -> Result<(), CliError> 
     print(&view.text())
 }
 
-/// Shows the progress of `work`. A signal ends it, with an error that says how to go on.
+/// Shows the progress of `work`. A signal ends it, with an error that says how to resume.
 async fn until_interrupted<T>(
     progress: &Progress,
     advice: &str,
@@ -348,7 +352,8 @@ impl RestoreArguments {
                 let now_ms = client.timestamp().await?.physical();
                 let ago_ms = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
                 let at = Timestamp::new(now_ms.saturating_sub(ago_ms), 0);
-                // The same words mean another moment later, which resumes nothing.
+                // A relative time would mean another moment on the next run, and not resume this
+                // restore. So the note gives the timestamp.
                 let unfinished = BulkClient::new(client.clone()).status().await;
                 if !cluster.json && unfinished.is_ok_and(|status| status.restores.is_empty()) {
                     note(&format!("note: to resume or abort this restore, give --at {}", at.0));

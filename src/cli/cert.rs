@@ -68,8 +68,9 @@ enum CertCommand {
     },
     /// Makes a node's certificate: node.crt and node.key
     ///
-    /// Name the host in the node's --advertise or --listen, and every other by which clients reach
-    /// it. A node can act for every store on these hosts, so give each machine its own certificate.
+    /// Name the host of the node's --advertise or --listen, and every other name by which clients
+    /// reach it. A node can act for every store on these hosts, so give each machine its own
+    /// certificate.
     #[command(
         after_help = "Example:\n  esker cert create-node db-1.example 10.0.0.1 --certs-dir certs --out db-1"
     )]
@@ -120,18 +121,20 @@ enum CertCommand {
         /// A name as `esker cert list` shows it, `node`, or the file of a single certificate
         #[arg(value_name = "NAME|FILE", required_unless_present = "serial")]
         certificate: Option<PathBuf>,
-        /// The serial number, as the audit log has it, of a certificate that is not at hand
+        /// The serial number, as the audit log shows it, of a certificate whose file you do not
+        /// have
         #[arg(long, value_name = "HEX", conflicts_with = "certificate",
               value_parser = revocation::serial)]
         serial: Option<String>,
-        /// Also if the folder knows no certificate of this name, or one that another CA has signed
+        /// Revokes even a name that the folder does not know, or a certificate that another CA has
+        /// signed
         #[arg(long, conflicts_with = "serial")]
         force: bool,
     },
     /// Ends a rotation of the CA: removes every CA but the one that signs
     #[command(after_help = "Example:\n  esker cert drop-old-ca --certs-dir certs")]
     DropOldCa {
-        /// Also if a certificate in the folder still depends on an old CA
+        /// Removes an old CA even if a certificate in the folder still depends on it
         #[arg(long)]
         force: bool,
     },
@@ -232,7 +235,7 @@ impl IssueArguments {
         let replaced = list::of(&target, &subject.stem).unwrap_or_default();
         let old = pem::certificates(&certificate).ok().map(|mut chain| chain.swap_remove(0));
         let last = record::of_name(source, &subject.name)?.pop();
-        // A node has every right already.
+        // A node already has every right, so its renewal cannot widen them.
         if !may_widen && subject.grant.role() != Role::Node {
             for previous in [&old, &last].into_iter().flatten() {
                 renewal::check(&subject.name, previous, &subject.grant)?;
@@ -242,7 +245,7 @@ impl IssueArguments {
         if self.out.is_some() {
             authority.share_trust(&target, subject, self.overwrite)?;
         }
-        // First, so that no certificate exists without being on record.
+        // The record is written first, so that no certificate exists without being in it.
         record::add(source, old.into_iter().chain([issued.certificate.clone()]))?;
         folder::write(&key, issued.key.as_bytes(), folder::PRIVATE)?;
         folder::write(&certificate, issued.certificate.text.as_bytes(), folder::PUBLIC)?;
@@ -257,7 +260,7 @@ impl IssueArguments {
     }
 }
 
-/// Makes what a folder lacks for a cluster on loopback and its administrator.
+/// Creates the missing certificates for a cluster on loopback and its administrator.
 pub(super) fn complete_for_loopback(path: &Path) -> Result<(), CliError> {
     let folder = Folder::new(path);
     let ca_key = folder.file(folder::CA_KEY);
@@ -302,18 +305,20 @@ fn host(typed: &str) -> Result<String, String> {
     };
     let address = address.map_err(|error| error.to_string())?;
     if address.is_unspecified() {
-        return Err("nobody connects to that address: name the host in --advertise".to_owned());
+        return Err(
+            "clients cannot connect to that address: name the host in --advertise".to_owned()
+        );
     }
     let address = address.to_string();
     let host = address.rsplit_once(':').map_or(&*address, |(host, _)| host);
     let host = host.trim_matches(['[', ']']);
     if !wildcard.is_empty() && host.parse::<IpAddr>().is_ok() {
-        return Err("a wildcard stands before a domain, as in *.db.example".to_owned());
+        return Err("a wildcard needs a domain after it, as in *.db.example".to_owned());
     }
     Ok(format!("{wildcard}{host}"))
 }
 
-/// A name that can be a part of a file's name.
+/// Validates a user's name, which becomes a part of a file name.
 pub(super) fn user_name(typed: &str) -> Result<String, String> {
     let name = typed.trim();
     let is_plain = name.starts_with(|it: char| it.is_ascii_alphanumeric())
@@ -330,7 +335,7 @@ pub(super) fn user_name(typed: &str) -> Result<String, String> {
 fn client_name(typed: &str) -> Result<String, String> {
     let name = user_name(typed)?;
     if name == folder::NODE {
-        return Err("that name stands for the node's certificate: choose another".to_owned());
+        return Err("that name is reserved for the node's certificate: choose another".to_owned());
     }
     Ok(name)
 }

@@ -19,10 +19,10 @@ use super::error::CliError;
 /// The heading of these arguments in the help of every command that has them.
 const CLUSTER_HEADING: &str = "Cluster";
 
-/// Where the placement driver is, for commands without `--placement`.
+/// The environment variable with placement's addresses, for commands without `--placement`.
 pub const PLACEMENT_VARIABLE: &str = "ESKER_PLACEMENT";
 
-/// The folder of certificates, for commands without `--certs-dir`.
+/// The environment variable with the folder of certificates, for commands without `--certs-dir`.
 pub const CERTS_VARIABLE: &str = "ESKER_CERTS_DIR";
 
 /// Which cluster a command is for, and how to print its results.
@@ -40,7 +40,7 @@ pub struct ClusterArguments {
         help_heading = CLUSTER_HEADING
     )]
     pub placement: Vec<Address>,
-    /// Connects with TLS, by the certificates in this folder
+    /// Connects with TLS, using the certificates in this folder
     #[arg(long, global = true, value_name = "DIR", env = CERTS_VARIABLE, hide_env_values = true,
           help_heading = CLUSTER_HEADING)]
     certs_dir: Option<PathBuf>,
@@ -67,7 +67,7 @@ impl ClusterArguments {
         }
     }
 
-    /// The way to the cluster's nodes: with the client's certificate, if there is one.
+    /// The dialer for the cluster's nodes. It presents the client's certificate, if there is one.
     pub fn dialer(&self) -> Result<Dialer, CliError> {
         if let Some(dialer) = self.dialer.get() {
             return Ok(dialer.clone());
@@ -88,12 +88,12 @@ impl ClusterArguments {
         self.connect_within(CONNECT_DEADLINE).await
     }
 
-    /// A client for keys.
+    /// A client for raw keys.
     pub async fn kv(&self) -> Result<KvClient, CliError> {
         Ok(KvClient::new(self.connect().await?, []))
     }
 
-    /// A client for everything else.
+    /// A client for administrative calls.
     pub async fn admin(&self) -> Result<AdminClient, CliError> {
         Ok(AdminClient::new(self.connect().await?))
     }
@@ -125,13 +125,14 @@ impl ClusterArguments {
     }
 }
 
-/// The error of a connection that failed over TLS. The cluster runs then, so the usual advice is wrong.
+/// The error for a failed TLS handshake. The cluster is running in that case, so the usual advice
+/// to start one would be wrong.
 pub fn tls_failure(reason: &str) -> Option<CliError> {
     let is_about_tls = reason.contains("certificate") || reason.contains("TLS");
     is_about_tls.then(|| CliError::Server(format!("cannot connect: {reason}").into()))
 }
 
-/// A path as one word of a shell.
+/// A path, quoted for a shell.
 pub fn quoted(path: &Path) -> String {
     let text = path.display().to_string();
     if text.chars().all(|it| it.is_alphanumeric() || "/._-@".contains(it)) {

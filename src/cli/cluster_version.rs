@@ -44,7 +44,7 @@ struct VersionView {
     /// The newest version that placement's leader supports.
     latest: String,
     held: bool,
-    /// Set while the nodes seal their directories. It is too late for a rollback then.
+    /// Set while the nodes seal their directories, when it is too late for a rollback.
     advancing_to: Option<String>,
     waiting_for: Vec<String>,
 }
@@ -94,7 +94,7 @@ impl ClusterVersionArguments {
         let view = VersionView::from(placement.cluster_version().await?);
         if let (Some(ClusterVersionCommand::Hold), Some(next)) = (&self.command, &view.advancing_to)
         {
-            // It would only hold back the upgrade after this one.
+            // The hold came too late, and is released: it would only block the next upgrade.
             placement.hold_cluster_version(false).await?;
             return Err(CliError::HoldTooLate(next.clone()));
         }

@@ -1,4 +1,4 @@
-//! `esker config`: the settings of placement, which are changed while it runs, and the check of a
+//! `esker config`: the cluster settings, which change while the cluster runs, and the check of a
 //! node's configuration file.
 
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::output::{Align, note, print, print_json, table};
 
-/// How many voters a region has for which there is no rule.
+/// The setting for the number of voters of a region that no rule covers.
 const MAX_REPLICAS: &str = "max-replicas";
 
 /// Shows and changes placement's settings, and checks a node's configuration file
@@ -52,7 +52,7 @@ enum ConfigCommand {
         #[arg(allow_hyphen_values = true)]
         value: String,
     },
-    /// Checks a node's configuration file, and lists the settings that it gives on this machine
+    /// Checks a node's configuration file, and lists the resulting settings on this machine
     ///
     /// It needs no cluster. The exit status is 1 if `esker start --config` would refuse the file. It
     /// opens no path that the file names, such as certs-dir.
@@ -148,14 +148,14 @@ impl ConfigArguments {
     }
 }
 
-/// Says on standard error which stores are missing for the rule `default`. The setting holds all the same: stores may
-/// be yet to come.
+/// Warns if the cluster has too few stores for the rule `default`. The setting still takes effect,
+/// because the stores may be added later.
 async fn note_missing_stores(admin: &AdminClient) {
     let Ok(known) = admin.placement().rules(false).await else { return };
     let is_default =
         |state: &&wire::RuleState| state.rule.as_ref().is_some_and(|rule| rule.name == "default");
     for missing in known.rules.iter().filter(is_default).flat_map(|state| &state.missing) {
-        note(&format!("warning: regions cannot have so many replicas yet: {missing}"));
+        note(&format!("warning: regions cannot have that many replicas yet: {missing}"));
     }
 }
 

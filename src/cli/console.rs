@@ -1,9 +1,9 @@
 //! `esker console`: the web console of a secure cluster, for a browser that has no certificate.
 //!
-//! A browser's requests flow in on loopback, and go on to a node with the user's certificate. Only a
-//! `GET` of the console's own paths is passed on, so the token grants less than the certificate.
-//! The token is the first segment of the path. A cookie would also go to every other port of the
-//! machine.
+//! A browser's requests arrive on loopback, and are forwarded to a node with the user's
+//! certificate. Only a `GET` of the console's own paths is forwarded, so the token grants less than
+//! the certificate. The token is the first segment of the path, because a browser would send a
+//! cookie to every other port of the machine, too.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Serves the web console on this machine, behind a random token
 ///
-/// A browser has no certificate for a cluster with TLS. This command passes its requests on with
+/// A browser has no certificate for a cluster with TLS. This command forwards its requests with
 /// yours, which needs the role monitor or admin. It listens on 127.0.0.1 only, prints the address
 /// with the token, and changes nothing in the cluster. Ctrl-C stops it.
 #[derive(Debug, Args)]
@@ -60,7 +60,8 @@ impl ConsoleArguments {
     pub async fn execute(self) -> Result<(), CliError> {
         let server = |error: Error| CliError::Server(error.into());
         let mut stop = Interrupt::listen().map_err(server)?;
-        // A wrong address, certificate or role shows here, and not in the browser.
+        // One request up front reports a wrong address, certificate or role here instead of in the
+        // browser.
         let (first, status) = status::fetch(&self.cluster).await?;
         let mut nodes = vec![first];
         let named = self.cluster.placement.iter().map(ToString::to_string);
@@ -99,7 +100,7 @@ async fn serve(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
         return refusal(StatusCode::FORBIDDEN, reason);
     };
     if path.is_empty() {
-        // The console's links are relative.
+        // The console's links are relative, so its address needs the trailing slash.
         return Redirect::temporary(&format!("/{}/", proxy.token)).into_response();
     }
     if request.method != Method::GET || !is_of_console(path) {
@@ -127,7 +128,8 @@ async fn serve(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
     refusal(StatusCode::BAD_GATEWAY, &format!("no node responds: {}", reasons.join("; ")))
 }
 
-/// What follows `/TOKEN` in a path. The time that this takes says nothing of the token.
+/// The rest of a path after `/TOKEN`. The comparison takes constant time, so it does not leak the
+/// token.
 fn behind_token<'a>(path: &'a str, token: &str) -> Option<&'a str> {
     let (given, path) = path.strip_prefix('/')?.split_at_checked(token.len())?;
     let differences = given.bytes().zip(token.bytes()).fold(0, |all, (a, b)| all | (a ^ b));

@@ -1,8 +1,8 @@
 //! `esker debug bundle`: one archive of a cluster's state, settings and metrics.
 //!
-//! It reads only the console's views, placement's configuration and `/metrics`, none of which has a
-//! user's value or a private key. What cannot be fetched is listed in the manifest, because a bundle is needed most
-//! when nodes are down.
+//! It reads only the console's views, placement's configuration and `/metrics`, none of which
+//! contains a user's value or a private key. A file that cannot be fetched is listed in the
+//! manifest and is not an error, because a bundle is needed most when nodes are down.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -26,11 +26,11 @@ use super::error::CliError;
 use super::output::{note, print, print_json};
 use super::status;
 
-/// How long one file may take.
+/// The timeout for fetching one file.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Files that are fetched at once.
+/// The most files that are fetched at once.
 const MAX_CONCURRENT_FETCHES: usize = 16;
-/// Lists of 500 regions that a bundle has. The faulty and the busiest regions are in the first.
+/// The most pages of 500 regions in a bundle. The faulty and the busiest regions are on the first.
 const MAX_REGION_LISTS: usize = 200;
 /// The folder in the archive.
 const FOLDER: &str = "esker-bundle";
@@ -45,7 +45,7 @@ const CLUSTER_FILES: [(&str, &str); 7] = [
     ("config.json", "/pd/api/v1/config"),
     ("rules.json", "/pd/api/v1/config/rules"),
 ];
-/// The same of each node.
+/// The files of each node, and their routes.
 const NODE_FILES: [(&str, &str); 2] =
     [("node.json", "/console/api/node"), ("metrics.txt", "/metrics")];
 
@@ -63,8 +63,9 @@ pub struct DebugArguments {
 enum DebugCommand {
     /// Writes one archive of the cluster's state, settings and metrics
     ///
-    /// It has no values and no private keys. It has addresses, labels, and the keys of region boundaries and locks.
-    /// Without a quorum it has what the nodes that respond know.
+    /// It contains no values and no private keys. It does contain addresses, labels, and the keys
+    /// of region boundaries and locks. Without a quorum, it contains what the responding nodes
+    /// know.
     #[command(after_help = "Example:\n  esker debug bundle --output incident.tar.gz")]
     Bundle {
         /// The archive, which replaces a file of that name [default: esker-bundle-TIME.tar.gz]
@@ -73,7 +74,7 @@ enum DebugCommand {
     },
 }
 
-/// What a bundle has and lacks.
+/// The files that a bundle contains, and those that could not be fetched.
 #[derive(Debug, Default, Serialize)]
 struct Manifest {
     files: Vec<String>,
@@ -125,7 +126,7 @@ async fn write(
     }
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let file = NamedTempFile::new_in(folder.unwrap_or(Path::new(".")));
-    // The error would name the temporary file.
+    // Only the error's kind is kept, because its text would name the temporary file.
     let file = file.map_err(|error| io::Error::from(error.kind()))?;
     let archive = tar::Builder::new(GzEncoder::new(file, Compression::fast()));
     let mut bundle = Bundle { archive, created_s, manifest: Manifest::default() };

@@ -23,7 +23,7 @@ pub enum CliError {
     HoldTooLate(String),
     #[error("{variable} is not a log filter: {reason}; write something like info,esker=debug")]
     Log { variable: &'static str, reason: String },
-    /// An error of the servers, whose message contains what to do.
+    /// An error from a server, whose message already says what to do.
     #[error("{0}")]
     Server(Box<dyn std::error::Error + Send + Sync>),
     #[error(
@@ -31,14 +31,14 @@ pub enum CliError {
          or name one with --placement HOST:PORT"
     )]
     Connect(ClientError),
-    /// The same, where the caller named the members of a cluster.
+    /// Placement is unreachable, and the caller named several members.
     #[error(
         "cannot reach the placement driver: {error}; it needs a majority of its members: of the \
          {members} named, start those that are down, or, if most are permanently lost, see `esker \
          placement recover --help`"
     )]
     ConnectToMembers { error: ClientError, members: usize },
-    /// The same, where a node responds at the one address.
+    /// Placement is unreachable, but a node responds at the caller's only address.
     #[error(
         "cannot reach the placement driver: {error}; a node responds there, and `esker status \
          --placement {address}` says what its cluster lacks"
@@ -113,7 +113,7 @@ pub enum CliError {
          and check again"
     )]
     UnresponsiveReplicas { region: RegionId, stores: String },
-    #[error("no key lies from `{from}` up to `{to}`: a range begins with its smaller key")]
+    #[error("the range from `{from}` to `{to}` is empty: a range begins with its smaller key")]
     EmptyRange { from: Text, to: Text },
     #[error(
         "a record of {size} bytes is more than a store takes in one write ({limit} bytes): \
@@ -170,9 +170,9 @@ pub enum CliError {
     Benchmark { errors: u64, operations: u64, first: String },
 }
 
-/// The exit status of a command that makes no sense.
+/// The exit status for wrong usage.
 pub const EXIT_USAGE: u8 = 2;
-/// The exit status if what was looked for is not there.
+/// The exit status if the requested key does not exist.
 const EXIT_NOT_FOUND: u8 = 3;
 /// The exit statuses of `esker status`.
 const EXIT_DEGRADED: u8 = 4;
@@ -181,7 +181,7 @@ const EXIT_UNAVAILABLE: u8 = 5;
 const EXIT_NOT_SWAPPED: u8 = 6;
 
 impl CliError {
-    /// What the process ends with.
+    /// The process's exit status.
     pub fn exit_status(&self) -> u8 {
         match self {
             CliError::NoSuchKey(_) => EXIT_NOT_FOUND,
@@ -199,7 +199,7 @@ impl CliError {
     }
 }
 
-/// Errors for which the commands have a message of their own have a variant of their own.
+/// Gives a client error its own variant where the commands have a better message for it.
 impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         match error {
@@ -212,7 +212,7 @@ impl From<ClientError> for CliError {
     }
 }
 
-/// What to do, if the client's own message leaves that open.
+/// The remedy to append, if the client's own message has none.
 fn advice(error: &ClientError) -> String {
     match error {
         _ if esker_rpc::auth::Denied::is_in(&error.to_string()) => String::new(),
@@ -235,7 +235,7 @@ fn last(reason: &Option<ClientError>) -> String {
 }
 
 fn bound(bound: &Text) -> String {
-    // As in the tables, because a user could not read every bound.
+    // Shown as in the tables, because some stored bounds are unreadable.
     format!("`{}`", bound.region_bound())
 }
 

@@ -43,7 +43,7 @@ pub struct ExportArguments {
     at: Option<Moment>,
     #[command(flatten)]
     pairs: PairArguments,
-    /// What separates the cells of CSV: ';', '|' or tab [default: ,]
+    /// The CSV delimiter: ';', '|' or tab [default: ,]
     #[arg(long, value_name = "CHARACTER", value_parser = delimiter)]
     delimiter: Option<u8>,
     /// Begins with a byte order mark, by which Excel recognises UTF-8
@@ -53,7 +53,8 @@ pub struct ExportArguments {
     cluster: ClusterArguments,
 }
 
-/// Whether a path names standard output. A file behind it must not be replaced: the shell may append to it.
+/// Whether a path names standard output. A file that it is redirected to must not be replaced,
+/// because the shell may be appending to it.
 fn is_standard_output(path: &Path) -> bool {
     ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"].iter().any(|name| path == Path::new(name))
 }
@@ -151,7 +152,7 @@ impl ExportArguments {
         }
         let (is_terminal, is_closed) = (stream.is_terminal(), Arc::new(AtomicBool::new(false)));
         let export = text::export(client, Pipe { stream, is_closed: is_closed.clone() }, options);
-        // A line of progress would come between the pairs.
+        // No progress is drawn on the terminal that shows the pairs, because the lines would mix.
         let exported = if is_terminal {
             export.await
         } else {
@@ -163,7 +164,7 @@ impl ExportArguments {
         Ok(exported?)
     }
 
-    /// Standard output has only the pairs, unless they went to a file.
+    /// Prints the summary. It goes to standard output only if the pairs went to a file.
     fn report(&self, exported: &Exported, has_file: bool) -> Result<(), CliError> {
         if self.cluster.json {
             let mut json = serde_json::json!(exported);
@@ -205,7 +206,7 @@ impl ExportArguments {
     }
 }
 
-/// An output that notes when its reader has gone away, as `head` does.
+/// A writer that records when its reader has closed the pipe, as `head` does.
 struct Pipe<W> {
     stream: W,
     is_closed: Arc<AtomicBool>,

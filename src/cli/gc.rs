@@ -68,12 +68,12 @@ struct GcView {
     locks: ResolvedView,
 }
 
-/// Where collection stands. A point that was never moved is 0.
+/// The state of garbage collection. A point that was never moved is 0.
 #[derive(Debug, Serialize)]
 struct StateView {
     safe_point: u64,
     safe_point_text: String,
-    /// It is ahead while a collection resolves locks, and after one that failed to.
+    /// Ahead of the safe point while a collection resolves locks, and after one that failed to.
     txn_safe_point: u64,
     txn_safe_point_text: String,
     barriers: Vec<BarrierView>,
@@ -158,7 +158,8 @@ impl GcArguments {
                        how much of it to keep";
             return Err(CliError::Usage(why.to_owned()));
         };
-        // A point that is passed already removes nothing, and one in the future has an error of its own.
+        // The guard applies to neither a past point, which removes nothing, nor a future one, which
+        // has its own error.
         let is_news = status.safe_point < asked && asked <= now;
         match status.life_time {
             Some(time) if is_news && asked > before(time) && !self.force => {
@@ -176,7 +177,8 @@ impl GcArguments {
         let client = TxnClient::new(self.cluster.kv().await?);
         let now = client.timestamp().await;
         if self.show {
-            // A monitor gets no timestamps. Here one only says how long ago the points are.
+            // The role monitor may not draw timestamps. The local clock is good enough here,
+            // because it only gives ages.
             let now = now.unwrap_or_else(|_| {
                 let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
                 Timestamp::new(since.as_millis() as u64, 0)

@@ -28,8 +28,8 @@ const TIKV_HEADING: &str = "From TiKV";
 /// Writes pairs from JSON Lines, CSV or a TiKV cluster
 ///
 /// A row has a `key`, a `value`, and for a raw key optionally a `ttl` or an `expires_at`. All input
-/// is checked and sorted first, so a malformed row writes nothing. Of rows with the same key the
-/// last one wins, and it replaces what the cluster has.
+/// is checked and sorted first, so a malformed row means that nothing is written. If several rows
+/// have the same key, the last one wins. It replaces the value in the cluster.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  esker import users.csv\n  esker import --txn --key-column id --value-column name users.csv\n  \
@@ -66,7 +66,7 @@ pub struct ImportArguments {
     /// Only checks the input and counts its pairs, without a cluster
     #[arg(long)]
     dry_run: bool,
-    /// What separates the cells, such as ';' or tab [default: found from the file]
+    /// The delimiter, such as ';' or tab [default: detected from the file]
     #[arg(long, value_name = "CHARACTER", value_parser = delimiter, help_heading = CSV_HEADING)]
     delimiter: Option<u8>,
     /// The file has a header, whatever its names
@@ -108,7 +108,7 @@ struct TikvArguments {
     tikv_key: Option<PathBuf>,
 }
 
-/// Which keys an import or export is about, and their form in a file.
+/// The keys that an import or export covers, and their form in a file.
 #[derive(Debug, Args)]
 pub(super) struct PairArguments {
     /// The keys are transactional, not raw
@@ -117,19 +117,20 @@ pub(super) struct PairArguments {
     /// The keys are those of this keyspace
     #[arg(long, value_name = "NAME")]
     pub keyspace: Option<String>,
-    /// The file's format [default: found from the file]
+    /// The file's format [default: detected from the file]
     #[arg(long, value_parser = choice::<FormatName>())]
     format: Option<FormatName>,
-    /// How keys and values are written; a field's name, such as value_hex, comes first [default: text]
+    /// How keys and values are written; a field name such as value_hex overrides this [default:
+    /// text]
     #[arg(long, value_parser = choice::<EncodingName>())]
     encoding: Option<EncodingName>,
-    /// The same for keys only
+    /// Like --encoding, for keys only
     #[arg(long, value_name = "ENCODING", hide_possible_values = true, value_parser = choice::<EncodingName>())]
     key_encoding: Option<EncodingName>,
-    /// The same for values only
+    /// Like --encoding, for values only
     #[arg(long, value_name = "ENCODING", hide_possible_values = true, value_parser = choice::<EncodingName>())]
     value_encoding: Option<EncodingName>,
-    /// The most bytes of keys and values a second, such as 50MiB
+    /// The most bytes of keys and values per second, such as 50MiB
     #[arg(long, value_name = "SIZE", default_value = "off", value_parser = progress::rate_limit)]
     pub rate_limit: RateLimit,
 }
@@ -264,7 +265,7 @@ impl ImportArguments {
 }
 
 impl TikvArguments {
-    /// The source is another cluster, and is never shown the target's certificate.
+    /// Connects to the source cluster, which is never shown the target's certificate.
     async fn connect(&self) -> Result<PlacementClient, CliError> {
         let dialer = match (&self.tikv_ca, &self.tikv_cert, &self.tikv_key) {
             (Some(ca), Some(cert), Some(key)) => {
@@ -287,7 +288,7 @@ impl TikvArguments {
     }
 }
 
-/// The note about a range without pairs, which may have some of the other kind.
+/// The note for an empty range, which may still hold keys of the other kind.
 pub(super) fn nothing_found(is_txn: bool) -> &'static str {
     if is_txn {
         "there are no transactional keys in the range; without --txn, raw keys are read"

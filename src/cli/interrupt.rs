@@ -3,8 +3,8 @@
 use esker_node::Error;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// A request to end this process. It listens from the moment when it is made, so that a signal
-/// kills the process at no stage of a start.
+/// A request to end this process. It listens from its creation on, so a signal during the start
+/// also leads to a clean stop.
 pub struct Interrupt {
     interrupt: Signal,
     terminate: Signal,

@@ -15,7 +15,7 @@ use serde::{Serialize, Serializer};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Text(pub Bytes);
 
-/// Why a text does not stand for bytes.
+/// Why a text cannot be decoded to bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     #[error("`\\x{0}` is not an escape: two hexadecimal digits follow `\\x`, as in \\x7F")]
@@ -67,8 +67,8 @@ impl fmt::Display for Text {
 }
 
 impl Text {
-    /// The text in a table. A space at an end of a cell could not be seen, and two spaces separate
-    /// columns, so such spaces are escaped.
+    /// The text for a table cell. Spaces at its ends would be invisible, and two in a row would
+    /// look like a column gap, so those are escaped.
     pub fn cell(&self) -> String {
         let text = self.to_string();
         let mut cell = String::with_capacity(text.len());
@@ -91,24 +91,24 @@ impl Text {
     pub fn bound(&self) -> String {
         match &self.0[..] {
             b"" => "\"\"".to_owned(),
-            // The bound above all keys is longer than any key, and a user could not read it.
+            // The bound above all keys is too long to read, so it gets a name.
             top if *top == KEYS_TOP => "(top)".to_owned(),
-            // Keys that look like these two texts.
+            // Real keys that look like these two markers are escaped.
             b"\"\"" => "\\x22\\x22".to_owned(),
             b"(top)" => "\\x28top)".to_owned(),
             _ => self.cell(),
         }
     }
 
-    /// A bound of a region in a table. One in the stored form of transactions is shown as the key that
-    /// commands take with `--txn`, and marked.
+    /// A region's bound for a table. A transactional key is decoded to the form that commands take
+    /// with `--txn`, and marked.
     pub fn region_bound(&self) -> String {
-        // The bound above all keys has that form, too.
+        // The bound above all keys would decode too, so it is excluded.
         if let Some(key) = memcomparable::decode(&self.0).filter(|_| self.0[..] != KEYS_TOP[..]) {
             return format!("{} (txn)", Text(key.into()).bound());
         }
         let bound = self.bound();
-        // A raw key that looks like a marked one.
+        // A raw key that happens to end in the mark is escaped.
         match bound.strip_suffix(" (txn)") {
             Some(rest) => format!("{rest} \\x28txn)"),
             None => bound,

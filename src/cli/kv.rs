@@ -79,7 +79,7 @@ enum KvCommand {
         #[command(flatten)]
         ttl: TtlArgument,
     },
-    /// Stores a value if the key has the expected one; exit status 6 if it has not
+    /// Stores a value if the key has the expected one; otherwise the exit status is 6
     #[command(
         after_help = "Examples:\n  esker kv cas owner alice --absent\n  esker kv cas owner bob --expect alice --ttl 30s",
         group = ArgGroup::new("expected").args(["expect", "expect_file", "absent"]).required(true)
@@ -118,7 +118,8 @@ enum KvCommand {
     },
     /// Removes all raw keys of a range
     ///
-    /// A range that holds transactional keys is refused. Regions are cleared one after another, so a command that fails may have removed a part.
+    /// A range that holds transactional keys is refused. Regions are cleared one after another, so
+    /// a command that fails may have removed some of the keys.
     #[command(
         after_help = "Examples:\n  esker kv delete-range --prefix session/\n  esker kv delete-range --from a --to m"
     )]
@@ -172,7 +173,7 @@ pub(super) struct KeyArguments {
 }
 
 impl KeyArguments {
-    /// The start and the end of the keys that all options admit. An empty end is none.
+    /// The start and the end of the range that satisfies all options. An empty end means unbounded.
     pub(super) fn bounds(&self) -> Result<(Bytes, Bytes), CliError> {
         let prefix = self.prefix.clone().unwrap_or_default().0;
         let ends = [self.to.0.clone(), prefix_end(&prefix)];
@@ -184,7 +185,7 @@ impl KeyArguments {
         Ok((from, to))
     }
 
-    /// A flag of `delete-range` that stands where a key should, as after a shell variable that is not set.
+    /// A flag of `delete-range` that was parsed as a key, as happens after an unset shell variable.
     fn taken_flag(&self) -> Option<String> {
         let command = ClusterArguments::augment_args(Self::augment_args(Command::new("")));
         let flags = command.get_arguments().filter_map(Arg::get_long).chain(["unbounded", "help"]);
@@ -223,7 +224,7 @@ impl RangeArguments {
     }
 }
 
-/// A key under which something can be stored.
+/// Parses a key, and checks that its length can be stored.
 pub(super) fn stored_key(typed: &str) -> Result<Text, String> {
     let key: Text = typed.parse().map_err(|error: TextError| error.to_string())?;
     match key.0.len() {
@@ -292,7 +293,7 @@ impl KvArguments {
             }
             KvCommand::DeleteRange { keys, unbounded } => {
                 let (from, to) = keys.bounds()?;
-                // A shell variable that is not set must not cost all keys.
+                // An unset shell variable must not delete all keys.
                 if (from.is_empty() || to.is_empty()) && !unbounded {
                     let why = "the range has no start or no end: give --prefix, or --from and --to, \
                                or add --unbounded";
@@ -310,7 +311,7 @@ impl KvArguments {
             KvCommand::Scan { keys, limit, reverse } => {
                 let (from, to) = keys.bounds()?;
                 let kv = cluster.kv().await?;
-                // No memory holds more pairs than that.
+                // The cap is harmless, because more pairs would not fit in memory.
                 let limit = limit.min(u64::from(u32::MAX - 1)) as u32;
                 let pairs = if reverse {
                     kv.scan_reverse(to, from, limit + 1).await?
@@ -348,7 +349,7 @@ async fn compare_and_swap(
     Err(CliError::NotSwapped { key, found })
 }
 
-/// Prints up to `limit` pairs. One pair more says where to go on.
+/// Prints up to `limit` pairs. If there is one more, a note says how to continue from it.
 pub(super) fn print_pairs(
     pairs: Vec<(Bytes, Bytes)>,
     limit: u32,

@@ -73,7 +73,8 @@ pub fn timestamp(typed: &str) -> Result<Timestamp, String> {
     let number = number.ok_or(
         "write a timestamp as one number, such as the first that `esker placement tso` prints",
     )?;
-    // As timestamps these numbers lie on the first day of 1970, when no key had a value.
+    // Such a number is probably a Unix time. As a timestamp it would lie on the first day of 1970,
+    // before any data.
     let (unit, ms) = match number.ilog10() + 1 {
         10 => ("seconds", number * 1_000),
         13 => ("milliseconds", number),
@@ -89,7 +90,7 @@ pub fn timestamp(typed: &str) -> Result<Timestamp, String> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moment {
     At(Timestamp),
-    /// So long before now, by placement's clock.
+    /// This long before now, by placement's clock.
     Ago(Duration),
 }
 

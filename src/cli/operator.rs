@@ -117,7 +117,7 @@ impl OperatorArguments {
     }
 }
 
-/// The operator of a region that runs, or the last one.
+/// A region's running operator, or else its last one.
 async fn last_of(admin: &AdminClient, region: RegionId) -> Result<OperatorView, CliError> {
     let mut found = admin.placement().operators(Some(region), 0).await?.operators;
     match found.pop() {

@@ -41,17 +41,17 @@ pub fn table(headers: &[(&str, Align)], rows: impl IntoIterator<Item = Vec<Strin
     table.trim_fmt()
 }
 
-/// A message on one line, also if its parts contain ends of lines.
+/// A message on one line, even if its parts contain line breaks.
 pub fn one_line(message: impl Display) -> String {
     Inert(&message.to_string().lines().map(str::trim).collect::<Vec<_>>().join(" ")).to_string()
 }
 
-/// The lines of a text, none of which can act on a terminal.
+/// A text with its control characters escaped, except for the line breaks.
 fn inert_lines(text: &str) -> String {
     text.split('\n').map(|line| format!("{}\n", Inert(line))).collect()
 }
 
-/// Writes `text` and the end of a line.
+/// Writes `text` and a newline.
 pub fn print(text: &str) -> Result<(), CliError> {
     print_bytes(inert_lines(text).as_bytes())
 }
@@ -62,13 +62,13 @@ pub fn print_bytes(bytes: &[u8]) -> Result<(), CliError> {
     out.write_all(bytes).and_then(|()| out.flush()).map_err(CliError::Output)
 }
 
-/// Writes a note for the user to standard error. The result is printed, whether anybody reads the
-/// note or not.
+/// Writes a note for the user to standard error. A failure is ignored, so that the result is still
+/// printed.
 pub fn note(text: &str) {
     let _ = std::io::stderr().write_all(inert_lines(text).as_bytes());
 }
 
-/// A line on standard error that says how far something is. Nothing is drawn if that is no terminal.
+/// A progress line on standard error. It is drawn only on a terminal.
 pub fn progress() -> ProgressBar {
     let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
     if let Ok(style) = ProgressStyle::with_template("[{elapsed}] {msg}") {
@@ -77,8 +77,8 @@ pub fn progress() -> ProgressBar {
     bar
 }
 
-/// Waits for a change. A user at a terminal sees meanwhile what `status` returns. `None`: that
-/// cannot be learnt now.
+/// Waits for a change, and meanwhile shows the result of `status` on a terminal. `status` returns
+/// `None` if the progress is unknown at the moment.
 pub async fn watch<T>(
     change: impl Future<Output = T>,
     status: impl AsyncFn() -> Option<String>,

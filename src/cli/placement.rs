@@ -58,7 +58,7 @@ fn name(typed: &str) -> Result<String, std::convert::Infallible> {
     Ok(typed.trim().to_owned())
 }
 
-/// The member that goes on alone, or would.
+/// The member that continues alone, or would in a dry run.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct SurvivorView {
     done: bool,
@@ -110,7 +110,7 @@ impl PlacementArguments {
             PlacementCommand::TransferLeader(change) => {
                 change.execute(&self.cluster.admin().await?, self.cluster.json).await
             }
-            // There is no leader to connect to.
+            // A recovery does not connect as a client does, because there is no leader.
             PlacementCommand::Recover { lost, yes } => recover(&self.cluster, &lost, yes).await,
             PlacementCommand::Tso => {
                 let admin = self.cluster.admin().await?;

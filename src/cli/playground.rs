@@ -21,7 +21,7 @@ pub struct PlaygroundOptions {
     pub data_dir: Option<PathBuf>,
     pub port: u16,
     pub config: Option<PathBuf>,
-    /// Settings by name, which win over those of the file.
+    /// Settings from flags, which override those of the file.
     pub set: Vec<(String, String)>,
 }
 

@@ -30,7 +30,7 @@ pub struct NodeOptions {
     pub roles: Option<Roles>,
     pub labels: Vec<(String, String)>,
     pub config: Option<PathBuf>,
-    /// Settings by name, which win over those of the file.
+    /// Settings from flags, which override those of the file.
     pub set: Vec<(String, String)>,
     /// The store at this address has permanently lost its data, and this store takes its place.
     pub replace: bool,
@@ -79,7 +79,7 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
     })
 }
 
-/// The settings of a file, and over them those that were given by name.
+/// Reads the settings of a file, and applies those from flags on top.
 pub fn read_settings(file: Option<&Path>, set: &[(String, String)]) -> Result<NodeSettings, Error> {
     let mut settings = file.map(NodeSettings::read).transpose()?.unwrap_or_default();
     for (name, value) in set {
@@ -97,8 +97,8 @@ async fn wait_for_free_space(directory: &Path) {
     }
 }
 
-/// Starts the node. If its disk is too full for that, waits for free space: whatever starts a node
-/// again when it ends would do so for nothing.
+/// Starts the node. If its disk is too full, waits for free space instead of exiting, because a
+/// supervisor would only restart it in vain.
 async fn start(options: &NodeOptions, settings: &NodeSettings) -> Result<Node, Error> {
     const POLL_INTERVAL: Duration = Duration::from_secs(5);
     let mut waiting = Repeated::new();
@@ -130,8 +130,8 @@ async fn start(options: &NodeOptions, settings: &NodeSettings) -> Result<Node, E
 
 /// Runs `body` on a runtime of its own.
 pub fn block_on<T>(body: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-    /// How long the remaining background tasks may take at the end. None of them matters by then.
-    /// The look-up of a name may take minutes.
+    /// How long the runtime waits for background tasks at the end. None of them matters by then,
+    /// and a name lookup could take minutes.
     const BACKGROUND_GRACE: Duration = Duration::from_secs(1);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::runtime)?;
@@ -144,7 +144,7 @@ pub fn block_on<T>(body: impl Future<Output = Result<T, Error>>) -> Result<T, Er
 /// that embed a node, because the limit is one of the whole process.
 ///
 /// # Errors
-/// When even the raised limit is too small for so many nodes.
+/// When even the raised limit is too small for this many nodes.
 pub fn raise_descriptors(nodes: u64) -> Result<(), Error> {
     let Rlimit { current: before, maximum } = getrlimit(Resource::Nofile);
     let before = before.unwrap_or(MAX_DESCRIPTORS);

@@ -1,4 +1,4 @@
-//! What the long commands share: a line of progress on a terminal, the rate limit, and their errors.
+//! The parts that long-running commands share: a progress line, the rate limit, and their errors.
 
 use esker_backup::{Progress, RateLimit, Status};
 use esker_common::setting::parse_size;
@@ -11,7 +11,7 @@ use super::view::duration;
 /// Below this rate one batch would take minutes.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
-/// Waits for `work`. A terminal shows meanwhile its step, its rate and the time left.
+/// Waits for `work`, and meanwhile shows its step, its rate and the time left on a terminal.
 pub async fn show<T>(progress: &Progress, work: impl Future<Output = T>) -> T {
     watch(work, async || Some(line(&progress.status()))).await
 }
@@ -36,14 +36,14 @@ pub fn size(bytes: u64) -> String {
     BinaryBytes(bytes).to_string()
 }
 
-/// The value of `--rate-limit`: a size a second, or `off`.
+/// Parses the value of `--rate-limit`: a size per second, or `off`.
 pub fn rate_limit(typed: &str) -> Result<RateLimit, String> {
     if matches!(typed.trim().to_lowercase().as_str(), "off" | "none" | "unlimited" | "0") {
         return Ok(RateLimit::unlimited());
     }
     let rate = parse_size(typed).filter(|rate| *rate >= MIN_BYTES_PER_SECOND);
     rate.map(RateLimit::new)
-        .ok_or_else(|| "write a size a second from 64KiB, such as 200MiB, or `off`".to_owned())
+        .ok_or_else(|| "write a size per second from 64KiB, such as 200MiB, or `off`".to_owned())
 }
 
 impl From<esker_backup::Error> for CliError {

@@ -29,15 +29,15 @@ const MAX_PARTS: u32 = 128;
 /// How long a transfer of leadership may take: a few election timeouts.
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How long a merge may take: a little longer than placement goes on with it. The region's data may have
-/// to be copied first.
+/// How long a merge may take: a little longer than placement's own timeout. The region's data may
+/// have to be copied first.
 const MERGE_DEADLINE: Duration = Duration::from_secs(11 * 60);
 
 /// How long a split waits until the new regions have leaders, and how often it looks.
 const SPLIT_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the stores are asked which kind of keys lie around a named key.
+/// The timeout for asking the stores whether the keys around a given key are raw or transactional.
 const KEY_CHECK_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Shows and changes regions, the ranges of keys that are replicated together
@@ -214,7 +214,7 @@ impl RegionArguments {
     }
 }
 
-/// A key as the bounds of regions are compared with it.
+/// A key in its stored form, in which it is compared with the bounds of regions.
 fn stored(key: Text, txn: bool) -> Text {
     if txn { Text(memcomparable::encode(&key.0)) } else { key }
 }
@@ -251,8 +251,8 @@ async fn split(
     Ok(futures_util::future::join_all(views).await)
 }
 
-/// A part of a region that was split just now. Placement hears soon who leads it. Its leader has yet to hear how far the
-/// other replicas are, and so they are not shown as pending.
+/// The view of a region that a split has just created, once placement knows its leader. The leader
+/// does not know the other replicas' progress yet, so they are not shown as pending.
 async fn with_leader(admin: &AdminClient, part: Region) -> RegionView {
     let found = async {
         loop {
@@ -278,7 +278,8 @@ pub(super) async fn check_key_kind<T, F: Future<Output = Result<T, ClientError>>
         Err(error) if error.kind() == ErrorKind::InvalidInput => {
             Err(CliError::Usage(format!("{error}, with --txn")))
         }
-        // The commands also serve callers who may read no keys, and regions that have no leader.
+        // Other errors are ignored, because the commands must also work for callers who may not
+        // read keys, and on regions without a leader.
         _ => Ok(()),
     }
 }

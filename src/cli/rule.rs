@@ -110,7 +110,7 @@ struct SetArguments {
     location: Vec<String>,
 }
 
-/// Some replicas of a region that are alike.
+/// A group of a region's replicas with the same role and conditions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Replicas {
     count: u32,
@@ -138,7 +138,7 @@ impl FromStr for Replicas {
     }
 }
 
-/// What a store must be like.
+/// The conditions on a store's labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Conditions(Vec<Constraint>);
 

@@ -56,7 +56,7 @@ enum SchedulerCommand {
 struct SchedulerView {
     name: String,
     paused: bool,
-    /// Milliseconds until it goes on by itself.
+    /// Milliseconds until it resumes by itself.
     paused_for_ms: Option<u64>,
     purpose: String,
 }

@@ -1,4 +1,4 @@
-//! `esker status`: prints the verdict that a node gives, which is the console's.
+//! `esker status`: prints a node's verdict on the cluster, which is the one that the console shows.
 
 use std::time::Duration;
 
@@ -18,9 +18,9 @@ use super::output::{Align, print, print_json, table};
 /// How long a node may take: it may wait for a leader that is frozen, and then ask the members.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Says whether the cluster is healthy, what is wrong, and how to mend it
+/// Says whether the cluster is healthy, what is wrong, and how to fix it
 ///
-/// Any node responds, also without a quorum. The exit status is 0 for a healthy cluster, 4 for a
+/// Any node can respond, even without a quorum. The exit status is 0 for a healthy cluster, 4 for a
 /// degraded one, 5 for an unavailable one, and 1 if no node responds.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker status --placement 10.0.0.1:2379")]
@@ -47,7 +47,8 @@ impl StatusArguments {
     }
 }
 
-/// The status, and the node that gave it. That of a node that reaches the leader is preferred.
+/// Fetches the status, and returns it with the address of the node that gave it. A node that
+/// reaches the leader is preferred.
 pub async fn fetch(cluster: &ClusterArguments) -> Result<(String, Status), CliError> {
     let dialer = cluster.dialer()?;
     let requests = cluster.placement.iter().map(|address| fetch_from(&dialer, address.to_string()));
@@ -68,7 +69,7 @@ pub async fn fetch(cluster: &ClusterArguments) -> Result<(String, Status), CliEr
     partial.ok_or_else(|| failure.unwrap_or(CliError::NoNode(reasons)))
 }
 
-/// The inner error is that of a server that responds, but gives no status.
+/// Fetches one node's status. The inner error means that the node responded, but gave no status.
 async fn fetch_from(
     dialer: &Dialer,
     address: String,
@@ -128,7 +129,7 @@ fn render(status: &Status, address: &str, certs_flag: Option<&str>) -> String {
             format!("\nconsole  http://{address}/")
         };
     }
-    // A node escapes what it sends, but the terminal is not to depend on that.
+    // A node escapes what it sends, but the terminal's safety must not depend on that.
     text.replace(|it: char| it.is_control() && it != '\n', "\u{FFFD}")
 }
 

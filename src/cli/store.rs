@@ -26,7 +26,7 @@ use super::view::{DEFAULT_WEIGHT, StoreView, labels_text, store_table};
 /// The weights that a store can have, in hundredths.
 const MIN_WEIGHT: u32 = 0;
 const MAX_WEIGHT: u32 = 10_000;
-/// The most replicas that may be copied to a store or from it at the same time, and the most MiB in a second.
+/// The most concurrent replica copies to or from a store, and the highest rate in MiB/s.
 const MAX_CONCURRENT_COPIES: u32 = 1_024;
 const MAX_COPY_MIB_PER_SECOND: u32 = 1 << 20;
 
@@ -195,12 +195,12 @@ enum StoreCommand {
     },
 }
 
-/// Options of which a command needs one at least.
+/// A group of options of which a command needs at least one.
 fn any_of<const N: usize>(options: [&'static str; N]) -> ArgGroup {
     ArgGroup::new("any").args(options).required(true).multiple(true)
 }
 
-/// A label to be set. One without a value is taken away.
+/// A label to set. An empty value removes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Label {
     key: String,
@@ -253,7 +253,7 @@ impl StoreArguments {
                 id
             }
             StoreCommand::Limit { id, incoming, outgoing, incoming_mib, outgoing_mib, .. } => {
-                // Zero stands for the limit of all others.
+                // Zero means that the cluster-wide limit applies.
                 let bytes = |mib: Option<u32>| u64::from(mib.unwrap_or(0)) << 20;
                 let limits = CopyLimits {
                     incoming: incoming.unwrap_or(0),
@@ -314,7 +314,7 @@ fn text(store: &StoreView) -> String {
     let StoreView { id, regions, leaders, .. } = store;
     let mut lines = vec![
         format!("store:     {id}"),
-        // A store may say anything of itself.
+        // A store reports its own address, which may be any text, so it is escaped.
         format!("address:   {}", Printable(store.address.as_bytes())),
         format!("state:     {}", store.state()),
         format!("replicas:  {regions}, of which {leaders} lead"),

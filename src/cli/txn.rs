@@ -20,7 +20,7 @@ use super::number::{Moment, moment};
 use super::output::{note, print, print_json};
 use super::value::{PrintArguments, ValueArguments};
 
-/// The age at which a stale read reads by default, and at which every replica usually serves it.
+/// How far back a stale read reads by default. Every replica can usually serve a read of that age.
 const DEFAULT_STALENESS: Duration = Duration::from_secs(5);
 
 /// Reads and writes keys in transactions, and shows their locks and versions
@@ -53,7 +53,8 @@ enum TxnCommand {
     },
     /// Stores a value under a key, and prints the timestamp of the commit
     ///
-    /// Writers of one key take turns. If one keeps it for 10 s, the command fails and writes nothing.
+    /// Writers of one key take turns. If another holds the key for 10 s, the command fails and
+    /// writes nothing.
     #[command(after_help = "Example:\n  esker txn put balance/alice 100")]
     Put {
         /// The key
@@ -145,7 +146,7 @@ struct Committed {
 
 impl TxnArguments {
     pub async fn execute(self) -> Result<(), CliError> {
-        // A value is checked before the cluster is looked for.
+        // The value is validated before the command connects to the cluster.
         let value = match &self.command {
             TxnCommand::Put { value, .. } => value.read()?,
             _ => Bytes::new(),
@@ -190,7 +191,7 @@ impl TxnCommand {
 
 async fn show(client: &TxnClient, key: Text, json: bool) -> Result<(), CliError> {
     let history = client.history(key.0.clone()).await?;
-    // A raw key may have the rollback of a transaction that it was refused to.
+    // A raw key may have a rollback record, left by a transaction that was refused on it.
     if history.lock.is_none() && history.versions.iter().all(|version| version.value.is_none()) {
         if client.kv().get(key.0.clone()).await?.is_some() {
             return Err(CliError::RawKey(key));

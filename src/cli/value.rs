@@ -25,7 +25,7 @@ pub struct ValueArguments {
     /// Takes the value from this file, byte for byte; `-` is standard input
     #[arg(long, value_name = "FILE", conflicts_with = "value")]
     file: Option<PathBuf>,
-    /// Takes values exactly as they are typed: a backslash is no escape
+    /// Takes values exactly as they are typed, without backslash escapes
     #[arg(long)]
     raw: bool,
 }

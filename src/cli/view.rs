@@ -27,7 +27,7 @@ pub struct RegionView {
     pub pending: Vec<u64>,
     /// Stores whose replica the leader has not heard from.
     pub down: Vec<u64>,
-    /// How many replicas the region is to have, if an operator has chosen that.
+    /// The number of replicas that an operator has chosen for the region, if any.
     pub chosen_replicas: Option<ChosenView>,
 }
 
@@ -154,8 +154,8 @@ pub fn epoch(epoch: EpochView) -> String {
     format!("{}.{}", epoch.version, epoch.conf_ver)
 }
 
-/// The stores of the peers. Each that is not a plain, live voter is marked. Behind them is how many
-/// replicas there are to be, if an operator has chosen that.
+/// The stores of a region's peers, with a mark on each that is not a plain, live voter. The number
+/// of replicas that an operator has chosen follows, if there is one.
 fn stores(region: &RegionView) -> String {
     let name = |peer: &PeerView| {
         let role = (peer.role != "voter").then_some(peer.role);
@@ -183,38 +183,39 @@ pub struct StoreView {
     pub state: &'static str,
     /// Whether the store has been heard from, independent of what an operator wants.
     pub liveness: &'static str,
-    /// Those that count, and those of them that were set by command. An empty value takes a label away.
+    /// The effective labels, and the overrides that a command has set. An override with an empty
+    /// value removes a label.
     pub labels: Vec<LabelView>,
     pub set_labels: Vec<LabelView>,
     pub version: String,
-    /// None for a store of release 0.1.0, which reports none.
+    /// `None` if the store has reported no commit.
     pub commit: Option<String>,
-    /// Replicas on this store, those of them that lead their region, and the bytes of all (approximate).
+    /// The replicas on this store, how many of them lead their region, and their approximate size.
     pub regions: u64,
     pub leaders: u64,
     pub bytes: u64,
-    /// How many regions the store leads beside a usual one, and how much data it has beside one with a disk of
-    /// the same size. In hundredths.
+    /// The store's share of leaders and of data, in percent of a default store's with a disk of the
+    /// same size.
     pub leader_weight: u32,
     pub data_weight: u32,
-    /// What may be copied to this store and from it. None: as for all others.
+    /// The limits on copies to and from this store. `None` if the cluster-wide limits apply.
     pub limits: Option<LimitsView>,
-    /// The store that gets what this one has when it is drained.
+    /// The store that receives this one's replicas when it is drained.
     pub successor: Option<u64>,
-    /// Of a draining store: a region whose replica can go nowhere.
+    /// For a draining store: a region whose replica no other store can take.
     pub stranded_region: Option<u64>,
     /// Milliseconds since the store's last heartbeat. None if placement's leader has not had one.
     pub heartbeat_age_ms: Option<u64>,
-    /// For how many milliseconds the store has been silent, also if it sent no heartbeat since
-    /// placement's leader began to lead.
+    /// How many milliseconds the store has been silent, even if placement's current leader has had
+    /// no heartbeat from it.
     pub silent_ms: u64,
     /// The corruption that the store found.
     pub damaged: Option<String>,
     /// Whether the store takes no more data, because its disk is full.
     pub disk_full: bool,
-    /// Whether placement has found the store to be slow, so that it leads nothing.
+    /// Whether placement has found the store to be slow, and so evicts its leaders.
     pub slow: bool,
-    /// Whether a user wants the store to lead nothing.
+    /// Whether a user has evicted the store's leaders.
     pub leads_nothing: bool,
 }
 
@@ -227,16 +228,16 @@ pub struct LabelView {
 /// The state of a store that has left the cluster.
 const TOMBSTONE: &str = "tombstone";
 
-/// The weight of a store for which nothing else was decided, in hundredths.
+/// The default store weight, in hundredths.
 pub const DEFAULT_WEIGHT: u32 = 100;
 
-/// What may be copied to a store and from it. Zero: as for all others.
+/// The limits on copies to and from a store. Zero means that the cluster-wide limit applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LimitsView {
-    /// Replicas at the same time.
+    /// Concurrent replica copies.
     pub incoming: u32,
     pub outgoing: u32,
-    /// In a second, on average.
+    /// The average MiB per second.
     pub incoming_mib: u64,
     pub outgoing_mib: u64,
 }
@@ -343,7 +344,7 @@ impl StoreView {
 
     pub fn heartbeat(&self) -> String {
         match self.heartbeat_age_ms {
-            // Nobody waits for one.
+            // A tombstone sends no heartbeats.
             _ if self.is_tombstone() => "-".to_owned(),
             Some(age) => format!("{} ago", duration(age)),
             None => format!("none for {}", duration(self.silent_ms)),
@@ -355,7 +356,7 @@ impl StoreView {
 pub fn labels_text(labels: &[LabelView]) -> String {
     let labels: Vec<_> =
         labels.iter().map(|label| format!("{}={}", label.key, label.value)).collect();
-    // They may be any text.
+    // Labels may be any text, so they are escaped.
     Printable(labels.join(",").as_bytes()).to_string()
 }
 
@@ -426,12 +427,12 @@ pub struct MemberView {
     pub leader: bool,
     /// Whether it is a learner. JSON calls that `stands_by`.
     pub stands_by: bool,
-    /// What the member is doing, as it reports itself: `up`, `waiting` to be let in, or `silent`.
+    /// The member's own report of its state: `up`, `waiting` to be admitted, or `silent`.
     pub state: &'static str,
 }
 
 impl MemberView {
-    /// What it is in its group.
+    /// The member's role in its group.
     pub fn role(&self) -> &'static str {
         match (self.leader, self.stands_by) {
             (true, _) => "leader",

@@ -28,7 +28,7 @@ const CLOSE_TIME: Duration = Duration::from_millis(20);
 /// How long the command may take to end after a signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The least `--buffer`.
+/// The smallest `--buffer`.
 const MIN_BUFFER_BYTES: usize = 1 << 20;
 
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
@@ -73,7 +73,7 @@ pub struct WatchArguments {
     /// [default: 64MiB]
     #[arg(long, value_name = "SIZE", conflicts_with = "raw", value_parser = buffer_bytes)]
     buffer: Option<usize>,
-    /// Ends after so many changes; a transaction is printed whole
+    /// Ends after this many changes; a transaction is printed whole
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = whole(1, u64::MAX))]
     limit: Option<u64>,
     #[command(flatten)]
@@ -96,7 +96,8 @@ impl WatchArguments {
         tokio::spawn(async move {
             interrupt.recv().await;
             let _ = stop.send(());
-            // The command is still there if it is blocked on a pipe that nobody reads.
+            // If the command is still running after this time, it is blocked on a pipe that nobody
+            // reads.
             tokio::time::sleep(STOP_TIMEOUT).await;
             std::process::exit(0);
         });
@@ -105,7 +106,8 @@ impl WatchArguments {
             ended = self.print_events(range, &mut out) => ended,
             _ = stopped => Ok(()),
         };
-        // The watch closes its sessions in the background. Otherwise they would last for some seconds.
+        // This lets the watch close its sessions in the background. Otherwise the stores would keep
+        // them for some seconds.
         tokio::time::sleep(CLOSE_TIME).await;
         ended.and(out.flush().map_err(CliError::Output))
     }

@@ -22,7 +22,7 @@ use esker_ycsb::{
     self, Database, GIVE_UP_AFTER, Length, Options, PhaseReport, Progress, RecordShape, Workload,
 };
 
-/// Operations of a run for which neither a number nor a time is given.
+/// The operations of a run without `--operations` or `--seconds`.
 const DEFAULT_OPERATIONS: u64 = 100_000;
 
 /// The most clients. With more, the benchmark would measure its own queues.
@@ -34,7 +34,7 @@ const MAX_RECORDS: u64 = u64::MAX / 2;
 /// The longest run whose end the clock can represent.
 const MAX_SECONDS: u64 = u64::MAX / 4;
 
-/// The most bytes of a record, which is one write to a region, less the space for its key.
+/// The most bytes of a record: the largest write to a region, less the space for its key.
 const MAX_RECORD_BYTES: u64 = (8 << 20) - 128;
 
 /// The most bytes of the records in one request of the load phase. Each client has them in memory.
@@ -264,7 +264,7 @@ async fn measure<D: Database>(
         phases.push(watch("load", Some(options.records), &progress, phase).await);
         phases.iter().try_for_each(show)?;
     }
-    // Of a database that has gone away there is nothing more to measure.
+    // The run is skipped if the load ended early, because the database has gone away.
     if plan.runs && phases.iter().all(|phase| phase.cut_short.is_none()) {
         let operations = match options.length {
             Length::Operations(operations) => Some(operations),

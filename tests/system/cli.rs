@@ -274,8 +274,7 @@ async fn schedulers_are_paused_settings_are_changed_and_a_store_leads_nothing_on
     let five = run(&five).await;
     let set: Value = serde_json::from_str(&five.output).expect("it is JSON");
     assert_eq!(set[0]["value"], 5, "{five:?}");
-    let warning =
-        "warning: regions cannot have so many replicas yet: 2 more stores are needed for 5 voters";
+    let warning = "warning: regions cannot have that many replicas yet: 2 more stores are needed for 5 voters";
     assert!(five.errors.starts_with(warning), "{five:?}");
     shell.text(&["config", "set", "max-replicas", "default"]).await;
     let set = shell.json(&["config", "set", "region-cooldown-ms", "5000"]).await;

@@ -26,7 +26,7 @@ pub trait View: Serialize {
 #[derive(Debug, Serialize)]
 struct Moment {
     timestamp: u64,
-    /// For programs that read numbers as floats.
+    /// The timestamp as text, for programs that would round it to a float.
     timestamp_text: String,
     time: String,
 }

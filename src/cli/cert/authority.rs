@@ -23,10 +23,11 @@ use crate::cli::error::CliError;
 const CA_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
 const LIFETIME: Duration = Duration::from_secs(1_825 * 86_400);
 
-/// A certificate is valid from so long ago, for machines whose clocks are behind.
+/// A certificate's validity starts this long before it is issued, for machines whose clocks are
+/// behind.
 pub(super) const BACKDATING: Duration = Duration::from_secs(3_600);
 
-/// Whom a certificate is for.
+/// The holder of a certificate, with its rights.
 pub(super) struct Subject {
     pub stem: String,
     pub name: String,
@@ -54,7 +55,7 @@ pub(super) struct Issued {
     pub key: String,
 }
 
-/// A CA whose key is at hand.
+/// A CA whose private key is available.
 pub(super) struct Signer {
     pub certificate: Block,
     pub issuer: Issuer<'static, KeyPair>,
@@ -66,21 +67,21 @@ impl Signer {
     }
 }
 
-/// How the names of the CAs begin that are made here.
+/// The prefix of the names of the CAs that this command creates.
 pub(super) const CA_NAME: &str = "Esker CA";
 
-/// The CAs of a folder, which is locked meanwhile.
+/// The CAs of a folder. The folder is locked while this value exists.
 pub(super) struct Authority {
     pub folder: Folder,
     key_path: PathBuf,
     trusted: Vec<Block>,
-    /// Those whose keys are at hand.
+    /// The CAs whose private keys are available.
     pub signers: Vec<Signer>,
     _lock: File,
 }
 
 impl Authority {
-    /// Makes a CA. With `rotate` it goes in front of those that the folder has.
+    /// Creates a CA. With `rotate`, it is placed before the folder's existing CAs.
     pub fn create(
         folder: &Folder,
         key_path: &Path,
@@ -112,7 +113,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
         let certificate = params.self_signed(&key).map_err(cannot_sign)?.pem();
-        // The key comes first: an unwritable place for it must leave no CA that nobody can use.
+        // The key is written first, so that a failure cannot leave a CA without its key.
         folder::write(key_path, (key.serialize_pem() + &old_keys).as_bytes(), folder::PRIVATE)?;
         folder::write(&bundle, (certificate + &old_bundle).as_bytes(), folder::PUBLIC)
     }
@@ -164,12 +165,12 @@ impl Authority {
                  wrote with --ca-key",
                 self.key_path.display()
             ))),
-            // The order of another issuer's bundle says nothing.
+            // A bundle from another issuer has no meaningful order, so the first key signs.
             None => Ok(&self.signers[0]),
         }
     }
 
-    /// The trusted CAs whose keys are not at hand.
+    /// The trusted CAs whose private keys are not available.
     pub fn without_key(&self) -> impl Iterator<Item = &Block> {
         let has_key = |ca: &Block| self.signers.iter().any(|it| it.certificate.der == ca.der);
         self.trusted.iter().filter(move |ca| !has_key(ca))
@@ -270,7 +271,7 @@ fn parameters(common_name: &str) -> CertificateParams {
     params.distinguished_name.push(DnType::OrganizationName, "Esker");
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.not_before = OffsetDateTime::now_utc() - BACKDATING;
-    // Positive, and always of 32 digits.
+    // The serial number is positive, and always has 32 hexadecimal digits.
     let serial = (rand::random::<u128>() >> 2) | (1 << 126);
     params.serial_number = Some(serial.to_be_bytes().to_vec().into());
     params

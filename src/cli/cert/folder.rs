@@ -59,7 +59,7 @@ impl Folder {
         let entries = fs::read_dir(&self.0).map_err(|error| self.unreadable(&error))?;
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let stems = names.filter_map(|name| Some(name.strip_suffix(extension)?.to_owned()));
-        // Hidden files are those of editors and other systems.
+        // Hidden files belong to editors and other programs.
         let mut stems: Vec<_> = stems.filter(|stem| !stem.starts_with('.')).collect();
         stems.sort_unstable();
         Ok(stems)
@@ -121,23 +121,23 @@ pub(super) fn stem_of(name: &str) -> String {
     if name == NODE { NODE.to_owned() } else { format!("{CLIENT_PREFIX}{name}") }
 }
 
-/// Makes a folder that only its owner enters, unless it exists.
+/// Creates a folder that only its owner can enter, unless it exists.
 pub(super) fn create(path: &Path) -> Result<(), CliError> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
     created.map_err(|error| failure(format!("cannot make the folder {}: {error}", path.display())))
 }
 
-/// Writes a file durably and by a rename, so that a node that reloads it never sees a part. A file
-/// that is replaced keeps its owner and mode, so that the node can still read it.
+/// Writes a file durably and atomically, so that a node that reloads it never sees a partial file.
+/// A replaced file keeps its owner and mode, so that the node can still read it.
 pub(super) fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), CliError> {
     let folder = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     create(folder)?;
     let written = || {
-        // The error would name the temporary file.
+        // Only the error's kind is kept, because its text would name the temporary file.
         let mut file = NamedTempFile::new_in(folder).map_err(|it| io::Error::from(it.kind()))?;
         let old = fs::metadata(path).ok();
         if let Some(old) = &old {
-            // Only root may give a file away.
+            // This may fail, because only root can change a file's owner.
             let _ = fchown(file.as_file(), Some(old.uid()), Some(old.gid()));
         }
         let allowed = if mode == PRIVATE { 0o660 } else { 0o666 };

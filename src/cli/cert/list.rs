@@ -24,7 +24,7 @@ const EXPIRING: &str = "expires soon";
 pub(super) struct CertificateView {
     file: String,
     name: String,
-    /// `ca` for a CA, and `None` for a certificate that a node refuses for want of a role.
+    /// `ca` for a CA, and `None` for a certificate that a node refuses because it has no role.
     pub role: Option<&'static str>,
     hosts: Vec<String>,
     keyspace: Option<String>,
@@ -74,7 +74,7 @@ pub(super) fn all(folder: &Folder) -> Result<Vec<CertificateView>, CliError> {
     Ok(views.collect())
 }
 
-/// Every CA for the stem `ca`, and one certificate for any other.
+/// The rows of one file: one per CA for the stem `ca`, and a single one otherwise.
 pub(super) fn of(folder: &Folder, stem: &str) -> Result<Vec<CertificateView>, CliError> {
     let path = folder.certificate(stem);
     let chain = pem::certificates(&path)?;
@@ -103,7 +103,7 @@ pub(super) fn of(folder: &Folder, stem: &str) -> Result<Vec<CertificateView>, Cl
     Ok(vec![view])
 }
 
-/// Why a certificate that is within its dates is of no use.
+/// Why a certificate is unusable, apart from its dates.
 fn fault(
     folder: &Folder,
     stem: &str,

@@ -1,7 +1,7 @@
 //! The CA's record of the certificates that it has issued: `issued.pem`, oldest first.
 //!
-//! It tells which rights a name had, and which serial numbers, also where the files went elsewhere
-//! with `--out` or were replaced. Release 0.2.0 kept none, so the record may be incomplete.
+//! It keeps each name's rights and serial numbers, even after the files were replaced or written
+//! elsewhere with `--out`. Release 0.2.0 kept no record, so it may be incomplete.
 
 use std::collections::HashSet;
 

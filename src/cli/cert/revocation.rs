@@ -29,19 +29,19 @@ const MAX_SERIAL_DIGITS: usize = 40;
 struct RevocationView {
     /// Present if all certificates of a name are revoked.
     name: Option<String>,
-    /// The last of `serials`.
+    /// The newest of `serials`.
     serial: Option<String>,
-    /// Those that are known here, oldest first.
+    /// The serial numbers that this folder knows, oldest first.
     serials: Vec<String>,
     file: String,
-    /// `false` if all of it was revoked before.
+    /// `false` if everything was already revoked.
     changed: bool,
 }
 
 /// What a command revokes.
 struct Target<'a> {
     serials: Vec<BigUint>,
-    /// With the last generation of the name that has certificates.
+    /// The revoked name, with its latest generation that has certificates.
     holder: Option<Holder>,
     signers: Vec<&'a Signer>,
 }
@@ -116,7 +116,7 @@ pub(super) fn execute(
     )
 }
 
-/// Every CA whose key is at hand. Notes the others.
+/// Every CA whose private key is available. Prints a note about each of the others.
 fn all_signers(authority: &Authority) -> Vec<&Signer> {
     for ca in authority.without_key() {
         note(&format!(
@@ -127,7 +127,8 @@ fn all_signers(authority: &Authority) -> Vec<&Signer> {
     authority.signers.iter().collect()
 }
 
-/// What a word stands for: a name, the name in `client.WORD.crt` or `node.crt`, or else a file.
+/// Resolves the command's argument: as a name, as the name in `client.WORD.crt` or `node.crt`, or
+/// else as a file.
 fn find<'a>(authority: &'a Authority, named: &Path, force: bool) -> Result<Target<'a>, CliError> {
     let folder = &authority.folder;
     let word = named.to_string_lossy();
@@ -143,7 +144,7 @@ fn find<'a>(authority: &'a Authority, named: &Path, force: bool) -> Result<Targe
         if let Some(path) = files.find(|path| path.is_file()) {
             return of_file(authority, &path);
         }
-        // A misspelt name must not pass for a revocation.
+        // An unknown name is refused, so that a typo does not look like a successful revocation.
         if !force {
             return Err(failure(format!(
                 "`{word}` is neither a file nor a name that {} knows: see `esker cert list`, or add \
@@ -153,7 +154,8 @@ fn find<'a>(authority: &'a Authority, named: &Path, force: bool) -> Result<Targe
         }
     }
     let is_of_signer = |it: &Block| signer_of(authority, it).is_some();
-    // One of Esker's own CAs is in the bundle unless it was dropped. Another may be an intermediate.
+    // A CA that Esker created is in the bundle unless it was dropped. A foreign CA may be a trusted
+    // intermediate.
     let may_be_trusted = |it: &Block| {
         !it.certificate().issuer().to_string().contains(CA_NAME)
             || authority.without_key().any(|ca| pem::is_signed_by(it, ca))
@@ -171,7 +173,8 @@ fn find<'a>(authority: &'a Authority, named: &Path, force: bool) -> Result<Targe
     let unrecorded = if force { unrevoked_holder(authority, &name)?.generation } else { 0 };
     let serials = known.iter().filter(|it| is_of_signer(it));
     Ok(Target {
-        // Nodes of 0.2.0, and other programs, understand only these.
+        // The serial numbers are listed too, because 0.2.0 nodes and other programs do not
+        // understand a revoked name.
         serials: serials.map(|it| it.certificate().serial.clone()).collect(),
         holder: Some(Holder { name, generation: last.max(unrecorded) }),
         signers: all_signers(authority),
@@ -215,7 +218,7 @@ pub(super) fn unrevoked_holder(authority: &Authority, name: &str) -> Result<Hold
     found.ok_or_else(|| failure(format!("`{name}` was revoked too often: choose another name")))
 }
 
-/// A list with the entries of `old`, and more.
+/// Signs a list with the entries of `old`, plus `serials`.
 fn sign(signer: &Signer, old: &[Block], serials: &[&BigUint]) -> Result<String, CliError> {
     let now = OffsetDateTime::now_utc();
     let entry = |serial: &BigUint, revocation_time| RevokedCertParams {

@@ -164,7 +164,7 @@ fn voting(voters: u32) -> String {
     }
 }
 
-/// Waits for a change of the members, and shows what they are.
+/// Waits for a membership change, and meanwhile shows the members.
 async fn watch<T>(admin: &AdminClient, change: impl Future<Output = T>) -> T {
     let status = async || {
         let members = admin.members().await.ok()?;

@@ -21,7 +21,7 @@ struct ReplicaView {
     #[serde(flatten)]
     peer: PeerView,
     found: &'static str,
-    /// None of the following if the replica did not respond.
+    /// This field and the following ones are `None` if the replica did not respond.
     checksum: Option<String>,
     pairs: Option<u64>,
     bytes: Option<u64>,
@@ -32,7 +32,7 @@ const DIFFERS: &str = "differs";
 const DAMAGED: &str = "damaged";
 
 impl ReplicaView {
-    /// Nothing where the response names no peer.
+    /// `None` if the response names no peer.
     fn new(replica: wire::CheckedReplica) -> Option<ReplicaView> {
         let found = match replica.finding() {
             wire::Finding::Same => SAME,
@@ -84,7 +84,7 @@ impl CheckView {
         format!("region {} as of entry {}\n\n{rows}", self.region, self.index)
     }
 
-    /// Succeeds if all replicas are known to hold the same.
+    /// Succeeds if all replicas are known to hold the same data.
     pub fn verdict(&self) -> Result<(), CliError> {
         let region = RegionId(self.region);
         let stores = |is_target: &dyn Fn(&'static str) -> bool| {

@@ -56,11 +56,11 @@ struct Progress {
     snapshot: Option<Snapshot>,
 }
 
-/// How far the snapshot is that a replica gets, in bytes of keys and values.
+/// The progress of the snapshot that a replica receives, in bytes of keys and values.
 #[derive(Debug, Clone, Copy, Serialize)]
 struct Snapshot {
     sent: u64,
-    /// About how many there are.
+    /// The estimated total.
     total: u64,
 }
 
@@ -88,7 +88,7 @@ impl RegionDetail {
             .iter()
             .filter_map(|response| response.as_ref().ok())
             .filter(|response| response.role == wire::Role::Leader as i32)
-            // A deposed leader may not know yet that it is deposed, so the newest term is right.
+            // A deposed leader may still claim to lead, so the one with the newest term counts.
             .max_by_key(|response| response.term)
             .cloned();
         let progress_of = |peer: u64| {

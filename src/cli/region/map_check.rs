@@ -8,8 +8,7 @@ use crate::cli::key::Text;
 use crate::cli::output::note;
 use crate::cli::view::duration;
 
-/// Says on standard error what is wrong with placement's map, if anything is. A placement driver of an older
-/// release cannot say.
+/// Warns about faults in placement's map. It prints nothing if the caller may not read them.
 pub async fn warn_of_map_problems(admin: &AdminClient) {
     if let Ok(faults) = admin.placement().check_region_map().await {
         for line in lines(&faults) {
@@ -56,7 +55,7 @@ fn range(keys: &KeyBounds) -> String {
     format!("from {start} to {end}")
 }
 
-/// What follows the first of so many.
+/// The end of a sentence that names the first of `count` cases.
 fn more(count: usize, what: &str) -> String {
     match count {
         0 | 1 => String::new(),

@@ -34,16 +34,16 @@ pub struct RecoverArguments {
     create_empty: bool,
 }
 
-/// What was done, or would be.
+/// The result of a recovery, or its plan in a dry run.
 #[derive(Debug, Serialize)]
 struct Recovery {
     done: bool,
     regions: Vec<RecoveredRegion>,
-    /// Keys of which no replica is left.
+    /// The key ranges without a surviving replica.
     lost_keys: Vec<LostRange>,
 }
 
-/// A region, and the replica from which it goes on.
+/// A region, and the replica from which it continues.
 #[derive(Debug, Serialize)]
 struct RecoveredRegion {
     id: u64,
@@ -62,7 +62,7 @@ struct RecoveredRegion {
 struct LostRange {
     start_key: Text,
     end_key: Text,
-    /// The empty region that was made for them.
+    /// The empty region that was created for this range.
     region: Option<u64>,
 }
 
@@ -90,7 +90,8 @@ impl RecoverArguments {
         Ok(())
     }
 
-    /// Removes the lost stores that placement has missed. It replaces their replicas only then.
+    /// Removes the lost stores that placement has no record of. Until then it does not replace
+    /// their replicas.
     async fn remove_unknown_stores(&self, admin: &AdminClient) -> Result<(), CliError> {
         let known = admin.placement().get_stores(false).await?;
         let mut unknown = self.lost_stores.clone();
@@ -120,7 +121,8 @@ impl RecoverArguments {
             witnessed.retain(|region| before.witnessed.contains(region));
             admin.remove_witnesses(&witnessed, &left.stores).await?;
             for (keys, shown) in left.keys.iter().zip(&mut recovery.lost_keys) {
-                // Keys that were there a moment ago are moving from one store to another.
+                // A range counts as lost only if two surveys agree, because its keys may be moving
+                // between stores.
                 if before.keys.contains(keys) {
                     shown.region = Some(admin.create_region(keys, &left.stores).await?.0);
                 }
@@ -130,7 +132,8 @@ impl RecoverArguments {
     }
 }
 
-/// Every store that is left must respond, or else it is to be named among the lost ones.
+/// The error for a store that does not respond. Every store must either respond or be named as
+/// lost.
 fn unreachable_store(error: ClientError, lost: &[StoreId]) -> CliError {
     match error {
         ClientError::StoreUnreachable { .. } => CliError::StoreUnreachable { error },

@@ -14,8 +14,9 @@ use crate::cli::error::CliError;
 use crate::cli::number::choice;
 use crate::cli::output;
 
-/// The command waits for as long as placement goes on with a change. Placement gives each change a time by the
-/// size of its region, and says when that is over. If its leader changes, only this command has it go on.
+/// The command has no timeout of its own. Placement gives each change one that depends on the
+/// region's size, and reports when it expires. After a change of placement's leader, only this
+/// command resumes the change.
 const DEADLINE: Duration = Duration::MAX;
 
 /// What a new replica does in its region.
@@ -135,7 +136,7 @@ struct ScatteredView {
 }
 
 async fn scatter_all(admin: &AdminClient, reset: bool, json: bool) -> Result<(), CliError> {
-    /// Placement plans for so many regions at once.
+    /// The most regions that placement plans together.
     const MAX_GROUP_REGIONS: usize = 16_384;
     let ids: Vec<_> = admin.regions().await?.into_iter().map(|found| found.region.id).collect();
     let (mut view, mut first) = (ScatteredView { regions: ids.len(), ..Default::default() }, None);
@@ -211,7 +212,7 @@ async fn change(
     print_regions(admin, [changed], json).await
 }
 
-/// Waits for a change of regions, and shows what placement does to them.
+/// Waits for a change of regions, and meanwhile shows their operators.
 async fn watch<T>(admin: &AdminClient, regions: &[RegionId], change: impl Future<Output = T>) -> T {
     let status = async || {
         let response = admin.placement().operators(None, 0).await.ok()?;
@@ -220,7 +221,7 @@ async fn watch<T>(admin: &AdminClient, regions: &[RegionId], change: impl Future
     output::watch(change, status).await
 }
 
-/// What is being done to the first of some regions, and to how many others something is.
+/// The operator of the first of `regions` that has one, and the number of other such regions.
 fn progress(operators: &[wire::Operator], regions: &[RegionId]) -> String {
     let is_ours = |operator: &&wire::Operator| regions.contains(&RegionId(operator.region_id));
     let ours: Vec<_> = operators.iter().filter(is_ours).collect();

@@ -15,30 +15,31 @@ use crate::cli::view::duration;
 /// All rules as placement knows them.
 #[derive(Debug, Serialize)]
 pub struct RulesView {
-    /// In the order of their keys. The last one, `default`, holds where no other does.
+    /// Sorted by key. The last one, `default`, applies where no other does.
     rules: Vec<RuleView>,
-    /// The labels that say where stores are.
+    /// The location labels.
     location: Vec<String>,
     /// Numbers of replicas that an operator has chosen for single regions. They take the place of
     /// those of the rule.
     chosen: Vec<ChosenView>,
-    /// Regions that placement is yet to change: they do not have the replicas that they are to have, or have one
-    /// that could lie better.
+    /// Regions that placement has yet to change, because they violate their rule or have a replica
+    /// that could be placed better.
     unsettled_regions: u64,
-    /// Other regions, which need a new replica that no store can take.
+    /// Regions that need a new replica that no store can take.
     stranded_regions: u64,
-    /// Other regions, with a replica that does not respond and is waited for.
+    /// Regions that wait for a replica that does not respond.
     silent_regions: u64,
-    /// Whether placement had no time to look at all regions.
+    /// Whether the time limit kept placement from checking all regions.
     is_partial: bool,
-    /// For so many milliseconds no replica moves to a better place, because the stores have changed.
+    /// The milliseconds until replicas may move to better places again, after a change of the
+    /// stores.
     moves_begin_in_ms: u64,
     /// Only after a check.
     #[serde(flatten)]
     checked: Option<Checked>,
 }
 
-/// What a check finds beside that.
+/// The additional findings of `esker rule check`.
 #[derive(Debug, Serialize)]
 struct Checked {
     /// Stores that do not respond, and still count as places for replicas.
@@ -47,7 +48,7 @@ struct Checked {
     regions_with_unwanted_witness: Vec<u64>,
     /// Whether placement knows the regions of all keys.
     knows_all_regions: bool,
-    /// Whether every rule can be met, and every region is known to be as its rule wants.
+    /// Whether every rule can be met, and every region is known to meet its rule.
     all_met: bool,
 }
 
@@ -162,8 +163,7 @@ impl RulesView {
         if all_respond { self.stranded_regions } else { 0 }
     }
 
-    /// Takes in what a check looks at beside the rules: the stores that are disconnected, and the regions that
-    /// placement knows.
+    /// Adds the findings of a check: the disconnected stores, and the regions that placement knows.
     pub fn check(&mut self, silent_stores: Vec<u64>, regions: &[Region], knows_all_regions: bool) {
         let has_too_many = |region: &&Region| {
             let witnesses = region.peers.iter().filter(|peer| peer.witness).count();
@@ -181,7 +181,7 @@ impl RulesView {
         });
     }
 
-    /// How many witnesses the region is to have that begins at a key.
+    /// The number of witnesses that the region beginning at `key` should have.
     fn witnesses_at(&self, key: &[u8]) -> usize {
         let has =
             |start: &Text, end: &Text| *start.0 <= *key && (end.0.is_empty() || *key < *end.0);
@@ -206,10 +206,7 @@ impl RulesView {
         let rows =
             self.rules.iter().map(RuleView::row).chain(self.chosen.iter().map(ChosenView::row));
         let mut text = table(&headers, rows);
-        text += &format!(
-            "\n\nlabels that say where stores are: {}",
-            or_none(&self.location.join(", "))
-        );
+        text += &format!("\n\nlocation labels: {}", or_none(&self.location.join(", ")));
         for rule in &self.rules {
             for missing in &rule.missing {
                 text += &format!("\nthe rule `{}` cannot be met: {missing}", rule.name);
@@ -219,7 +216,7 @@ impl RulesView {
             let how = match self.moves_begin_in_ms {
                 0 => "placement changes a few at a time".to_owned(),
                 wait => format!(
-                    "replicas move to better places when all stores have been as they are for a minute, in {}",
+                    "replicas move to better places once the stores have been unchanged for a minute, in {}",
                     duration(wait)
                 ),
             };
@@ -254,7 +251,7 @@ impl Checked {
         let mut lines = Vec::new();
         if let all @ [first, ..] = &self.regions_with_unwanted_witness[..] {
             lines.push(format!(
-                "regions with a witness in the place of a voter, and so with a copy less: {}, such as region \
+                "regions with a witness in the place of a voter, and so with one copy fewer: {}, such as region \
                  {first}; where placement does not change that, add a voter and remove the witness",
                 all.len()
             ));
@@ -392,8 +389,8 @@ mod tests {
         assert!(!text.contains("placement changes"), "{text}");
     }
 
-    /// What a check says below the table where all rules can be met. There are regions from `""`, `t` and `x` on, of
-    /// which the one at a place has a witness, and so many are known.
+    /// The text below the table when all rules can be met. The regions start at `""`, `t` and `x`.
+    /// The one at index `witness_at` has a witness, and placement knows the first `known`.
     fn checked(mut view: RulesView, silent: &[u64], witness_at: usize, known: usize) -> String {
         use esker_model::{KeyRange, Peer, PeerId, RegionId, StoreId};
         let bounds = [("", Some("t")), ("t", Some("x")), ("x", None)].into_iter().enumerate();

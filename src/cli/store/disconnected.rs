@@ -3,7 +3,7 @@
 
 use esker_rpc::proto::{esker as wire, metapb};
 
-/// The ids of the stores of the cluster that do not respond, and are not taken for down yet.
+/// The ids of the stores that do not respond, but do not count as down yet.
 pub fn disconnected(all: &[wire::StoreState]) -> Vec<u64> {
     let silent = all.iter().filter(|state| state.liveness() == wire::StoreLiveness::Disconnected);
     let stores = silent.filter_map(|state| state.store.as_ref());

@@ -46,7 +46,7 @@ fn stage(state: &wire::StoreState) -> Stage {
     }
 }
 
-/// What is left on a store, or what is waited for when that is nothing.
+/// Describes the replicas left on a store or, if there are none, what its removal waits for.
 fn left(store: StoreId, state: &wire::StoreState) -> String {
     match (state.replicas, state.liveness()) {
         (0, wire::StoreLiveness::Alive) => format!(
@@ -64,15 +64,15 @@ fn left(store: StoreId, state: &wire::StoreState) -> String {
     }
 }
 
-/// How far a store is, as one line. Names the other stores that do not respond: a replica that is
-/// to go to one of them, or that needs one for a majority, waits.
+/// A drain's progress as one line. It names the other stores that do not respond, because a replica
+/// waits if it must move to one of them, or needs one for a majority.
 fn progress_line(store: StoreId, state: &wire::StoreState, all: &[wire::StoreState]) -> String {
     let mut silent = disconnected(all);
     silent.retain(|other| *other != store.0);
     match silent_stores(&silent).filter(|_| state.replicas > 0) {
         Some(silent) => format!("{}; {silent}", left(store, state)),
         None if state.stranded_region_id != 0 => format!(
-            "{}; no other store can take that of region {}",
+            "{}; no other store can take the replica of region {}",
             left(store, state),
             state.stranded_region_id
         ),
@@ -80,8 +80,8 @@ fn progress_line(store: StoreId, state: &wire::StoreState, all: &[wire::StoreSta
     }
 }
 
-/// Waits until a store is a tombstone, however long that takes. Draws how much is left on it. Where there is no
-/// terminal, a line says so now and then.
+/// Waits without a timeout until a store is a tombstone. It draws the progress on a terminal, and
+/// otherwise prints a line every few seconds.
 pub async fn wait(admin: &AdminClient, store: StoreId) -> Result<(), CliError> {
     let bar = progress();
     let mut noted = Instant::now();
@@ -94,7 +94,7 @@ pub async fn wait(admin: &AdminClient, store: StoreId) -> Result<(), CliError> {
                 let is_target = |state: &&wire::StoreState| {
                     state.store.as_ref().is_some_and(|known| known.id == store.0)
                 };
-                // Its record may have been removed, too.
+                // A store that is no longer listed is a tombstone that was pruned.
                 let Some(state) = all.iter().find(is_target) else { break Ok(()) };
                 let line = progress_line(store, state, &all);
                 if bar.is_hidden() && noted.elapsed() >= PROGRESS_LINE_INTERVAL {
@@ -163,7 +163,7 @@ mod tests {
         all[0].stranded_region_id = 2;
         assert_eq!(
             progress_line(StoreId(4), &all[0], &all),
-            "store 4: 7 replicas are left (0 B); no other store can take that of region 2"
+            "store 4: 7 replicas are left (0 B); no other store can take the replica of region 2"
         );
         all.push(known(7, Up, Disconnected));
         assert_eq!(

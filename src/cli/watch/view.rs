@@ -24,8 +24,8 @@ fn name(kind: ChangeKind) -> &'static str {
     }
 }
 
-/// Writes a key or a value as [`Text::bound`] does. A busy watch prints very many, so long ASCII texts
-/// take a short way.
+/// Writes a key or a value as [`Text::bound`] does. A busy watch prints very many, so long ASCII
+/// texts have a fast path.
 fn write_cell(out: &mut impl Write, bytes: &Bytes) -> io::Result<()> {
     out.write_all(b"  ")?;
     // With no early exit, the compiler tests many bytes at once.

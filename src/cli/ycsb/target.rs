@@ -13,11 +13,11 @@ use super::super::error::CliError;
 use super::{Plan, measure};
 use esker_ycsb::{BareMemory, BareRocksDb, EtcdClient, PhaseReport};
 
-/// The most threads that RocksDB is measured with. Each client has one, up to this number. With more
-/// clients, the last wait for the first to end.
+/// The most threads that RocksDB is measured with. Each client has its own, up to this number.
+/// Further clients wait for earlier ones to finish.
 const MAX_ROCKSDB_THREADS: usize = 512;
 
-/// Bytes of a record beside its value: the key, and what a store keeps of a pair.
+/// The bytes of a record besides its value: the key, and the store's overhead per pair.
 const RECORD_OVERHEAD: u64 = 64;
 
 /// Copies of a record in a cluster that has enough stores.
@@ -41,7 +41,7 @@ pub enum Target {
 pub enum Mode {
     /// Raw requests
     Raw,
-    /// A transaction for each request, on records of their own
+    /// A transaction for each request, on a separate set of records
     Txn,
 }
 
@@ -69,7 +69,7 @@ impl Target {
         directory: Option<&Path>,
         plan: &Plan,
     ) -> Result<Vec<PhaseReport>, CliError> {
-        // Whoever forgot the target would write over the records of a cluster.
+        // A user who forgot `--target rocksdb` would otherwise overwrite a cluster's records.
         if directory.is_some() && self != Target::Rocksdb {
             return Err(CliError::DirectoryWithoutRocksDb);
         }
@@ -147,7 +147,7 @@ fn rocksdb(directory: &Path, plan: &Plan, json: bool) -> Result<Vec<PhaseReport>
         let database =
             Arc::new(BareRocksDb::open(directory, BareMemory::default()).map_err(failed)?);
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            // One more keeps the time.
+            // The extra thread runs the timers.
             .worker_threads(plan.options.threads.min(MAX_ROCKSDB_THREADS) + 1)
             .enable_all()
             .build()
@@ -163,11 +163,12 @@ async fn check_stores(client: &KvClient, plan: &Plan) -> Result<(), CliError> {
     let mut disks = BTreeMap::new();
     for store in &stores {
         let (store, stats) = placement.get_store(esker_model::StoreId(store.id)).await?;
-        // A store that has not reported yet knows nothing of its disk.
+        // A store that has not reported yet has no disk figures.
         if stats.capacity == 0 {
             return Ok(());
         }
-        // Stores of one host with as large a disk share it, as those of a playground do.
+        // Stores on one host with the same capacity are assumed to share a disk, as those of a
+        // playground do.
         let host = store.address.rsplit_once(':').map_or_else(String::new, |(host, _)| host.into());
         let disk = disks.entry((host, stats.capacity)).or_insert((0_u64, stats.available));
         disk.0 += 1;
@@ -184,7 +185,8 @@ async fn check_stores(client: &KvClient, plan: &Plan) -> Result<(), CliError> {
 }
 
 impl Plan {
-    /// Checks that `copies` of the records fit into the `free` bytes of a place.
+    /// Checks that `copies` of the records fit into `free` bytes. `place` names the disk, for the
+    /// error.
     fn check_space(&self, copies: u64, free: u64, place: &str) -> Result<(), CliError> {
         let (records, size) = (self.options.records, self.options.shape.value_size() as u64);
         let needed = records.saturating_mul(size + RECORD_OVERHEAD).saturating_mul(copies);
