@@ -45,7 +45,7 @@ system_tests() {
         --nocapture --test-threads 1
 }
 
-# tests/system/manual.rs checks that the manual states each script with these arguments.
+# Runs the part $1. tests/system/manual.rs checks that each part that the manual names is here.
 measure() {
     case $1 in
     # It builds ESKER too. `cargo build` has other features, and would compile everything once more.

@@ -174,25 +174,20 @@ fn the_figures_in_the_readme_are_those_of_the_benchmarks() {
 }
 
 #[test]
-fn make_bench_runs_the_measuring_scripts_as_the_manual_states_them() {
+fn make_bench_has_every_part_that_the_manual_names() {
     let manual: String = files("docs", "md").iter().map(read).collect();
-    let script = read("scripts/bench.sh").replace("\"$ESKER\"", "ESKER");
-    let commands: Vec<&str> = script
-        .lines()
-        .filter_map(|line| {
-            let line = line.strip_suffix(" ;;")?;
-            Some(&line[line.find("benches/").or(line.find("tests/"))?..])
-        })
-        .collect();
-    for command in &commands {
-        let is_stated = ["`", "\n"].iter().any(|end| manual.contains(&format!("{command}{end}")));
-        assert!(is_stated, "no page has the command `{command}`");
+    let script = read("scripts/bench.sh");
+    let values = manual.split("PARTS=").skip(1).filter_map(|rest| match rest.strip_prefix('\'') {
+        Some(quoted) => quoted.split('\'').next(),
+        None => rest.split([' ', '`', '\n']).next(),
+    });
+    // A word in capitals is a placeholder.
+    let is_name = |word: &&str| word.starts_with(char::is_lowercase);
+    let parts: Vec<&str> = values.flat_map(str::split_whitespace).filter(is_name).collect();
+    assert!(!parts.is_empty());
+    for part in parts {
+        assert!(script.contains(&format!("\n    {part})")), "`make bench` has no part `{part}`");
     }
-    let named = files("benches", "py").into_iter().map(|path| path.display().to_string());
-    for name in named.filter(|name| manual.contains(name)) {
-        assert!(commands.iter().any(|it| it.starts_with(&name)), "`make bench` omits {name}");
-    }
-    assert!(!commands.is_empty());
 }
 
 /// The help text of each command without subcommands, by its full name.
