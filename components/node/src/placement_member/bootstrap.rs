@@ -1,31 +1,29 @@
 //! Cluster bootstrap: the protocol by which placement members form their group once, and never a
 //! second time.
 //!
-//! A member whose directory is empty may be one of a new cluster, or one that lost its durable
-//! state. It cannot know which, and must not vote. Without durable state it could help to elect a
-//! leader without the entries that the group has acknowledged. So it asks the other members.
+//! A member with an empty directory cannot tell whether its cluster is new, or whether it has lost
+//! its durable state. It must not vote, because it could help to elect a leader that lacks
+//! acknowledged entries. So it asks the other members.
 //!
-//! - A **nonce** is drawn for the empty directory and kept in the file `FOUNDING` before any other
-//!   member hears of it.
-//! - When **all** listed members respond that they are empty, and were started with the same list,
-//!   each knows the same names and nonces, and so the same group, whose id is made of them. Each
-//!   begins with the group's first state. A member may hear of a group that was bootstrapped with
-//!   its own name and nonce. It was part of the bootstrap and has not sent any message yet, so it
-//!   begins with the first state, too.
-//! - A member that has lost its durable state bootstraps nothing, and the others bootstrap nothing
-//!   with it. The member knows of the loss by the store beside it, which is in use. Or it receives
-//!   a request for a cluster at this address within the first [`BOOTSTRAP_LISTEN_TIME`], because
-//!   the stores of a cluster whose placement members are gone ask for them every half second, and
-//!   the leader of a group that has grown beyond the member's list connects every second. It
-//!   does not announce itself to the others before it has listened for so long, and `FOUNDING`
-//!   keeps what it heard for later starts.
-//! - A member that hears of a group without its nonce is a joining member. It waits until an
-//!   operator runs `esker placement replace NAME`, or `esker placement add NAME ADDRESS`. Then the
-//!   leader records its nonce under a new id and adds that id. The member joins under the id,
-//!   empty, and gets the data. A directory that is emptied again has another nonce, and waits
-//!   again.
-//! - A node that its own list does not have bootstraps nothing either: the others have another
-//!   list. It can only be added.
+//! - The member draws a random **nonce** that identifies its empty directory, and writes it to the
+//!   file `FOUNDING` before it tells any other member.
+//! - When **all** listed members respond that they are empty and have the same member list, each
+//!   knows the same names and nonces. From these, each derives the same group and group id, and
+//!   starts with the group's initial state. A slower member may instead hear of a group that was
+//!   bootstrapped with its name and nonce. It has not sent any Raft message yet, so it can start
+//!   with the initial state too.
+//! - A member that knows that it has lost its durable state takes part in no bootstrap. It knows
+//!   this if the store on its node is in use, or if a request for an existing cluster reaches its
+//!   address within the first [`BOOTSTRAP_LISTEN_TIME`]. Such requests are frequent: stores that
+//!   have lost placement look for it every half second, and the leader of a group that has outgrown
+//!   the member's list connects every second. The member does not announce itself until it has
+//!   listened that long, and `FOUNDING` keeps what it heard for later starts.
+//! - A member that hears of a group without its nonce must join that group. It waits until an
+//!   operator runs `esker placement replace NAME` or `esker placement add NAME ADDRESS`. The leader
+//!   then records the nonce under a new id, and adds that id to the group. The member starts empty
+//!   under the id, and receives the data. A directory that is emptied again gets a new nonce, and
+//!   must join again.
+//! - A node that is not in its own member list never bootstraps a group. It can only be added.
 //!
 //! `FOUNDING` is removed before the member sends its first message. The file `MEMBERS` keeps what
 //! the initial members agreed on.
@@ -54,31 +52,33 @@ const FORMAT: u32 = 1;
 
 /// How long one member may take to respond with its stage.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The delays between two rounds of probes.
+/// The backoff between two rounds of probes.
 pub(super) const PROBE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-/// The nodes of a cluster are started one after another. For so long, a wait for the others is no
-/// cause for a warning.
+/// The nodes of a cluster start one after another, so waiting this long for the others is logged
+/// without a warning.
 pub const USUAL_START_TIME: Duration = Duration::from_secs(60);
 
-/// How long a node with a known address listens for requests for an earlier group before it helps
-/// to bootstrap one: a few times the longest wait between two such requests.
+/// How long a node with a known address listens for requests to an earlier group before it helps to
+/// bootstrap a new one. It is a few times the longest interval between such requests.
 pub const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(2);
 /// How often the log repeats what the member waits for.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A member as it was known when this node's member came to the group.
+/// A member as it was when this node's member entered the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownMember {
     pub id: u64,
     pub name: String,
     pub nonce: u64,
-    /// `host:port`. Empty where that may change with each start, and in what an earlier release wrote.
+    /// `host:port`. It is empty if the address may change with each start, and in records of
+    /// release 0.1.0.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
 }
 
-/// The group as it was bootstrapped. The same on each of its initial members, for ever.
+/// The group as it was bootstrapped. All initial members have the same record, and it never
+/// changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRecord {
     format: u32,
@@ -88,8 +88,8 @@ pub struct GroupRecord {
     pub join: u64,
     #[serde(rename = "founders")]
     pub initial_members: Vec<KnownMember>,
-    /// For a member that came later: those that had come until then, and this one. It has to reach them
-    /// before it has the group's state.
+    /// If this member joined later: all members that had joined by then, including this one. It
+    /// needs their addresses before it has the group's state.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub later: Vec<KnownMember>,
 }
@@ -98,13 +98,14 @@ pub struct GroupRecord {
 struct Waiting {
     format: u32,
     nonce: u64,
-    /// The cluster that was asked for at this member's address, so that the member has lost it. It
-    /// is kept, because at the next start no request may come.
+    /// The id of a cluster that was requested at this member's address, which proves that the
+    /// member has lost its state; or 0. It is stored because no such request may arrive at the next
+    /// start.
     #[serde(default)]
     lost: u64,
 }
 
-/// What a member with an empty directory will be.
+/// A member's id, and the group that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberIdentity {
     pub me: MemberId,
@@ -112,18 +113,18 @@ pub struct MemberIdentity {
 }
 
 impl GroupRecord {
-    /// Whether the member began with the group's first state, rather than empty.
+    /// Whether the member took part in the bootstrap, as opposed to joining later.
     pub fn is_initial_member(&self, member: MemberId) -> bool {
         self.initial_members.iter().any(|initial| initial.id == member.0)
     }
 
-    /// Whether it takes the list with which the node was first started to know where the initial
-    /// members are, apart from `me`.
+    /// Whether the record lacks the address of an initial member other than `me`. If so, the node's
+    /// original member list must supply it.
     pub fn needs_list(&self, me: MemberId) -> bool {
         self.initial_members.iter().any(|initial| initial.id != me.0 && initial.address.is_empty())
     }
 
-    /// Notes where the initial members are, by the list that they were bootstrapped with.
+    /// Fills in the initial members' addresses from the list that they were bootstrapped with.
     pub fn locate(&mut self, members: &Members) {
         for initial in &mut self.initial_members {
             if let Some(listed) = members.all.iter().find(|member| member.name == initial.name) {
@@ -132,13 +133,13 @@ impl GroupRecord {
         }
     }
 
-    /// The record of the group in the directory of a member that was used.
+    /// Reads the record from a member's directory. An empty directory has none.
     pub fn read(data: &DataDir) -> Result<Option<GroupRecord>, Error> {
         let Some(record) = data.read_record(MEMBERS)? else { return Ok(None) };
         parse(data, MEMBERS, &record, |record: &GroupRecord| record.format).map(Some)
     }
 
-    /// Writes the record, before the directory gets its owner.
+    /// Writes the record. This must precede the directory's `IDENT`.
     pub fn write(&self, data: &DataDir) -> Result<(), Error> {
         Ok(data.write_record(MEMBERS, to_text(self)?.as_bytes())?)
     }
@@ -162,8 +163,8 @@ fn parse<T: for<'a> Deserialize<'a>>(
     }
 }
 
-/// The number of an empty directory, drawn once, and durable before it is sent anywhere. Also the
-/// cluster that was asked for at the member's address at an earlier start, if any.
+/// Returns the nonce of an empty directory, which is drawn once and made durable first. Also
+/// returns the cluster that an earlier start found to be lost, if any.
 pub fn nonce(data: &DataDir) -> Result<(u64, Option<u64>), Error> {
     if let Some(record) = data.read_record(NONCE_FILE)? {
         let waiting = parse(data, NONCE_FILE, &record, |waiting: &Waiting| waiting.format)?;
@@ -174,20 +175,21 @@ pub fn nonce(data: &DataDir) -> Result<(u64, Option<u64>), Error> {
     Ok((waiting.nonce, None))
 }
 
-/// Records for later starts that a cluster was asked for.
+/// Records for later starts that the member has lost this cluster.
 pub fn record_lost_cluster(folder: &Path, nonce: u64, lost: u64) -> Result<(), Error> {
     let text = to_text(&Waiting { format: FORMAT, nonce, lost })?;
     replace_file(folder, NONCE_FILE, text.as_bytes())
         .map_err(|source| Error::file("cannot write", folder.join(NONCE_FILE), source))
 }
 
-/// Removes the nonce, before the member sends messages. From now on an empty directory is another
-/// one.
+/// Removes the nonce. This must precede the member's first Raft message, so that the directory gets
+/// a new nonce if it is ever emptied.
 pub fn remove_nonce(data: &DataDir) -> Result<(), Error> {
     Ok(data.remove_record(NONCE_FILE)?)
 }
 
-/// The group that members with these names and nonces bootstrap. Every member computes the same.
+/// The group that members with these names and nonces bootstrap. Every member computes the same
+/// result.
 pub fn initial_group(members: &Members, nonces: &BTreeMap<String, u64>) -> GroupRecord {
     let initial_members: Vec<KnownMember> = members
         .all
@@ -221,20 +223,20 @@ enum Verdict {
     Bootstrap(MemberIdentity),
     /// There is a group, and this member is not in it.
     MustJoin { told_by: String },
-    /// Not all members have responded that they are new, with the reason for each that has not.
-    /// `all_are_empty` is whether all of them have responded at least that their directories are
-    /// empty. Then there is no group to hear of.
+    /// Some members have not confirmed that they are new, and `others` has the reason for each.
+    /// `all_are_empty` is whether all have at least reported an empty directory, in which case
+    /// there is no group to join.
     Wait { others: Vec<String>, all_are_empty: bool },
 }
 
-/// `responses` are those of the other members, by name.
+/// Decides from the other members' `responses`, which are keyed by name.
 fn decide(
     members: &Members,
     name: &str,
     nonce: u64,
     responses: &BTreeMap<String, MemberStage>,
 ) -> Verdict {
-    // The number alone counts: whoever adds a member gives it its name.
+    // Only the nonce identifies this member, because the operator who adds it chooses its name.
     let is_me = |member: &&GroupMember| member.nonce == nonce;
     let known = |member: &GroupMember| {
         let known = KnownMember::from(member);
@@ -300,8 +302,8 @@ impl From<&KnownMember> for GroupMember {
     }
 }
 
-/// The stage of one member; `None` if it does not respond in time. The request carries how far the
-/// `durable_state` of a member has come.
+/// Asks one member for its stage, and returns `None` if it does not respond in time. The request
+/// can also report the sender's `durable_state`.
 pub async fn probe(
     dialer: &Dialer,
     address: &str,
@@ -328,20 +330,20 @@ async fn probe_all(dialer: &Dialer, others: &[MemberInfo]) -> BTreeMap<String, M
     join_all(responses).await.into_iter().flatten().collect()
 }
 
-/// A member whose directory is empty, and that searches for its group.
+/// A member whose directory is empty, and that is searching for its group.
 pub struct PendingMember<'a> {
     pub members: &'a Members,
-    /// How it reaches them.
+    /// Connects to the other members.
     pub dialer: Dialer,
     pub nonce: u64,
     pub directory: &'a Path,
-    /// Until when it listens for requests for an earlier group.
+    /// The time until which it listens for requests to an earlier group.
     pub listen_until: Instant,
 }
 
 impl PendingMember<'_> {
-    /// Asks the other members until it is known what this member will be. `lost` returns why it
-    /// cannot belong to a new group, as soon as there is a reason. Waits for as long as that takes.
+    /// Probes the other members until this member's identity is known, however long that takes.
+    /// `lost` returns the reason why the member cannot belong to a new group, once there is one.
     ///
     /// # Errors
     /// When this node is not new, and no other member knows of its group.
@@ -351,8 +353,8 @@ impl PendingMember<'_> {
         let mut logged_at: Option<Instant> = None;
         let started = Instant::now();
         loop {
-            // Checked before the others are asked, because a later request may be for the very
-            // group that they have bootstrapped meanwhile.
+            // Check this before probing the others. A later request may be for the very group that
+            // they have bootstrapped in the meantime.
             let reason = lost();
             let responses = probe_all(&self.dialer, &others).await;
             let verdict = decide(self.members, name, self.nonce, &responses);
@@ -469,7 +471,7 @@ mod tests {
         let others = vec!["placement-3 at 127.0.0.1:3 has not responded yet".to_owned()];
         let waits = Verdict::Wait { others, all_are_empty: false };
         assert_eq!(verdict(1, 11, &[empty(2, 22)]), waits);
-        // A node that runs no member, or another member, counts as silent.
+        // A node that runs no member, or a different member, counts as silent.
         let wrong = (("placement-3").to_owned(), empty(2, 22).1);
         assert!(matches!(verdict(1, 11, &[empty(2, 22), wrong]), Verdict::Wait { .. }));
     }
@@ -479,7 +481,7 @@ mod tests {
         let group = group_of(&identity_of(verdict(1, 11, &[empty(2, 22), empty(3, 33)])).record);
         let emptied = verdict(3, 34, &[member(1, &group), member(2, &group)]);
         assert_eq!(emptied, Verdict::MustJoin { told_by: "placement-2".to_owned() });
-        // Also with only one of the other members there, and with a second one emptied.
+        // It must also join if only one other member responds, or if a second member was emptied.
         assert!(matches!(verdict(3, 34, &[member(1, &group)]), Verdict::MustJoin { .. }));
         let two_emptied = verdict(3, 34, &[member(1, &group), empty(2, 23)]);
         assert!(matches!(two_emptied, Verdict::MustJoin { .. }));

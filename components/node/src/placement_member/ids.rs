@@ -3,7 +3,7 @@
 use esker_model::{RegionId, StoreId};
 use esker_placement::MemberId;
 
-/// The one region.
+/// The placement group's only region.
 pub const REGION: RegionId = RegionId(1);
 /// Store ids of placement members have the top bit set, so they never equal those of data stores.
 const MEMBER_STORE_BIT: u64 = 1 << 63;

@@ -1,9 +1,9 @@
 //! The slot for a node's placement member, which exists before the member has joined or bootstrapped
 //! its group.
 //!
-//! The port is served from the beginning, so that members with empty directories can ask each
-//! other. The placement driver's services are there, too, and refuse until the member's store is
-//! open.
+//! The node serves its port from the start, so that members with empty directories can probe each
+//! other. The placement driver's services are on the port too, and refuse requests until the
+//! member's store is open.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,7 +36,7 @@ use crate::{Error, ErrorKind};
 )]
 pub(super) struct ClusterLost {
     path: std::path::PathBuf,
-    /// The id of the cluster, or of its placement group if another member asks.
+    /// The id of the cluster, or of its placement group if the request came from another member.
     pub(super) cluster: u64,
 }
 
@@ -47,19 +47,19 @@ pub struct MemberSlot {
     nonce: AtomicU64,
     /// Whether this node's store is in use, and so has belonged to a group.
     is_used: AtomicBool,
-    /// The cluster that a request asked for here before there was one.
+    /// The id of a cluster that a request named before this member was open; or 0.
     requested_cluster: AtomicU64,
-    /// What the member's directory knows of its group, until its store is open.
+    /// What the member's directory records about its group. It is used until the store is open.
     known: OnceLock<Known>,
-    /// Whether an operator has declared lost all members that do not respond.
+    /// Whether an operator has declared all unresponsive members lost.
     is_last: AtomicBool,
-    /// The stamps that the member has seen of the others, when its directory is open.
+    /// The other members' stamps that this one has seen. It is set when the directory is open.
     pub(super) seen_stamps: OnceLock<Arc<SeenStamps>>,
     state: OnceLock<Arc<MemberState>>,
     leadership: watch::Sender<Leadership>,
 }
 
-/// What the directory of a member knows before its store is open.
+/// What a member's directory records about its group, available before the store is open.
 pub struct Known {
     pub record: GroupRecord,
     /// The member's name.
@@ -72,7 +72,7 @@ pub struct Known {
 }
 
 impl MemberSlot {
-    /// A member that reaches the others by `dialer`.
+    /// Creates an empty slot. The member reaches the others with `dialer`.
     pub fn new(members: Members, dialer: Dialer) -> Self {
         debug_assert!(
             members.all.iter().any(|member| member.id == members.me),
@@ -92,7 +92,8 @@ impl MemberSlot {
         }
     }
 
-    /// Notes what the member's directory knows, while it is checked whether it may send messages.
+    /// Sets what the directory records, so that the member can answer probes while its directory is
+    /// checked.
     pub fn set_known(&self, known: Known) {
         let _ = self.known.set(known);
     }
@@ -103,7 +104,7 @@ impl MemberSlot {
         of_state.or_else(|| self.known.get().map(|known| known.record.group))
     }
 
-    /// The member's name. One that is to be added has none, and responds with its address.
+    /// The member's name. A member that waits to be added has none yet, and uses its address.
     pub fn name(&self) -> String {
         match (self.state.get(), self.known.get()) {
             (Some(state), _) => state.registry().me().1,
@@ -121,7 +122,8 @@ impl MemberSlot {
         }
     }
 
-    /// Whether a response is of another member that this one knows, or whose arrival it has missed.
+    /// Whether a response comes from another current member: one that this member knows, or one
+    /// that joined without its knowledge.
     pub fn is_other_member(&self, response: &MemberStage) -> bool {
         let newest = match (self.state.get(), self.known.get()) {
             (Some(state), _) => newest_member(state.store().engine()),
@@ -143,7 +145,7 @@ impl MemberSlot {
         self.is_last.store(true, Ordering::Release);
     }
 
-    /// Whether an operator has said that no other member will respond.
+    /// Whether an operator has declared that no other member will respond.
     pub fn is_last(&self) -> bool {
         self.is_last.load(Ordering::Acquire)
     }
@@ -160,13 +162,13 @@ impl MemberSlot {
             }
     }
 
-    /// Lets the member respond with the stamps that it has seen of others.
+    /// Sets the stamps of the other members, with which this member answers their probes.
     pub fn set_seen_stamps(&self, seen_stamps: Arc<SeenStamps>) {
         let _ = self.seen_stamps.set(seen_stamps);
     }
 
-    /// Notes that the directory is empty. `lost` is a cluster that it is known to have lost, and
-    /// `is_used` is whether the node's store is not empty.
+    /// Records that the directory is empty. `lost` is a cluster that the member is known to have
+    /// lost, and `is_used` is whether the node's store has data.
     pub fn mark_empty(&self, lost: Option<u64>, is_used: bool) {
         // A request may have named a cluster already.
         if let Some(lost) = lost {
@@ -175,13 +177,13 @@ impl MemberSlot {
         self.is_used.store(is_used, Ordering::Release);
     }
 
-    /// Announces the member to the others, under the number of its empty directory. They may
-    /// bootstrap a group with it, or admit it.
+    /// Announces the member to the others, with the nonce of its empty directory. They can then
+    /// bootstrap a group with it, or add it to theirs.
     pub fn announce(&self, nonce: u64) {
         self.nonce.store(nonce, Ordering::Release);
     }
 
-    /// Why the empty directory does not belong to a new group; `None` if it may.
+    /// The reason why the empty directory cannot belong to a new group, if there is one.
     pub fn lost(&self, directory: &Path) -> Option<Error> {
         if self.is_used.load(Ordering::Acquire) {
             let message = format!(
@@ -197,7 +199,7 @@ impl MemberSlot {
         (cluster != 0).then(|| Error::wrap(ErrorKind::DataLoss, lost))
     }
 
-    /// Notes that the member belongs to a group now, and is open.
+    /// Fills the slot with the open member, and forwards its leadership changes from now on.
     pub fn open(&self, state: Arc<MemberState>) {
         let mut leadership = state.leadership();
         let _ = self.state.set(state);
@@ -228,7 +230,7 @@ impl MemberSlot {
             }
             (None, None) => None,
         };
-        // Read before the values that were written before it.
+        // Read the nonce first. It is written last, so the values below are then up to date.
         let nonce = self.nonce.load(Ordering::Acquire);
         let lost = self.is_used.load(Ordering::Acquire)
             || self.requested_cluster.load(Ordering::Acquire) != 0;

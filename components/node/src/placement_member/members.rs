@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use esker_placement::{MemberId, MemberInfo};
 use esker_rpc::proto::esker::GroupMember;
 
-/// The members of this node's configuration.
+/// The placement members that this node was configured with.
 #[derive(Clone, Debug)]
 pub struct Members {
-    /// This node's id as an initial member. Zero where its list does not have it, so that it
-    /// bootstraps no group, and waits until an operator adds it. A member that came later, or was
-    /// replaced, has another id.
+    /// This node's id as an initial member. It is zero if the node is not in its own list, and must
+    /// wait for an operator to add it. A member that joined later, or was replaced, has a different
+    /// id in the group.
     pub me: MemberId,
-    /// Those that are listed, and this node.
+    /// The listed members, and this node.
     pub all: Vec<MemberInfo>,
     /// Identifies this list of members. It is kept in the data directory.
     pub tag: u64,
-    /// Whether they may be at other addresses with each start, under the same names.
+    /// Whether the members keep their names, but may have different addresses at each start.
     pub may_move: bool,
 }
 
@@ -36,13 +36,14 @@ impl Members {
         self.all.iter().filter(|member| member.id != self.me).cloned().collect()
     }
 
-    /// Where other members may be: where these are, and what is listed. The group may have changed since they were known.
+    /// The addresses at which other members may be: those of `known`, and the listed ones. Both are
+    /// needed, because the group may have changed since `known` was recorded.
     pub fn addresses_with(&self, known: Vec<GroupMember>) -> BTreeSet<String> {
         let listed = self.others().into_iter().map(|member| member.address);
         known.into_iter().map(|member| member.address).chain(listed).collect()
     }
 
-    /// The group that they are, if nothing else is known of it.
+    /// The listed members as a group, for use while the actual group is unknown.
     pub fn group(&self) -> Vec<GroupMember> {
         let member = |MemberInfo { id, name, address }: MemberInfo| GroupMember {
             id: id.0,

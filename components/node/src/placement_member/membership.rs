@@ -1,14 +1,15 @@
 //! Membership changes of the placement driver: adding, replacing and removing members, and
 //! transferring leadership, while it serves.
 //!
-//! The member that leads does it. Every step may be repeated. So a call is simply made again if its
-//! connection broke or the leader was deposed, and goes on from where the group is. A member comes so:
+//! The leader makes the changes. Every step is idempotent, so a caller simply repeats its call
+//! after a broken connection or a leader change, and the work continues where it stopped. A member
+//! is added in these steps:
 //!
-//! 1. the node at its address responds that its directory is empty, with its nonce;
+//! 1. the node at its address reports an empty directory, and its nonce;
 //! 2. the nonce is recorded under a new id, which lets the node take that id;
 //! 3. the new id becomes a learner, and gets the data;
-//! 4. it gets a vote: that of the member that it replaces, in one joint change, so that there are never
-//!    fewer live voters than before, or one of its own ([`voters`](mod@voters));
+//! 4. it gets a vote: either a new one ([`voters`](mod@voters)), or that of the member that it
+//!    replaces, in one joint change, so that the number of live voters never drops;
 //! 5. the id that it replaces is removed.
 //!
 //! A member that is removed loses its vote in the same way, and first transfers leadership if it
@@ -39,22 +40,22 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one change of members may take.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a leader may take to transfer leadership: a few attempts. Clients get nothing
-/// meanwhile.
+/// How long a leader transfer may take, including a few retries. Clients are not served meanwhile.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest name of a member.
 const MAX_NAME_BYTES: usize = 64;
 
-/// Two calls at once could give one id to two members, or take two votes where only one can be spared.
+/// Serializes the changes. Concurrent calls could give one id to two members, or remove two votes
+/// where only one can be spared.
 static OPERATION_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Why a change was not made, or is not finished.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Nothing was done, and another member leads, or will in a moment.
+    /// Nothing was done, because another member leads or is about to.
     NotLeader,
-    /// This member does not lead any more. The next leader goes on.
+    /// This member lost its leadership during the change. The next leader can continue it.
     Deposed,
     /// The reason, and what to do.
     Final(String),
@@ -64,7 +65,7 @@ fn refused(reason: impl Into<String>) -> Refusal {
     Refusal::Final(reason.into())
 }
 
-/// A member that was changed, and how many vote afterwards.
+/// The member that was changed, and the number of voters afterwards.
 pub struct Changed {
     pub member: GroupMember,
     pub voters: u32,
@@ -73,7 +74,7 @@ pub struct Changed {
 /// Makes the node at `address` a member, under a new name.
 ///
 /// # Errors
-/// Why it is none, or does not have all data yet.
+/// When the node cannot become a member, or has not caught up in time.
 pub async fn add(
     state: &MemberState,
     dialer: &Dialer,
@@ -100,12 +101,13 @@ pub async fn add(
         return Err(refused(format!("there are {MAX_MEMBERS} members already: remove one first")));
     }
     let stage = stage(state, dialer, name, &address).await?;
-    // One of several starts only at its recorded address.
+    // A sole member may have moved. Record its address now, because a member of a larger group
+    // starts only at its recorded address.
     if let Some(me) = registry.moved_self() {
         write(state, &status, vec![record_member(&me)]).await?;
     }
     let added = match (&stage.group, known) {
-        // An earlier call has come so far.
+        // An earlier call has already brought it into the group.
         (Some(_), Some(known)) => known.clone(),
         (Some(group), None) if group.id == registry.record().group => {
             find_joining(state, name, &address).ok_or_else(|| {
@@ -137,8 +139,8 @@ pub async fn add(
     Ok(Changed { member: now.unwrap_or(added), voters })
 }
 
-/// Replaces the member of this name, which has lost its directory, under a new id. Returns the old one and
-/// the new one.
+/// Replaces the named member, which has lost its directory, with a member that has a new id.
+/// Returns the old member and the new one.
 ///
 /// # Errors
 /// Why it was not replaced or the replacement is not finished, and what to do.
@@ -152,8 +154,8 @@ pub async fn replace(
     let mut of_name: Vec<GroupMember> =
         registry.group().into_iter().filter(|member| member.name == name).collect();
     of_name.sort_by_key(|member| member.id);
-    // One that was declared lost has left the group, and may come back, too. Then its replacement
-    // is a learner until another one has come.
+    // A member that was declared lost has left the group, but can be replaced too. Its replacement
+    // stays a learner until a second one joins, so look past such a learner.
     let old = match of_name.first() {
         Some(first) if first.stands_by => registry.lost(name).or_else(|| Some(first.clone())),
         Some(first) => Some(first.clone()),
@@ -178,10 +180,10 @@ pub async fn replace(
     Ok((old, added))
 }
 
-/// Takes the member of this name out of the group.
+/// Removes the named member from the group.
 ///
 /// # Errors
-/// Why it has to stay.
+/// When the member is unknown, or the group cannot do without it.
 pub async fn remove(state: &MemberState, dialer: &Dialer, name: &str) -> Result<Changed, Refusal> {
     let _guard = OPERATION_LOCK.lock().await;
     settled_status(state).await?;
@@ -195,7 +197,7 @@ pub async fn remove(state: &MemberState, dialer: &Dialer, name: &str) -> Result<
         let keep = |why| refused(format!("{name} cannot be removed: {why}"));
         let successor = voters::successor(&members, member.id).map_err(keep)?;
         if member.id == status.peer.id.0 {
-            // A lone voter has no transferee.
+            // A sole voter must promote a learner before it can transfer leadership.
             if let Some(successor) = successor.filter(|_| voters::voters(&members) == 1) {
                 change(state, vec![PeerChange::AddVoter(location(successor))]).await?;
             }
@@ -213,11 +215,11 @@ pub async fn remove(state: &MemberState, dialer: &Dialer, name: &str) -> Result<
     Ok(Changed { member, voters })
 }
 
-/// Has the member of this name lead; without a name, any other. Returns when this one leads no more: the one that
-/// was named, or this one.
+/// Transfers leadership to the named member, or without a name to any other. Returns the named
+/// member, or else this one, once this member no longer leads.
 ///
 /// # Errors
-/// Why it cannot.
+/// When the member is unknown, has no vote, or does not take over in time.
 pub async fn transfer_leader(state: &MemberState, name: Option<&str>) -> Result<Changed, Refusal> {
     let status = settled_status(state).await?;
     let (voters, members) = (voters(&status), state.registry().group());
@@ -251,7 +253,7 @@ fn unknown(state: &MemberState, name: &str) -> Refusal {
     refused(format!("there is no member {name:?}; there are {}", names.join(", ")))
 }
 
-/// The group as its leader sees it.
+/// The group's status. Fails if this member is not the leader.
 async fn leader_status(state: &MemberState) -> Result<RegionStatus, Refusal> {
     let status = state.store().status(REGION).await.map_err(|_| Refusal::Deposed)?;
     match status.role {
@@ -260,7 +262,7 @@ async fn leader_status(state: &MemberState) -> Result<RegionStatus, Refusal> {
     }
 }
 
-/// The same, when no change of members is in flight any more.
+/// Waits until no membership change is in flight, and returns the group's status.
 async fn settled_status(state: &MemberState) -> Result<RegionStatus, Refusal> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     loop {
@@ -275,9 +277,9 @@ async fn settled_status(state: &MemberState) -> Result<RegionStatus, Refusal> {
     }
 }
 
-/// The same, with the members, of which only those count as responsive that respond now. A member
-/// may have ended since the leader has heard of it last, and a vote that is given or taken then
-/// could leave no majority.
+/// Returns the settled status and the members. A member counts as responsive only if it answers a
+/// probe now: it may have stopped since the leader last heard from it, and changing the voters
+/// could then leave no majority.
 async fn probe_members(
     state: &MemberState,
     dialer: &Dialer,
@@ -300,7 +302,7 @@ async fn probe_members(
     Ok((status, members))
 }
 
-/// What the node at an address has, as soon as it has started.
+/// Returns the stage of the node at `address`, and waits if the node is still starting.
 async fn stage(
     state: &MemberState,
     dialer: &Dialer,
@@ -330,7 +332,8 @@ async fn stage(
     }
 }
 
-/// The refusal of the node at `address`, if its release is below the floor of the cluster version.
+/// Returns a refusal if the release of the node at `address` is older than the cluster version's
+/// floor.
 async fn check_version(
     state: &MemberState,
     dialer: &Dialer,
@@ -355,7 +358,7 @@ async fn write(
     state.write(writes, status.term.0).await.map_err(|_| Refusal::Deposed)
 }
 
-/// The joining member that an earlier call has given an id, but did not bring into the group.
+/// Finds a member that an earlier call gave an id, but did not add to the group.
 fn find_joining(state: &MemberState, name: &str, address: &str) -> Option<GroupMember> {
     let joining = state.registry().joining_members().into_iter();
     joining
@@ -363,7 +366,7 @@ fn find_joining(state: &MemberState, name: &str, address: &str) -> Option<GroupM
         .max_by_key(|member| member.id)
 }
 
-/// Gives the joining member an id. A repeated call returns the same one.
+/// Gives the joining member an id. A repeated call returns the same id.
 async fn allocate_id(
     state: &MemberState,
     status: &RegionStatus,
@@ -372,13 +375,14 @@ async fn allocate_id(
     nonce: u64,
 ) -> Result<GroupMember, Refusal> {
     let later = state.registry().later();
-    // An earlier call may have given it an id under another name, by which it knows itself already.
+    // An earlier call may have given this nonce an id under another name. The node may already use
+    // that id, so keep it.
     let known = later.iter().find(|member| member.nonce == nonce);
     if let Some(known) = known.filter(|known| known.name == name && known.address == address) {
         return Ok(known.clone());
     }
-    // Never an id that a member had before, because the votes under it are not the joining
-    // member's.
+    // Never reuse an id, because the joining member does not know the votes that were cast under
+    // it.
     let initial_members =
         state.registry().record().initial_members.iter().map(|initial| initial.id);
     let peers = status.region.peers.iter().map(|peer| peer.id.0);
@@ -390,8 +394,8 @@ async fn allocate_id(
     Ok(member)
 }
 
-/// Brings a member that is recorded into the group. It takes the places of all others of its name:
-/// of one that was lost, and of joining members that were lost before they were voters.
+/// Adds a recorded member to the group. It replaces all others with its name: the lost member, and
+/// earlier replacements that were lost before they became voters.
 async fn admit(state: &MemberState, dialer: &Dialer, added: &GroupMember) -> Result<(), Refusal> {
     let is_new = leader_status(state).await?.region.peer(PeerId(added.id)).is_none();
     if is_new {
@@ -430,8 +434,8 @@ async fn remove_learner(state: &MemberState, member: &GroupMember) -> Result<(),
     change(state, vec![PeerChange::Remove(location(member.id))]).await
 }
 
-/// Promotes the learners that are due a vote, and makes durable who the members are. Returns how
-/// many vote.
+/// Promotes the learners that should vote, and persists the membership. Returns the number of
+/// voters.
 async fn promote_learners(state: &MemberState, dialer: &Dialer) -> Result<u32, Refusal> {
     let (_, members) = probe_members(state, dialer).await?;
     let promoted = voters::promoted(&members);
@@ -440,7 +444,8 @@ async fn promote_learners(state: &MemberState, dialer: &Dialer) -> Result<u32, R
         change(state, changes.collect()).await?;
     }
     let status = settled_status(state).await?;
-    // At its next start the member reads there how many others it has to ask.
+    // At its next start, the member reads the persisted membership to know how many others must
+    // confirm its directory.
     state.persist().await.map_err(refused)?;
     Ok(voters(&status))
 }
@@ -473,8 +478,8 @@ async fn change(state: &MemberState, changes: Vec<PeerChange>) -> Result<(), Ref
     }
 }
 
-/// Waits until the leader's status has a change that was applied after this membership. A change is
-/// acknowledged before the region's worker has heard of it.
+/// Waits until the leader's status shows a membership newer than `conf_ver`. A change is
+/// acknowledged before the region's worker has seen it.
 async fn wait_applied(state: &MemberState, conf_ver: u64) -> Result<(), Refusal> {
     while leader_status(state).await?.region.epoch.conf_ver <= conf_ver {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -502,14 +507,15 @@ async fn wait_caught_up(state: &MemberState, id: u64) -> Result<(), Refusal> {
     }
 }
 
-/// Transfers leadership to the given member or to the best one, and waits until it does not lead.
+/// Transfers leadership to the given member or to the best one, and waits until this member no
+/// longer leads.
 async fn transfer_leader_to(state: &MemberState, to: Option<PeerId>) -> Result<(), Refusal> {
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     loop {
         let Ok(status) = leader_status(state).await else { return Ok(()) };
         let admin = Admin::TransferLeader(to);
         let why = match state.store().admin(REGION, status.region.epoch, admin).await {
-            // It ends in a moment, or the leader goes on.
+            // The transfer has begun. The next iteration sees whether it succeeded.
             Ok(_) => "no other member has taken the lead".to_owned(),
             Err(RequestError::NotLeader { .. }) => return Ok(()),
             Err(RequestError::Transfer { reason, .. }) => reason,

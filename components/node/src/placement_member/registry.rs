@@ -1,10 +1,10 @@
 //! The member registry: the ids, names and addresses of the placement driver's members.
 //!
-//! A member has three sources: the replicated state, which has those that came after the initial
-//! members; the [`GroupRecord`] of the group in this node's directory; and this node's own list. An
-//! address that was recorded counts more than the list, so that a node may be started with another
-//! `--join` when members have come and gone. Only members that share a process, and one that is
-//! alone, may be elsewhere with each start. Of these the list is right.
+//! The registry has three sources: the replicated state, which records the members that joined
+//! later; the [`GroupRecord`] in this node's directory; and this node's member list. A recorded
+//! address overrides the list, so a node can start with a different `--join` after membership
+//! changes. The exceptions are members that share a process, and a sole member. They may move with
+//! each start, so their address comes from the list.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -24,10 +24,10 @@ use super::bootstrap::GroupRecord;
 use super::ids::{REGION, member_of};
 use super::members::Members;
 
-/// The prefix of the records of members that came after the initial members, by their ids. They are
-/// beside the placement driver's own keys.
+/// The key prefix of the records of members that joined later, by id. The records lie beside the
+/// placement driver's own keys.
 const LATER_MEMBERS: &[u8] = b"members/";
-/// The same for the records of members that were declared lost.
+/// The key prefix of the records of members that were declared lost.
 const DECLARED_LOST: &[u8] = b"given-up/";
 const FORMAT: u8 = 1;
 
@@ -35,19 +35,19 @@ const FORMAT: u8 = 1;
 pub struct Sources<'a> {
     pub members: &'a Members,
     pub record: &'a GroupRecord,
-    /// The replicated state, where it is open.
+    /// The replicated state, if it is open.
     pub kv: Option<&'a KvEngine>,
     /// The id that this node's member has.
     pub me: MemberId,
 }
 
 impl Sources<'_> {
-    /// A member, which may have left the group.
+    /// Looks up a member, which may have left the group.
     pub fn member(&self, id: MemberId) -> Option<GroupMember> {
         Some(self.located(self.recorded(id)?))
     }
 
-    /// A member as it was recorded, maybe without an address.
+    /// Looks up a member exactly as it was recorded, possibly without an address.
     pub fn recorded(&self, id: MemberId) -> Option<GroupMember> {
         let stored =
             self.kv.and_then(|kv| kv.get(Cf::Default, &later_member_key(id.0)).ok().flatten());
@@ -57,7 +57,7 @@ impl Sources<'_> {
         })
     }
 
-    /// The members of the group's region, as far as it was applied here.
+    /// The members that are peers of `region`.
     pub fn group(&self, region: &Region) -> Vec<GroupMember> {
         let statuses = region.peers.iter().filter_map(|peer| {
             let member = self.member(MemberId(peer.id.0))?;
@@ -77,7 +77,7 @@ impl Sources<'_> {
     }
 }
 
-/// A member as the placement driver knows it.
+/// Converts a member to the placement driver's type.
 pub fn info(member: GroupMember) -> MemberInfo {
     MemberInfo { id: MemberId(member.id), name: member.name, address: member.address }
 }
@@ -88,9 +88,11 @@ pub struct MemberRegistry {
     record: GroupRecord,
     /// Set while the member's store runs.
     store: ArcSwapOption<StoreHandle>,
-    /// The members when this one was last one of them. Clients that still ask it find the others by this.
+    /// The members when this one last belonged to the group. Clients that still ask it find the
+    /// others from this list.
     last: Mutex<Vec<GroupMember>>,
-    /// The members as others named them last. This one may have missed their records, and needs them to catch up.
+    /// The members that the others last reported. This member may have missed their records, and
+    /// needs their addresses to catch up.
     reported: Mutex<Vec<GroupMember>>,
 }
 
@@ -119,11 +121,12 @@ impl MemberRegistry {
         })
     }
 
-    /// The member's store runs.
+    /// Attaches the member's running store.
     pub fn open(&self, store: StoreHandle) {
         let state = region_state(store.engine(), REGION);
         self.store.store(Some(Arc::new(store)));
-        // It left the group at an earlier start. What is left of the region says who the members were.
+        // The member left the group before this start. The region's tombstone still lists the
+        // members of that time.
         if let Ok(Some(RegionState::Tombstone { region, .. })) = state {
             *self.last.lock() = self.with_sources(|known| known.group(&region));
         }
@@ -156,14 +159,15 @@ impl MemberRegistry {
         })
     }
 
-    /// The present members of the group; none while this member did not get its data yet.
+    /// The current members of the group. It is empty until this member has received the group's
+    /// data.
     pub fn group(&self) -> Vec<GroupMember> {
         let region = self.store().and_then(|store| store.delegates().get(REGION));
         let region = region.map(|region| region.descriptor());
         region.map_or_else(Vec::new, |region| self.with_sources(|known| known.group(&region)))
     }
 
-    /// The initial members, also those that have left the group.
+    /// The initial members, including those that have left the group.
     pub fn initial_members(&self) -> Vec<GroupMember> {
         let ids = self.record.initial_members.iter().map(|initial| MemberId(initial.id));
         self.with_sources(|known| ids.filter_map(|id| known.member(id)).collect())
@@ -175,19 +179,20 @@ impl MemberRegistry {
         let is_joining = |later: &GroupMember| {
             later.nonce != 0
                 && initial_members.iter().all(|initial| initial.id != later.id)
-                // A lower id than the present one of its name was lost before it came in.
+                // One with a lower id than the current member of its name was lost before it
+                // joined.
                 && group.iter().all(|member| member.name != later.name || member.id < later.id)
                 && !self.is_declared_lost(later.id)
         };
         self.later().into_iter().filter(is_joining).collect()
     }
 
-    /// The members, and those that may become some.
+    /// The current members and the joining ones.
     pub fn known(&self) -> Vec<GroupMember> {
         self.group().into_iter().chain(self.joining_members()).collect()
     }
 
-    /// The last member of this name, also one that has left the group.
+    /// The newest member with this name, even if it has left the group.
     pub fn last_of(&self, name: &str) -> Option<GroupMember> {
         self.all_named(name).max_by_key(|known| known.id)
     }
@@ -204,7 +209,7 @@ impl MemberRegistry {
         known.filter(move |known| known.name == name)
     }
 
-    /// Whether the member was declared lost, and the group has gone on without it.
+    /// Whether the member was declared lost in an unsafe recovery.
     pub fn is_declared_lost(&self, id: u64) -> bool {
         let Some(store) = self.store() else { return false };
         let record = store.engine().get(Cf::Default, &declared_lost_key(id));
@@ -223,8 +228,8 @@ impl MemberRegistry {
         &self.record
     }
 
-    /// The members. While the group is not known, those of the configuration. When this member has left the
-    /// group, those that it knew last.
+    /// The best known list of members: the current group, or else the last known group, or else the
+    /// configured list.
     pub fn members(&self) -> Vec<GroupMember> {
         let group = self.group();
         let mut last = self.last.lock();
@@ -234,7 +239,7 @@ impl MemberRegistry {
         if last.is_empty() { self.members.group() } else { last.clone() }
     }
 
-    /// The same without this one.
+    /// The [members](Self::members) other than this one.
     pub fn others(&self) -> Vec<GroupMember> {
         let (me, _) = self.me();
         self.members().into_iter().filter(|member| member.id != me.0).collect()
@@ -253,15 +258,16 @@ fn later_member_key(id: u64) -> Vec<u8> {
     [LATER_MEMBERS, &id.to_be_bytes()].concat()
 }
 
-/// Records a member in the replicated state: one that comes after the initial members, or where an
-/// initial member is.
+/// The write that records a member in the replicated state: a member that joins later, or the
+/// address of an initial one.
 pub fn record_member(member: &GroupMember) -> StateWrite {
     let mut value = vec![FORMAT];
     value.extend(member.encode_to_vec());
     StateWrite::Put { key: later_member_key(member.id), value }
 }
 
-/// Records that a member leaves. Whoever has its directory, or its nonce, never comes back under its id.
+/// The write that records a member's removal. It clears the nonce, so that no directory can come
+/// back under this id.
 pub fn record_removal(member: &GroupMember) -> StateWrite {
     record_member(&GroupMember { nonce: 0, stands_by: false, ..member.clone() })
 }
@@ -270,19 +276,20 @@ fn declared_lost_key(id: u64) -> Vec<u8> {
     [DECLARED_LOST, &id.to_be_bytes()].concat()
 }
 
-/// Records that a member is lost, and that the group goes on without it.
+/// The write that declares a member lost.
 pub fn declare_lost(id: u64) -> StateWrite {
     StateWrite::Put { key: declared_lost_key(id), value: vec![FORMAT] }
 }
 
-/// The ids of the members without which the group has gone on.
+/// The ids of the members that were declared lost.
 pub fn declared_lost(kv: &KvEngine) -> Vec<u64> {
     let pairs = with_prefix(&kv.snapshot(), DECLARED_LOST).unwrap_or_default();
     let id = |key: &[u8]| key.last_chunk().map(|id| u64::from_be_bytes(*id));
     pairs.iter().filter_map(|(key, _)| id(key)).collect()
 }
 
-/// The highest id that a directory knows to be or to have been a member's. Zero before it has the group's data.
+/// The highest id of any current or former member that a directory knows. It is zero before the
+/// directory has the group's data.
 pub fn newest_member(kv: &KvEngine) -> u64 {
     let Ok(Some(RegionState::Normal(region))) = region_state(kv, REGION) else { return 0 };
     let records = with_prefix(&kv.snapshot(), LATER_MEMBERS).unwrap_or_default();
@@ -291,7 +298,8 @@ pub fn newest_member(kv: &KvEngine) -> u64 {
     region.peers.iter().map(|peer| peer.id.0).chain(removed).max().unwrap_or(0)
 }
 
-/// Whether a response is of a member that came after the [`newest_member`] of a directory, and not of a former one.
+/// Whether a response comes from a member that joined after `newest`, the [`newest_member`] of a
+/// directory. This tells an unknown new member from a former one.
 pub fn is_newer_member(response: &MemberStage, newest: u64) -> bool {
     let mut members = response.group.iter().flat_map(|group| &group.members);
     members.any(|member| member.name == response.name && member.id > newest)
@@ -320,7 +328,8 @@ pub fn with_prefix(kv: &KvSnapshot, prefix: &[u8]) -> Result<Pairs, StateError> 
     Ok(pairs)
 }
 
-/// Logs a fault, with a limit, because every call of the placement driver may meet the same fault.
+/// Logs a fault with rate limiting, because every call of the placement driver may meet the same
+/// fault.
 pub fn log_fault(fault: &dyn std::fmt::Display) {
     static FAULTS: Mutex<Repeated> = Mutex::new(Repeated::new());
     if let Some(times) = FAULTS.lock().failed(Instant::now()) {

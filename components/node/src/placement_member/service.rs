@@ -35,8 +35,8 @@ fn changed(outcome: Result<Changed, String>) -> Response<ChangeMemberResponse> {
 }
 
 impl MembershipService {
-    /// Has the member that leads change the group. Returns what came of it, or a refusal for the caller.
-    /// The change goes on if the caller hangs up, so that it is not left half done.
+    /// Runs a membership change if this member leads, and returns its result or a refusal. The
+    /// change continues if the caller disconnects, so that it is not left half done.
     async fn change<T, F>(
         &self,
         change: impl FnOnce(Arc<MemberState>, Dialer) -> F,
@@ -154,7 +154,7 @@ impl Founding for MembershipService {
         let none = || Status::failed_precondition("this node runs no placement member");
         let member = self.0.clone().ok_or_else(none)?;
         let RecoverMemberRequest { lost, carry_out } = request.into_inner();
-        // It goes on if the caller hangs up, so that it is not left half done.
+        // The recovery continues if the caller disconnects, so that it is not left half done.
         let work =
             tokio::spawn(async move { unsafe_recovery::recover(&member, lost, carry_out).await });
         let outcome = work.await.map_err(|error| Status::internal(error.to_string()))?;

@@ -1,16 +1,16 @@
 //! Stale-directory detection. Placement members record one another's directory stamps, so that none
 //! comes back with less durable state.
 //!
-//! An older copy of a member's directory is consistent in itself, because its stamps agree. Only
-//! the others can know that it is old. A member that went on with it would have forgotten votes,
-//! and entries that it acknowledged. So each member reports to the others, at its start and every
-//! minute, how far its durable state has come. They keep that in the file `PEERS`. A member that is
-//! one of several asks them before it sends other messages. It waits until so many have responded
-//! that they would be a majority with it. Without those the group could not work anyway.
+//! An older copy of a member's directory looks consistent, so only the other members can tell that
+//! it is stale. A member that ran on it would have forgotten votes and acknowledged entries. Each
+//! member therefore reports its stamp to the others, at its start and then every minute, and they
+//! keep the stamps in the file `PEERS`. A starting member of a larger group checks with the others
+//! before it sends Raft messages. It waits for enough responses to form a majority with itself,
+//! which the group needs anyway.
 //!
-//! An older copy passes if it lacks only the last minute, or if the members that saw its later state
-//! are down. Raft's own checks may notice it later. A member that hears that it was declared lost
-//! records that in the file `LOST`, and never starts again.
+//! An older copy goes undetected if it lacks only the last minute, or if the members that saw its
+//! later state are down. Raft's own checks may still notice it later. A member that learns that it
+//! was declared lost records this in the file `LOST`, and never starts again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,16 +35,16 @@ use crate::{Error, ErrorKind};
 
 const FILE: &str = "PEERS";
 const FORMAT: u32 = 1;
-/// Has the name of the member that said that this one was declared lost. Without it, the lost members
-/// could continue as the old cluster whenever the survivor is down.
+/// Marks a member that was declared lost, and names the member that said so. Without this file, the
+/// lost members could revive the old cluster whenever the survivor is down.
 const LOST_FILE: &str = "LOST";
 
-/// How often a member reports to the others how far its durable state has come.
+/// How often a member reports its stamp to the others.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Members that one member tracks, including those that were replaced. The latest are kept.
+/// The most members whose stamps are kept, including replaced ones. The newest are kept.
 const MAX_TRACKED_MEMBERS: usize = 64;
 
-/// How far the durable state of one member had come.
+/// The latest known stamp of one member's directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct SeenStamp {
     member: u64,
@@ -67,7 +67,7 @@ pub struct SeenStamps {
     peers: Mutex<Peers>,
 }
 
-/// Whether a member that was last known as `known` may go on as `now`.
+/// Whether `now` continues the state `known`: it has the same lineage, and has not gone back.
 fn may_advance_to(known: &MemberMemory, now: &MemberMemory) -> bool {
     known.lineage == 0
         || known.lineage == now.lineage
@@ -107,9 +107,8 @@ impl SeenStamps {
         }
     }
 
-    /// Takes in a member's report of its durable state, and returns how far that durable state was
-    /// known to have come before. Writes a file, so it must not run on a thread that others wait
-    /// for.
+    /// Records a member's reported stamp, and returns the previously known one. It writes a file,
+    /// so call it on a thread that may block.
     pub fn observe(&self, reported: &MemberMemory) -> MemberMemory {
         let mut peers = self.peers.lock();
         if reported.group == 0 || reported.group != peers.group {
@@ -158,7 +157,8 @@ impl SeenStamps {
     }
 }
 
-/// The responses of the other members of the group at these addresses, one for each. `name` is this member's.
+/// Reports `durable_state` to these addresses, and returns the responses of the group's other
+/// members by name. `name` is this member's name.
 async fn report_to(
     dialer: &Dialer,
     name: &str,
@@ -166,7 +166,7 @@ async fn report_to(
     durable_state: &MemberMemory,
 ) -> BTreeMap<String, MemberStage> {
     let responses = addresses.iter().map(|address| probe(dialer, address, Some(*durable_state)));
-    // A member that is not in the group, or not yet, has seen nothing.
+    // A node that is not in the group has seen none of its stamps.
     let is_other = |response: &MemberStage| {
         response.name != name
             && response.group.as_ref().is_some_and(|group| group.id == durable_state.group)
@@ -175,18 +175,18 @@ async fn report_to(
     responses.map(|response| (response.name.clone(), response)).collect()
 }
 
-/// The members that responses name.
+/// The members that the responses list.
 fn named_in(responses: BTreeMap<String, MemberStage>) -> impl Iterator<Item = GroupMember> {
     responses.into_values().filter_map(|response| response.group).flat_map(|group| group.members)
 }
 
-/// Returns when `needed` other members have responded that they have not seen a later durable
-/// state of this member than `durable_state`, or when an operator says that no more will
-/// respond. It asks at `addresses`, and then also the members that the responses name.
+/// Waits until `needed` other members confirm that they have seen no later stamp than
+/// `durable_state`, or until an operator declares the others lost. It asks at `addresses`, and then
+/// also asks the members that the responses list.
 ///
 /// # Errors
-/// When a member has seen a later one, because the directory is then an older copy, or when the
-/// group has gone on without this member. The directory remembers the second.
+/// When a member has seen a later stamp, so that the directory is an older copy; or when this
+/// member was declared lost. The second refusal is recorded in the directory.
 pub async fn check(
     member: &MemberSlot,
     mut addresses: BTreeSet<String>,
@@ -231,7 +231,7 @@ pub async fn check(
                 return Err(Error::new(ErrorKind::DataLoss, message));
             }
         }
-        // A former member that still runs has seen nothing lately.
+        // A former member that still runs has seen no recent stamps, so it does not count.
         let confirmed = responses.values().filter(|it| member.is_other_member(it)).count();
         if confirmed >= needed || member.is_last() {
             return Ok(());
@@ -253,8 +253,8 @@ pub async fn check(
     }
 }
 
-/// Reports to the others how far the durable state has come, until `durable_state` returns `None`. Their
-/// responses tell a member that has missed changes where the present members are.
+/// Reports this member's stamp to the others, until `durable_state` returns `None`. The responses
+/// also tell a member that has missed membership changes where the current members are.
 pub async fn report_periodically(
     dialer: Dialer,
     registry: Arc<MemberRegistry>,

@@ -1,9 +1,9 @@
 //! The placement driver's replicated state: one region, never split, on a store of
 //! its own beside the data.
 //!
-//! The members are listed in [`super::registry`], and the group is bootstrapped in
-//! [`super::bootstrap`]. How members are added, removed and replaced is in [`super::membership`],
-//! and what happens when most of them are lost in [`super::unsafe_recovery`].
+//! [`super::registry`] lists the members, and [`super::bootstrap`] forms the group. The module
+//! `membership` adds, removes and replaces members, and `unsafe_recovery` handles the loss of a
+//! majority.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,17 +45,19 @@ use crate::store::outbox::{RegionLeader, ReportSink};
 use crate::store::raft_ingress::RaftIngress;
 use crate::{Error, ErrorKind};
 
-/// Half of a data store's, because no region can be found while the placement driver has no leader.
-/// Its one group has so little traffic that this is possible.
+/// Half of a data store's timeout, because no region can be looked up while placement has no
+/// leader. The group has little traffic, so the short timeout is safe.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How a member's store runs.
+/// The configuration of a member's store.
 pub fn store_config() -> StoreConfig {
     StoreConfig {
-        // Nothing raises it. Placement's leader decides for each read whether a quorum can confirm it.
+        // This gate never advances. Placement's leader decides for each read whether a quorum can
+        // confirm it.
         features: FeatureGate::new(ClusterVersion::V0_2),
-        // No setting changes the members' election timeout.
+        // The lease can be as long as the election timeout, because no setting changes that for
+        // members.
         max_lease: ELECTION_TIMEOUT,
         workers: 1,
         apply_workers: 1,
@@ -74,7 +76,7 @@ pub struct MemberStore {
     _tasks: JoinSet<()>,
 }
 
-/// A member's directory that is opened and found complete, but not in use yet.
+/// A member's directory that is open and checked, but not in use yet.
 pub struct MemberDirectory {
     data: DataDir,
     engines: Engines,
@@ -109,8 +111,8 @@ impl MemberDirectory {
                         )
                     })?;
                 let me = member_of(StoreId(ident.store_id));
-                // An earlier release has not recorded where the initial members are, and members
-                // that may move are not recorded. Then this node's list is needed.
+                // Release 0.1.0 did not record the initial members' addresses, and members that may
+                // move have none recorded. In both cases this node's list supplies them.
                 if record.needs_list(me) {
                     if record.join != members.tag {
                         return Err(Error::other_members(directory));
@@ -132,7 +134,7 @@ impl MemberDirectory {
     fn check_address(&self, members: &Members) -> Result<(), Error> {
         let Some(MemberIdentity { me, record }) = &self.identity else { return Ok(()) };
         let known = Sources { members, record, kv: Some(&self.engines.kv), me: *me };
-        // A member that did not get its data yet may not know itself.
+        // A member that has not received the group's data yet may have no record of itself.
         let Some(found) = known.recorded(*me).filter(|found| !found.address.is_empty()) else {
             return Ok(());
         };
@@ -158,8 +160,8 @@ impl MemberDirectory {
         Err(Error::new(ErrorKind::IdentityMismatch, message))
     }
 
-    /// The members of the group, as far as this directory knows them. Those of the configuration while it
-    /// knows none.
+    /// The members of the group as this directory records them, or the configured members if it
+    /// records none.
     pub fn group(&self, members: &Members) -> Result<Vec<GroupMember>, Error> {
         let region = region_state(&self.engines.kv, REGION)?;
         Ok(match (&self.identity, region) {
@@ -177,7 +179,7 @@ impl MemberDirectory {
         Some(known.member(*me)?.name)
     }
 
-    /// How far the member's durable state has come, if the directory was used.
+    /// The stamp that the member reports to the others, if the directory was used.
     pub fn durable_state(&self) -> Option<MemberMemory> {
         let (group, stamp) = (self.identity.as_ref()?.record.group, self.data.stamp()?);
         Some(durable_state(group, &stamp, self.engines.log.sequence()))
@@ -192,7 +194,7 @@ impl MemberDirectory {
         &self.data
     }
 
-    /// The ids of the members without which the group has gone on.
+    /// The ids of the members that were declared lost.
     pub fn declared_lost(&self) -> Vec<u64> {
         declared_lost(&self.engines.kv)
     }
@@ -202,20 +204,20 @@ impl MemberDirectory {
         newest_member(&self.engines.kv)
     }
 
-    /// How many others are a majority together with this member, as far as it knows.
+    /// How many other members this one needs for a majority, according to its directory.
     pub fn others_needed(&self, members: &Members) -> Result<usize, Error> {
         Ok(match region_state(&self.engines.kv, REGION)? {
             Some(RegionState::Normal(region)) => {
                 region.peers.iter().filter(|peer| peer.role != Role::Learner).count() / 2
             }
-            // It was removed, and has no vote any more.
+            // The member was removed, and has no vote any more.
             Some(RegionState::Tombstone { .. }) => 0,
-            // It did not get its data yet.
+            // The member has not received the group's data yet.
             None => members.all.len() / 2,
         })
     }
 
-    /// Gives the member its id and group, and lets it send messages.
+    /// Starts the member's store under `identity`. From then on it sends Raft messages.
     pub fn start(
         mut self,
         members: &Members,
@@ -290,7 +292,7 @@ impl MemberStore {
         self.store.handle()
     }
 
-    /// Blocks until everything is on disk.
+    /// Stops the store, and blocks until everything is on disk.
     pub fn stop(self) {
         // Connections to the other members end a little later, and ask for addresses until then.
         self.registry.close();
@@ -298,10 +300,9 @@ impl MemberStore {
     }
 }
 
-/// Logs, again and again, that this member is no longer a member. It may have found that out from
-/// the others, without an operator's notice here. `was_member` is false for a member that did not
-/// get its data yet. A removed member is not notified of which one leads, so its `last_leader` is
-/// forgotten.
+/// Logs an error periodically once this member has been removed from the group, because its
+/// operator may not know. `was_member` is false for a member that has not received the group's data
+/// yet. A removed member no longer learns who leads, so this also clears `last_leader`.
 async fn log_when_removed(
     registry: Arc<MemberRegistry>,
     mut was_member: bool,
@@ -316,7 +317,7 @@ async fn log_when_removed(
         let Some(store) = registry.store() else { return };
         let is_member = store.delegates().get(REGION).is_some();
         drop(store);
-        // Also notes who the others are.
+        // This call also remembers the members, for after a removal.
         let members = registry.members();
         was_member |= is_member;
         if !was_member || is_member {
@@ -347,7 +348,7 @@ fn durable_state(group: u64, stamp: &Stamp, log_sequence: u64) -> MemberMemory {
     }
 }
 
-/// The first state of every initial member.
+/// The region with which every initial member starts.
 pub fn first_region(record: &GroupRecord) -> Region {
     Region {
         id: REGION,
@@ -363,11 +364,11 @@ pub fn first_region(record: &GroupRecord) -> Region {
 
 /// The replicated state for the placement driver.
 pub struct MemberState {
-    /// Shared with the futures that it returns. A handle has many parts, and is slow to clone.
+    /// Shared with the returned futures, because a handle is slow to clone.
     store: Arc<StoreHandle>,
     registry: Arc<MemberRegistry>,
     leadership: watch::Receiver<Leadership>,
-    /// Whether it waits for the disk on the thread of its caller.
+    /// Whether disk waits block the calling thread, as the simulator needs.
     on_one_thread: bool,
     /// The directory to seal. A simulated member has none.
     directory: Option<PathBuf>,
@@ -407,7 +408,7 @@ impl MemberState {
         MemberState { on_one_thread: true, ..self }
     }
 
-    /// Makes durable what this member has applied, so that its next start finds it before the log is read.
+    /// Flushes the applied state to disk, so that the next start sees it before replaying the log.
     ///
     /// # Errors
     /// When the disk fails.
@@ -430,10 +431,11 @@ impl MemberState {
         &self.registry
     }
 
-    /// The region as this member has applied it.
+    /// A request context with the region's current epoch.
     ///
     /// # Errors
-    /// When this member has no replica of it: it did not get its data yet, or was replaced.
+    /// When this member has no replica of the region: it has not received the data yet, or was
+    /// replaced.
     fn context(&self) -> Result<RequestContext, StateError> {
         let region = self.store.delegates().get(REGION);
         let region = region.ok_or(StateError::NotLeader { leader: None })?.descriptor();
@@ -443,8 +445,8 @@ impl MemberState {
 
 fn refused(error: RequestError) -> StateError {
     match error {
-        // A temporary refusal may be tried again, like an unknown outcome. Nothing was done in that
-        // case, so the caller's caution does no harm.
+        // A temporary refusal is reported as an unknown outcome, so that the caller retries.
+        // Nothing was written, so the caller's extra caution does no harm.
         RequestError::Undetermined(_)
         | RequestError::ServerIsBusy { .. }
         | RequestError::ReadIndexNotReady(_) => StateError::Unknown,
@@ -453,14 +455,15 @@ fn refused(error: RequestError) -> StateError {
         }
         RequestError::Stopped { .. } => StateError::NotLeader { leader: None },
         other => {
-            // No other refusal has an effect, and each ends the leader's term.
+            // Every other refusal means that nothing was written. It is reported so that placement
+            // ends its term.
             log_fault(&other);
             StateError::NotLeader { leader: None }
         }
     }
 }
 
-/// A change of the state, as the region takes it.
+/// Converts a write of placement's state into a mutation of the region.
 pub fn mutation(write: StateWrite) -> Mutation {
     match write {
         StateWrite::Put { key, value } => {

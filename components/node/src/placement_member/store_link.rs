@@ -1,5 +1,5 @@
-//! The link by which placement's leader reaches the stores, for garbage collection and for the ownership table.
-//! It is a transactional client of its own, which reaches the keys of every owner.
+//! The link by which placement's leader reaches the stores, for garbage collection and for the
+//! ownership table. It has its own transactional client, which may access the keys of every owner.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use esker_rpc::service::{Caller, Procedure, StoreService};
 use futures_util::future::BoxFuture;
 use tokio::sync::OnceCell;
 
-/// Connects at its first use, which is when this member leads. Clones share the connections.
+/// A client that connects on first use, which happens when this member leads. Clones share the
+/// connections.
 #[derive(Clone)]
 pub struct ClientLink {
     dialer: Dialer,
@@ -37,13 +38,14 @@ impl ClientLink {
         ClientLink { dialer, client: Arc::default(), local: None }
     }
 
-    /// The same link, which hands the ownership table to this node's store by a function call.
+    /// Makes the link pass the ownership table to this node's store by a function call.
     #[must_use]
     pub fn with_local_store(self, address: String, store: Arc<dyn StoreService>) -> Self {
         ClientLink { local: Some((address, store)), ..self }
     }
 
-    /// This node's store, if it has that id. The address tells, because a store registers before it opens.
+    /// This node's store, if it has this id. It compares addresses, because a store registers
+    /// before it is open and knows its id here.
     async fn local_store(&self, client: &TxnClient, id: StoreId) -> Option<&Arc<dyn StoreService>> {
         let (address, store) = self.local.as_ref()?;
         let (registered, _) = client.kv().placement().get_store(id).await.ok()?;
@@ -99,7 +101,8 @@ impl StoreLink for ClientLink {
     fn holds_keys(&self, placement: String, id: u32) -> BoxFuture<'_, Result<bool, String>> {
         let looking = async move {
             let client = BulkClient::new(self.client(placement).await?.clone());
-            // Locks first: one that is gone by the time of the second look has become a key, or nothing.
+            // Check locks before keys. A lock that disappears between the two checks has either
+            // become a key or been rolled back.
             let range = keyspace_range(id, Space::Txn);
             let locks = client.txn().resolve_abandoned(range.start().clone(), end_key(&range));
             if locks.await?.alive > 0 {

@@ -1,17 +1,17 @@
 //! Unsafe recovery of the placement driver, after the majority of its members is permanently lost.
 //!
-//! The group can decide nothing then, so no leader can replace the lost members. An operator names
-//! them, and one member that is left goes on alone:
+//! Without a majority there is no leader that could replace the lost members. An operator names
+//! them, and one surviving member continues alone:
 //!
-//! 1. It asks all other members itself. It refuses while a majority or another member responds.
-//! 2. A member that was started after the loss waits for others to confirm that its directory is no
-//!    older copy. It waits no longer.
-//! 3. What it is to write first is in its log before the lost members are removed from the group:
-//!    ids, key space ids and timestamps behind all that they may have given, and that they were
-//!    declared lost. A lost member that comes back after all is notified of that, and does not
+//! 1. The survivor probes all other members, and refuses if any of them responds.
+//! 2. If it was started after the loss, it stops waiting for the others to confirm its directory.
+//! 3. Before the lost members are removed from the group, it appends two things to its log: ids,
+//!    key space ids and timestamps beyond all that they may have issued; and the record that they
+//!    were declared lost. A lost member that comes back after all learns of this, and does not
 //!    start.
 //!
-//! The group has one member then, which leads. `esker placement replace` brings the others back.
+//! The survivor is then the only member, and leads. `esker placement replace` brings the others
+//! back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,21 +30,22 @@ use super::join::MemberSlot;
 use super::registry::declare_lost;
 use super::state::{MemberState, mutation};
 
-/// How long the member may take to open its store when it need not wait any more.
+/// How long the member may take to open its store once it has stopped waiting for the others.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The member that goes on, and those that do not respond.
+/// The surviving member, and the members that do not respond.
 pub struct Survivor {
     pub name: String,
     pub silent: Vec<String>,
 }
 
-/// Has this node's member go on without the members `lost`, which must be all that do not respond.
-/// Without `carry_out`, only returns who they are. After an error the call may be repeated.
+/// Makes this node's member continue without the members in `lost`, which must name all that do not
+/// respond. Without `carry_out`, it only reports who they are. The call can be repeated after an
+/// error.
 ///
 /// # Errors
-/// Why the member does not go on, and what to do.
+/// The reason why the member cannot continue alone, and what to do.
 pub async fn recover(
     member: &MemberSlot,
     mut lost: Vec<String>,
@@ -85,7 +86,8 @@ pub async fn recover(
             living.join(", ")
         ));
     }
-    // This member may have missed changes, so that the group lives on in others.
+    // This member may have missed membership changes, so the group may live on in members that it
+    // does not know.
     let listed = member.members.others();
     let stages = listed.iter().map(|other| bootstrap::probe(&member.dialer, &other.address, None));
     let mut stages = join_all(stages).await.into_iter().flatten();
@@ -116,7 +118,7 @@ pub async fn recover(
     Ok(Survivor { name, silent })
 }
 
-/// Whether the member is there, with its directory.
+/// Whether the member responds, and still has its directory.
 async fn is_live(dialer: &Dialer, other: &GroupMember, group: u64) -> bool {
     let stage = bootstrap::probe(dialer, &other.address, None).await;
     stage.is_some_and(|stage| {
@@ -142,7 +144,8 @@ async fn force_single_member(state: &MemberState) -> Result<(), String> {
     if state.registry().group().is_empty() {
         return Err("this member never got the group's data; ask another".to_owned());
     }
-    // The log may end with higher bounds than the member has applied, which the writes must not lower.
+    // The unapplied end of the log may have raised the id and timestamp bounds. Apply it first, so
+    // that the writes below do not lower them.
     store.apply_whole_log(REGION, &[me], &[me]).await.map_err(|error| error.to_string())?;
     let known = state.scan_stale(PREFIX.to_vec()).await.map_err(|error| error.to_string())?;
     let windows = skip_lost_windows(known, store.clock().wall_ms());
@@ -154,6 +157,7 @@ async fn force_single_member(state: &MemberState) -> Result<(), String> {
     let writes: Vec<Mutation> = windows.into_iter().chain(declared_lost).map(mutation).collect();
     let recovered = store.recover_region(REGION, &[me], &[me], &writes).await;
     recovered.map_err(|error| error.to_string())?;
-    // At its next start the member reads there how many others it has to ask.
+    // At its next start, the member reads the persisted membership to know how many others must
+    // confirm its directory.
     state.persist().await
 }

@@ -1,18 +1,18 @@
 //! The choice of voters among the members of the placement driver.
 //!
-//! Two voters tolerate no failure, and four tolerate no more than three do. So a member that is
-//! added is a learner at first, with all of the group's state and no vote. It gets its vote when
-//! the voters are an odd number with it, together with another one if need be. When a voter leaves,
-//! a learner takes its vote in the same step. Flows in: the members as their leader knows them.
-//! Flows out: who is to vote.
+//! Two voters tolerate no failure, and four tolerate no more than three do. So a new member starts
+//! as a learner, with all of the group's state and no vote. It is promoted when that makes the
+//! number of voters odd, together with a second learner if necessary. When a voter leaves, a
+//! learner takes over its vote in the same step. The input is the leader's view of the members, and
+//! the output is who should vote.
 
 use esker_model::Role;
 use esker_raft::ProgressState;
 use esker_raftstore::RegionStatus;
 
-/// More would only make every write wait for more disks.
+/// More voters would only make every write wait for more disks.
 const MAX_VOTERS: usize = 5;
-/// Voters and learners.
+/// The most members, counting voters and learners.
 pub const MAX_MEMBERS: usize = 7;
 
 /// A member as the leader knows it.
@@ -20,7 +20,8 @@ pub const MAX_MEMBERS: usize = 7;
 pub struct MemberStatus {
     pub id: u64,
     pub votes: bool,
-    /// Whether the leader hears of it. A learner must also keep up.
+    /// Whether the leader has heard from it recently. A learner must also be keeping up with the
+    /// log.
     pub is_responsive: bool,
 }
 
@@ -46,7 +47,7 @@ pub fn voters(members: &[MemberStatus]) -> usize {
     members.iter().filter(|member| member.votes).count()
 }
 
-/// The learners that are to get a vote now.
+/// The learners to promote now.
 pub fn promoted(members: &[MemberStatus]) -> Vec<u64> {
     let is_ready = |member: &&MemberStatus| !member.votes && member.is_responsive;
     let ready: Vec<u64> = members.iter().filter(is_ready).map(|member| member.id).collect();
@@ -62,10 +63,10 @@ pub fn promoted(members: &[MemberStatus]) -> Vec<u64> {
     promoted
 }
 
-/// The member that takes over the vote of the one that leaves; `None` if nobody does.
+/// The learner that takes over the leaving member's vote, if any.
 ///
 /// # Errors
-/// Why the member has to stay: the others could not decide without it.
+/// When the remaining members could not form a majority without the leaving one.
 pub fn successor(members: &[MemberStatus], leaving: u64) -> Result<Option<u64>, String> {
     if !members.iter().any(|member| member.id == leaving && member.votes) {
         return Ok(None);
@@ -94,8 +95,8 @@ pub fn successor(members: &[MemberStatus], leaving: u64) -> Result<Option<u64>, 
 mod tests {
     use super::*;
 
-    /// Members from 1 on: `V` votes, `S` is a learner, and a small letter is one that does not
-    /// respond.
+    /// Members with ids from 1: `V` is a voter, `S` a learner, and a lower-case letter one that
+    /// does not respond.
     fn members(letters: &str) -> Vec<MemberStatus> {
         let statuses = letters.chars().zip(1..).map(|(letter, id)| MemberStatus {
             id,

@@ -1,4 +1,4 @@
-//! Where a store's transport finds the other stores, and a placement member's the other members.
+//! Address resolution for the Raft transport: of other stores, and of other placement members.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 
 use crate::placement_member::registry::MemberRegistry;
 
-/// The addresses of stores, as placement knows them. While placement is down, stores connect to the last
-/// known ones. That is safe, because a receiver refuses what is meant for another store.
+/// Resolves store addresses through placement. While placement is down, stores use the last known
+/// addresses. That is safe, because a receiver refuses messages that are meant for another store.
 pub struct PlacementAddresses(pub PlacementClient);
 
 impl AddressResolver for PlacementAddresses {

@@ -25,7 +25,7 @@ use tonic::{Request, Response, Status};
 use super::http::disk_space;
 use super::store_slot::{StoreSlot, not_open};
 
-/// Replicas in one response.
+/// The most replicas in one response.
 const MAX_REPLICAS_PER_RESPONSE: usize = 1_024;
 
 /// Serves the `Admin` service of a node.
@@ -164,16 +164,17 @@ impl Admin for AdminService {
         for region in regions {
             match store.status(region).await {
                 Ok(status) => statuses.push(status),
-                // It has left meanwhile.
+                // The replica has been removed in the meantime.
                 Err(RequestError::RegionNotFound(_)) => {}
-                // Whoever takes a list without it for complete treats the region as lost.
+                // Fail instead of skipping it, because the caller would treat a missing replica as
+                // lost.
                 Err(error) => return Err(Status::unavailable(error.to_string())),
             }
         }
         let store = store.clone();
         let replica = move |status: RegionStatus| {
-            // It matters only where the region has no leader. Then whoever counts on a log that
-            // cannot be read gets the error.
+            // The log's end matters only if the region has no leader. A recovery that relies on an
+            // unreadable log gets the error then.
             let end = store.log_end(&status).unwrap_or_default();
             Replica {
                 region: Some((&status.region).into()),
@@ -184,7 +185,7 @@ impl Admin for AdminService {
                 applied_index: store.last_effective_index(&status).unwrap_or(status.applied).0,
             }
         };
-        // The ends of the logs are on the disk.
+        // Reading the ends of the logs needs the disk, so it runs on a blocking thread.
         let read = move || statuses.into_iter().map(replica).collect::<Vec<_>>();
         let replicas = service.read_disk(read).await;
         let replicas = replicas.map_err(|error| Status::internal(error.to_string()))?;
@@ -216,7 +217,7 @@ impl Admin for AdminService {
         let store = service.store().clone();
         let survivors: Vec<StoreId> = survivors.into_iter().map(StoreId).collect();
         let living: Vec<StoreId> = living_stores.into_iter().map(StoreId).collect();
-        // It goes on if the caller hangs up.
+        // The recovery continues if the caller disconnects.
         let work = tokio::spawn(metrics::scoped(async move {
             store.recover_region(RegionId(region_id), &survivors, &living, &[]).await
         }));
@@ -368,7 +369,7 @@ async fn detail(
     })
 }
 
-/// The checksum over all that a replica holds of a region, and the applied index at that moment.
+/// The checksum of a replica's data, and the applied index at which it was computed.
 async fn checksum(service: &Storage, region: &Region) -> Result<RegionChecksum, StorageError> {
     let (handle, known) = (service.store().clone(), region.clone());
     let sum = service.scan_region(region.id, move || Ok(handle.checksum(&known)?)).await?;

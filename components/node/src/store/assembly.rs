@@ -1,5 +1,5 @@
-//! The assembly of a store and its transport to other stores. It is the same for the data store and
-//! for the placement member's store.
+//! Assembles a store and its transport to other stores. The data store, the placement member's
+//! store and the simulator all use this code.
 
 use std::sync::Arc;
 
@@ -16,28 +16,29 @@ use super::outbox::{Events, NodeOutbox, ReportSink};
 use super::raft_ingress::RaftIngress;
 use crate::Error;
 
-/// What differs between the two stores of a node.
+/// The options in which a node's two stores differ.
 pub(crate) struct StoreOptions {
     pub store: StoreId,
     /// The id of the data's cluster, or of the placement driver's group. Stores exchange messages
     /// only within it.
     pub cluster: u64,
     pub config: StoreConfig,
-    /// Bytes a second of all snapshots that the store sends.
+    /// The rate limit for all snapshots that the store sends, in bytes per second.
     pub snapshot_rate: u64,
-    /// The most connections that it may open to each other store for its messages.
+    /// The most connections for Raft messages to each other store.
     pub max_lanes: usize,
-    /// Where other stores are.
+    /// Resolves the addresses of other stores.
     pub addresses: Arc<dyn AddressResolver>,
-    /// What the store reports to.
+    /// Where the store's reports go.
     pub report_sink: ReportSink,
     /// Other stores in this process.
     pub local_transport: LocalTransport,
 }
 
-/// A store that runs, and receives messages of other stores.
+/// A running store that receives messages from other stores.
 pub(crate) struct OpenStore {
-    /// First, so that the local transport never holds a store that is gone.
+    /// This field is first so that it is dropped first, and the local transport never holds a
+    /// stopped store.
     attachment: Attachment,
     events: Arc<Events>,
     running: RunningStore,
@@ -48,7 +49,7 @@ impl OpenStore {
     /// messages of `ingress`. Must be called within a runtime.
     ///
     /// # Errors
-    /// When the disk fails, what is on it contradicts itself, or the system refuses a thread.
+    /// When the disk fails, its contents are inconsistent, or the system refuses a thread.
     pub fn open(
         store_options: StoreOptions,
         data: &DataDir,
@@ -70,7 +71,7 @@ impl OpenStore {
         let workers = config.workers.max(1);
         let streams = StreamOptions {
             lanes: workers.min(max_lanes).clamp(1, MAX_LANES),
-            // So a worker has a lane to itself, and one worker of the receiver reads it.
+            // Each worker gets its own lane, which a single worker of the receiver reads.
             lane_key: Box::new(move |region| home_worker(RegionId(region), workers)),
         };
         let transport =
@@ -100,10 +101,11 @@ impl OpenStore {
         self.running.handle()
     }
 
-    /// Blocks until everything is on disk and the directory is free.
+    /// Stops the store, and blocks until everything is on disk and the directory is free.
     pub fn stop(self) {
         self.events.disconnect();
-        // Not before: what is in flight can still be committed while the clients' calls end.
+        // The store stays attached until now, so that writes in flight can commit while the
+        // clients' calls end.
         drop(self.attachment);
         self.running.stop();
     }

@@ -1,4 +1,5 @@
-//! A store's first start: its ids, and, for the first store of all, the first regions.
+//! A store's first start: it gets its ids, and the first store of a cluster creates the first
+//! regions.
 //!
 //! A crash may come between any two steps. So each step is written to the file `BOOTSTRAP` of the
 //! data directory before it is begun, and the next start continues there:
@@ -8,9 +9,9 @@
 //!   → BOOTSTRAP removed
 //! ```
 //!
-//! There are two first regions: one for all keys, and one above all keys, which stays empty (the
-//! reason is at [`KEYS_TOP`]). No other boundary is made before it is asked for. Regions split at
-//! the bounds of TiKV's key spaces when a client first uses a key space.
+//! There are two first regions: one for all keys, and an empty one above all keys (see [`KEYS_TOP`]
+//! for the reason). Other boundaries are created on demand. For example, regions split at the
+//! bounds of a TiKV key space when a client first uses it.
 
 use std::time::Duration;
 
@@ -43,12 +44,12 @@ pub struct Registration<'a> {
 pub struct RegisteredStore {
     pub ident: Ident,
     pub engines: Engines,
-    /// What it has registered.
+    /// The descriptor that it registered with.
     pub descriptor: Store,
 }
 
-/// Finds out the identity of the store in `data`, makes the cluster's first regions if this store
-/// is to make them, and registers the store with placement.
+/// Determines the identity of the store in `data`, creates the cluster's first regions if this is
+/// its first store, and registers the store with placement.
 ///
 /// # Errors
 /// When the directory cannot be used or is incomplete, when placement refuses the store, or cannot
@@ -59,9 +60,8 @@ pub async fn register(
     options: &EngineOptions,
     registration: Registration<'_>,
 ) -> Result<RegisteredStore, Error> {
-    // Existing engines are opened first, because even without IDENT they may hold durable state
-    // that is in use. Missing engines are not made before it is known that the store may be
-    // started.
+    // Open existing engines first, because even without IDENT they may hold data that is in use.
+    // Create missing engines only once the store is allowed to start.
     let found = if data.holds_engines() { Some(data.open_engines(options)?) } else { None };
     let identity = identify(data, placement, registration.address, registration.replace).await?;
     let ident = identity.ident;
@@ -80,7 +80,7 @@ pub async fn register(
     };
     let lineage = rand::random();
     if let Some(lost) = identity.replaces {
-        // Nothing is written for the new store before it has its place.
+        // Nothing is written for the new store until placement has accepted the replacement.
         let durable_state = metapb::StoreMemory { lineage, ..metapb::StoreMemory::default() };
         replace_store(placement, lost, describe(durable_state)).await?;
     }
@@ -91,8 +91,8 @@ pub async fn register(
     if identity.is_new {
         data.bootstrap(ident, lineage, &engines)?;
     } else {
-        // Before any count is increased: a copy that is refused again and again must not come
-        // closer to what the cluster has seen.
+        // Check before `begin` increases the generation. Otherwise repeated starts of a stale copy
+        // could catch up with the generation that the cluster has seen.
         check_durable_state(data, &engines.log, placement, ident).await?;
     }
     let stamp = data.begin(&engines)?;
@@ -113,7 +113,7 @@ pub async fn register(
 struct Identity {
     ident: Ident,
     is_new: bool,
-    /// The store at the same address that has lost its durable state, whose place this store takes.
+    /// The store at the same address that has lost its durable state, and that this store replaces.
     replaces: Option<u64>,
 }
 
@@ -170,8 +170,8 @@ async fn identify(
             .collect();
         record_first_regions(data, &regions)?;
     } else {
-        // The file is from a start that ended before the store had an identity. Another store has
-        // made the first regions.
+        // Another store has created the first regions. Any file here is left from a start that
+        // ended before this store had an identity.
         data.remove_record(FILE)?;
     }
     Ok(Identity { ident, is_new: true, replaces })
@@ -208,14 +208,14 @@ async fn check_durable_state(
     }
 }
 
-/// Takes the address of the store that lost its durable state. Waits while that store still counts
-/// as alive, for a few seconds after its end.
+/// Takes over the address of the store that lost its durable state. It retries while placement
+/// still considers that store alive, which lasts a few seconds after it has stopped.
 async fn replace_store(
     placement: &PlacementClient,
     lost: u64,
     descriptor: Store,
 ) -> Result<(), ClientError> {
-    /// For how long, and how often, placement is asked.
+    /// How long to retry, and how often.
     const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
     const RETRY_INTERVAL: Duration = Duration::from_millis(500);
     let began = tokio::time::Instant::now();
@@ -245,7 +245,7 @@ fn record_first_regions(data: &DataDir, regions: &[Region]) -> Result<(), Error>
     Ok(data.write_record(FILE, &record)?)
 }
 
-/// The first regions, if this store has begun to make them; otherwise none.
+/// The first regions if this store has begun to create them, or else an empty list.
 fn recorded_first_regions(data: &DataDir) -> Result<Vec<Region>, Error> {
     let mut remaining = Bytes::from(data.read_record(FILE)?.unwrap_or_default());
     let mut regions = Vec::new();
@@ -258,8 +258,8 @@ fn recorded_first_regions(data: &DataDir) -> Result<Vec<Region>, Error> {
     Ok(regions)
 }
 
-/// Makes the cluster's first regions here, if this store has begun to make them. To be called
-/// before the store is opened, because each step may be repeated.
+/// Creates the cluster's first regions, if this store has begun to create them. Each step can be
+/// repeated after a crash. Call it before the store is opened.
 async fn first_regions(
     data: &DataDir,
     placement: &PlacementClient,
@@ -269,14 +269,14 @@ async fn first_regions(
     let Engines { kv, log } = engines;
     let regions = recorded_first_regions(data)?;
     let Some(first) = regions.first() else { return Ok(()) };
-    // The whole key space is registered for this store. How it is split becomes known from the
-    // regions' leaders.
+    // Register one region for the whole key space. Placement learns of the split from the regions'
+    // heartbeats.
     let whole = Region { range: KeyRange::all(), ..first.clone() };
     match placement.bootstrap(store.clone(), &whole).await {
         Ok(()) => {}
         Err(ClientError::PlacementRefused { kind: ErrorType::AlreadyBootstrapped, .. }) => {
-            // This store bootstrapped the cluster in an earlier attempt only if placement knows the
-            // store. Nothing else makes the store known before this is over.
+            // If placement knows this store, an earlier attempt of this store did the bootstrap,
+            // because nothing else registers it this early. Otherwise another store was faster.
             let known = placement.get_stores(false).await?;
             if !known.iter().any(|other| other.id == store.id) {
                 return Ok(data.remove_record(FILE)?);
@@ -285,7 +285,7 @@ async fn first_regions(
         Err(error) => return Err(error.into()),
     }
     for region in &regions {
-        // A region that is there may have been used already.
+        // Leave an existing region alone, because it may have been used already.
         if region_state(kv, region.id)?.is_none() {
             bootstrap_region(kv, log, StoreId(store.id), region)?;
         }
@@ -303,7 +303,7 @@ mod tests {
     use super::*;
     use crate::Node;
 
-    /// The steps of a store's first start, until it would open.
+    /// A store that is partway through its first start.
     struct Starting {
         data: DataDir,
         store: Store,

@@ -1,7 +1,8 @@
 //! The record that a store's log has diverged: a leader has contradicted a committed entry.
 //!
-//! Then acknowledged writes are missing elsewhere, and this directory may have their only copy. If
-//! the store started again, that leader's next snapshot would replace them. So it waits for an operator.
+//! Divergence means that acknowledged writes are missing elsewhere, and this directory may have
+//! their only copy. If the store started again, the leader's next snapshot would overwrite them. So
+//! the store refuses to start until an operator intervenes.
 
 use std::path::Path;
 
@@ -12,7 +13,7 @@ use crate::error::{Error, ErrorKind};
 
 const FILE: &str = "DIVERGED";
 
-/// Keeps the store in this directory from starting again. Blocks.
+/// Records the divergence, which keeps the store from starting again. It blocks on the disk.
 pub fn record(directory: &Path, finding: &str) {
     if let Err(error) = replace_file(directory, FILE, finding.as_bytes()) {
         eprintln!(
@@ -22,10 +23,10 @@ pub fn record(directory: &Path, finding: &str) {
     }
 }
 
-/// Returns the directory if it has no such record.
+/// Returns the directory if no divergence is recorded in it.
 ///
 /// # Errors
-/// When it has one, or that cannot be read.
+/// When a divergence is recorded, or the record cannot be read.
 pub fn check(data: DataDir) -> Result<DataDir, Error> {
     let Some(finding) = data.read_record(FILE)? else { return Ok(data) };
     let message = format!(

@@ -25,15 +25,15 @@ use super::stale_peers;
 /// How often a store reports that it is alive.
 const STORE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How soon it reports again while placement has not told it the time.
+/// The delay before the next heartbeat while placement has not sent the cluster's time yet.
 const TIME_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Why a store reports nothing more.
+/// Why a store's heartbeats have ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It was stopped.
+    /// The store was stopped.
     Stopped,
-    /// It was emptied, and placement says that it has left the cluster.
+    /// The store was drained, and placement has removed it from the cluster.
     Left,
 }
 
@@ -60,7 +60,8 @@ pub async fn run(
     let (outgoing, stream) = mpsc::channel(MAX_WAITING_REPORTS);
     let (storage, due) = (split_checker.storage().clone(), Arc::new(Notify::new()));
     let (reporter, reconnected) = (store.clone(), Arc::clone(&due));
-    // A new leader of placement knows no regions, and counts on no store before its heartbeat.
+    // A new placement leader knows no regions, and considers no store alive until its first
+    // heartbeat.
     let mut commands = placement.region_heartbeats(stream, move || {
         reporter.report_all();
         reconnected.notify_one();
@@ -69,7 +70,7 @@ pub async fn run(
         (store.clock().wall_s(), descriptor.esker_memory.unwrap_or_default());
     let failures = Arc::new(Failures::default());
     let mut alive = tokio::time::interval(STORE_HEARTBEAT_INTERVAL);
-    // These tasks end with this one, because no one needs reports of a store that has ended.
+    // These tasks end with this one, because the reports of a stopped store are useless.
     let mut tasks = JoinSet::new();
     let (lookups, waiting) = mpsc::channel(stale_peers::MAX_WAITING_LOOKUPS);
     tasks.spawn(stale_peers::run(store.clone(), placement.clone(), waiting));
@@ -95,7 +96,8 @@ pub async fn run(
                 Some(Report::Split(regions)) => {
                     let (placement, failures) = (placement.clone(), Arc::clone(&failures));
                     tokio::spawn(metrics::scoped(async move {
-                        // The leaders' own reports contain the same a little later.
+                        // A failure is harmless, because the regions' own heartbeats report the
+                        // split a little later.
                         if let Err(error) = placement.report_batch_split(&regions).await
                             && let Some(times) = failures.splits.lock().failed(Instant::now())
                         {
@@ -113,7 +115,7 @@ pub async fn run(
                 None => return Ended::Stopped,
             },
             command = commands.recv() => match command {
-                // The store is to find the split key.
+                // The command has no split key, so the split checker must find one.
                 Some(SchedulingCommand { region, action: Action::Halve, .. }) => {
                     if let Some(splitting) = split_checker.schedule(SplitCause::Manual(region)) {
                         tasks.spawn(metrics::scoped(splitting));
@@ -132,7 +134,8 @@ pub async fn run(
                     esker_time_ms: storage.time_ms(),
                     ..statistics(&store, space(), started)
                 };
-                // Followers have never called each other, and may have to elect a leader while placement is down.
+                // Cache the addresses of all peers' stores. Followers do not talk to each other,
+                // and may have to hold an election while placement is down.
                 let regions = store.delegates().descriptors();
                 let peers = regions.iter().flat_map(|region| &region.peers);
                 placement.prefetch_stores(peers.map(|peer| peer.store));
@@ -161,7 +164,7 @@ async fn send_store_heartbeat(
     let response = placement.store_heartbeat(stats).await;
     if let Ok(response) = &response {
         storage.store().set_lease_reads(response.esker_lease_reads);
-        // Under a leader of release 0.2.0, all stores go by their own clocks.
+        // A leader of release 0.2.0 sends no time, so each store uses its own clock.
         match response.esker_time_ms.unwrap_or_else(|| clock.wall_ms()) {
             0 => {}
             time_ms => storage.observe_time(time_ms, asked),
@@ -172,12 +175,14 @@ async fn send_store_heartbeat(
         }
     }
     let mut response = response.map(drop);
-    // Placement has gone on from a member that was away when this store was added.
+    // After an unsafe recovery, placement may continue from a member that missed this store's
+    // registration.
     if let Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) = response {
         tracing::warn!("placement does not know this store, which registers again");
         match placement.put_store(descriptor).await {
             Ok(()) => response = Ok(()),
-            // Such as by the store that it has replaced, which an operator must remove again.
+            // For example, placement may have brought back the store that this one replaced. An
+            // operator must then remove that store again.
             Err(error) => tracing::warn!(%error, "placement has refused the store"),
         }
     }
@@ -192,12 +197,12 @@ async fn send_store_heartbeat(
                 );
             }
         }
-        // An operator had it emptied. It has no replica, and makes no promise to anybody.
+        // An operator has drained the store. It has no replicas left, so it can leave cleanly.
         Err(ClientError::PlacementRefused { kind: ErrorType::StoreTombstone, .. }) if is_empty => {
             left.notify_one();
         }
-        // Two processes that run as the same store would vote twice. And regions that were
-        // recovered without a lost store have other leaders than it knows.
+        // Stop the node. Two processes with the same store id would vote twice, and a store that
+        // was declared lost has stale replicas of regions that were recovered without it.
         Err(
             error @ ClientError::PlacementRefused {
                 kind: ErrorType::DuplicatedEntry | ErrorType::StoreTombstone,
@@ -225,13 +230,13 @@ fn statistics(store: &StoreHandle, space: DiskSpace, started: u64) -> StoreStats
         store_id: store.store_id().0,
         capacity: space.total,
         esker_disk_id: space.id,
-        // Placement gives it nothing then.
+        // Reporting no free space keeps placement from adding replicas here.
         available: if store.is_full() { 0 } else { space.available },
         used_size: used,
         region_count: u32::try_from(store.delegates().count()).unwrap_or(u32::MAX),
         start_time: u32::try_from(started).unwrap_or(u32::MAX),
         esker_log_sequence: store.log_sequence(),
-        // It is to get no leaders.
+        // This keeps placement from moving leaders here.
         is_busy: store.wants_no_leaders(),
         esker_damage: store.corruption().unwrap_or_default().to_owned(),
         esker_log_write_us: store.log_latency().map_or(0, micros),
@@ -248,7 +253,7 @@ fn micros(latency: Duration) -> u64 {
     u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1)
 }
 
-/// What a scheduling command does, for the log.
+/// Describes a scheduling command for the log.
 fn describe(action: &Action) -> String {
     let change = |change: &PeerChange| match change {
         PeerChange::AddVoter(peer) => format!("make {peer} a voter"),
@@ -264,9 +269,9 @@ fn describe(action: &Action) -> String {
     }
 }
 
-/// Whether this change of the region is one that placement may command. A voter is made of a
-/// learner, so that an absent peer never counts for a majority. A witness is new, and the region's
-/// leader ensures that the others can decide without it. And a peer stays on its store.
+/// Whether placement may command this change of the region. Only an existing peer can become a
+/// voter, so that an absent peer never counts towards a majority. A witness must be a new peer, and
+/// the leader ensures that the others have a quorum without it. A peer never changes its store.
 fn is_valid_change(region: &Region, change: PeerChange) -> bool {
     let known = region.peer(change.location().peer);
     let is_here = known.is_some_and(|known| known.store == change.location().store);
@@ -292,12 +297,14 @@ fn execute_command(
     };
     let command = describe(&action);
     let admin = match action {
-        // The store samples it for a split key, and then splits it like any region with much load.
+        // The store samples the region's requests for a split key, and then splits it as it does
+        // any hot region.
         Action::Divide => return store.request_load_split(region, epoch),
-        // The region has to be read for that, which the split checker does.
+        // Finding the middle needs a scan, so the caller passes this command to the split checker.
         Action::Halve => return,
         Action::Split(keys) => {
-            // It holds the store while it waits for ids, which placement may never give.
+            // This task must end with the heartbeats, because it holds the store while it waits for
+            // ids that may never come.
             tasks.spawn(metrics::scoped(split_region(
                 split_checker.clone(),
                 region,

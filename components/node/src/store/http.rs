@@ -33,12 +33,13 @@ pub fn disk_space(directory: &Path) -> DiskSpace {
     )
 }
 
-/// Machines that were cloned from one image have equal file system ids, so the host is part of a
-/// disk's id. The kernel's boot id names a host, and is the same in all its containers.
+/// An id that is equal for directories on the same disk. It includes the host, because machines
+/// that were cloned from one image have equal file system ids. The kernel's boot id identifies a
+/// host, and is the same in all its containers.
 fn disk_id(directory: &Path, file_system_id: u64) -> Option<u64> {
     static HOST: LazyLock<Vec<u8>> = LazyLock::new(|| {
         let boot_id = std::fs::read("/proc/sys/kernel/random/boot_id");
-        // Without one, only the stores of this process are known to share a host.
+        // Without a boot id, only the stores of this process are known to share a host.
         boot_id.unwrap_or_else(|_| RandomState::new().hash_one(()).to_le_bytes().to_vec())
     });
     let file_system = match file_system_id {
@@ -64,7 +65,8 @@ struct Readiness {
 struct Status {
     version: &'static str,
     commit: &'static str,
-    /// As this node has learned it. `None` while neither its store nor its member is open.
+    /// The cluster version as this node knows it. It is `None` while neither its store nor its
+    /// member is open.
     cluster_version: Option<String>,
     address: String,
     store_id: Option<u64>,

@@ -1,9 +1,9 @@
-//! A cache of the cluster's store ids, in a form that a worker can read in the middle of its turn.
+//! A cache of the cluster's store ids, which a worker can read without blocking.
 //!
-//! It holds a list that placement returned. A store that is not in the list is looked up in the
-//! background, and refused until it is found. It will send its messages again. However many unknown
-//! stores send messages, placement is asked for its list at most once in [`MIN_REFRESH_INTERVAL`],
-//! and of these stores only the last few for which it was asked are cached.
+//! It holds the last list of stores that placement returned. Messages from a store that is not in
+//! the list are refused, which is safe because Raft resends them, and the list is refreshed in the
+//! background. However many unknown stores send messages, placement is queried at most once in
+//! `MIN_REFRESH_INTERVAL`, and only the last few unknown ids are remembered.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use tokio::time::Instant;
 /// The shortest time between two queries to placement.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Stores that are cached as unknown because placement does not know them.
+/// The most stores that are remembered as unknown to placement.
 const MAX_UNKNOWN_STORES: usize = 16;
 
-/// Where the list comes from.
+/// The source of the list of stores.
 pub trait StoreList: Send + Sync + 'static {
     /// All stores except those that have left permanently.
     fn stores(&self) -> BoxFuture<'static, Result<Vec<Store>, ClientError>>;
@@ -47,15 +47,15 @@ pub struct KnownStores {
 #[derive(Default)]
 struct Inner {
     known: HashSet<u64>,
-    /// When placement was last asked. While `is_refreshing`, it has not responded yet.
+    /// When the last query was sent. While `is_refreshing` is set, that query is still in flight.
     refreshed_at: Option<Instant>,
     is_refreshing: bool,
-    /// The last stores for which it was asked, and which it did not know.
+    /// The most recent stores that caused a query, and that placement did not know.
     unknown: VecDeque<u64>,
 }
 
 impl KnownStores {
-    /// Asks for the list at once. Must be called within a runtime.
+    /// Creates the cache, and starts the first query. It must be called within a runtime.
     pub fn of(list: impl StoreList) -> Self {
         let stores =
             KnownStores { list: Arc::new(list), runtime: Handle::current(), inner: Arc::default() };
@@ -63,7 +63,7 @@ impl KnownStores {
         stores
     }
 
-    /// Whether the store was in the list that placement returned last. Never blocks.
+    /// Whether the store is in placement's last list. If not, it starts a refresh. It never blocks.
     pub fn check_known(&self, store: StoreId) -> bool {
         let known = self.inner.lock().known.contains(&store.0);
         if !known {
@@ -72,12 +72,14 @@ impl KnownStores {
         known
     }
 
-    /// Whether placement was asked for this store since it spoke, and did not know it. Never blocks.
+    /// Whether a query that this store caused has shown that placement does not know it. It never
+    /// blocks.
     pub fn is_confirmed_unknown(&self, store: StoreId) -> bool {
         self.inner.lock().unknown.contains(&store.0)
     }
 
-    /// Asks for the list, because of a store that is not in it.
+    /// Starts a query, unless one is in flight or was sent recently. `missing` is the store that
+    /// caused it.
     fn refresh(&self, missing: Option<StoreId>) {
         {
             let mut inner = self.inner.lock();
@@ -106,7 +108,7 @@ impl KnownStores {
 }
 
 impl Inner {
-    /// Takes in the list that was asked for because of a store.
+    /// Replaces the list. `missing` is the store that caused the query.
     fn learn(&mut self, stores: Vec<Store>, missing: Option<StoreId>) {
         self.known = stores.into_iter().map(|store| store.id).collect();
         let known = &self.known;

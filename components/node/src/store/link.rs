@@ -13,7 +13,8 @@ use esker_storage::cluster::{Cluster, ClusterFuture};
 
 /// The placement driver and the other stores, by way of a client.
 ///
-/// It ends the locks of every owner: the request for which a store does so has been checked.
+/// It may resolve the locks of any owner, because the request that meets a lock has already been
+/// authorized.
 pub struct ClusterLink(KvClient);
 
 impl ClusterLink {

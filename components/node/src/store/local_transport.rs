@@ -34,20 +34,21 @@ impl LocalStore {
 }
 
 impl LocalTransport {
-    /// From now on the others' messages to this store go to it directly.
+    /// Attaches a store. From now on, the other stores in this process deliver messages to it
+    /// directly.
     pub fn add(&self, cluster: u64, handle: StoreHandle) -> Attachment {
         let store = handle.store_id();
         self.0.write().push(LocalStore { cluster, handle: Arc::new(handle) });
         Attachment { local_transport: self.clone(), cluster, store }
     }
 
-    /// Whether the store is one of these.
+    /// Whether the store is attached.
     pub fn has(&self, cluster: u64, store: StoreId) -> bool {
         self.0.read().iter().any(|one| one.is(cluster, store))
     }
 
-    /// The store, if it is one of these. No lock is held while it takes messages, because it may
-    /// respond at once by the same way.
+    /// Returns the store if it is attached. The caller delivers without holding the lock, because
+    /// the store may respond at once through this transport.
     pub fn find(&self, cluster: u64, store: StoreId) -> Option<Arc<StoreHandle>> {
         self.0.read().iter().find(|one| one.is(cluster, store)).map(|one| one.handle.clone())
     }

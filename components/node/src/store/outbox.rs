@@ -20,7 +20,7 @@ use super::known_stores::KnownStores;
 use super::local_transport::LocalTransport;
 use super::split_checker::SplitCause;
 
-/// Reports that may wait for placement. A report that does not fit is made again later.
+/// The capacity of the report queue. A report that does not fit is dropped, and repeated later.
 pub const MAX_WAITING_REPORTS: usize = 16 << 10;
 
 /// A store's report to placement.
@@ -28,9 +28,10 @@ pub const MAX_WAITING_REPORTS: usize = 16 << 10;
 pub enum Report {
     Region(Box<RegionReport>),
     Split(Vec<Region>),
-    /// Not for placement, but for the store's own [`SplitChecker`](super::split_checker::SplitChecker).
+    /// A request for the store's own [`SplitChecker`](super::split_checker::SplitChecker). It does
+    /// not go to placement.
     SplitCheck(SplitCause),
-    /// A replica whose region is to be [looked up](super::stale_peers).
+    /// A replica that may be stale, whose region is to be looked up in placement.
     StalePeer(RegionId),
 }
 
@@ -77,7 +78,8 @@ impl ReportSink {
         self.request_split_check(SplitCause::Load(hot));
     }
 
-    /// The placement driver's own region is never split.
+    /// Queues a split check. It does nothing for the placement driver's own region, which is never
+    /// split.
     fn request_split_check(&self, cause: SplitCause) {
         if let ReportSink::Placement(reports, _) = self {
             let _ = reports.try_send(Report::SplitCheck(cause));
@@ -103,7 +105,7 @@ impl ReportSink {
         }
     }
 
-    /// Whether it is certain that a store is none of these.
+    /// Whether the store is known not to belong to this cluster or group.
     pub fn is_confirmed_unknown(&self, store: StoreId) -> bool {
         match self {
             ReportSink::Placement(_, stores) => stores.is_confirmed_unknown(store),
@@ -115,9 +117,9 @@ impl ReportSink {
 /// The outbox of a store that runs on this node.
 pub struct NodeOutbox {
     pub cluster: u64,
-    /// For stores in this process.
+    /// The transport to stores in this process.
     pub local_transport: LocalTransport,
-    /// For all others, and for snapshots.
+    /// The transport to all other stores, and for all snapshots.
     pub transport: RaftTransport,
     pub report_sink: ReportSink,
     /// The store's directory.
@@ -136,15 +138,15 @@ impl Outbox for NodeOutbox {
             return messages.clear();
         }
         let to = |message: &Envelope| message.address.to.store;
-        // Stable: the messages of a region stay in their order.
+        // The sort is stable, so each region's messages stay in order.
         messages.sort_by_key(to);
         let mut waiting = messages.drain(..).peekable();
         while let Some(store) = waiting.peek().map(to) {
             let batch = std::iter::from_fn(|| waiting.next_if(|next| to(next) == store));
             match self.local_transport.find(self.cluster, store) {
                 Some(local) => local.local_raft_messages(batch.collect()),
-                // A full queue means that the other store receives less than it is sent. What does
-                // not fit is dropped.
+                // A full queue means that the other store cannot keep up. The excess messages are
+                // dropped, and Raft resends them.
                 None => _ = self.transport.send(store.0, batch),
             }
         }
@@ -186,7 +188,7 @@ impl Outbox for NodeOutbox {
     }
 
     fn knows_store(&self, store: StoreId) -> bool {
-        // Those in this process need not be looked up, which would take a moment.
+        // Stores in this process are known at once, without waiting for a lookup.
         self.local_transport.has(self.cluster, store) || self.report_sink.knows_store(store)
     }
 
@@ -207,8 +209,8 @@ impl SnapshotSource for Outgoing {
     }
 }
 
-/// Reports to a store what became of its traffic. Made before the store, because the store needs
-/// the transport and the transport needs this.
+/// Tells a store about unreachable stores and the outcomes of its snapshots. It is created first
+/// and connected later, because the store needs the transport, and the transport needs this.
 #[derive(Default)]
 pub struct Events {
     store: ArcSwapOption<StoreHandle>,

@@ -29,7 +29,7 @@ struct Destination {
     snapshots: PathBuf,
 }
 
-/// The stores of this node.
+/// Routes incoming Raft traffic to the stores of this node.
 #[derive(Default)]
 pub struct RaftIngress {
     stores: RwLock<HashMap<u64, Arc<Destination>>>,
@@ -38,8 +38,8 @@ pub struct RaftIngress {
 }
 
 impl RaftIngress {
-    /// Accepts messages for this store from now on. `snapshots` is the folder in which the store
-    /// receives snapshots, and `transport` its way to the others.
+    /// Accepts messages for this store from now on. `snapshots` is the folder for incoming
+    /// snapshots, and `transport` is the store's outgoing transport.
     pub fn add(
         &self,
         cluster: u64,
@@ -54,7 +54,8 @@ impl RaftIngress {
             .insert(id, Arc::new(Destination { cluster, handle, streams, transport, snapshots }));
     }
 
-    /// Tells `observer` the cluster and the store of each stream for a store that is not here.
+    /// Calls `observer` with the cluster and the store id of each incoming stream whose store is
+    /// not on this node.
     pub fn observe_unknown_stores(&self, observer: impl Fn(u64, StoreId) + Send + Sync + 'static) {
         let _ = self.on_unknown_store.set(Box::new(observer));
     }
@@ -92,7 +93,7 @@ impl RaftHandler for RaftIngress {
     }
 
     fn on_raft(&self, from_store: u64, to_store: u64, messages: Vec<RaftMessage>) {
-        // Not under the lock, because this reads the whole messages.
+        // Deliver outside the lock, because this validates every message.
         if let Some(local) = self.store(to_store) {
             local.handle.raft_messages_from(StoreId(from_store), messages);
         }
@@ -105,7 +106,7 @@ impl RaftHandler for RaftIngress {
         let message = head.message.ok_or("the snapshot names no region")?;
         let region = RegionId(message.region_id);
         if local.handle.overlaps_other_region(region, &announced_range(&message)?) {
-            // Refused before the data is sent, not after.
+            // Refuse now, so that the sender does not transfer the data in vain.
             return Err(
                 format!("another region of store {} has part of its range", head.to_store).into()
             );

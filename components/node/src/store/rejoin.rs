@@ -2,7 +2,7 @@
 //! store, without a vote.
 //!
 //! The store has forgotten entries, terms, votes and journal records, and cannot know which. So
-//! none of its peers ever speaks again (the remedy of *Paxos Made Live*, §5.1):
+//! none of its peers may ever send a message again (the remedy of *Paxos Made Live*, §5.1):
 //!
 //! ```text
 //! wait until each of its regions has a quorum without it → placement removes the store
@@ -29,8 +29,8 @@ use super::bootstrap::{self, RegisteredStore, Registration};
 use crate::Error;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long placement must show a region that can have no quorum without the store, before the store
-/// is refused. Placement may not have heard of the region's last change yet.
+/// How long a region must lack a quorum without the store, before the rejoin is refused. The delay
+/// is needed because placement may not have heard of the region's last change yet.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_CONCURRENT_QUERIES: usize = 16;
 
@@ -70,7 +70,7 @@ pub async fn register_or_rejoin(
     );
     match remove_when_redundant(placement, store).await {
         Ok(()) => {}
-        // The node ends: its placement member has nobody to serve.
+        // This error stops the whole node, because its placement member has no store left to serve.
         Err(Refusal::OnlyStore) => {
             let reason = format!(
                 "the log {loss}; store {store} is the only one of its cluster, so no replica can \
@@ -115,7 +115,7 @@ impl From<ClientError> for Obstacle {
     }
 }
 
-/// Has placement remove the store, as soon as the cluster has everything without it.
+/// Removes the store from the cluster, as soon as the other stores have all of its data.
 async fn remove_when_redundant(placement: &PlacementClient, store: StoreId) -> Result<(), Refusal> {
     let admin = AdminClient::new(placement.clone());
     let mut waiting = Repeated::new();
@@ -146,7 +146,8 @@ async fn remove_when_redundant(placement: &PlacementClient, store: StoreId) -> R
     }
 }
 
-/// `in_doubt` says that an earlier attempt asked for the removal and did not learn the outcome.
+/// Makes one attempt at the removal. `in_doubt` is whether an earlier attempt requested it and did
+/// not learn the outcome.
 async fn try_remove(
     admin: &AdminClient,
     store: StoreId,
@@ -159,7 +160,8 @@ async fn try_remove(
             return Err(Obstacle::Final(Refusal::OnlyStore));
         }
         Some(StoreState::Up) => {}
-        // The refusal advises emptying the directory, which must not hold a last copy then.
+        // The refusal advises emptying the directory, so first make sure that it holds no last
+        // copy.
         Some(StoreState::Offline) => {
             confirm_redundancy(admin, store).await?;
             return Err(Obstacle::Final(Refusal::NotInService));
@@ -169,7 +171,7 @@ async fn try_remove(
     confirm_redundancy(admin, store).await?;
     match admin.placement().remove_stores(&[store]).await {
         Ok(()) => Ok(()),
-        // Placement's own words would advise the operator to stop the store, which is this process.
+        // Placement's own message would tell the operator to stop the store, which is this process.
         Err(ClientError::PlacementRefused { kind: ErrorType::DuplicatedEntry, .. }) => {
             let reason = "placement removes a store after 10 s without its heartbeats; leave this \
                           node running";
@@ -182,7 +184,8 @@ async fn try_remove(
     }
 }
 
-/// Confirms that every region with a peer on `store` has all that it committed on a quorum of others.
+/// Confirms that in every region with a peer on `store`, a quorum of the other peers has all
+/// committed entries.
 async fn confirm_redundancy(admin: &AdminClient, store: StoreId) -> Result<(), Obstacle> {
     let mut regions = admin.regions().await?;
     let mut reached = Some(bytes::Bytes::new());
@@ -202,7 +205,8 @@ async fn confirm_redundancy(admin: &AdminClient, store: StoreId) -> Result<(), O
     stream::iter(regions).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_QUERIES, confirm).await
 }
 
-/// Asks the region's leader, because what placement knows of it may be from before the loss.
+/// Confirms one region with its leader, because placement's information may be from before the
+/// loss.
 async fn confirm_region(
     admin: &AdminClient,
     store: StoreId,
@@ -213,7 +217,8 @@ async fn confirm_region(
         && !region.has_witness_on(leader.store)
     {
         let detail = admin.replica(region.id, leader.store, false).await?;
-        // Progress begins at zero in each term, so a match is an acknowledgement to this leader.
+        // A leader resets progress in each term, so a match index proves an acknowledgement to this
+        // leader.
         let has_all = |peer: &Peer| {
             let is_peer =
                 |it: &&wire::PeerProgress| it.peer.as_ref().is_some_and(|it| it.id == peer.id.0);
@@ -240,7 +245,8 @@ async fn confirm_region(
     )))
 }
 
-/// Whether the peers that count are a majority of the voters, in both halves of a joint configuration.
+/// Whether the peers that satisfy `counts` are a majority of the voters, in both halves of a joint
+/// configuration.
 fn is_quorum(region: &Region, counts: impl Fn(&Peer) -> bool) -> bool {
     [Role::IncomingVoter, Role::DemotingVoter].into_iter().all(|half| {
         let voters = || region.peers.iter().filter(|peer| [Role::Voter, half].contains(&peer.role));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use esker_raftstore::{DiskSpace, StoreHandle};
 use tokio::time::MissedTickBehavior;
 
-/// How often. What is written in between has to fit into the store's reserve.
+/// The polling interval. The writes of one interval must fit into the store's reserve.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Notifies the store of how full its disk is, as `space` returns it, until the store stops.

@@ -19,23 +19,23 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// To find out where to split a region takes a read of all its data: one at a time.
+/// Finding a split key reads all of a region's data, so only one such scan runs at a time.
 const MAX_CONCURRENT_SIZE_SCANS: usize = 1;
-/// How long the region may take to be split where it is known.
+/// How long a split may take once its keys are known.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a region is to be split.
 #[derive(Debug)]
 pub enum SplitCause {
-    /// It may have outgrown its size. Where to split it is yet to be found.
+    /// The region may have outgrown its size. The split keys are not known yet.
     Size(RegionId),
-    /// It has most of its store's requests.
+    /// The region gets most of its store's requests.
     Load(HotRegion),
-    /// An operator asks for it, and does not say where.
+    /// An operator has asked for a split without giving a key.
     Manual(RegionId),
 }
 
-/// The parts into which a region is split when an operator asks for that.
+/// The number of parts in a manual split without a key.
 const MANUAL_SPLIT_PARTS: u32 = 2;
 
 impl SplitCause {
@@ -70,7 +70,8 @@ impl SplitCause {
     }
 }
 
-/// One sequencer writes all of etcd's keys, so a split spreads no load. It only has each batch written twice.
+/// Whether the key belongs to etcd's API. One sequencer writes all of those keys, so a split
+/// spreads no load, and only makes each batch need two writes.
 #[cfg(feature = "etcd")]
 fn is_etcd_key(key: &[u8]) -> bool {
     let [_, id @ ..] = esker_etcd::KEYSPACE_ID.to_be_bytes();
@@ -117,8 +118,8 @@ impl SplitChecker {
         SplitChecker { on_one_thread: true, ..self }
     }
 
-    /// Returns the task that splits a region; nothing if one is in flight. The store says so again
-    /// for as long as there is cause: so what fails is tried again.
+    /// Returns the task that checks and splits a region, or `None` if one is already in flight. The
+    /// store keeps reporting the cause while it lasts, so a failed split is retried.
     pub fn schedule(&self, cause: SplitCause) -> Option<impl Future<Output = ()> + Send + 'static> {
         let region = cause.region();
         if !self.in_flight.lock().insert(region) {
@@ -129,7 +130,7 @@ impl SplitChecker {
             match split_checker.check_and_split(&cause).await {
                 Ok(Some(parts)) => cause.record_split(parts),
                 Ok(None) => {}
-                // A change of members may be in flight, or another store lead by now.
+                // A membership change may be in flight, or another store may lead by now.
                 Err(error) => tracing::debug!(?cause, %error, "not split"),
             }
             let was_in_flight = split_checker.in_flight.lock().remove(&region);
@@ -137,7 +138,7 @@ impl SplitChecker {
         })
     }
 
-    /// Returns the number of parts, or nothing where there was nothing to split.
+    /// Returns the number of parts, or `None` if the region was not split.
     async fn check_and_split(&self, cause: &SplitCause) -> Result<Option<usize>, String> {
         let region = cause.region();
         let (reason, (epoch, keys)) = match cause {
@@ -188,8 +189,8 @@ impl SplitChecker {
         self.storage.split_with(region, epoch, keys, ids).await
     }
 
-    /// Where to split the region, and its epoch when the search for that began. One that an
-    /// operator asks for is split in the middle, however small it is.
+    /// Returns the region's epoch at the start of the search, and its split keys. A manual split is
+    /// in the middle, however small the region is.
     async fn find_keys(
         &self,
         region: Arc<ReadDelegate>,

@@ -1,16 +1,17 @@
-//! Stale-peer detection through placement. A replica that has long had no leader flows in, and the
-//! peers that it can ask whether it still is a member flow out.
+//! Stale-peer detection through placement. For a replica that has long been without a leader, it
+//! finds further peers that the replica can ask whether it is still a member.
 //!
-//! It asks the members that it knows. If all of them have left before it did, none knows of its removal.
-//! Placement knows the members of today. It decides nothing here: what it knows may be old, and the replica
-//! ends only on the word of a store that has applied its removal.
+//! A replica first asks the peers that it knows. If all of them were removed before it, none knows
+//! of its removal, so it needs the current peers from placement. Placement decides nothing here,
+//! because its information may be old. The replica is destroyed only on the word of a store that
+//! has applied its removal.
 
 use esker_client::{ClientError, PlacementClient};
 use esker_model::RegionId;
 use esker_raftstore::StoreHandle;
 use tokio::sync::mpsc;
 
-/// Replicas that wait for their look-up. One that does not fit comes again later.
+/// The capacity of the lookup queue. A replica that does not fit asks again later.
 pub const MAX_WAITING_LOOKUPS: usize = 1 << 10;
 
 /// Looks the regions up one at a time, so that a store with thousands of them does not storm placement.
@@ -36,7 +37,8 @@ async fn resolve_members(
     };
     let known = match placement.region_by_id(region).await? {
         Some(known) => Some(known),
-        // It may have been merged, on the stores of the region that has its keys now.
+        // The region may have been merged. If so, the peers of the region that now has its keys
+        // know of that.
         None => placement.region_by_key(here.range.start().clone()).await?,
     };
     if let Some(mut known) = known {

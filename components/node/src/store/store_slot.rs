@@ -1,8 +1,8 @@
-//! The store slot: the request handler for a store that may not be open, not yet or no longer.
+//! The store slot: a request handler that also exists before its store opens and after it closes.
 //!
-//! A node serves its port from the beginning, because placement, which the store needs in order to
-//! open, may be behind the same port. And clients in this process may outlive the node, whose data
-//! directory must be free when it has stopped.
+//! A node serves its port from the start, because the store needs placement in order to open, and
+//! placement may be behind the same port. Also, clients in this process may outlive the node, and
+//! must not keep its data directory in use.
 
 use std::sync::Arc;
 
@@ -17,8 +17,8 @@ use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, ScanQuirk, Stor
 use esker_storage::Storage;
 use tonic::Status;
 
-/// Returns `UNAVAILABLE` while the store is not open. Where clients would take that as final, it
-/// responds that the store does not lead.
+/// Passes requests to the store, or returns `UNAVAILABLE` while the store is not open. A request
+/// that clients would not retry after that status gets a not-leader error instead.
 #[derive(Default)]
 pub struct StoreSlot {
     service: ArcSwapOption<Storage>,
@@ -84,7 +84,7 @@ impl StoreService for StoreSlot {
     ) -> ResponseFuture {
         match self.service.load().as_ref().filter(|service| is_serving(service)) {
             Some(service) => service.handle_restricted(request, caller, access),
-            // Nothing is served, so nothing needs to be confined.
+            // A closed store serves nothing, so there are no access rights to check.
             None => closed(request, &caller),
         }
     }
@@ -93,8 +93,8 @@ impl StoreService for StoreSlot {
 /// The response while the store is not open.
 fn closed(request: Request, caller: &Caller) -> ResponseFuture {
     let response = match request {
-        // Published clients repeat other requests after `UNAVAILABLE`, but not a scan. They get
-        // the response of an open store that does not lead, and look elsewhere.
+        // Published clients retry other requests after `UNAVAILABLE`, but not a scan. A not-leader
+        // error makes them look for another store.
         Request::RawScan(scan) if caller.scans != ScanQuirk::IgnoresRegionErrors => {
             let region = RegionId(scan.context.map_or(0, |context| context.region_id));
             let error = RequestError::NotLeader { region, leader: None };

@@ -1,4 +1,5 @@
-//! A store's part in an upgrade: it reports to placement, seals its directory, and opens its gate.
+//! A store's part in an upgrade: it reports to placement, seals its directory against older
+//! releases, and advances its feature gate.
 //!
 //! The gate opens only after the directory is sealed, so no older release reads what a feature has
 //! written.
@@ -14,7 +15,8 @@ use parking_lot::Mutex;
 /// How often a store reports during an upgrade.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often it reports otherwise. After an unsafe recovery, placement may have to repeat an advance.
+/// How often it reports at other times. After an unsafe recovery, placement may have to advance the
+/// cluster version again.
 const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// For each cluster version, the directory format that no older release reads. Oldest first.
@@ -31,7 +33,7 @@ pub struct VersionFollower {
     placement: PlacementClient,
     directory: PathBuf,
     sealed: ClusterVersion,
-    /// What placement said last.
+    /// The cluster version that placement last reported.
     version: ClusterVersion,
     gate: FeatureGate,
 }
@@ -63,7 +65,8 @@ impl VersionFollower {
     }
 
     async fn sync(&mut self) {
-        // The store's heartbeats log it when placement cannot be reached.
+        // A failure is not logged here, because the store's heartbeats already log an unreachable
+        // placement.
         let synced = self.placement.sync_cluster_version(self.store, self.sealed).await;
         let Ok((version, floor)) = synced else { return };
         if floor > self.sealed && seal(&self.directory, floor) {
