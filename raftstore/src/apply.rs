@@ -1,9 +1,10 @@
-//! The apply workers: committed entries in, writes of the key-value engine and responses out.
+//! The apply workers: they turn committed entries into writes of the key-value engine, and into
+//! responses.
 //!
-//! An apply worker takes what waits for all its regions and merges it into few engine writes. Each
-//! entry is applied exactly once: the applied index is written in the batch that holds the entry's
-//! effects. Whoever waits for a command gets its response when that batch is written and not
-//! before, and every command is checked again against the region as it is at this entry.
+//! An apply worker takes the queued tasks of all its regions, and merges them into a few engine
+//! writes. Each entry is applied exactly once, because the applied index is written in the same
+//! batch as the entry's effects. A command's response is sent only after that batch is written.
+//! Every command is validated again, against the region as it is at that entry.
 
 mod admin;
 pub(crate) mod dedup;
@@ -61,29 +62,30 @@ use crate::worker::wakeup::WorkerSender;
 static WRITE_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_apply_write_duration_seconds"));
 
-/// A region as far as its entries are applied.
+/// A region's state as of its applied index.
 pub(crate) struct Progress {
     pub(crate) region: Region,
     pub(crate) generation: u64,
     pub(crate) applied: Applied,
-    /// The region is as of this entry at least: see [`state::put_descriptor_index`].
+    /// The descriptor already reflects the entries up to this index: see
+    /// [`state::put_descriptor_index`].
     pub(crate) descriptor_index: LogIndex,
-    /// The applied index is behind what the batch holds.
+    /// Whether the applied index has advanced, and is yet to be put in the batch.
     pub(crate) dirty: bool,
-    /// The tagged commands that were applied; read when the next one comes. Boxed, because most regions
-    /// have had none lately.
+    /// The table of applied tagged commands, loaded when the next such command arrives. It is
+    /// boxed, because most regions have had none recently.
     pub(crate) dedup: Option<Box<DedupTable>>,
-    /// The table is known to be empty, so it need not be read.
+    /// Whether the table is known to be empty, so that it need not be loaded.
     pub(crate) is_dedup_empty: bool,
-    /// The turn in which the table was last needed.
+    /// The turn in which the table was last used.
     pub(crate) dedup_used_in: u64,
-    /// The place of the region's result among those of a turn.
+    /// The turn of the region's latest result, and that result's index in `touched`.
     pub(crate) outcome: Option<(u64, usize)>,
 }
 
 esker_raft::impl_prefetch!(Progress: region, dedup);
 
-/// Responses that wait for the batch to be written.
+/// A response that waits for the batch to be written.
 pub(crate) enum PendingResponse {
     Write(Reply<WriteResult>, Result<WriteResult, RequestError>),
     Admin(Reply<AdminResult>, Result<AdminResult, RequestError>),
@@ -91,7 +93,7 @@ pub(crate) enum PendingResponse {
 
 pub struct Applier {
     pub(crate) store: StoreId,
-    /// Which of the store's apply workers it is.
+    /// This apply worker's index in its store.
     pub(crate) number: usize,
     pub(crate) kv: KvEngine,
     pub(crate) log: LogEngine,
@@ -100,35 +102,38 @@ pub struct Applier {
     pub(crate) delegates: Arc<ReadDelegates>,
     pub(crate) tasks: Receiver<Vec<ApplyTask>>,
     pub(crate) events: Vec<WorkerSender<Event>>,
-    /// What is in `tasks`, and what was taken and is not written yet.
+    /// The bytes that are queued in `tasks`, or taken from it but not yet written.
     pub(crate) backlog: Arc<Backlog>,
     pub(crate) taken: usize,
     pub(crate) regions: IdMap<RegionId, Progress>,
-    /// Regions that the installer has, and what came for them meanwhile. That is little: no entries are
-    /// given to a region that is being installed or removed.
+    /// The regions that have been handed to the installer, each with the tasks that arrived for it
+    /// meanwhile. Those are few, because a region gets no entries while it is being installed or
+    /// removed.
     pub(crate) away: IdMap<RegionId, Vec<ApplyTask>>,
     pub(crate) installs: Sender<Job>,
     pub(crate) batch: KvBatch,
-    /// Every batch is written through it.
+    /// Every batch is written through this, so that the change feed sees it.
     pub(crate) tap: TapWriter,
-    /// Where checksums are computed.
+    /// The queue to the checker, which computes checksums.
     pub(crate) checksums: Sender<ChecksumTask>,
     pub(crate) journal: Arc<Journal>,
-    /// Held by whoever decides between a region that is to be merged and its neighbour.
+    /// Serialises the decisions of merges, in which the apply workers of source and target could
+    /// race.
     pub(crate) merges: Arc<Mutex<()>>,
-    /// What the journal is told before the responses and events leave. It is in the engine, or in
-    /// the batch.
+    /// The records to journal before responses and events are sent. Their effects are already in
+    /// the engine, or in the batch.
     pub(crate) records: Vec<JournalRecord>,
     pub(crate) responses: Vec<PendingResponse>,
-    /// Regions with entries in the batch whose workers have not been told.
+    /// The results of the regions with entries in the batch, which their workers have yet to
+    /// receive.
     pub(crate) touched: Vec<ApplyResult>,
     /// See [`crate::config::MAX_DEDUP_WRITES`].
     pub(crate) dedup_capacity: usize,
     /// See [`crate::config::MAX_DEDUP_CACHE_BYTES`].
     pub(crate) dedup_cache_bytes: usize,
-    /// What the deduplication tables of all regions take in memory.
+    /// The memory used by the deduplication tables of all regions.
     pub(crate) dedup_bytes: usize,
-    /// Empty between entries.
+    /// A reusable buffer, which is empty between entries.
     pub(crate) dedup_added: dedup::Added,
     pub(crate) turns: u64,
 }
@@ -172,10 +177,10 @@ impl Applier {
         }
     }
 
-    /// Applies all that waits; tells whether there was anything.
+    /// Applies the queued tasks. Returns whether there were any.
     ///
     /// # Errors
-    /// When the disk fails, or an entry cannot be read: the store must stop.
+    /// If the disk fails, or an entry cannot be decoded. The store must then stop.
     pub fn turn(&mut self) -> Result<bool, StoreError> {
         match self.tasks.try_recv() {
             Ok(first) => self.apply_with(first).map(|()| true),
@@ -183,7 +188,7 @@ impl Applier {
         }
     }
 
-    /// Applies `first` and what waits behind it.
+    /// Applies `first` and the tasks queued behind it.
     pub fn apply_with(&mut self, first: Vec<ApplyTask>) -> Result<(), StoreError> {
         let mut taken = 0_usize;
         let mut next = Some(first);
@@ -233,7 +238,7 @@ impl Applier {
             descriptor_index,
             dirty: false,
             dedup: None,
-            // A region begins without tagged commands.
+            // A new region has applied no tagged commands.
             is_dedup_empty: applied == Applied::INITIAL,
             dedup_used_in: 0,
             outcome: None,
@@ -257,7 +262,8 @@ impl Applier {
             ApplyTask::Leave { region, generation } => {
                 let is_its = |progress: &Progress| progress.generation == generation;
                 if self.regions.get(&region).is_some_and(is_its) {
-                    // All that was applied is written: its worker has heard so.
+                    // Nothing needs flushing: a region moves only after its worker has heard that
+                    // all its entries are written.
                     let former = self.regions.remove(&region).and_then(|p| p.dedup);
                     self.dedup_bytes -= former.map_or(0, |known| known.bytes());
                 }
@@ -271,12 +277,13 @@ impl Applier {
                 self.take_snapshot(region, generation, to, transfer)?;
             }
             ApplyTask::Install { generation, meta, descriptor, dedup, files, .. } => {
-                // What is in the batch would be written over the snapshot.
+                // Flush first, or the batch would later overwrite the snapshot's data.
                 self.flush()?;
                 self.begin_installing(generation, meta, descriptor, dedup, files);
             }
-            // The parent's worker has seen the split, and its readers do not look for this data any more.
-            // After a crash before it is gone it stays, unseen, until a region is installed in its place.
+            // The parent's worker has seen the split, so no reader looks for this data any more. If
+            // a crash interrupts the deletion, the data stays, invisible, until a region is
+            // installed over it.
             ApplyTask::Clear { region, range } => {
                 self.flush()?;
                 self.tap.lose(&range);
@@ -299,12 +306,12 @@ impl Applier {
     }
 
     pub(crate) fn notify(&self, region: RegionId, outcome: Event) {
-        // A worker that is gone is stopping, and so is this one.
+        // This fails only if the worker has stopped, and then this thread is stopping too.
         let _ = self.events[self.routing.of(region)].send(outcome);
     }
 
-    /// Writes the batch, and the journal where regions changed; then responds, and tells the
-    /// workers.
+    /// Writes the batch, and the journal if regions have changed. Then sends the responses, and
+    /// notifies the workers.
     fn flush(&mut self) -> Result<(), StoreError> {
         self.write_batch()?;
         if !self.records.is_empty() {
@@ -318,13 +325,13 @@ impl Applier {
         Ok(())
     }
 
-    /// The same where there are no records, and without waiting for the engine. Returns whether
-    /// that was possible. If not, a flush is due.
+    /// Flushes without waiting for the engine, for a batch that has no journal records. Returns
+    /// false if that was not enough, and a full flush is still due.
     fn flush_quickly(&mut self) -> bool {
         self.record_applied();
         if !self.batch.is_empty() {
             let began = Instant::now();
-            // What fails here fails there, too, and is reported there.
+            // Ignore an error here. The full flush will fail in the same way, and report it.
             let written = self.tap.write(&self.batch, |batch| self.kv.try_write(batch));
             if !written.is_ok_and(|is_written| is_written) {
                 return false;
@@ -336,11 +343,11 @@ impl Applier {
         self.dedup_bytes <= self.dedup_cache_bytes
     }
 
-    /// What follows when all is written.
+    /// Sends the responses and results once everything is written.
     fn finish(&mut self) {
         assert!(self.batch.is_empty(), "a response must not precede its write");
         for response in self.responses.drain(..) {
-            // A caller who has gone needs no response.
+            // A caller that has gone needs no response.
             match response {
                 PendingResponse::Write(reply, result) => {
                     let _ = reply.send(result);
@@ -366,14 +373,14 @@ impl Applier {
         self.turns += 1;
     }
 
-    /// Lets go of the deduplication tables of regions that have had no tagged command for longest.
-    /// All of it is in the engine: the batch was just written.
+    /// Evicts the least recently used deduplication tables. That loses nothing, because the batch
+    /// has just been written.
     fn unload(&mut self) {
         let mut loaded: Vec<&mut Progress> =
             self.regions.values_mut().filter(|progress| progress.dedup.is_some()).collect();
         loaded.sort_unstable_by_key(|progress| progress.dedup_used_in);
         for progress in loaded {
-            // Some more than needed, so that the next turns need not do the same.
+            // Evict somewhat more than necessary, so that the next turns need not evict again.
             if self.dedup_bytes <= self.dedup_cache_bytes / 4 * 3 {
                 break;
             }
@@ -381,7 +388,8 @@ impl Applier {
         }
     }
 
-    /// A region's deduplication table, to be put back; from the engine where it is not in memory.
+    /// Takes a region's deduplication table, loading it from the engine if it is not in memory.
+    /// Return it with `put_dedup`.
     fn take_dedup(&mut self, progress: &mut Progress) -> Result<Box<DedupTable>, StoreError> {
         progress.dedup_used_in = self.turns;
         let known = match progress.dedup.take() {
@@ -404,7 +412,7 @@ impl Applier {
         progress.dedup = Some(known);
     }
 
-    /// Puts how far the touched regions are into the batch.
+    /// Puts the applied indexes of the touched regions into the batch.
     fn record_applied(&mut self) {
         for outcome in &self.touched {
             if let Some(progress) = self.regions.get_mut(&outcome.region)
@@ -434,7 +442,7 @@ impl Applier {
         entries: Entries,
         proposals: Vec<Proposal>,
     ) -> Result<(), StoreError> {
-        // Tasks of an earlier peer of this region may still come.
+        // Ignore late tasks from an earlier peer of this region.
         let is_current = |progress: &Progress| progress.generation == generation;
         if !self.regions.get(&region).is_some_and(is_current) {
             return Ok(());
@@ -510,7 +518,7 @@ impl Applier {
         waiters: Option<Waiters>,
         outcome: &mut ApplyResult,
     ) -> Result<(), StoreError> {
-        // A witness keeps the log, and leaves the data and all that belongs to it to others.
+        // A witness keeps only the log. It applies no data, and nothing that is derived from data.
         let is_witness = progress.region.has_witness_on(self.store);
         if let Some(plain) = PlainWrite::of(command) {
             if is_witness {
@@ -533,7 +541,8 @@ impl Applier {
         }
     }
 
-    /// Writes the batch in the middle of a region's entries, with how far the region is.
+    /// Writes the batch, including the region's applied index, partway through the region's
+    /// entries.
     pub(crate) fn write_batch_with(&mut self, progress: &mut Progress) -> Result<(), StoreError> {
         if progress.dirty {
             state::put_applied(&mut self.batch, progress.region.id, progress.applied);
@@ -542,8 +551,8 @@ impl Applier {
         self.write_batch()
     }
 
-    /// Applies entries that were applied before a crash. Returns what they did to the metadata of
-    /// regions. Nobody waits for them, and the journal has them.
+    /// Reapplies entries that were applied before a crash, and returns their effects on region
+    /// metadata. No caller waits for them, and they are already in the journal.
     pub(crate) fn replay(
         &mut self,
         region: &Region,
@@ -607,7 +616,7 @@ fn decode(region: RegionId, at: Applied, command: Bytes) -> Result<Command, Stor
     })
 }
 
-/// The queues of a store's apply workers, by their numbers.
+/// The queues of a store's apply workers, indexed by worker number.
 pub(crate) struct ApplyQueues {
     senders: Vec<WorkerSender<Vec<ApplyTask>>>,
     backlogs: Vec<Arc<Backlog>>,
@@ -619,12 +628,12 @@ impl ApplyQueues {
         ApplyQueues { senders, backlogs }
     }
 
-    /// Where the tasks of each go.
+    /// The task queue of each apply worker.
     pub fn senders(&self) -> &[WorkerSender<Vec<ApplyTask>>] {
         &self.senders
     }
 
-    /// The bytes that wait for each.
+    /// The backlog of each apply worker.
     pub fn backlogs(&self) -> &[Arc<Backlog>] {
         &self.backlogs
     }

@@ -1,9 +1,9 @@
 //! Commands: the content of a region's log entries, as types and in its encoded form.
 //!
-//! Entries outlive a process and travel between stores of different ages: `command.proto` is their
-//! form. [`Command::decode`] reads any entry, and `plain` the common ones in place. What they return can be
-//! carried out: each mutation has a kind and a column family that are known, each tag its mutations, and the epoch
-//! is there.
+//! Entries outlive a process and travel between stores of different versions, so `command.proto`
+//! defines their encoding. [`Command::decode`] reads any entry, and `plain` reads the common ones
+//! in place. Every decoded command can be applied: each mutation has a known kind and column
+//! family, each tag refers to existing mutations, and the epoch is present.
 
 mod plain;
 
@@ -22,12 +22,12 @@ use prost::Message as _;
 pub use esker_rpc::proto::esker::command::TaggedCommand;
 pub(crate) use plain::PlainWrite;
 
-/// The format of entries.
+/// The basic format of entries.
 const FORMAT: u32 = 1;
-/// The format of entries with tagged commands: a store that does not know tags must not apply them.
+/// The format of entries with tagged commands. A store that does not know tags must not apply them.
 const TAGGED_FORMAT: u32 = 2;
-/// The format of entries that add a witness: a store that does not know witnesses would take it for a
-/// replica with data.
+/// The format of entries that add a witness. A store that does not know witnesses would mistake it
+/// for a replica with data.
 const WITNESS_FORMAT: u32 = 3;
 
 /// One change to a region's keys.
@@ -46,32 +46,33 @@ pub enum Mutation {
         cf: Cf,
         range: KeyRange,
     },
-    /// Alone in its entry.
+    /// Always the only mutation in its entry.
     CompareAndSwap(CompareAndSwap),
-    /// Changes no data. The mutations that follow remove versions, among them some of this key, which
-    /// only a read before the safe point could see. So every replica knows of that before it lacks them:
-    /// see [`ReadDelegates::collected`](crate::ReadDelegates::collected).
+    /// Changes no data, but announces a garbage collection. The following mutations remove
+    /// versions, including some of this key, that only a read before the safe point could see. So
+    /// every replica learns the safe point before it loses them: see
+    /// [`ReadDelegates::collected`](crate::ReadDelegates::collected).
     Collected {
         key: Bytes,
         safe_point: Timestamp,
     },
 }
 
-/// A change of one raw value that depends on the value found. It is decided when it is applied, so
-/// that every replica decides alike: nothing in it depends on a local clock.
+/// A change of one raw value that depends on its current value. It is decided at apply, and nothing
+/// in it depends on a local clock, so every replica decides alike.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompareAndSwap {
     pub cf: Cf,
     pub key: Bytes,
-    /// The live value that must be there; `None` where there must be none.
+    /// The expected live value. `None` means that there must be none.
     pub expected: Option<Bytes>,
     pub then: Swap,
-    /// The leader's time in seconds since 1970, by which every replica judges whether the value
-    /// found has expired.
+    /// The leader's time in seconds since 1970, by which every replica judges whether the current
+    /// value has expired.
     pub now_s: u64,
 }
 
-/// What a compare-and-swap does where it finds what it expects.
+/// The action of a compare-and-swap whose comparison succeeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Swap {
     Put {
@@ -83,7 +84,7 @@ pub enum Swap {
 }
 
 impl Mutation {
-    /// Bytes of the keys and values in it.
+    /// The total size of its keys and values.
     pub fn bytes(&self) -> usize {
         match self {
             Mutation::Put { key, value, .. } => key.len() + value.len(),
@@ -101,9 +102,10 @@ impl Mutation {
         }
     }
 
-    /// The same mutation with copies of its keys. A key is a slice of the message that it came in, as
-    /// a rule, and that message may be a large batch. A write that waits must not hold it. Values are
-    /// not copied: they are large against their messages, or were made anew in their stored form.
+    /// Replaces the mutation's keys by copies. A key is usually a slice of the message that it
+    /// arrived in, which may be a large batch, and a waiting write must not pin that message.
+    /// Values are not copied: they either make up most of their message, or were newly encoded for
+    /// storage.
     #[must_use]
     pub fn with_own_keys(mut self) -> Mutation {
         match &mut self {
@@ -122,7 +124,8 @@ impl Mutation {
         matches!(self, Mutation::CompareAndSwap(_))
     }
 
-    /// Whether the store may hold more afterwards. What only deletes is taken on a full disk.
+    /// Whether the mutation may increase the store's data. Mutations that only delete are accepted
+    /// on a full disk.
     pub fn adds_data(&self) -> bool {
         match self {
             Mutation::Put { .. } => true,
@@ -153,7 +156,7 @@ impl Mutation {
     }
 }
 
-/// A borrowed [`Mutation`]. Its bytes lie in an owned mutation, or in an entry.
+/// A borrowed [`Mutation`]. Its bytes belong to an owned mutation, or to an entry.
 #[derive(Clone, Copy)]
 pub(crate) enum MutationRef<'a> {
     Put { cf: Cf, key: &'a [u8], value: &'a [u8] },
@@ -185,15 +188,15 @@ pub enum Keys<'a> {
 /// The payload of one log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Command {
-    /// The region's epoch when this was proposed. At apply, a command whose epoch no longer fits
-    /// is skipped on every replica alike.
+    /// The region's epoch at proposal. If it no longer matches at apply, every replica skips the
+    /// command.
     pub epoch: Epoch,
     pub body: Body,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body {
-    /// All client commands that waited for the region.
+    /// A batch of client commands.
     Write(Write),
     Split(Split),
     /// The log up to and including this entry may be dropped.
@@ -201,20 +204,20 @@ pub enum Body {
         index: LogIndex,
         term: Term,
     },
-    /// Travels as the context of a change of members.
+    /// Carried in the context of a Raft configuration change.
     ChangePeers(Vec<PeerChange>),
     Merge(MergeStep),
-    /// Every replica computes the checksum of what it holds as of this entry: see `consistency.rs`.
+    /// Every replica computes the checksum of its data as of this entry: see `consistency.rs`.
     Checksum,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Write {
     pub mutations: Vec<Mutation>,
-    /// The commands among them that carry a tag, in the order of their mutations.
+    /// The tags of the commands that have one, in the order of their mutations.
     pub tagged: Vec<TaggedCommand>,
-    /// The leader's time in seconds since 1970, by which every replica forgets what is old. Only
-    /// with tagged commands.
+    /// The leader's time in seconds since 1970, by which every replica expires old tags. It is set
+    /// only if there are tagged commands.
     pub now_s: u64,
 }
 
@@ -222,26 +225,26 @@ pub struct Write {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Split {
     pub keys: Vec<Bytes>,
-    /// One for each key.
+    /// One new region for each key.
     pub regions: Vec<NewRegion>,
-    /// The old region keeps the rightmost part, otherwise the leftmost.
+    /// Whether the old region keeps the rightmost part, rather than the leftmost.
     pub right_derive: bool,
 }
 
 /// One step of the merge of a region into a neighbour: see `merge.rs`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MergeStep {
-    /// The region is to be merged into this neighbour, which is at this epoch.
+    /// Prepares the source to be merged into this neighbour, which is at this epoch.
     Prepare { into: RegionId, epoch: Epoch },
-    /// The region takes over the range of this neighbour.
+    /// The target takes over the range of this source.
     Commit(Region),
-    /// The region will take nothing over.
+    /// The target refuses the merge.
     Refuse,
-    /// The region that was to be merged stays.
+    /// The source abandons the merge, and serves requests again.
     RollBack,
 }
 
-/// Why the bytes of an entry are no command that can be carried out.
+/// Why an entry's bytes are not a valid command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     #[error("it has format {found}, and this version reads format {known}")]
@@ -341,7 +344,7 @@ impl From<Mutation> for wire::Mutation {
     }
 }
 
-/// The numbers are those of the wire's `ConfChangeType`.
+/// Decodes a peer change. The numbers are those of `ConfChangeType` on the wire.
 fn change_from(change: wire::ChangePeer) -> Result<PeerChange, CommandError> {
     let peer = change.peer.ok_or(CommandError::Missing("peer to change"))?;
     let peer = Peer::try_from(peer)?;
@@ -367,7 +370,7 @@ fn change_message(change: PeerChange) -> wire::ChangePeer {
     wire::ChangePeer { kind, peer: Some(peer.into()) }
 }
 
-/// The format that a command has because of what is in it.
+/// The format that a command's content requires.
 fn format_of(command: &wire::RaftCommand) -> u32 {
     let is_witness =
         |change: &wire::ChangePeer| change.peer.as_ref().is_some_and(|peer| peer.is_witness);
@@ -413,7 +416,7 @@ impl TryFrom<wire::MergeStep> for MergeStep {
     }
 }
 
-/// Where a tagged command's mutations are, checked to be there.
+/// Checks that the tagged commands are in order, do not overlap, and refer to existing mutations.
 fn check_tagged(
     all: impl Iterator<Item = TaggedCommand>,
     mutations: usize,
@@ -433,10 +436,10 @@ fn check_tagged(
 }
 
 impl Command {
-    /// Reads what an entry holds.
+    /// Decodes the payload of an entry.
     ///
     /// # Errors
-    /// When it cannot be carried out as it stands.
+    /// If the command is malformed, or has an unknown format.
     pub fn decode(stored: Bytes) -> Result<Command, CommandError> {
         let command = wire::RaftCommand::decode(stored)
             .map_err(|error| CommandError::Decode(error.to_string()))?;
@@ -474,7 +477,7 @@ impl Command {
         Ok(Command { epoch, body })
     }
 
-    /// As an entry holds it.
+    /// Encodes the command as the payload of an entry.
     pub fn encode(self) -> Bytes {
         let mut command =
             wire::RaftCommand { epoch: Some(self.epoch.into()), ..wire::RaftCommand::default() };
@@ -521,7 +524,7 @@ impl Body {
     fn of(admin: wire::AdminCommand) -> Result<Body, CommandError> {
         match admin.kind {
             Some(admin_command::Kind::Split(split)) => Ok(Body::Split(Split {
-                // They become bounds of regions, which outlive the entry.
+                // Copy the keys, because they become region boundaries, which outlive the entry.
                 keys: split.keys.iter().map(|key| Bytes::copy_from_slice(key)).collect(),
                 regions: split
                     .regions
@@ -645,8 +648,8 @@ mod tests {
         }
     }
 
-    /// A release that knows no witnesses reads the formats 1 and 2, and would make a voter of the witness
-    /// that holds data.
+    /// A release without witnesses reads formats 1 and 2, and would turn the witness into a full
+    /// voter.
     #[test]
     fn an_entry_that_adds_a_witness_has_a_format_of_its_own() {
         let location = PeerLocation { peer: PeerId(4), store: esker_model::StoreId(2) };

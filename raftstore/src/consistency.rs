@@ -1,18 +1,20 @@
 //! The consistency check: a comparison of the checksums of a region's replicas.
 //!
-//! They apply the same log, so as of one entry they must. Data that differs was changed behind the
-//! store's back: by a fault of the memory before the data had its checksum, by a tool, or by a bug.
+//! Replicas apply the same log, so their data must be identical as of any one entry. Data that
+//! differs was changed outside the store's control: by a memory fault before it was checksummed, by
+//! a tool, or by a bug.
 //!
 //! 1. The region's leader proposes an entry that changes nothing ([`Body::Checksum`]).
-//! 2. Each replica takes a view of its data as of this very entry. The store's [`Checker`] reads the
-//!    view and computes the checksum.
+//! 2. Each replica takes a view of its data as of exactly this entry. The store's [`Checker`] reads
+//!    the view and computes the checksum.
 //! 3. The replicas send each other their checksums, and each compares them ([`Check`]). So a leader
-//!    learns that its own data is corrupt, and its successor knows it, too.
-//! 4. What a majority has is right. A replica that has something else serves nobody from then on, and
-//!    the leader removes it from the region (`consistency/peer.rs`). Placement makes a new one.
+//!    learns if its own data is corrupt, and so does its successor.
+//! 4. The majority's checksum is taken as correct. A replica with a different one stops serving,
+//!    and the leader removes it from the region (`consistency/peer.rs`). Placement then creates a
+//!    new one.
 //!
-//! Where there is no such majority, nobody knows which replica is right. Then the leader says that
-//! they differ, and nothing else happens.
+//! Without such a majority, the correct replica is unknown. The leader then reports that the
+//! replicas differ, and nothing else happens.
 //!
 //! [`Body::Checksum`]: crate::command::Body::Checksum
 
@@ -30,7 +32,7 @@ use crate::split::size_scan::RegionChecksum;
 pub use checker::Checker;
 pub(crate) use checker::ChecksumTask;
 
-/// What a check found.
+/// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionCheck {
     /// The entry as of which the replicas were compared.
@@ -39,23 +41,23 @@ pub struct RegionCheck {
     pub replicas: Vec<CheckedReplica>,
 }
 
-/// What a check found of one replica.
+/// The result of a check for one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckedReplica {
     pub peer: Peer,
     pub finding: Finding,
-    /// None where none came.
+    /// `None` if no checksum arrived.
     pub checksum: Option<RegionChecksum>,
 }
 
-/// How a replica compares with the others. What is worse is greater.
+/// How a replica compares with the others. Worse findings compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Finding {
-    /// It holds what the others hold.
+    /// Its data matches the others'.
     Same,
     /// Its checksum did not come in time.
     Missing,
-    /// Replicas differ, and no majority says which is right.
+    /// The replicas differ, and there is no majority to decide which is correct.
     Differs,
     /// It differs from a majority.
     Corrupt,
@@ -73,30 +75,32 @@ impl Finding {
 }
 
 impl RegionCheck {
-    /// The worst that was found of a replica.
+    /// The worst finding of any replica.
     pub fn worst(&self) -> Finding {
         self.replicas.iter().map(|replica| replica.finding).max().unwrap_or(Finding::Same)
     }
 }
 
-/// The checksums of one check, as far as one of the replicas has them.
+/// The checksums of one check that this replica has received so far.
 pub(crate) struct Check {
-    /// The entry as of which they are.
+    /// The entry as of which they were computed.
     pub index: LogIndex,
-    /// The region's replicas with data when this one heard of the check. A later one takes no part, and nor
-    /// does a witness.
+    /// The region's replicas with data when this replica learned of the check. Replicas added later
+    /// take no part, and neither does a witness.
     replicas: Vec<Peer>,
     /// At most one for each peer of the region.
     found: Vec<(PeerId, RegionChecksum)>,
-    /// Replicas that get a snapshot in place of the entry, and so compute no checksum. Only a leader knows.
+    /// Replicas that will receive a snapshot instead of the entry, and so compute no checksum. Only
+    /// a leader tracks these.
     passed_over: Vec<PeerId>,
-    /// Whoever waits for the result. Only the leader that began the check has one.
+    /// The caller that waits for the result. Only the leader that began the check has one.
     reply: Option<Reply<RegionCheck>>,
-    /// When that leader stops waiting, once it no longer leads.
+    /// When that leader stops waiting, set once it has lost its leadership.
     abandon_at: Option<Time>,
-    /// When it is over, whatever is missing. Until then this replica can repeat what it has said.
+    /// When the check ends, even if checksums are missing. Until then this replica can resend its
+    /// own.
     pub until: Time,
-    /// When this replica checks it again.
+    /// When this replica next polls the check.
     pub check_at: Time,
 }
 
@@ -121,22 +125,22 @@ impl Check {
         }
     }
 
-    /// Whether the result is waited for here.
+    /// Whether a caller waits for the result here.
     pub fn is_awaited(&self) -> bool {
         self.reply.is_some()
     }
 
-    /// Whether the result is waited for, or shows that a replica is corrupt.
+    /// Whether a caller waits for the result, or it shows a corrupt replica.
     pub fn is_open(&self) -> bool {
         self.is_awaited() || !self.corrupt().is_empty()
     }
 
-    /// The checksum of this replica.
+    /// The checksum of `peer`, if it has arrived.
     pub fn of(&self, peer: PeerId) -> Option<RegionChecksum> {
         self.found.iter().find(|(known, _)| *known == peer).map(|(_, sum)| *sum)
     }
 
-    /// Takes the checksum of a replica. Returns the replicas that it shows to be corrupt.
+    /// Records a replica's checksum. Returns the replicas that are newly found to be corrupt.
     pub fn add(&mut self, of: PeerId, sum: RegionChecksum) -> Vec<Peer> {
         let known = self.corrupt();
         self.found.retain(|(peer, _)| *peer != of);
@@ -146,22 +150,22 @@ impl Check {
         corrupt
     }
 
-    /// A replica gets a snapshot that has everything up to this entry.
+    /// Records that `peer` will receive a snapshot at `index`, which may skip the check's entry.
     pub fn snapshot_taken(&mut self, peer: PeerId, index: LogIndex) {
         if index >= self.index && self.missing().any(|missing| missing.id == peer) {
             self.passed_over.push(peer);
         }
     }
 
-    /// The replicas whose checksums are not here, and may yet come.
+    /// The replicas whose checksums may still arrive.
     pub fn missing(&self) -> impl Iterator<Item = &Peer> {
         let may_come =
             move |peer: PeerId| self.of(peer).is_none() && !self.passed_over.contains(&peer);
         self.replicas.iter().filter(move |peer| may_come(peer.id))
     }
 
-    /// The checksum that a majority of the voters has. One replica alone is none, because it has
-    /// nothing to be compared with.
+    /// The checksum that a majority of the voters has. A single replica is never a majority,
+    /// because there is nothing to compare it with.
     fn right(&self) -> Option<RegionChecksum> {
         let voters = self.replicas.iter().filter(|peer| peer.role != Role::Learner);
         let needed = (voters.clone().count() / 2 + 1).max(2);
@@ -194,13 +198,13 @@ impl Check {
         RegionCheck { index: self.index, replicas: replicas.collect() }
     }
 
-    /// The result, for whoever waits for it. Given once.
+    /// The waiting caller and its result. Returned only once.
     pub fn conclude(&mut self) -> Option<(Reply<RegionCheck>, RegionCheck)> {
         let reply = self.reply.take()?;
         Some((reply, self.result()))
     }
 
-    /// There will be no result here.
+    /// Fails the waiting caller, because this replica will produce no result.
     pub fn fail(&mut self, error: &RequestError) {
         if let Some(reply) = self.reply.take() {
             let _ = reply.send(Err(error.clone()));
@@ -214,7 +218,7 @@ mod tests {
 
     use super::*;
 
-    /// What is found of replicas whose data is given by a letter each; `-` for one that is silent.
+    /// The findings for replicas whose data is given as one letter each. `-` is a silent replica.
     fn found(voters: &str, learners: &str) -> Vec<Finding> {
         let ids = || (1..).map(PeerId);
         let data: Vec<char> = voters.chars().chain(learners.chars()).collect();
@@ -245,7 +249,8 @@ mod tests {
         assert_eq!(found("aabab", ""), [Same, Same, Corrupt, Same, Corrupt]);
         assert_eq!(found("aab--", ""), [Differs, Differs, Differs, Missing, Missing]);
         assert_eq!(found("aa", "b"), [Same, Same, Corrupt]);
-        // The learner got its data from the voter, and may be the one that still has it.
+        // The learner copied its data from the voter, and may be the one that still has the
+        // original.
         assert_eq!(found("a", "b"), [Differs, Differs]);
         assert_eq!(found("ab", ""), [Differs, Differs]);
         assert_eq!(found("a", ""), [Same]);

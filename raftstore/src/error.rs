@@ -66,7 +66,7 @@ pub enum RequestError {
     Stopped { store: StoreId, region: RegionId },
 }
 
-/// A reason to refuse a request that is over soon, as a rule.
+/// A reason for refusing a request that usually passes quickly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transient {
     Busy,
@@ -74,13 +74,13 @@ pub(crate) enum Transient {
 }
 
 impl RequestError {
-    /// The request was made for another range than the region has now.
+    /// The error for a request that was made for an outdated epoch of the region.
     pub(crate) fn epoch_not_match(region: &Region) -> Self {
         RequestError::EpochNotMatch { region: region.id, current: vec![region.clone()] }
     }
 
-    /// Why the same request may well be carried out here, or be sent to a leader, within a
-    /// moment, if so. It has had no effect.
+    /// Whether the error is transient, and why. If so, the request had no effect, and a retry is
+    /// likely to succeed here, or find a leader, within a moment.
     pub(crate) fn transient(&self) -> Option<Transient> {
         match self {
             RequestError::ServerIsBusy { .. } => Some(Transient::Busy),
@@ -91,7 +91,7 @@ impl RequestError {
         }
     }
 
-    /// The error as clients expect it inside a response.
+    /// Converts the error to the form that clients expect in a response.
     pub fn to_proto(&self) -> errorpb::Error {
         let mut error = errorpb::Error { message: self.to_string(), ..Default::default() };
         match self {
@@ -174,8 +174,8 @@ impl RequestError {
                 error.forgotten =
                     Some(errorpb::Forgotten { region_id: region.0, applied_index: applied.0 });
             }
-            // Not busy, which some clients take as final: another store leads soon, and a client
-            // that is told of no leader looks for it.
+            // Do not report "busy", which some clients treat as final. Another store will lead
+            // soon, and a client that is told of no leader looks for it.
             RequestError::Stopped { region, .. } => {
                 error.not_leader = Some(errorpb::NotLeader { region_id: region.0, leader: None });
             }
@@ -191,14 +191,14 @@ impl RequestError {
     }
 }
 
-/// What stops a store, or keeps it from starting.
+/// An error that stops a store, or keeps it from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// An engine does not read or write.
+    /// An engine failed to read or write.
     #[error(transparent)]
     Engine(#[from] esker_engine::EngineError),
-    /// What is on disk contradicts itself: a record that cannot be read, a log that ends too early,
-    /// regions that overlap. The store must be replaced.
+    /// The data on disk is inconsistent: a record cannot be read, a log ends too early, or regions
+    /// overlap. The store must be replaced.
     #[error("{what} is damaged: {why}")]
     Corrupt {
         /// The record or the region.
@@ -216,7 +216,8 @@ pub enum StoreError {
         /// The latest format that this version reads.
         known: u32,
     },
-    /// The system refuses a thread. Raise the process's limits, or set fewer workers.
+    /// The system refused to start a thread. Raise the process's limits, or configure fewer
+    /// workers.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] std::io::Error),
 }

@@ -1,29 +1,28 @@
 //! Many Raft groups on one node.
 //!
-//! A **region** is a range of keys and the Raft group that replicates it; a
-//! **store** holds one peer of each of many regions, in one data directory. This
-//! crate drives those peers: it turns requests into log entries and entries into
-//! data, serves linearizable reads, splits regions, changes their members, and
-//! brings followers back by log or by snapshot.
+//! A **region** is a range of keys and the Raft group that replicates it. A **store** holds one
+//! peer of each of many regions, in one data directory. This crate drives those peers: it turns
+//! requests into log entries and entries into data, serves linearizable reads, splits regions,
+//! changes their members, and catches followers up from the log or by snapshot.
 //!
-//! In: requests and messages, through a [`StoreHandle`]. Out: responses to the requests, and
-//! messages and reports through the [`Outbox`] that the store was given.
+//! Requests and messages come in through a [`StoreHandle`]. Responses go to the callers, and
+//! messages and reports go out through the [`Outbox`] that the store was given.
 //!
 //! ```text
 //!  requests, messages ──▶ inbox ──▶ worker ──▶ log writer ──▶ log engine (one fsync)
 //!                                   │  ▲  └──▶ outbox (appends leave beside the write)
 //!                                   │  └────── events: persisted, applied
-//!                                   └────────▶ apply worker ──▶ kv engine, answers
+//!                                   └────────▶ apply worker ──▶ kv engine, responses
 //!                                                   └──▶ installer ──▶ kv engine: whole regions
 //!  reads under a lease ──▶ ReadDelegates ──▶ kv snapshot (no worker involved)
 //! ```
 //!
-//! It promises:
+//! It guarantees that:
 //!
-//! - a write that was acknowledged is synced in the logs of a majority, and visible to every read
-//!   that begins afterwards;
-//! - a read is served by a peer that leads at that moment, or after such a peer was asked;
-//! - an outcome that is unknown is reported as unknown.
+//! - an acknowledged write is synced in the logs of a majority, and visible to every read that
+//!   begins afterwards;
+//! - a read is served by a peer that leads at that moment, or by one that has asked such a peer;
+//! - an unknown outcome is reported as unknown.
 //!
 //! | folder | component |
 //! |---|---|
@@ -40,7 +39,7 @@
 //! | `health` | slow disks, full disks, stalls |
 //! | `consistency` | comparing replicas |
 //!
-//! The parts have no threads and no clock of their own: see [`store::Store`] for how they are
+//! The components have no threads and no clock of their own: see [`store::Store`] for how they are
 //! driven.
 
 mod apply;

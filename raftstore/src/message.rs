@@ -1,12 +1,10 @@
-//! The messages between the parts of a store.
+//! The messages between the components of a store.
 //!
-//! [`Input`]s come from outside (clients, the network, placement) through a bounded
-//! inbox that refuses when full. [`Event`]s come from the store's own log writer
-//! and apply workers; there is at most one for each task that a worker handed out.
-//! What one part has for another leaves together, so that a thread is woken once for
-//! all regions of a turn.
-//! Tasks have no bound of their own in number: their bytes have one, see
-//! `backlog.rs`.
+//! [`Input`]s come from outside (clients, the network, placement) through a bounded inbox that
+//! refuses them when it is full. [`Event`]s come from the store's own log writer and apply workers,
+//! at most one for each task that a worker submitted. Messages from one component to another are
+//! sent in batches, so that a thread is woken once for all regions of a turn. The number of tasks
+//! is not bounded, but their bytes are: see `backlog.rs`.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -38,24 +36,24 @@ use crate::snapshot::limiter::{SnapshotProgress, TransferState};
 use crate::split::size_scan::RegionChecksum;
 use crate::state::Applied;
 
-/// What a client knew of the region when it made a request.
+/// What a client knew about the region when it made a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RequestContext {
     pub epoch: Epoch,
-    /// The peer asked, where the client named one.
+    /// The peer that the client addressed, if it named one.
     pub peer: Option<PeerId>,
-    /// The term in which a write must be proposed and committed; any, where none is named.
+    /// The term in which a write must be proposed and committed. `None` allows any term.
     pub term: Option<Term>,
-    /// A follower may respond too, after asking the leader for the index to wait for.
+    /// Whether a follower may serve the read, after asking the leader for the index to wait for.
     pub replica_read: bool,
-    /// For a write that may be sent again: what the region shall know it by.
+    /// The tag by which the region deduplicates a write that may be retried.
     pub tag: Option<WriteTag>,
-    /// The write is taken on a full disk, although it adds data: it ends what was begun before, or
-    /// frees space in the end.
+    /// Whether the write is accepted on a full disk although it adds data, because it finishes
+    /// earlier work or eventually frees space.
     pub uses_reserve: bool,
 }
 
-/// What a region knows a write by, so that it takes effect once however often it is sent. All
+/// Identifies a write to its region, so that it takes effect once however often it is sent. All
 /// attempts of one write have the same client, sequence and horizon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteTag {
@@ -63,24 +61,25 @@ pub struct WriteTag {
     pub sequence: u64,
     /// An index that this region had applied before the first attempt was sent, or 0.
     pub horizon: LogIndex,
-    /// The time at the store that is asked, in seconds since 1970.
+    /// The time at the receiving store, in seconds since 1970.
     pub now_s: u64,
 }
 
-/// What became of a write.
+/// The result of a write.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WriteResult {
-    /// For a compare-and-swap.
+    /// Set if the write was a compare-and-swap.
     pub swap: Option<SwapResult>,
-    /// The entry in which the write was, which is applied: a horizon for later ones.
+    /// The index of the write's entry. It is applied, so it can serve as the horizon of later
+    /// writes.
     pub index: LogIndex,
 }
 
-/// What became of one compare-and-swap.
+/// The result of a compare-and-swap.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SwapResult {
     pub swapped: bool,
-    /// The live value found.
+    /// The live value that it found.
     pub previous: Option<RawValue>,
 }
 
@@ -88,7 +87,7 @@ pub struct SwapResult {
 /// [`Request::with_guard`](crate::Request::with_guard).
 pub(crate) type Guard = Arc<dyn Any + Send + Sync>;
 
-/// Where the response to a request goes.
+/// The sender of a request's response.
 #[derive(Debug)]
 pub struct Reply<T> {
     to: Recipient<T>,
@@ -99,11 +98,12 @@ pub struct Reply<T> {
 pub(crate) enum Recipient<T> {
     /// A caller that sends its request once.
     Once(oneshot::Sender<Result<T, RequestError>>),
-    /// A caller that sends it again after a transient refusal.
+    /// A caller that retries after a transient refusal.
     Retrying(oneshot::Sender<Response<T>>),
 }
 
-/// A response, and what a request takes back after a transient refusal, to be sent again.
+/// A response to a retrying caller. After a transient refusal it also returns the write and its
+/// guard, for the retry.
 #[derive(Debug)]
 pub(crate) struct Response<T> {
     pub result: Result<T, RequestError>,
@@ -111,7 +111,7 @@ pub(crate) struct Response<T> {
     pub guard: Option<Guard>,
 }
 
-/// Where it comes out: to be awaited, or checked from time to time.
+/// The receiver of a response. It can be awaited or polled.
 pub type ResponseReceiver<T> = oneshot::Receiver<Result<T, RequestError>>;
 
 impl<T> Reply<T> {
@@ -119,10 +119,11 @@ impl<T> Reply<T> {
         Reply { to, guard }
     }
 
-    /// Responds. A write that is to be retried must be refused through `RetryPools::refuse` instead.
+    /// Sends the response. A write that will be retried must be refused through
+    /// `RetryPools::refuse` instead.
     ///
     /// # Errors
-    /// The response, when the caller has gone.
+    /// The response, if the caller has gone.
     pub fn send(self, response: Result<T, RequestError>) -> Result<(), Result<T, RequestError>> {
         self.send_with(response, None)
     }
@@ -133,7 +134,7 @@ impl<T> Reply<T> {
 
     /// Responds with an error, and gives the caller its write back.
     pub(crate) fn refuse(self, error: RequestError, retained: Option<UnsentWrite>) {
-        // A caller that is gone needs no response.
+        // A caller that has gone needs no response.
         let _ = self.send_with(Err(error), retained.map(Box::new));
     }
 
@@ -154,13 +155,13 @@ impl<T> Reply<T> {
 }
 
 impl<T> From<oneshot::Sender<Result<T, RequestError>>> for Reply<T> {
-    /// For a request that its caller does not send again.
+    /// A reply for a caller that does not retry.
     fn from(to: oneshot::Sender<Result<T, RequestError>>) -> Reply<T> {
         Reply::new(Recipient::Once(to), None)
     }
 }
 
-/// A write of one region, all or nothing.
+/// An atomic write to one region.
 #[derive(Debug)]
 pub struct WriteRequest {
     pub region: RegionId,
@@ -168,7 +169,7 @@ pub struct WriteRequest {
     pub mutations: Vec<Mutation>,
     /// Size of the mutations' keys and values.
     pub bytes: usize,
-    /// What it has of the store's quota, until it is served.
+    /// The write's part of the store's memory quota, held until it is served.
     pub taken: Permit,
     pub reply: Reply<WriteResult>,
 }
@@ -181,23 +182,24 @@ pub struct ReadRequest {
     pub reply: Reply<RegionSnapshot>,
 }
 
-/// What an operator or placement asks of a region.
+/// A request from a user or from placement to change a region.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Admin {
-    /// Splits the region at `keys`; one new region (its id, its peers' ids in the order of the
-    /// region's peers) for each key.
+    /// Splits the region at `keys`. `regions` has one new region for each key: its id, and its
+    /// peers' ids in the order of this region's peers.
     Split {
         keys: Vec<Bytes>,
         regions: Vec<NewRegion>,
     },
     ChangePeers(Vec<PeerChange>),
-    /// To the named peer, or to the best target.
+    /// Transfers leadership to the given peer, or else to the best candidate.
     TransferLeader(Option<PeerId>),
-    /// Into this neighbour, whose replicas are on the same stores, and whose leader is on this one.
+    /// Merges the region into this neighbour, whose replicas are on the same stores, and whose
+    /// leader is on this store.
     Merge {
         into: RegionId,
     },
-    /// From the leader of a region that waits to be merged into this one: take it over, or refuse.
+    /// Asks this region to commit or refuse a merge. It comes from the source's leader.
     EndMerge(MergeStep),
 }
 
@@ -209,13 +211,13 @@ pub struct AdminRequest {
     pub reply: Reply<AdminResult>,
 }
 
-/// The regions as they are after an [`Admin`] request: several after a split.
+/// The resulting regions of an [`Admin`] request. A split yields several.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AdminResult {
     pub regions: Vec<Region>,
 }
 
-/// A region seen from one of its replicas, for operators.
+/// The state of a region as one of its replicas sees it, for users.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RegionStatus {
     pub region: Region,
@@ -227,11 +229,11 @@ pub struct RegionStatus {
     pub last: LogIndex,
     pub commit: LogIndex,
     pub applied: LogIndex,
-    /// For a leader: how far each peer is.
+    /// The progress of each peer. Empty unless this replica leads.
     pub progress: Vec<PeerProgress>,
 }
 
-/// What a replica is doing in its group.
+/// A replica's current role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaRole {
     Leader,
@@ -242,7 +244,7 @@ pub enum ReplicaRole {
 }
 
 impl ReplicaRole {
-    /// The field's name for it.
+    /// The role's standard Raft name.
     pub fn name(self) -> &'static str {
         match self {
             ReplicaRole::Leader => "leader",
@@ -253,28 +255,28 @@ impl ReplicaRole {
     }
 }
 
-/// How far a peer is, as its leader knows.
+/// A peer's replication progress, as its leader knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerProgress {
     pub peer: PeerId,
     pub matched: LogIndex,
     pub next: LogIndex,
-    /// How its leader serves it.
+    /// How the leader is replicating to it.
     pub state: ProgressState,
     pub recently_active: bool,
-    /// How far the snapshot is that it gets.
+    /// The progress of the snapshot that it is receiving, if any.
     pub snapshot: Option<SnapshotProgress>,
 }
 
-/// What comes to a worker from outside.
+/// An input to a worker from outside the store.
 #[derive(Debug)]
 pub enum Input {
     Write(WriteRequest),
     Read(ReadRequest),
     Admin(AdminRequest),
-    /// With what the message has of the store's quota until the worker has taken it.
+    /// A Raft message, with its part of the store's memory quota until the worker has handled it.
     Raft(Box<ValidatedMessage>, Permit),
-    /// A snapshot whose blocks are all here.
+    /// A snapshot that has been received completely.
     Snapshot(Box<ValidatedMessage>, ReceivedSnapshot),
     /// A store did not respond.
     Unreachable(StoreId),
@@ -282,7 +284,7 @@ pub enum Input {
         region: RegionId,
         reply: Reply<RegionStatus>,
     },
-    /// Are the region's replicas equal?
+    /// Checks whether the region's replicas are identical.
     Check {
         region: RegionId,
         reply: Reply<RegionCheck>,
@@ -290,7 +292,7 @@ pub enum Input {
 }
 
 impl Input {
-    /// The region of what is for one alone.
+    /// The input's region, if it concerns exactly one.
     pub(crate) fn region(&self) -> Option<RegionId> {
         match self {
             Input::Write(request) => Some(request.region),
@@ -303,14 +305,14 @@ impl Input {
     }
 }
 
-/// What the store's own parts tell a worker.
+/// A notification to a worker from one of the store's own components.
 #[derive(Debug)]
 pub enum Event {
-    /// Of one write of the log.
+    /// One write of the log is durable.
     Persisted(Vec<Durable>),
-    /// Of one write of the key-value engine.
+    /// One write of the key-value engine is complete.
     Applied(Vec<ApplyResult>),
-    /// Entries that the region's group wanted to have again.
+    /// Entries that the region's group requested have been read back.
     Fetched {
         region: RegionId,
         generation: u64,
@@ -318,7 +320,7 @@ pub enum Event {
         entries: Result<Vec<Entry>, StoreError>,
         slot: Slot,
     },
-    /// What the replica here holds, as of the entry that asked for it.
+    /// The local replica's checksum, as of the entry that requested it.
     Checksum {
         region: RegionId,
         generation: u64,
@@ -335,10 +337,10 @@ pub enum Event {
         generation: u64,
         descriptor: Region,
         meta: SnapshotMeta,
-        /// Regions that this one has taken over, and whose replicas here end.
+        /// The regions that this one has taken over, whose local replicas must be destroyed.
         merged_sources: Vec<RegionId>,
     },
-    /// Whether this store knows that the region's merge was refused.
+    /// Whether this store can prove that the region's merge was refused.
     MergeChecked {
         region: RegionId,
         generation: u64,
@@ -352,53 +354,54 @@ pub enum Event {
         region: RegionId,
         generation: u64,
     },
-    /// The data of a range that is no region's here is gone.
+    /// The data of an unowned range has been deleted.
     Cleared {
         range: KeyRange,
     },
-    /// What became of a snapshot that was asked for: one for each.
+    /// The outcome of sending a snapshot. There is exactly one for each snapshot that was
+    /// requested.
     SnapshotSent {
         region: RegionId,
         to: PeerId,
         delivered: bool,
     },
-    /// A split that another worker's region applied created this region.
+    /// A split in another worker's region has created this region.
     Create {
         descriptor: Region,
         campaign: bool,
     },
     /// The log writer or an apply worker has capacity again.
     Wake,
-    /// Placement knows nothing yet, and is to hear of all regions that are led here.
+    /// Placement has a new leader, which needs a heartbeat from every region that is led here.
     ReportAll,
-    /// A store-liveness heartbeat on its way through all workers, from when it began.
+    /// A store-liveness heartbeat that passes through all workers, with the time at which it began.
     LivenessHeartbeat(Time),
-    /// Support from or for that store was withdrawn, or it is back: see `quiesce/liveness.rs`.
+    /// Support from or for that store was withdrawn or restored: see `quiesce/liveness.rs`.
     SupportChanged(StoreId),
-    /// This region had no requests for long, and has some again.
+    /// This region has requests again after a long idle period.
     Used {
         region: RegionId,
     },
     /// Another worker moves a region here.
     Adopt(Adopted),
-    /// This region has a part of the range of another, which is to come.
+    /// This region overlaps the range of another region that is waiting to be created here.
     RangeConflict {
         region: RegionId,
     },
-    /// These peers may know whether the one here still is a member.
+    /// Asks these peers whether the local peer is still a member.
     AskPeers {
         region: RegionId,
         others: Vec<esker_model::Peer>,
     },
-    /// What came to another worker for a region that this one has by now.
+    /// An input that reached the region's previous worker, and was forwarded.
     PassedOn(Box<Input>),
-    /// The store's data was found corrupt: its leaders are transferred, and it serves no more.
+    /// The store's data was found to be corrupt. The store transfers its leaders and stops serving.
     Corruption,
     Stop,
 }
 
 impl Event {
-    /// The region of an event that is about one alone.
+    /// The event's region, if it concerns exactly one.
     pub(crate) fn region(&self) -> Option<RegionId> {
         match self {
             Event::Fetched { region, .. }
@@ -418,7 +421,7 @@ impl Event {
     }
 }
 
-/// A peer between two workers.
+/// A peer in transit between two workers.
 pub struct Adopted(pub(crate) Box<RegionPeer>);
 
 impl std::fmt::Debug for Adopted {
@@ -433,14 +436,14 @@ pub struct ApplyResult {
     pub generation: u64,
     pub applied: Applied,
     pub effects: Vec<Effect>,
-    /// Bytes that the entries wrote, for placement's picture of the load.
+    /// The bytes that the entries wrote, for the load reports to placement.
     pub written_bytes: u64,
     pub written_keys: u64,
-    /// No write with a lower horizon is new to the region. It is 0 where no entry had a tag.
+    /// The lowest horizon that the region accepts for a new write. Zero if no entry had a tag.
     pub min_horizon: LogIndex,
 }
 
-/// What an applied entry changes besides data.
+/// An applied entry's effect on anything other than data.
 #[derive(Clone, Debug)]
 pub enum Effect {
     Split {
@@ -448,15 +451,15 @@ pub enum Effect {
         parent: Region,
         /// The new regions whose data and descriptors are here.
         children: Vec<Region>,
-        /// The new regions that have no place here any more: their peer has left, or a later one
-        /// has come, before the split was applied. Their data is still here.
+        /// The new regions that get no replica here, because their peer left, or a later one was
+        /// created, before the split was applied. Their data has yet to be deleted.
         left: Vec<Region>,
     },
     Changed {
         change: esker_raft::ConfChange,
         descriptor: Region,
     },
-    /// The change did not fit the region any more: it took no effect.
+    /// The change no longer fitted the region, and had no effect.
     ChangeRefused {
         change: esker_raft::ConfChange,
     },
@@ -464,7 +467,7 @@ pub enum Effect {
         index: LogIndex,
         term: Term,
     },
-    /// The region takes no requests until it is decided whether it is merged.
+    /// The region serves no requests until its merge is decided.
     MergePrepared {
         descriptor: Region,
         merge: Merge,
@@ -474,27 +477,27 @@ pub enum Effect {
         descriptor: Region,
         source: RegionId,
     },
-    /// The region's epoch has changed, and nothing else: a merge was refused.
+    /// A merge was refused, which changed the region's epoch and nothing else.
     MergeRefused {
         descriptor: Region,
     },
-    /// A split that took no effect.
+    /// A split had no effect.
     SplitRefused {
         index: LogIndex,
     },
 }
 
-/// One worker's appends of one turn, of all its regions.
+/// The appends of all of one worker's regions in one turn.
 #[derive(Debug, Default)]
 pub struct LogTask {
     pub batch: LogBatch,
-    /// What the groups are told when the batch is durable.
+    /// The notifications for the groups once the batch is durable.
     pub durable: Vec<Durable>,
-    /// Promises that only a durable log may make: votes and acknowledgements.
+    /// The messages that may be sent only once the batch is durable: votes and acknowledgements.
     pub messages: Vec<Envelope>,
 }
 
-/// What a region's group wanted to be written up to this Ready.
+/// Tells a region's group that its writes up to this Ready are durable.
 #[derive(Clone, Copy, Debug)]
 pub struct Durable {
     pub region: RegionId,
@@ -502,27 +505,27 @@ pub struct Durable {
     pub number: ReadyNumber,
 }
 
-/// Who waits for an entry.
+/// The callers that wait for an entry.
 #[derive(Debug)]
 pub enum Waiters {
     Write(Vec<Waiter>),
     Admin(Reply<AdminResult>),
 }
 
-/// Who waits for one of an entry's commands.
+/// The caller that waits for one of an entry's commands.
 #[derive(Debug)]
 pub struct Waiter {
     pub reply: Reply<WriteResult>,
-    /// Which of the entry's tagged commands it is.
+    /// The command's index among the entry's tagged commands, if it has a tag.
     pub tagged: Option<usize>,
-    /// What the command has of the store's quota.
+    /// The command's part of the store's memory quota.
     pub taken: Permit,
 }
 
 impl Waiters {
     pub fn fail(self, error: &RequestError) {
         match self {
-            // A caller that is gone needs no response.
+            // A caller that has gone needs no response.
             Waiters::Write(waiters) => {
                 for waiter in waiters {
                     let _ = waiter.reply.send(Err(error.clone()));
@@ -535,7 +538,7 @@ impl Waiters {
     }
 }
 
-/// A proposal whose outcome somebody waits for.
+/// A proposal whose outcome a caller waits for.
 #[derive(Debug)]
 pub struct Proposal {
     pub index: LogIndex,
@@ -555,13 +558,13 @@ impl Proposal {
 /// Work for an apply worker.
 #[derive(Debug)]
 pub enum ApplyTask {
-    /// From now on tasks of this region will come, from a peer of this generation.
+    /// Registers a region, whose tasks will come from the peer of this generation.
     Register {
         region: Region,
         generation: u64,
         applied: Applied,
     },
-    /// No more tasks will come, because another apply worker has the region.
+    /// Unregisters a region that has moved to another apply worker.
     Leave {
         region: RegionId,
         generation: u64,
@@ -587,29 +590,29 @@ pub enum ApplyTask {
         dedup: Box<SnapshotData>,
         files: ReceivedSnapshot,
     },
-    /// Does this store know that the region's merge was refused?
+    /// Checks whether this store can prove that the region's merge was refused.
     CheckMerge {
         region: RegionId,
         generation: u64,
     },
-    /// A neighbour has taken over the region with its data.
+    /// Destroys a region whose data a neighbour has taken over.
     DestroyMerged {
         region: RegionId,
         generation: u64,
     },
-    /// Removes the data of a range that a split of this region left to nobody here.
+    /// Deletes the data of a range that a split of this region left unowned on this store.
     Clear {
         region: RegionId,
         range: KeyRange,
     },
-    /// The tombstone refuses messages of this membership and all before it.
+    /// Destroys a peer. Its tombstone refuses messages up to and including `tombstone_conf_ver`.
     Destroy {
         region: RegionId,
         generation: u64,
         peer: PeerId,
         tombstone_conf_ver: u64,
     },
-    /// The installer is done with a region that this apply worker gave it.
+    /// The installer returns a region that this apply worker handed to it.
     Return(Box<Returned>),
 }
 
@@ -630,11 +633,11 @@ impl ApplyTask {
     }
 }
 
-/// A region that comes back from the installer to its apply worker.
+/// A region that the installer returns to its apply worker.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "it travels in a box")]
 pub enum Returned {
-    /// With the data of a snapshot.
+    /// A snapshot has been installed.
     Installed {
         generation: u64,
         descriptor: Region,

@@ -1,9 +1,10 @@
-//! One replica of one region: the Raft group, what waits for it, and the region it describes.
+//! One replica of one region: its Raft group, the requests that wait for it, and the region's
+//! descriptor.
 //!
-//! In: requests, messages and events, called by the worker that owns the peer. Out: everything
-//! gathers in the [`Outputs`] of the worker's turn. A peer touches no socket, and reads the disk
-//! only when it is created. The time is an argument; only the rate limit of a log line reads the
-//! clock. Log entries that the group no longer holds in memory are read by the store's fetcher
+//! The worker that owns the peer passes it requests, messages and events. All its outputs gather in
+//! the [`Outputs`] of the worker's turn. A peer touches no socket, and reads the disk only when it
+//! is created. The time is an argument; only the rate limit of a log line reads the clock. Log
+//! entries that the group no longer holds in memory are read by the store's fetcher
 //! (`log/reader.rs`).
 //!
 //! Each component owns its part of a peer's state in a struct with private fields, which states its
@@ -75,68 +76,70 @@ use crate::worker::interest::AwaitsSync;
 
 pub use outputs::Outputs;
 
-/// What a peer is made from.
+/// The initial state from which a peer is built.
 pub struct PeerSeed {
     pub descriptor: Region,
     pub me: PeerMeta,
     pub raft_state: RaftState,
     pub last_term: Term,
     pub applied: Applied,
-    /// Tells events for this peer from events for an earlier one of the same region.
+    /// Distinguishes events for this peer from events for an earlier peer of the same region.
     pub generation: u64,
-    /// It never ran before, here or anywhere.
+    /// Whether the peer has never run before, here or anywhere.
     pub fresh: bool,
-    /// The merge that its region waits for.
+    /// The merge that its region is waiting for.
     pub merge: Option<Merge>,
 }
 
-/// Below every peer that is sound.
+/// The election priority of a corrupt peer, below that of every healthy one.
 const CORRUPT_PRIORITY: i32 = i32::MIN;
-/// What a peer is here for. It only moves on in this order.
+/// The stage of a peer's life. It only advances, in the order of the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lifecycle {
-    /// It serves as its role allows.
+    /// The peer serves requests as its role allows.
     Serving,
-    /// It serves nobody, because what it reads may be corrupt, and takes part in its group so that
-    /// others can: see [`Peer::mark_corrupt`].
+    /// The peer serves no requests, because its data may be corrupt. It still takes part in its
+    /// group, so that the others can serve: see [`Peer::mark_corrupt`].
     Corrupt,
-    /// Its data is being removed: see [`Peer::begin_destroy`]. Its group is not driven any more,
-    /// and to all who ask the region is not here. The worker drops it when the data is gone. The
-    /// tombstone refuses messages of this membership and all before it.
+    /// The peer's data is being deleted: see [`Peer::begin_destroy`]. Its group is no longer
+    /// driven, and all requests are told that the region is not here. The worker drops it once the
+    /// data is gone. Its tombstone refuses messages up to and including `tombstone_conf_ver`.
     Destroying { tombstone_conf_ver: u64 },
-    /// The same, but the data stays: a neighbour has taken the region over.
+    /// Like `Destroying`, but the data stays, because a neighbour has taken the region over.
     MergeCommitted,
 }
 
 pub struct Peer {
     pub(crate) id: RegionId,
     pub(crate) generation: u64,
-    /// This peer as the descriptor names it, or as its leader named it where there is none yet.
-    /// The id never changes.
+    /// This peer as the descriptor names it, or as its leader named it if there is no descriptor
+    /// yet. The id never changes.
     pub(crate) me: PeerMeta,
-    /// The region as of the last entry that changed it, whose effects the worker has carried out.
-    /// The delegate has the same, until the peer is destroyed. The members are always those of the
-    /// group's configuration.
+    /// The region as of the last entry that changed it and whose effects the worker has carried
+    /// out. The delegate holds the same descriptor until the peer is destroyed. Its members always
+    /// match the group's configuration.
     pub(crate) descriptor: Arc<Region>,
     pub(crate) group: Group<GroupLog>,
-    /// How far the apply worker is, as far as it has said so. The data may be further.
+    /// The applied position that the apply worker last reported. The data may be further ahead.
     pub(crate) applied: Applied,
     /// The highest [`ApplyResult::min_horizon`](crate::message::ApplyResult::min_horizon) so far.
     min_horizon: LogIndex,
-    /// What readers on other threads see. A lease is in it only between a [`Peer::publish_lease`]
-    /// that found one and whatever ends the lease, which withdraws it before any message leaves.
+    /// The state shared with readers on other threads. It holds a lease only from a
+    /// [`Peer::publish_lease`] that found one until the lease ends, and the lease is then withdrawn
+    /// before any message is sent.
     pub(crate) delegate: Arc<ReadDelegate>,
 
     pub(crate) lifecycle: Lifecycle,
-    /// Its store stops, and it has given up its proposals.
+    /// Whether the store is stopping, and the peer has abandoned its proposals.
     is_stopped: bool,
-    /// The last commit index that was learned in an election. A tombstone may have named it without the
-    /// term that committed it. Then a deposed leader's late append can contradict it, and nothing is lost.
+    /// The last commit index that was learned from an election message. A tombstone may have sent
+    /// it without the term that committed it. A deposed leader's late append can then contradict
+    /// it, although nothing is lost.
     commit_from_vote: LogIndex,
-    /// The shortest election timeout that a follower has stated since the last change of leader, and at most the
-    /// longest lease.
+    /// The shortest election timeout that a follower has announced since the last change of leader,
+    /// capped at the longest lease.
     shortest_promise: Duration,
-    /// This peer's own election timeout, if it is short enough to be stated.
+    /// This peer's own election timeout, if it is short enough that it must be announced.
     short_timeout: Option<Duration>,
 
     pub(crate) health: PeerHealth,
@@ -151,13 +154,13 @@ pub struct Peer {
     pub(crate) snapshot_targets: SnapshotTargets,
     pub(crate) reports: Reports,
     pub(crate) members: Members,
-    /// The newest check of the region's replicas, until it is over. Boxed, because it is rare.
+    /// The latest consistency check, until it ends. It is boxed, because it is rare.
     pub(crate) check: Option<Box<Check>>,
-    /// While the region waits to be merged.
+    /// Present while the region is waiting to be merged.
     pub(crate) merging: Option<Box<Merging>>,
-    /// While this peer is quiescent, as of the end of its last turn.
+    /// Present if this peer was quiescent at the end of its last turn.
     pub(crate) quiescent: Option<QuiescentGuard>,
-    /// While it cannot go on until its log is synced, as of the end of its last turn.
+    /// Present if this peer was blocked on a sync of its log at the end of its last turn.
     pub(crate) awaits_sync: Option<AwaitsSync>,
 }
 
@@ -177,7 +180,7 @@ impl Peer {
             applied: applied.index,
         };
         let log = GroupLog::new(shared.log.clone(), id);
-        // A peer that ran before may have promised a leader not to vote for another.
+        // A peer that has run before may have promised a leader not to vote for another candidate.
         let make = if fresh { Group::create } else { Group::new };
         let group = make(identity, shared.raft.clone(), log, restored, now);
         let mut group = group.map_err(|e| StoreError::Corrupt {
@@ -187,7 +190,7 @@ impl Peer {
         if shared.config.quiesce_idle_regions {
             group.enable_quiescence(shared.quiescence.raft_liveness().clone());
         }
-        // Only what is found at the start of a store has entries.
+        // Only a peer that is restored at start-up has entries.
         let has_entries = raft_state.last > raft_state.truncated.0;
         let bytes = if has_entries { shared.log.size_of(id.0)? } else { 0 };
         let part = LogUsage::new(shared.logs.disk_quota().clone(), bytes);
@@ -271,7 +274,8 @@ impl Peer {
         self.snapshots.is_installing()
     }
 
-    /// See [`StoredLog::is_behind`]. Deferred entries do not count: the next append would release them.
+    /// See [`StoredLog::is_behind`]. Deferred entries do not count, because the next append would
+    /// release them.
     pub fn is_behind_its_log(&self) -> bool {
         !self.deferral.is_active()
             && self.log.is_behind(self.applied.index, self.group.commit_index())
@@ -281,13 +285,15 @@ impl Peer {
         matches!(self.lifecycle, Lifecycle::Destroying { .. } | Lifecycle::MergeCommitted)
     }
 
-    /// What an apply worker has to know before tasks of this peer come.
+    /// The task that registers this peer with an apply worker. It must precede the peer's other
+    /// tasks.
     pub fn registration(&self) -> ApplyTask {
         let (region, applied) = ((*self.descriptor).clone(), self.applied);
         ApplyTask::Register { region, generation: self.generation, applied }
     }
 
-    /// Whether this leader has applied an entry of its term, and does nothing but replicate writes.
+    /// Whether this peer is a leader that has applied an entry of its term, and is only replicating
+    /// writes.
     pub fn is_settled_leader(&self) -> bool {
         self.leads()
             && self.lifecycle == Lifecycle::Serving
@@ -298,8 +304,8 @@ impl Peer {
             && !self.group.has_pending_change()
     }
 
-    /// Whether this peer has anything to do after it heard that something is durable or applied. A
-    /// follower or a settled leader seldom has.
+    /// Whether this peer has work to do after learning that entries are durable or applied. A
+    /// follower or a settled leader rarely has.
     pub fn wants_turn(&self) -> bool {
         let durable = self.group.commit_index().min(self.group.persisted_index());
         self.group.role() != RoleKind::Follower && !self.is_settled_leader()
@@ -310,7 +316,7 @@ impl Peer {
             || self.reads.is_waiting()
     }
 
-    /// The last entry that is applied, or that the apply worker has.
+    /// The last entry that is applied, or has been submitted to the apply worker.
     pub(crate) fn given_to_apply(&self) -> LogIndex {
         self.applied.index.max(self.reads.given())
     }
@@ -323,8 +329,8 @@ impl Peer {
         self.group.role() == RoleKind::Leader
     }
 
-    /// Whether this peer leads for clients and for placement. A witness leads only until it has
-    /// transferred leadership.
+    /// Whether this peer acts as the leader towards clients and placement. A witness does not,
+    /// because it leads only until it has transferred leadership.
     pub fn leads(&self) -> bool {
         self.is_leader() && !self.me.witness
     }
@@ -338,8 +344,8 @@ impl Peer {
         self.is_initialized() && !self.group.configuration().is_voter(self.group.id())
     }
 
-    /// The peer of the region that leads it, as far as this one knows. None where that is a witness, which
-    /// serves nobody.
+    /// The region's leader, as far as this peer knows. `None` if the leader is a witness, which
+    /// serves no requests.
     pub(crate) fn leader(&self) -> Option<PeerMeta> {
         let leader = self.group.leader().and_then(|leader| self.meta_of(leader));
         leader.filter(|leader| !leader.witness)
@@ -360,13 +366,12 @@ impl Peer {
         self.reports.report_soon();
     }
 
-    /// Lets readers on other threads know until when they may read here.
+    /// Publishes the lease to readers on other threads, or withdraws it.
     fn publish_lease(&self, config: &StoreConfig) {
         self.delegate.publish_term(self.group.term());
         let lease = self.group.quorum_acked_at();
         let is_splitting = self.writes.is_splitting();
-        // Until an entry of this term is applied, what earlier leaders committed may not be
-        // visible here.
+        // Until an entry of this term is applied, earlier leaders' commits may not be visible here.
         let sees_commits = self.applied.term == self.group.term();
         match lease {
             Some(acked_at)
@@ -392,35 +397,36 @@ impl Peer {
         }
     }
 
-    /// Lets readers on other threads know how far the data is, where it may be read at all.
+    /// Publishes the applied index to readers on other threads, if this replica may be read at all.
     fn publish_applied(&self) {
         if self.lifecycle == Lifecycle::Serving && !self.me.witness && !self.is_installing() {
             self.delegate.position().set_applied(self.applied.index);
         }
     }
 
-    /// From now on this peer serves nobody: what it reads may be corrupt. It transfers its
-    /// leadership where it has one, and does not seek another.
+    /// Stops this peer from serving, because its data may be corrupt. It transfers its leadership
+    /// if it leads, and does not seek to lead again.
     pub fn mark_corrupt(&mut self, now: Time) {
         self.lifecycle = self.lifecycle.max(Lifecycle::Corrupt);
         self.delegate.withdraw_lease();
         self.delegate.position().withdraw();
         self.group.set_priority(CORRUPT_PRIORITY);
-        // Their clients ask another replica.
+        // The clients of the waiting reads will ask another replica.
         let error = self.not_leader();
         self.reads.fail_all(&error);
         if self.is_leader() {
-            // No transferee: then nobody else could serve, either.
+            // If there is no transferee, no other replica could serve either.
             let _ = self.group.transfer_leader(now, None);
         }
     }
 
-    /// Ends everything that waits for this peer, whose region leaves the store.
+    /// Begins to destroy a peer whose region leaves the store, and fails all its waiting requests.
     pub fn begin_destroy(&mut self, tombstone_conf_ver: u64) {
         self.end(Lifecycle::Destroying { tombstone_conf_ver });
     }
 
-    /// The same for a peer whose region was taken over by a neighbour.
+    /// Begins to destroy a peer whose region a neighbour has taken over, and fails all its waiting
+    /// requests.
     pub fn begin_destroy_merged(&mut self) {
         self.end(Lifecycle::MergeCommitted);
     }
@@ -429,27 +435,28 @@ impl Peer {
         self.lifecycle = lifecycle;
         self.delegate.withdraw_lease();
         self.delegate.position().withdraw();
-        // Readers that hold the delegate must see that the range is no longer here
-        // before the data goes.
+        // Readers that hold the delegate must see that the range is gone before its data is
+        // deleted.
         self.delegate.set_descriptor(Arc::new(Region::uninitialized(self.id)));
         self.fail_all(&RequestError::RegionNotFound(self.id));
     }
 
-    /// Whether a neighbour has taken over the region of this peer, which ends.
+    /// Whether this peer is being destroyed because a neighbour has taken over its region.
     pub fn is_merged(&self) -> bool {
         self.lifecycle == Lifecycle::MergeCommitted
     }
 
-    /// What is left of this peer when its data is gone. The apply worker has written the same.
+    /// The tombstone that this peer leaves. The apply worker writes an identical one.
     pub fn tombstone(&self) -> Tombstone {
         let mut tombstone = Tombstone::new(&self.descriptor, self.me.id, self.applied);
         tombstone.term = self.term();
         if let Lifecycle::Destroying { tombstone_conf_ver } = self.lifecycle {
             let members = tombstone.members.iter().copied();
-            // The region goes on without it.
+            // The region continues without this peer.
             tombstone.members = members.filter(|member| *member != self.me.id).collect();
             if tombstone.epoch.conf_ver < tombstone_conf_ver {
-                // Others said so; which members there were then is not known here.
+                // The removal was reported by other stores, so the members at that version are
+                // unknown here.
                 tombstone.epoch.conf_ver = tombstone_conf_ver;
                 tombstone.members = Box::default();
             }
@@ -457,15 +464,16 @@ impl Peer {
         tombstone
     }
 
-    /// Its store stops. The lease goes first: writers release their memory locks when they hear of it, and a
-    /// read that waited for one would miss a write that the next leader commits.
+    /// Stops the peer because its store is stopping. The lease is withdrawn first. Writers release
+    /// their in-memory locks when they are failed, and a read that was waiting for such a lock
+    /// would otherwise miss a write that the next leader commits.
     pub fn stop(&mut self) {
         self.is_stopped = true;
         self.delegate.withdraw_lease();
         self.fail_all(&RequestError::Stopped { store: self.me.store, region: self.id });
     }
 
-    /// Responds to everybody who waits. Proposals may still be committed by others.
+    /// Fails all waiting requests. Their proposals may still be committed by another leader.
     pub fn fail_all(&mut self, error: &RequestError) {
         self.writes.fail_all(error);
         self.reads.fail_all(error);
@@ -475,7 +483,7 @@ impl Peer {
     }
 
     /// # Errors
-    /// When the region is not here, or not here any more.
+    /// If the region is not initialized here, or is being destroyed.
     pub fn status(&self) -> Result<RegionStatus, RequestError> {
         self.check_here()?;
         let role = match self.group.role() {

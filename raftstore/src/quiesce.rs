@@ -19,7 +19,7 @@ use esker_raft::SharedLiveness;
 use self::count::QuiesceCounts;
 use self::liveness::StoreLiveness;
 
-/// What the quiescent regions of one store share.
+/// The state that the quiescent regions of one store share.
 pub(crate) struct Quiescence {
     liveness: Arc<StoreLiveness>,
     raft_liveness: SharedLiveness,
@@ -32,12 +32,12 @@ impl Quiescence {
         Quiescence { liveness, raft_liveness, counts: Arc::default() }
     }
 
-    /// The store's heartbeats.
+    /// The store's liveness tracker.
     pub fn liveness(&self) -> &Arc<StoreLiveness> {
         &self.liveness
     }
 
-    /// The store's heartbeats, as its Raft groups consult them.
+    /// The store's liveness tracker, as its Raft groups consult it.
     pub fn raft_liveness(&self) -> &SharedLiveness {
         &self.raft_liveness
     }

@@ -1,6 +1,6 @@
-//! Reads: under a lease on the caller's thread ([`lease`]) and confirmed by a quorum ([`confirm`]), by
-//! ReadIndex through the worker ([`read_index`]), and at a known log position ([`position`]). The
-//! first two are linearizable.
+//! The three kinds of reads. A [`lease`] read runs on the caller's thread, and is confirmed by a
+//! quorum ([`confirm`]). A [`read_index`] read goes through the worker. Both are linearizable. A
+//! read at a known log [`position`] is not.
 
 pub(crate) mod confirm;
 mod delegates;

@@ -1,9 +1,9 @@
 //! The mapping between a region's descriptor and its Raft configuration.
 //!
-//! The roles of a region's peers carry the whole Raft configuration: in a joint configuration an
-//! incoming voter votes only in the new majority, a demoting voter only in the old one. Whether a voter
-//! is a witness is beside its role. So one record, written with the applied index, is all that a restart
-//! needs.
+//! The roles of a region's peers encode the whole Raft configuration. In a joint configuration, an
+//! incoming voter votes only in the new majority, and a demoting voter only in the old one. Being a
+//! witness is a flag in addition to the role. So one record, written with the applied index, is all
+//! that a restart needs.
 
 use bytes::Bytes;
 use esker_model::{Peer, PeerChange, PeerId, PeerLocation, Region, RegionId, Role, StoreId};
@@ -30,7 +30,7 @@ pub fn configuration(region: &Region) -> Configuration {
     }
 }
 
-/// Why a change of membership makes no sense for a region.
+/// Why a membership change is invalid for a region.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     #[error("region {0} is in the middle of a membership change; try again when it is done")]
@@ -79,10 +79,10 @@ pub enum ChangeError {
     MissedSplit { region: RegionId, store: StoreId, part: RegionId },
 }
 
-/// The region after `changes`: at once where at most one voter changes, joint otherwise.
+/// The region after `changes`. It enters a joint configuration if more than one voter changes.
 ///
 /// # Errors
-/// When the changes do not fit the region as it is.
+/// If the changes do not fit the region's current members.
 pub fn changed(region: &Region, changes: &[PeerChange]) -> Result<Region, ChangeError> {
     let id = region.id;
     if region.in_joint() {
@@ -180,22 +180,22 @@ pub fn left_joint(region: &Region) -> Region {
     next
 }
 
-/// The region under the next version of its range, which stays as it is: what was asked of it before has no
-/// effect any more.
+/// The region with its range version incremented and its range unchanged, which invalidates all
+/// earlier requests.
 pub fn renewed(region: &Region) -> Region {
     let mut next = region.clone();
     next.epoch.version += 1;
     next
 }
 
-/// The region with the range of its neighbour `source`; `None` if they are no neighbours.
+/// The region extended by the range of `source`. `None` if they are not neighbours.
 pub fn merged_with(region: &Region, source: &Region) -> Option<Region> {
     if !are_neighbours(region, source) {
         return None;
     }
     let mut next = region.clone();
     next.range = region.range.spanning(&source.range);
-    // Later than what either of them was.
+    // The new version must exceed those of both regions.
     next.epoch.version = region.epoch.version.max(source.epoch.version) + 1;
     Some(next)
 }
@@ -206,7 +206,8 @@ pub fn are_neighbours(one: &Region, other: &Region) -> bool {
     follows(one, other) || follows(other, one)
 }
 
-/// The consensus core's form of a change; `context` travels with it to where it is applied.
+/// Converts changes to the Raft core's form. `context` is carried in the entry to where it is
+/// applied.
 pub fn conf_change(changes: &[PeerChange], context: Bytes) -> ConfChange {
     let steps = changes
         .iter()
@@ -293,12 +294,12 @@ mod tests {
                     (5, Role::Voter),
                 ],
             ),
-            // A witness takes the place of another.
+            // A witness replaces another.
             (
                 &[AddWitness(location(5)), Remove(location(3))],
                 &[(1, Role::Voter), (2, Role::Voter), (4, Role::Learner), (5, Role::Voter)],
             ),
-            // And that of a replica with data, or the reverse.
+            // A witness replaces a replica with data, or the reverse.
             (
                 &[AddVoter(location(4)), Remove(location(3))],
                 &[(1, Role::Voter), (2, Role::Voter), (4, Role::Voter)],
@@ -328,7 +329,7 @@ mod tests {
         }
     }
 
-    /// How often the changes are counted: twice where they go through a joint configuration.
+    /// The increase of `conf_ver`. Changes count twice if they pass through a joint configuration.
     fn steps(changes: &[PeerChange]) -> u64 {
         let count = changes.len() as u64;
         if count > 1 { 2 * count } else { count }

@@ -1,8 +1,8 @@
-//! The router: the entry to a store. It finds the worker that owns a region, and refuses what the
-//! store cannot take.
+//! The router: the entry point of a store. It finds the worker that owns a region, and refuses
+//! requests for which the store has no capacity.
 //!
-//! A request is sent and responded to in `request`, and held in `retry` while it is refused for a
-//! reason that is over soon.
+//! `request` sends a request and awaits its response. `retry` holds it and sends it again while it
+//! is refused for a transient reason.
 
 pub mod envelope;
 mod ingress;
@@ -49,13 +49,14 @@ pub use reads::{Confirmation, Leaseholder};
 pub use request::{Call, Request};
 pub(crate) use retry::{RetryPools, UnsentWrite};
 
-/// A store, as the rest of the node sees it. Cheap to clone.
+/// The rest of the node's handle on a store. It is cheap to clone.
 #[derive(Clone)]
 pub struct StoreHandle {
     pub(crate) store: StoreId,
-    /// Where requests go.
+    /// Each worker's queue for requests.
     pub(crate) inboxes: Arc<[WorkerSender<Input>]>,
-    /// Where other stores' messages go: a flood of requests costs no heartbeat.
+    /// Each worker's queue for other stores' messages. It is separate, so that a flood of requests
+    /// cannot cost a heartbeat.
     pub(crate) raft_inboxes: Arc<[WorkerSender<Input>]>,
     pub(crate) events: Arc<[WorkerSender<Event>]>,
     pub(crate) ranges: Arc<RangeIndex>,
@@ -66,13 +67,13 @@ pub struct StoreHandle {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) stopped: Arc<AtomicBool>,
     pub(crate) failure: FailureLatch,
-    /// What was found corrupt.
+    /// A description of the corruption that was found, if any.
     pub(crate) corruption: Arc<SetOnce<String>>,
     pub(crate) held: Arc<RetryPools>,
-    /// Bytes of writes that are not completed, and of messages that no worker has taken.
+    /// The memory quotas for unfinished writes, and for messages that no worker has handled yet.
     pub(crate) writes: Arc<Quota>,
     pub(crate) messages: Arc<Quota>,
-    /// The permits of the snapshots that are received.
+    /// The permits for incoming snapshots.
     pub(crate) receiving: Arc<Quota>,
     pub(crate) disk: Arc<SlowDiskDetector>,
     pub(crate) space: Arc<DiskFullTracker>,
@@ -104,7 +105,7 @@ impl StoreHandle {
         &self.log
     }
 
-    /// What the cluster version allows.
+    /// The features that the cluster version allows.
     pub fn features(&self) -> &FeatureGate {
         &self.features
     }
@@ -124,40 +125,39 @@ impl StoreHandle {
         self.delegates.get(region).filter(|_| !self.failure.is_set())
     }
 
-    /// What of the store's data was found corrupt, by file or entry. Such a store transfers its
-    /// leaders and serves nobody; whoever runs it stops it soon.
+    /// The file or entry that was found to be corrupt, if any. Such a store transfers its leaders
+    /// and serves no requests, and its node should stop it soon.
     pub fn corruption(&self) -> Option<&str> {
         self.corruption.get().map(String::as_str)
     }
 
-    /// Completes when something is found corrupt. Whoever waits does not keep the store's directory
-    /// in use.
+    /// Completes when corruption is found. The future does not keep the store's directory in use.
     pub fn wait_for_corruption(&self) -> impl Future<Output = String> + Send + use<> {
         let corruption = self.corruption.clone();
         async move { corruption.wait().await.clone() }
     }
 
-    /// Whether this store transfers its leaders and seeks to lead none, because the disk of its log
-    /// is slower than those of other stores, or because it is about to stop.
+    /// Whether this store is transferring its leaders away and avoiding leadership, because its log
+    /// disk is slower than other stores', or because it is about to stop.
     pub fn is_shedding_leaders(&self) -> bool {
         self.disk.is_shedding_leaders()
     }
 
-    /// Whether this store is to be given no regions to lead, because it [sheds its
+    /// Whether this store should be given no leaders, because it [sheds its
     /// leaders](Self::is_shedding_leaders), or because it was paused and may be about to.
     pub fn wants_no_leaders(&self) -> bool {
         self.disk.wants_no_leaders()
     }
 
-    /// How long a write of this store's log takes, on average over the last seconds. `None` where nothing
-    /// was written lately.
+    /// The average latency of this store's log writes over the last seconds. `None` if nothing was
+    /// written recently.
     pub fn log_latency(&self) -> Option<Duration> {
         self.disk.latency(self.clock.now())
     }
 
-    /// Has a region that this store leads split where its requests balance, if there is such a key.
-    /// It takes some seconds to see that. Nothing is done where the region is not here, or has
-    /// changed.
+    /// Asks a region that this store leads to split at a key that balances its requests, if there
+    /// is one. Finding that key takes some seconds. Does nothing if the region is not here, or its
+    /// epoch has changed.
     pub fn request_load_split(&self, region: RegionId, epoch: Epoch) {
         let known = self.delegates.get(region);
         if let Some(known) = known.filter(|known| known.descriptor().epoch == epoch) {
@@ -165,16 +165,16 @@ impl StoreHandle {
         }
     }
 
-    /// Transfers this store's leaders, and seeks to lead nothing from now on. Returns when there is
-    /// nothing left that another store would take and all writes are served, or after two seconds.
+    /// Transfers this store's leaders away, and avoids leadership from now on. Returns when no
+    /// transferable leader is left and all writes have been served, or after two seconds.
     pub async fn prepare_shutdown(&self) {
-        /// How long that may take at most, and how long without any progress: a disk may be slow.
+        /// The total timeout, and the timeout without any progress. Both allow for a slow disk.
         const TIMEOUT: Duration = Duration::from_secs(2);
         const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
         const POLL_INTERVAL: Duration = Duration::from_millis(2);
         self.disk.begin_shutdown();
         for worker in &*self.events {
-            // It checks the disk in every turn.
+            // A worker checks for shedding in every turn.
             let _ = worker.send(Event::Wake);
         }
         let began = Instant::now();
@@ -184,7 +184,7 @@ impl StoreHandle {
             if led < least {
                 (least, since) = (led, Instant::now());
             }
-            // The outcome of a write comes here from the next leader.
+            // Wait for pending writes too. Their outcomes arrive from the next leader.
             let is_done = led == 0 && self.writes.used() == 0;
             if is_done || since.elapsed() > PROGRESS_TIMEOUT || began.elapsed() > TIMEOUT {
                 return;
@@ -193,13 +193,14 @@ impl StoreHandle {
         }
     }
 
-    /// Completes when [`wants_no_leaders`](Self::wants_no_leaders) may have changed. For one caller.
+    /// Completes when [`wants_no_leaders`](Self::wants_no_leaders) may have changed. It supports
+    /// only one caller.
     pub async fn disk_changed(&self) {
         self.disk.changed().await;
     }
 
-    /// Takes how much of the disk is free. To be called twice a second or so: it also tells the other
-    /// stores that the disk is full, for as long as it is.
+    /// Records the disk's free space. Call this about twice a second, because it also keeps
+    /// announcing a full disk to the other stores.
     pub fn observe_space(&self, disk: DiskSpace) {
         let (store, left) = (self.store, disk.available >> 20);
         match self.space.observe(disk) {
@@ -219,14 +220,14 @@ impl StoreHandle {
         }
     }
 
-    /// Asks the other stores for their store-liveness heartbeats, when this one has started and can
-    /// be reached. So they know at once that it is back. They may have ceased to try it often, and
-    /// the next store that stops needs it for a majority.
+    /// Asks the other stores for their liveness heartbeats, once this store has started and is
+    /// reachable. That tells them at once that it is back. They may have backed off from contacting
+    /// it, and if another store stops next, this one is needed for a majority.
     pub fn announce_start(&self) {
         self.broadcast(LivenessMessage::Missed);
     }
 
-    /// Says something to each store with which this one shares a region.
+    /// Sends a liveness message to each store that shares a region with this one.
     fn broadcast(&self, heartbeat: LivenessMessage) {
         let regions = self.delegates.descriptors();
         let stores = regions.iter().flat_map(|region| region.peers.iter().map(|peer| peer.store));
@@ -235,23 +236,23 @@ impl StoreHandle {
         }
     }
 
-    /// Whether writes of the engines wait for space when the disk has none.
+    /// Sets whether the engines' writes wait for space when the disk is full.
     pub(crate) fn await_space(&self, is_awaited: bool) {
         self.kv.disk_full_policy().set_wait_for_space(is_awaited);
         self.log.disk_full_policy().set_wait_for_space(is_awaited);
     }
 
-    /// Whether the store takes no more data, because its disk is full.
+    /// Whether the store refuses new data because its disk is full.
     pub fn is_full(&self) -> bool {
         self.space.is_full()
     }
 
-    /// How many changes the log holds durably: it only grows.
+    /// The log engine's durable sequence number. It only grows.
     pub fn log_sequence(&self) -> u64 {
         self.log.sequence()
     }
 
-    /// The worker that has the region, of as many as the store has.
+    /// The index of the worker that owns the region.
     pub fn worker_of(&self, region: RegionId) -> usize {
         self.routing.of(region)
     }
@@ -300,7 +301,7 @@ impl StoreHandle {
                 self.inboxes[worker].wake()
             }
             Ok(()) => {}
-            // By way of its reply, which takes the mutations back.
+            // Refuse through the reply, which returns the mutations to the caller for a retry.
             Err(TrySendError::Full(Input::Write(request))) if request.reply.is_retried() => {
                 self.held.refuse(request, self.is_busy());
             }
@@ -333,8 +334,8 @@ impl StoreHandle {
         RequestError::Stopped { store: self.store, region }
     }
 
-    /// Carries out `mutations` on one region, all or nothing; they have happened on a majority's
-    /// logs and are visible here when they are served.
+    /// Applies `mutations` to one region atomically. When the response arrives, they are durable in
+    /// a majority's logs and visible here.
     ///
     /// # Errors
     /// [`RequestError::Undetermined`] when the outcome is unknown; any other error
@@ -348,14 +349,15 @@ impl StoreHandle {
         Request::new(self, region, Write::new(region, context, mutations))
     }
 
-    /// The region's data, linearizable: at once if that needs no message, and otherwise by ReadIndex, which
-    /// wakes the region. [`lease_snapshot`](Self::lease_snapshot) is the quicker way.
+    /// A linearizable view of the region's data. It is served at once if that needs no message, and
+    /// otherwise by ReadIndex, which wakes the region. [`lease_snapshot`](Self::lease_snapshot) is
+    /// faster.
     pub fn snapshot(&self, region: RegionId, context: RequestContext) -> Request<'_, Read> {
         Request::new(self, region, Read { context, may_use_lease: true })
     }
 
-    /// Splits, changes members, or moves the leadership; completes when it has taken effect here (a
-    /// transfer: when it has begun).
+    /// Runs an admin request, such as a split, a membership change or a leader transfer. Completes
+    /// when it has taken effect here, or for a transfer when it has begun.
     pub fn admin(&self, region: RegionId, epoch: Epoch, admin: Admin) -> Request<'_, Administer> {
         Request::new(self, region, Administer { epoch, admin })
     }
@@ -365,17 +367,17 @@ impl StoreHandle {
         Request::new(self, region, Status)
     }
 
-    /// Compares what the region's replicas hold, if this store leads it. Completes when all
-    /// replicas that live have read their data, after 5 minutes at most.
+    /// Compares the data of the region's replicas, if this store leads it. Completes when all live
+    /// replicas have computed their checksums, or after 5 minutes.
     pub fn check_region(&self, region: RegionId) -> Request<'_, Check> {
         Request::new(self, region, Check)
     }
 
-    /// Begins to receive a snapshot into `directory`, if its first part is what a correct
-    /// store can have sent. `stem` names its files and must be unique.
+    /// Validates the first part of a snapshot, and begins to receive it into `directory`. `stem`
+    /// names its files, and must be unique.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// If no correct store could have sent the message, or too many snapshots are being received.
     pub fn receive_snapshot(
         &self,
         from: StoreId,
@@ -400,7 +402,8 @@ impl StoreHandle {
         Ok(receiver.within(region.range).holding(permit))
     }
 
-    /// A snapshot that has been received whole. Refused when the worker is too busy.
+    /// Passes a completely received snapshot to its region's worker. Fails if the worker is too
+    /// busy.
     pub fn snapshot_received(
         &self,
         message: RaftMessage,
@@ -420,38 +423,40 @@ impl StoreHandle {
         self.deliver_to(&self.raft_inboxes, region, input)
     }
 
-    /// Whether a snapshot of this range could not be taken over at present, because
-    /// another region of the store has part of it.
+    /// Whether another region of this store overlaps `range`, so that a snapshot of that range
+    /// could not be installed now.
     pub fn overlaps_other_region(&self, region: RegionId, range: &KeyRange) -> bool {
         self.ranges.overlaps(range, region)
     }
 
     pub fn snapshot_sent(&self, region: RegionId, to: PeerId, delivered: bool) {
-        // Not through the inbox, which may be full: a leader that does not hear
-        // of it would wait for ever.
+        // Send an event, because the inbox may be full, and a leader that missed this would wait
+        // forever.
         let worker = self.routing.of(region);
         let _ = self.events[worker].send(Event::SnapshotSent { region, to, delivered });
     }
 
-    /// Another store did not respond: its followers are asked more gently.
+    /// Reports that another store did not respond, so that leaders probe their followers there
+    /// instead of streaming entries.
     pub fn unreachable(&self, store: StoreId) {
         for inbox in self.raft_inboxes.iter() {
             let _ = inbox.try_send(Input::Unreachable(store));
         }
     }
 
-    /// Has the replica of a region ask these peers whether it still is a member: the response to
-    /// [`Outbox::replica_may_be_stale`](crate::Outbox::replica_may_be_stale). Any peers will do no
-    /// harm.
+    /// Makes a region's replica ask these peers whether it is still a member. This is the response
+    /// to [`Outbox::replica_may_be_stale`](crate::Outbox::replica_may_be_stale). It is safe to name
+    /// any peers.
     pub fn ask_for_membership(&self, region: RegionId, others: Vec<Peer>) {
         let _ = self.events[self.routing.of(region)].send(Event::AskPeers { region, others });
     }
 
-    /// Placement knows nothing (it is new, or has a new leader): leaders report soon.
+    /// Makes all leaders report soon, because placement is new or has a new leader, and knows no
+    /// regions.
     pub fn report_all(&self) {
         for worker in &*self.events {
-            // Not dropped like a message when there are many: quiescent regions report by
-            // themselves only after minutes.
+            // Send an event, which is never dropped under load. Quiescent regions would otherwise
+            // report only after minutes.
             let _ = worker.send(Event::ReportAll);
         }
     }

@@ -1,6 +1,6 @@
-//! Admin entries and tasks: those that change a region itself. Each is in the synced
-//! [journal](crate::store::journal) before anybody acts on it. A crash undoes only data, which the
-//! log brings back, and never a region's metadata. Splits are applied in [`crate::split`], merges
+//! Admin entries and tasks, which change a region itself rather than its data. Each is synced to
+//! the [journal](crate::store::journal) before anything acts on it. So a crash can undo data, which
+//! the log restores, but never a region's metadata. Splits are applied in [`crate::split`], merges
 //! in [`crate::merge`].
 
 use esker_model::{Epoch, PeerChange, Region, RegionId};
@@ -56,7 +56,8 @@ impl Applier {
 
     /// Gives the checker a view of the region as of this entry.
     fn ask_for_checksum(&mut self, progress: &mut Progress, at: Applied) -> Result<(), StoreError> {
-        // The view would lack what is in the batch, which is another part of the log on each store.
+        // Write the batch first. Otherwise the view would lack the batched entries, which differ
+        // from store to store.
         self.write_batch_with(progress)?;
         let task = ChecksumTask {
             region: progress.region.clone(),
@@ -64,7 +65,7 @@ impl Applier {
             index: at.index,
             view: self.kv.snapshot(),
         };
-        // Where too many wait already, this replica counts as one that did not respond.
+        // If the checker's queue is full, this replica counts as one that did not respond.
         let _ = self.checksums.try_send(task);
         Ok(())
     }
@@ -104,8 +105,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Writes the batch with this entry's applied index. Before anybody hears of the entry, the
-    /// journal has it.
+    /// Writes the batch with this entry's applied index, and queues a journal record. The record is
+    /// synced before anyone learns of the entry.
     pub(crate) fn journal_entry(
         &mut self,
         progress: &mut Progress,
@@ -118,8 +119,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Gives a region to the installer, which puts a snapshot in the place of its data. All that was
-    /// applied here is written.
+    /// Hands a region to the installer, which replaces its data by a snapshot. Everything applied
+    /// here must already be written.
     pub(crate) fn begin_installing(
         &mut self,
         generation: u64,
@@ -141,7 +142,8 @@ impl Applier {
         self.give(Job::Install(Box::new(install)));
     }
 
-    /// The same for a region whose peer leaves the store.
+    /// Hands a region to the installer, which deletes its data because its peer is leaving the
+    /// store.
     pub(crate) fn begin_destroying(
         &mut self,
         region: RegionId,
@@ -160,7 +162,8 @@ impl Applier {
         self.give(Job::Destroy(Box::new(destroy)));
     }
 
-    /// From now on what comes for the region waits.
+    /// Takes a region out of this apply worker. Its tasks are queued until the installer returns
+    /// it.
     fn hand_over(&mut self, region: RegionId) -> Option<Progress> {
         let mut progress = self.regions.remove(&region)?;
         self.dedup_bytes -= progress.dedup.take().map_or(0, |known| known.bytes());
@@ -172,11 +175,12 @@ impl Applier {
     }
 
     pub(crate) fn give(&self, job: Job) {
-        // The installer is gone only when the store ends.
+        // This fails only while the store is shutting down.
         let _ = self.installs.send(job);
     }
 
-    /// The installer is done with a region. Does what came for it meanwhile.
+    /// Takes a region back from the installer, and runs the tasks that were queued for it
+    /// meanwhile.
     pub(crate) fn take_back(&mut self, returned: Returned) -> Result<(), StoreError> {
         let region = returned.region();
         let waiting = self.away.remove(&region).unwrap_or_default();

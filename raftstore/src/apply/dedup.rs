@@ -1,27 +1,28 @@
-//! The deduplication table of a region: the tagged commands that it applied, so that each takes
-//! effect once however often it is in the log.
+//! A region's deduplication table: the tagged commands that it has applied. It ensures that each
+//! takes effect once, however often it appears in the log.
 //!
-//! A client that does not learn what became of a write sends it again. Both attempts may be
-//! applied, the first of them long after the second and after what others, or the client itself,
-//! wrote later; and then an old value stands where a newer one was acknowledged. So all attempts
-//! of one write carry one *tag*: who sends it, which of his writes it is, and a *horizon*, an
-//! index that the region's log had applied before the first attempt was sent. The write can be
-//! nowhere in the log up to its horizon. When an entry is applied, each of its tagged commands is
+//! A client that does not learn the outcome of a write sends it again. Both attempts may be
+//! applied, and the first may be applied long after the second, and after later writes by the same
+//! or other clients. An old value would then overwrite a newer, acknowledged one. So all attempts
+//! of one write carry the same *tag*: the client's id, the write's sequence number, and a
+//! *horizon*. The horizon is an index that the region had applied before the first attempt was
+//! sent, so the write cannot be in the log at or before it. When an entry is applied, each of its
+//! tagged commands is
 //!
-//! - a **duplicate**, if the table has its client and sequence. It changes nothing and gets the
+//! - a **duplicate**, if the table has its client and sequence. It changes nothing, and gets the
 //!   response of the original;
-//! - **forgotten**, if the table no longer has everything behind the command's horizon. It may have
-//!   been applied and may not have been, so it changes nothing and is refused;
-//! - otherwise **new**: everything applied since its horizon is known, and it is not among that.
+//! - **forgotten**, if the table has dropped some entry after the command's horizon. It may or may
+//!   not have been applied before, so it changes nothing and is refused;
+//! - otherwise **new**: every command applied since its horizon is known, and it is not among them.
 //!
-//! The third is exact, not likely: it asks no clock. How much is recorded decides only how often
-//! the second is the response. It is bounded by number, and by age as told by the clock readings
-//! that travel in the entries.
+//! The verdict "new" is exact, and relies on no clock. The table's size determines only how often a
+//! command is refused as forgotten. The table is bounded by count, and by age according to the
+//! clock readings in the entries.
 //!
-//! All of it is a function of the log and of two constants, so that every replica decides alike: it is written in the
-//! batch with the entry's effects and the applied index, it is restored with them, and it travels
-//! in snapshots. A region that a split creates begins with nothing, since its log begins anew and
-//! an index of its parent's means nothing in it.
+//! The table is a function of the log and of two constants, so every replica reaches the same
+//! verdict. It is written in the same batch as the entry's effects and the applied index, is
+//! restored with them, and is included in snapshots. A region created by a split starts with an
+//! empty table, because its log starts afresh and its parent's indexes mean nothing in it.
 //!
 //! In the `kv` engine, column family `meta`:
 //!
@@ -51,15 +52,15 @@ use crate::message::WriteTag;
 const PREFIX: u8 = b'd';
 const FORMAT: u8 = 1;
 const KEY_BYTES: usize = 17;
-/// A client and a sequence.
+/// The stored size of one command: a client id and a sequence number.
 const COMMAND_BYTES: usize = 16;
 
-/// The format of what a snapshot's message carries.
+/// The format of the data in a snapshot message.
 const SNAPSHOT_FORMAT: u32 = 1;
-/// The same for a witness.
+/// The format of the data in a snapshot message for a witness.
 const WITNESS_SNAPSHOT_FORMAT: u32 = 2;
 
-/// What a tagged command is to the region that applies it.
+/// The classification of a tagged command by the region that applies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     New,
@@ -67,29 +68,30 @@ pub(crate) enum Verdict {
     Forgotten,
 }
 
-/// Counts a write whose horizon a region refuses at this applied index, and returns its response.
+/// Counts a write that the region refuses as forgotten at this applied index, and returns its
+/// error.
 pub(crate) fn refusal(region: RegionId, applied: LogIndex) -> RequestError {
     metrics::counter!("esker_apply_forgotten_writes_total").increment(1);
     RequestError::Forgotten { region, applied }
 }
 
-/// The tagged commands that the entry which is being applied has added to a table.
+/// The tagged commands that the entry being applied has added to a table.
 #[derive(Debug, Default)]
 pub(crate) struct Added(Vec<CommandId>);
 
 /// A region's deduplication table as of its applied index.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DedupTable {
-    /// Commands applied at this index or before it may be forgotten; those after it are known.
+    /// Commands applied at or before this index may have been forgotten. All later ones are known.
     forgotten: LogIndex,
     entries: Entries,
-    /// The commands of these entries.
+    /// The commands of the entries in `entries`.
     known: Commands,
 }
 
 esker_raft::impl_prefetch!(DedupTable: entries, known);
 
-/// What a full list of a table grows by. Doubling long ones would leave too much of the cache unused.
+/// How much a full list in a table grows by. Doubling long lists would waste too much of the cache.
 fn spare_capacity(len: usize) -> usize {
     (len / 4).max(len.clamp(1, 8))
 }
@@ -101,16 +103,16 @@ fn key(region: RegionId, index: LogIndex) -> [u8; KEY_BYTES] {
     key
 }
 
-/// The first key behind all of a region's.
+/// The exclusive upper bound of a region's keys.
 fn end(region: RegionId) -> [u8; KEY_BYTES] {
     let mut end = key(region, LogIndex(u64::MAX));
-    // Its last index is no entry's: logs do not grow that long.
+    // No entry has the highest index, because logs never grow that long.
     end[KEY_BYTES - 1] = 0xff;
     end
 }
 
-/// Where the records are of a region's deduplication table, in the family `meta`. They are equal on
-/// all replicas that have applied the same entries.
+/// The key range of a region's deduplication table in the column family `meta`. Its records are
+/// identical on all replicas that have applied the same entries.
 pub(crate) fn bounds(region: RegionId) -> ([u8; KEY_BYTES], [u8; KEY_BYTES]) {
     (key(region, LogIndex(0)), end(region))
 }
@@ -122,13 +124,13 @@ fn corrupt(region: RegionId, why: impl ToString) -> StoreError {
     }
 }
 
-/// Whether these are the stored commands of an entry, which has at least one.
+/// Whether these bytes are a valid list of an entry's commands, which is never empty.
 fn are_commands(stored: &[u8]) -> bool {
     !stored.is_empty() && stored.len().is_multiple_of(COMMAND_BYTES)
 }
 
-/// Passes each stored entry of a region to `visit`, with its commands. Returns up to which index the
-/// region has forgotten.
+/// Passes each stored entry of a region to `visit`, with its commands. Returns the index up to
+/// which entries have been forgotten.
 fn read(
     kv: &KvSnapshot,
     region: RegionId,
@@ -141,7 +143,7 @@ fn read(
         check_format(region, format)?;
         forgotten = LogIndex(stored.try_get_u64().map_err(|e| corrupt(region, e))?);
     }
-    // Behind the deletions of what was forgotten, not across them.
+    // Start after the forgotten entries, so that the iterator need not skip their deletion markers.
     let mut iter = kv.iter(Cf::Meta, &key(region, forgotten.next()), Some(&end(region)));
     iter.seek_to_first();
     while iter.valid()? {
@@ -174,27 +176,27 @@ impl DedupTable {
         Ok(DedupTable { forgotten, entries, known })
     }
 
-    /// About the memory that it takes.
+    /// The table's approximate size in memory.
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>() + self.entries.bytes() + self.known.bytes()
     }
 
-    /// A command with a lower horizon is never new, in any later entry.
+    /// The lowest horizon that a new command can have, in this or any later entry.
     pub(crate) fn min_horizon(&self) -> LogIndex {
         self.forgotten
     }
 
-    /// Whether a command with this tag is [`Verdict::Forgotten`]. With this horizon, it is new in no later
-    /// entry either.
+    /// Whether a command with this tag is [`Verdict::Forgotten`]. If so, it cannot be new in any
+    /// later entry either.
     pub(crate) fn has_forgotten(&self, tag: &WriteTag) -> bool {
         tag.horizon < self.forgotten && !self.known.contains((tag.client, tag.sequence))
     }
 
-    /// What a tagged command in the entry at `index` is, if it is applied next.
+    /// The verdict on a tagged command in the entry at `index`, which is the next to be applied.
     ///
-    /// Its horizon lies before the entry, unless a majority of the region was lost permanently, and
-    /// the client had learnt how far the lost log was. The horizon says nothing about the log that
-    /// goes on.
+    /// A horizon normally precedes the entry. The exception is a region that permanently lost its
+    /// majority, whose client saw an index of the lost log. Such a horizon says nothing about the
+    /// surviving log, so the command is refused.
     pub(crate) fn judge(&self, index: LogIndex, tagged: &TaggedCommand) -> Verdict {
         if self.known.contains((tagged.client, tagged.sequence)) {
             Verdict::Duplicate
@@ -205,13 +207,14 @@ impl DedupTable {
         }
     }
 
-    /// Records that the entry which is being applied has applied this command too.
+    /// Records that the current entry has applied this command.
     pub(crate) fn add(&mut self, tagged: &TaggedCommand, added: &mut Added) {
         self.known.push((tagged.client, tagged.sequence));
         added.0.push((tagged.client, tagged.sequence));
     }
 
-    /// Writes what the entry at `index` added, and forgets what is too much or too old for it.
+    /// Writes the commands that the entry at `index` added, and evicts entries that are too old or
+    /// exceed `limit`.
     pub(crate) fn finish(
         &mut self,
         batch: &mut KvBatch,
@@ -223,7 +226,7 @@ impl DedupTable {
         if added.0.is_empty() {
             return;
         }
-        // Clocks of leaders differ; the region's goes forward.
+        // Leaders' clocks differ, so keep the table's time monotonic.
         let at_s = self.entries.last().map_or(at_s, |last| last.at_s.max(at_s));
         self.entries.push(Entry { index, at_s, commands: added.0.len() });
         let mut stored = Vec::with_capacity(9 + added.0.len() * COMMAND_BYTES);
@@ -248,7 +251,7 @@ impl DedupTable {
         }
     }
 
-    /// Whether the next entry has [`DedupTable::finish`] forget no more than a few.
+    /// Whether [`DedupTable::finish`] would evict only a few entries for the next entry.
     pub(crate) fn forgets_little(&self, at_s: u64, limit: usize) -> bool {
         const MAX_INLINE_EVICTIONS: usize = 64;
         let oldest = at_s.saturating_sub(DEDUP_TTL_SECONDS);
@@ -257,7 +260,7 @@ impl DedupTable {
     }
 }
 
-/// What goes with a snapshot of the region as of this view of the engine.
+/// The data for a snapshot message: the region and its table, as of this view of the engine.
 pub(crate) fn snapshot_data(kv: &KvSnapshot, region: &Region) -> Result<SnapshotData, StoreError> {
     let mut remembered = Vec::new();
     let forgotten = read(kv, region.id, |Entry { index, at_s, .. }, commands| {
@@ -284,13 +287,13 @@ fn check_format(region: RegionId, found: u8) -> Result<(), StoreError> {
     })
 }
 
-/// Removes a region's deduplication table: it leaves this store.
+/// Deletes the deduplication table of a region that leaves this store.
 pub(crate) fn delete(batch: &mut KvBatch, region: RegionId) {
     batch.delete_range(Cf::Meta, &key(region, LogIndex(0)), Some(&end(region)));
 }
 
-/// The same for a region of which nothing waits to be written. Where the table is empty, as a new
-/// one does, nothing is deleted.
+/// Deletes a region's table unless it is empty, as a new region's is. The region must have no
+/// unwritten changes.
 pub(crate) fn delete_if_any(
     kv: &KvEngine,
     batch: &mut KvBatch,
@@ -304,18 +307,18 @@ pub(crate) fn delete_if_any(
     Ok(())
 }
 
-/// What the message of a snapshot carries whose region holds nothing.
+/// The data for a snapshot message of a region whose table is empty.
 pub(crate) fn empty_snapshot(region: &Region) -> SnapshotData {
     SnapshotData { format: SNAPSHOT_FORMAT, region: Some(region.into()), ..Default::default() }
 }
 
-/// What the message of a snapshot for a witness carries: the region as of this entry. A witness
-/// applies no writes, and so it records none.
+/// The data for a snapshot message to a witness: the region as of the entry `shaped`. A witness
+/// applies no writes, so it needs no table.
 pub(crate) fn witness_snapshot(region: &Region, shaped: LogIndex) -> SnapshotData {
     SnapshotData { format: WITNESS_SNAPSHOT_FORMAT, shaped: shaped.0, ..empty_snapshot(region) }
 }
 
-/// What a snapshot's message carries, checked: the region, and its deduplication table.
+/// Decodes and validates the data of a snapshot message: the region, and its deduplication table.
 pub(crate) fn decode_snapshot(data: Bytes) -> Result<(Region, SnapshotData), String> {
     let mut data = SnapshotData::decode(data).map_err(|e| e.to_string())?;
     let expected = if data.shaped == 0 { SNAPSHOT_FORMAT } else { WITNESS_SNAPSHOT_FORMAT };
@@ -336,7 +339,7 @@ pub(crate) fn decode_snapshot(data: Bytes) -> Result<(Region, SnapshotData), Str
     Ok((region, data))
 }
 
-/// Puts what came with a snapshot in the place of the deduplication table.
+/// Replaces a region's deduplication table by the one from a snapshot.
 pub(crate) fn replace(
     kv: &KvEngine,
     batch: &mut KvBatch,
@@ -357,10 +360,10 @@ pub(crate) fn replace(
     Ok(())
 }
 
-/// Keys and values, as they are stored.
+/// Stored keys and values.
 pub type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// The records of a region's deduplication table, as they are stored: equal on all replicas that
+/// The stored records of a region's deduplication table. They are identical on all replicas that
 /// have applied the same entries.
 pub fn records(kv: &KvEngine, region: RegionId) -> Result<Records, StoreError> {
     let mut iter = kv.snapshot().iter(Cf::Meta, &key(region, LogIndex(0)), Some(&end(region)));
@@ -390,7 +393,7 @@ mod tests {
         KvEngine::open(std::path::Path::new("/kv"), &options).unwrap()
     }
 
-    /// One command in an entry of its own.
+    /// Applies one command in an entry of its own.
     fn apply(of: &mut DedupTable, kv: &KvEngine, index: u64, at_s: u64, limit: usize) {
         let (mut batch, mut added) = (KvBatch::new(), Added::default());
         of.add(&tagged(index, 0), &mut added);
@@ -463,12 +466,14 @@ mod tests {
         assert_eq!(records(&other, REGION).unwrap(), []);
     }
 
-    /// Tables that do not fit are read from the engine again and again, at a quarter of the rate.
+    /// Tables that do not fit in the cache are reloaded constantly, which cuts the write rate to a
+    /// quarter.
     #[test]
     fn an_apply_worker_caches_the_tags_of_200_000_writes_a_second_on_many_regions() {
         const WRITES_PER_SECOND: u64 = 200_000;
         let (mut batch, mut added) = (KvBatch::new(), Added::default());
-        // One of so many regions, through twice the lifetime of a tag. Each entry has one write.
+        // Simulate one of `regions` regions for twice the lifetime of a tag. Each entry has one
+        // write.
         for (regions, clients) in [(100, 1), (300, 64), (10_000, 20)] {
             let (mut dedup, per_second) = (DedupTable::default(), WRITES_PER_SECOND / regions);
             let mut most_bytes = 0;

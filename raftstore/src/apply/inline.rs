@@ -1,8 +1,9 @@
 //! Inline apply: a worker applies small writes and log truncations itself while their apply worker is idle.
 //!
-//! To wake another thread takes longer than to apply a small write. But a worker keeps leases, and
-//! must not wait. So it applies nothing that may read the disk, and where the engine holds up
-//! writes, it leaves the rest to the apply worker. It asks a deduplication table on the same terms.
+//! Waking another thread takes longer than applying a small write. But a worker maintains leases,
+//! and must not block. So it applies nothing that may read the disk, and if the engine stalls
+//! writes, it leaves the rest to the apply worker. It queries a deduplication table only under the
+//! same conditions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,18 +21,18 @@ use crate::error::StoreError;
 use crate::message::{ApplyTask, WriteTag};
 use crate::worker::wakeup::Wakeup;
 
-/// No truncation is longer, so longer commands need not be decoded.
+/// The maximum size of a truncation command. Longer commands need not be decoded.
 const MAX_TRUNCATION_BYTES: usize = 64;
 
-/// An apply worker, as its own thread and the store's workers have it.
+/// An apply worker's state, shared between its own thread and the store's workers.
 #[derive(Clone)]
 pub struct SharedApplier {
     applier: Arc<Mutex<Applier>>,
     tasks: Receiver<Vec<ApplyTask>>,
-    /// It has failed, and nobody takes what is in its queue.
+    /// Whether the apply worker has failed, so that nothing drains its queue.
     has_ended: Arc<AtomicBool>,
-    /// Set under the lock for the duration of each batch. It stays set after an error or a panic, so that no
-    /// other thread writes the half of a batch that is left.
+    /// Set under the lock for the duration of each batch. It stays set after an error or a panic,
+    /// so that no other thread writes a half-finished batch.
     is_poisoned: Arc<AtomicBool>,
 }
 
@@ -42,17 +43,19 @@ impl SharedApplier {
         SharedApplier { applier: Arc::new(Mutex::new(applier)), tasks, has_ended, is_poisoned }
     }
 
-    /// Applies all that waits; tells whether there was anything.
+    /// Applies the queued tasks. Returns whether there were any.
     ///
     /// # Errors
-    /// When the disk fails, or an entry cannot be read: the store must stop.
+    /// If the disk fails, or an entry cannot be decoded. The store must then stop.
     pub fn turn(&self) -> Result<bool, StoreError> {
         self.applier.lock().turn()
     }
 
-    /// The same when there is something. Returns whether more can come.
+    /// Applies the queued tasks, or sleeps until woken if there are none. Returns false once no
+    /// more tasks can come.
     pub(crate) fn wait(&self, wakeup: &Wakeup) -> Result<bool, StoreError> {
-        // What is taken from the queue under the lock is not overtaken by what workers apply.
+        // Take tasks from the queue under the lock, so that a worker's inline apply cannot overtake
+        // them.
         let mut applier = self.applier.lock();
         let first = match self.tasks.try_recv() {
             Ok(first) => first,
@@ -65,7 +68,7 @@ impl SharedApplier {
         };
         let applied = self.unless_poisoned(|| applier.apply_with(first));
         if !matches!(applied, Ok(Some(()))) {
-            // Those who wait for what is in the queue learn that nobody will respond.
+            // Drop the queued tasks, so that their callers learn that no response will come.
             self.has_ended.store(true, Ordering::Release);
             self.tasks.try_iter().for_each(drop);
         }
@@ -85,8 +88,8 @@ impl SharedApplier {
         Ok(Some(applied))
     }
 
-    /// The region's applied index, if its deduplication table has forgotten this tag. `None` also
-    /// if finding out would wait for the apply worker or the disk.
+    /// The region's applied index, if its deduplication table has forgotten this tag. Also `None`
+    /// if finding out would mean waiting for the apply worker or the disk.
     pub(crate) fn forgotten_at(
         &self,
         region: RegionId,
@@ -98,9 +101,9 @@ impl SharedApplier {
         progress.dedup.as_ref()?.has_forgotten(tag).then_some(progress.applied.index)
     }
 
-    /// Applies the tasks at once, if they have at most so many bytes and nobody has to wait. Returns
-    /// what is left for the apply worker's queue: all tasks, or none. An empty list is for the queue,
-    /// too: the apply worker has to finish.
+    /// Applies the tasks at once, if they have at most `limit` bytes and can be applied without
+    /// blocking. Returns the tasks to send to the apply worker: all of them, or none. An empty list
+    /// must be sent too, because it makes the apply worker finish an incomplete flush.
     pub(crate) fn apply_inline(
         &self,
         tasks: Vec<ApplyTask>,
@@ -151,8 +154,7 @@ fn is_truncation(command: &Bytes) -> bool {
 }
 
 impl Applier {
-    /// Whether the task can be applied without a read of the disk, and without a write of the
-    /// journal.
+    /// Whether the task can be applied without reading the disk or writing the journal.
     fn is_quick(&self, task: &ApplyTask) -> bool {
         let ApplyTask::Entries { region, entries, .. } = task else { return false };
         let Some(progress) = self.regions.get(region) else { return false };

@@ -1,18 +1,18 @@
-//! The stored form of a raw value: one byte of flags, an optional expiry, the user's bytes.
+//! The stored form of a raw value: one byte of flags, an optional expiry, and the user's bytes.
 //!
 //! ```text
 //! flags: u8 | expires_at: u64 big-endian, seconds since the epoch (only if flags & 1) | value
 //! ```
 //!
-//! The flags byte is there even without an expiry, so that a value written by a
-//! client without a time to live is never mistaken for one with.
+//! The flags byte is present even without an expiry, so that a value without a time to live is
+//! never mistaken for one that has one.
 
 use bytes::{BufMut, Bytes};
 
 const HAS_EXPIRY: u8 = 1;
 const EXPIRY_BYTES: usize = 8;
 
-/// A raw value as the user knows it.
+/// A decoded raw value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawValue {
     pub value: Bytes,
@@ -20,7 +20,7 @@ pub struct RawValue {
     pub expires_at: Option<u64>,
 }
 
-/// The same, within the bytes that are stored.
+/// A decoded raw value that borrows from its stored bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredValue<'a> {
     pub value: &'a [u8],
@@ -28,7 +28,7 @@ pub struct StoredValue<'a> {
     pub expires_at: Option<u64>,
 }
 
-/// Stored bytes that are no raw value.
+/// The error for stored bytes that are not a raw value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("stored raw value is malformed")]
 pub struct MalformedRawValue;
@@ -39,7 +39,7 @@ impl RawValue {
     }
 
     pub fn encode(&self) -> Bytes {
-        // With spare capacity, `Bytes` would make a second allocation.
+        // Allocate the exact size. With spare capacity, `Bytes` would make a second allocation.
         let expiry_bytes = self.expires_at.map_or(0, |_| EXPIRY_BYTES);
         let mut out = Vec::with_capacity(1 + expiry_bytes + self.value.len());
         match self.expires_at {

@@ -1,12 +1,13 @@
 //! The tap: a copy of what the apply workers write to watched keys, for the store's change feed.
 //!
-//! Write batches flow in, after the engine has them. Their changes in watched ranges flow out through
-//! one bounded queue, each key's in the order of its log. It guarantees that
+//! Write batches flow in after the engine has applied them. Their changes in watched ranges flow
+//! out through one bounded queue, in log order for each key. The tap guarantees that
 //!
 //! - a batch costs two atomic increments and one load while nothing is watched;
 //! - an apply worker never waits for the consumer: a full queue is emptied, and reports the loss;
-//! - a change that no view shows when its range is [watched](Tap::watch) is queued, or reported as lost;
-//! - data is replaced or removed outside of a batch only after its range is reported as lost.
+//! - a change that is not yet visible when its range is [watched](Tap::watch) is either queued or
+//!   reported as lost;
+//! - data is replaced or removed outside a batch only after its range has been reported as lost.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,10 +21,10 @@ use esker_model::KeyRange;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// What a queued change takes beside its key and value.
+/// The memory that a queued change takes in addition to its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
 
-/// How often [`Tap::settle`] checks a write that is in flight.
+/// How often [`Tap::settle`] polls a write that is in flight.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A change of stored keys, in [`Cf::Default`] or [`Cf::Write`].
@@ -34,7 +35,8 @@ pub enum Tapped {
         key: Bytes,
         value: Bytes,
     },
-    /// Of a raw key. Versions are deleted only by garbage collection, which changes no value.
+    /// The deletion of a raw key. Versions are deleted only by garbage collection, which changes no
+    /// value.
     Delete {
         key: Bytes,
         has_expired: bool,
@@ -43,12 +45,12 @@ pub enum Tapped {
         cf: Cf,
         range: KeyRange,
     },
-    /// Changes of these keys are missing, in both families.
+    /// Changes to these keys were missed, in both column families.
     Lost(KeyRange),
 }
 
 impl Tapped {
-    /// About the memory that it takes.
+    /// The change's approximate size in memory.
     pub fn bytes(&self) -> usize {
         CHANGE_OVERHEAD_BYTES
             + match self {
@@ -99,7 +101,7 @@ struct Watched {
 }
 
 impl Watched {
-    /// The copy of a change, if it is watched.
+    /// A copy of the change, if its keys are watched.
     fn copy(&self, cf: Cf, change: BatchChange<'_>, has_expired: bool) -> Option<Tapped> {
         let own = Bytes::copy_from_slice;
         let ranges = match cf {
@@ -132,10 +134,11 @@ struct Queue {
 pub struct Tap {
     watched: ArcSwapOption<Watched>,
     queue: Mutex<Queue>,
-    /// The bytes that may wait for the consumer.
+    /// The maximum size of the queued changes.
     max_bytes: usize,
     queued: Notify,
-    /// A counter for each apply worker, which is odd from before a write until its changes are queued.
+    /// A counter for each apply worker. It is odd from just before a write until that write's
+    /// changes are queued.
     writers: Mutex<Vec<Arc<AtomicU64>>>,
 }
 
@@ -144,14 +147,14 @@ impl Tap {
         Tap { max_bytes, ..Tap::default() }
     }
 
-    /// Taps these ranges of stored keys from now on, and no others.
+    /// Replaces the watched ranges of stored keys.
     pub fn watch(&self, raw: Vec<KeyRange>, versions: Vec<KeyRange>) {
         let is_any = !raw.is_empty() || !versions.is_empty();
         let watched = || Watched { raw: Union::of(raw), versions: Union::of(versions) };
         self.watched.store(is_any.then(watched).map(Arc::new));
     }
 
-    /// How many changes wait.
+    /// The number of queued changes.
     pub fn queued(&self) -> usize {
         self.queue.lock().changes.len()
     }
@@ -165,15 +168,15 @@ impl Tap {
         taken
     }
 
-    /// Completes when a change waits.
+    /// Completes when a change is queued.
     pub async fn wait(&self) {
         while self.queued() == 0 {
             self.queued.notified().await;
         }
     }
 
-    /// Completes when every change that an existing view shows has been queued. That takes as long as
-    /// the engine holds up a write.
+    /// Completes when every change that is already visible in the engine has been queued. That can
+    /// take as long as the engine stalls a write.
     pub async fn settle(&self) {
         let writers = self.writers.lock().clone();
         let counts: Vec<u64> = writers.iter().map(|writer| writer.load(SeqCst)).collect();
@@ -209,7 +212,7 @@ impl Tap {
 pub(crate) struct TapWriter {
     tap: Arc<Tap>,
     writes: Arc<AtomicU64>,
-    /// The first change of the next batch removes an expired value.
+    /// Whether the first change of the next batch removes an expired value.
     begins_with_expiry: bool,
 }
 
@@ -220,12 +223,13 @@ impl TapWriter {
         TapWriter { tap, writes, begins_with_expiry: false }
     }
 
-    /// The batch is empty, and its first change will remove an expired value.
+    /// Announces that the first change of the batch, which is still empty, will remove an expired
+    /// value.
     pub fn expect_expiry(&mut self) {
         self.begins_with_expiry = true;
     }
 
-    /// Has `write` write the batch, and queues its changes if it did.
+    /// Writes the batch by calling `write`, and queues its changes if it was written.
     pub fn write(
         &mut self,
         batch: &KvBatch,
@@ -235,7 +239,8 @@ impl TapWriter {
         let written = write(batch);
         if matches!(written, Ok(true)) {
             let mut is_expiry = std::mem::take(&mut self.begins_with_expiry);
-            // After the write: whoever watches later finds the batch in the engine.
+            // Read the watched ranges after the write, so that a watch that starts later finds the
+            // batch in the engine.
             if let Some(watched) = &*self.tap.watched.load() {
                 let copy = |(cf, change)| watched.copy(cf, change, std::mem::take(&mut is_expiry));
                 let changes: Vec<Tapped> = batch.changes().filter_map(copy).collect();
@@ -248,7 +253,8 @@ impl TapWriter {
         written
     }
 
-    /// The data of this range is about to be replaced or removed, by no batch.
+    /// Reports a range as lost, because its data is about to be replaced or removed outside a
+    /// batch.
     pub fn lose(&self, range: &KeyRange) {
         if self.tap.watched.load().is_some() {
             self.tap.push(vec![Tapped::Lost(range.clone())]);

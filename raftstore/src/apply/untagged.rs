@@ -1,8 +1,9 @@
-//! The raw writes without a tag that a store has applied lately, as a leader or as a follower.
+//! The untagged raw writes that a store has applied recently, as a leader or as a follower.
 //!
-//! TiKV's clients send no tags, so the log cannot tell their repeated writes from new ones. Some of them mark a
-//! repeat, and the request layer looks such a write up here. Only a hash of each write is kept, and only in memory.
-//! Nothing that is applied depends on it, so replicas may differ in what they remember.
+//! TiKV's clients send no tags, so the log cannot tell their retried writes from new ones. Some of
+//! them mark a retry, and the request layer looks such a write up here. Only a hash of each write
+//! is kept, and only in memory. Apply never depends on it, so replicas may differ in what they
+//! remember.
 
 use std::collections::HashSet;
 
@@ -13,15 +14,16 @@ use crate::command::{CompareAndSwap, Mutation, MutationRef, Swap};
 use crate::raw_value::StoredValue;
 use crate::state::bounds;
 
-/// Writes in each of the two generations. They fill a hash table of 2.25 MiB.
+/// The maximum number of writes in each of the two generations. That many fill a hash table of 2.25
+/// MiB.
 const MAX_GENERATION_WRITES: usize = 7 << 15;
 
 /// Two generations of hashes. The older is dropped when the newer is full, or by [`age`](Self::age).
 #[derive(Debug, Default)]
 pub struct UntaggedWrites(Mutex<[HashSet<u64>; 2]>);
 
-/// What identifies a write: its family, its key, and what it does there. An expiry is left out, because each attempt
-/// computes another one.
+/// A hash of a write's column family, key, operation and operand. The expiry is left out, because
+/// each attempt computes a different one.
 fn hash(mutation: MutationRef<'_>) -> Option<u64> {
     let (cf, key, kind, operand): (Cf, &[u8], u32, &[u8]) = match mutation {
         MutationRef::Put { cf, .. } if !Cf::RAW.contains(&cf) => return None,
@@ -48,7 +50,7 @@ fn hash(mutation: MutationRef<'_>) -> Option<u64> {
 }
 
 impl UntaggedWrites {
-    /// Remembers a mutation that has taken effect, if it is of raw keys.
+    /// Records a mutation that has taken effect, if it changes raw keys.
     pub(super) fn record(&self, mutation: MutationRef<'_>) {
         let Some(hash) = hash(mutation) else { return };
         let [newer, older] = &mut *self.0.lock();
@@ -59,7 +61,7 @@ impl UntaggedWrites {
         newer.insert(hash);
     }
 
-    /// Whether an equal mutation has taken effect lately.
+    /// Whether an equal mutation has taken effect recently.
     pub fn contains(&self, mutation: &Mutation) -> bool {
         hash(mutation.into())
             .is_some_and(|hash| self.0.lock().iter().any(|generation| generation.contains(&hash)))

@@ -1,5 +1,5 @@
-//! The application of client writes: an entry's mutations in, a write batch and one response for
-//! each caller out.
+//! Applies client writes: turns an entry's mutations into a write batch, and one response for each
+//! caller.
 
 use esker_common::text::display_key;
 use esker_model::Epoch;
@@ -15,7 +15,7 @@ use crate::state::{Applied, bounds, put_safe_point};
 
 /// The writes of one entry, which are read once and in order.
 pub(super) struct WriteReader<M, T> {
-    /// The region's epoch for which they were made.
+    /// The region epoch at which they were proposed.
     pub epoch: Epoch,
     /// See [`Write::now_s`](crate::command::Write::now_s).
     pub now_s: u64,
@@ -38,7 +38,8 @@ impl Applier {
     ) -> Result<(), StoreError> {
         let WriteReader { epoch, now_s, mut mutations, tagged } = write;
         if !epoch.is_same_range(progress.region.epoch) {
-            // The region was split between proposal and commit: on every replica alike.
+            // The region's range changed between proposal and commit. Every replica skips the entry
+            // alike.
             let error = RequestError::epoch_not_match(&progress.region);
             self.respond_writes(waiters, &mut |_| Err(error.clone()));
             return Ok(());
@@ -50,7 +51,7 @@ impl Applier {
             return Ok(());
         }
         let mut known = self.take_dedup(progress)?;
-        // The errors of tagged commands, in the order of their numbers.
+        // The errors of tagged commands, sorted by each command's number in the entry.
         let mut errors = Vec::new();
         let (mut swap, mut next) = (None, 0);
         for (number, tagged) in tagged.enumerate() {
@@ -68,7 +69,8 @@ impl Applier {
                 }
                 Verdict::Duplicate => {
                     metrics::counter!("esker_apply_duplicate_writes_total").increment(1);
-                    // A swap has happened, but what it found is not recorded.
+                    // The original swap succeeded or failed earlier, but its result is not
+                    // recorded.
                     if let Some(MutationRef::CompareAndSwap(_)) = own.last() {
                         errors.push((number, RequestError::Undetermined(id)));
                     }
@@ -105,8 +107,8 @@ impl Applier {
         }));
     }
 
-    /// Applies what one command changes. Returns what became of it where it is a compare-and-swap,
-    /// which is alone in its command.
+    /// Applies the mutations of one command. Returns the result of a compare-and-swap, which is
+    /// always alone in its command.
     fn apply_mutations<'a>(
         &mut self,
         progress: &mut Progress,
@@ -150,12 +152,12 @@ impl Applier {
         Ok(None)
     }
 
-    /// Decided here and on every replica alike: by the data as of the entry before
-    /// this one, and by the clock reading that travels in the command.
+    /// Decides a compare-and-swap. Every replica decides alike, because it uses the data as of the
+    /// previous entry, and the clock reading in the command.
     ///
-    /// A compare-and-swap is alone in its entry. Were it not, the batch that must
-    /// be written before it could hold half of an entry, and a replica that lost
-    /// the other half in a crash would decide the first half again on other data.
+    /// A compare-and-swap is alone in its entry. Otherwise the batch that must be written before it
+    /// could hold half of an entry, and a replica that lost the other half in a crash would replay
+    /// the first half on different data.
     fn compare_and_swap(
         &mut self,
         progress: &mut Progress,

@@ -1,9 +1,10 @@
-//! Plain writes: entries that only put and delete single keys, which nearly all do.
+//! Plain writes: entries that only put and delete single keys. Nearly all entries are plain.
 //!
-//! Applying one reads no data and changes nothing about its region, so a worker may apply it inline.
-//! They also have a fast codec, which reads an entry in place and counts no references. It takes only known
-//! fields, in the order in which [`Command::encode`](super::Command::encode) writes them, and leaves everything
-//! else, and every error, to the general decoder.
+//! Applying one reads no data and changes nothing about its region, so a worker may apply it
+//! inline. Plain writes also have a fast codec, which reads an entry in place without reference
+//! counting. It accepts only known fields, in the order in which
+//! [`Command::encode`](super::Command::encode) writes them, and leaves everything else, including
+//! every error, to the general decoder.
 
 use std::iter::from_fn;
 
@@ -14,16 +15,16 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint, message}
 
 use super::{FORMAT, MutationRef, TAGGED_FORMAT, TaggedCommand, check_tagged, family};
 
-/// The numbers of `RaftCommand`'s fields.
+/// The field numbers of `RaftCommand`.
 const FORMAT_FIELD: u8 = 1;
 const EPOCH: u8 = 2;
 const MUTATION: u8 = 3;
 const TAGGED: u8 = 5;
 const NOW_S: u8 = 6;
-/// Those of `Mutation`'s.
+/// The field numbers of `Mutation`.
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
-/// Those of `Put`'s and `Delete`'s.
+/// The field numbers of `Put` and `Delete`.
 const CF: u8 = 1;
 const KEY: u8 = 2;
 const VALUE: u8 = 3;
@@ -33,20 +34,20 @@ const VARINT: u8 = 0;
 const FIXED64: u8 = 1;
 const DELIMITED: u8 = 2;
 
-/// A valid plain write, within the bytes of its entry.
+/// A valid plain write that borrows from the bytes of its entry.
 #[derive(Clone, Copy)]
 pub(crate) struct PlainWrite<'a> {
     pub epoch: Epoch,
     /// See [`Write::now_s`](super::Write::now_s).
     pub now_s: u64,
-    /// The entry from its first mutation on, and from its first tag on.
+    /// The entry's bytes from its first mutation on, and from its first tag on.
     mutations: Fields<'a>,
     tagged: Fields<'a>,
     is_tagged: bool,
 }
 
 impl<'a> PlainWrite<'a> {
-    /// `None` for every other command, and for all that is malformed.
+    /// Decodes a plain write. Returns `None` for any other command, and for malformed input.
     pub fn of(stored: &'a [u8]) -> Option<Self> {
         let mut fields = Fields(stored);
         let format = fields.varint(FORMAT_FIELD);
@@ -87,7 +88,7 @@ impl<'a> PlainWrite<'a> {
         from_fn(move || fields.tagged())
     }
 
-    /// The bytes that the general encoder makes of such a write. `None` if it is not plain.
+    /// Encodes a write to the same bytes as the general encoder. Returns `None` if it is not plain.
     pub fn encode(
         epoch: Epoch,
         mutations: impl Iterator<Item = MutationRef<'a>> + Clone,
@@ -123,7 +124,7 @@ fn decode_epoch(mut fields: Fields<'_>) -> Option<Epoch> {
     epoch.try_into().ok()
 }
 
-/// The fields of a put, or of a delete, whose value is empty.
+/// The fields of a put or a delete. A delete has an empty value.
 #[derive(Clone, Copy)]
 struct Plain<'a> {
     kind: u8,
@@ -161,7 +162,7 @@ impl<'a> Plain<'a> {
     }
 }
 
-/// Protobuf leaves out a number that is zero.
+/// The encoded size of a varint field. Protobuf omits a field that is zero.
 fn varint_len(value: u64) -> usize {
     if value == 0 { 0 } else { 1 + encoded_len_varint(value) }
 }
@@ -191,7 +192,7 @@ fn put_length(number: u8, len: usize, out: &mut Vec<u8>) {
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
-    /// A put or a delete.
+    /// Reads a put or a delete.
     fn mutation(&mut self) -> Option<MutationRef<'a>> {
         let mut rest = *self;
         let mut mutation = rest.delimited(MUTATION)?;
@@ -250,7 +251,7 @@ impl<'a> Fields<'a> {
         Some(Fields(content))
     }
 
-    /// What follows the key of this field, if it comes next.
+    /// The bytes after this field's key, if the field comes next.
     #[inline(always)]
     fn after(self, number: u8, wire_type: u8) -> Option<&'a [u8]> {
         self.0.strip_prefix(&[number << 3 | wire_type])
@@ -261,7 +262,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// The varint at the beginning, and what follows it. Nearly all are short.
+/// Splits off the leading varint. Nearly all are short, so those have a fast path.
 #[inline(always)]
 fn split_varint(mut bytes: &[u8]) -> Option<(u64, &[u8])> {
     const MAX_SHORT_BYTES: usize = 5;
@@ -286,7 +287,7 @@ mod tests {
     use super::*;
     use crate::command::{Body, Command, MergeStep, Mutation, Write};
 
-    /// What the fast decoder finds.
+    /// Decodes with the fast decoder.
     fn decode(stored: &Bytes) -> Option<Command> {
         let plain = PlainWrite::of(stored)?;
         let own = Bytes::copy_from_slice;
@@ -304,7 +305,7 @@ mod tests {
         Some(Command { epoch: plain.epoch, body: Body::Write(write) })
     }
 
-    /// What the fast encoder makes.
+    /// Encodes with the fast encoder.
     fn encode(command: &Command) -> Option<Bytes> {
         let Body::Write(write) = &command.body else { return None };
         let mutations = write.mutations.iter().map(MutationRef::from);
@@ -354,7 +355,8 @@ mod tests {
         assert_eq!(decode(&stored.slice(..stored.len() - 1)), None);
     }
 
-    /// Numbers of every length, and empty keys and values: protobuf leaves out what is zero.
+    /// Includes numbers of every length, and empty keys and values, because protobuf omits zero
+    /// fields.
     fn random_write(random: &mut ChaCha8Rng) -> Command {
         let number = |random: &mut ChaCha8Rng| random.random::<u64>() >> random.random_range(0..64);
         let bytes = |random: &mut ChaCha8Rng| {

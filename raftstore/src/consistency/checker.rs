@@ -1,7 +1,7 @@
-//! The checker: it computes the checksums that the log asks for, and starts the periodic checks.
+//! The checker: computes the checksums that log entries request, and starts the periodic checks.
 //!
-//! To read a whole region takes the disk and the processor for a while, and other regions must not
-//! notice. So this part has a thread of its own, and reads one region at a time, a little at once.
+//! Reading a whole region occupies the disk and a processor for a while, and must not affect other
+//! regions. So the checker has its own thread, and reads one region at a time, in small slices.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,12 +24,12 @@ use crate::split::size_scan::{ChecksumBuilder, RegionChecksum};
 use crate::state::bounds;
 use crate::worker::routing::mixed;
 
-/// What is read at once, and how long the next read waits.
+/// The size of one slice, and the interval between slices.
 const SLICE_BYTES: u64 = 1 << 20;
 const SLICE_TIME: Duration =
     Duration::from_micros(SLICE_BYTES * 1_000_000 / CHECKED_BYTES_PER_SECOND);
 
-/// A replica's data as of the entry that asks for its checksum.
+/// A replica's data as of the entry that requests its checksum.
 pub struct ChecksumTask {
     pub region: Region,
     pub generation: u64,
@@ -37,12 +37,12 @@ pub struct ChecksumTask {
     pub view: KvSnapshot,
 }
 
-/// See the module.
+/// Computes checksums at a limited rate, and schedules the periodic checks.
 pub struct Checker {
     store: StoreHandle,
     asked: Receiver<ChecksumTask>,
     reading: Option<Reading>,
-    /// When it is read on.
+    /// When to read the next slice.
     read_at: Time,
     rounds: Rounds,
 }
@@ -57,11 +57,11 @@ impl Checker {
         Checker { store, asked, reading: None, read_at: Time(0), rounds }
     }
 
-    /// Reads a little of what is asked for, when it is time. Begins the next check that is due.
-    /// Returns whether anything was read.
+    /// Starts the next periodic check that is due, and reads one slice if it is time. Returns
+    /// whether it read anything.
     ///
     /// # Errors
-    /// When the disk fails, or its data is corrupt: the store must stop.
+    /// If the disk fails, or its data is corrupt. The store must then stop.
     pub fn turn(&mut self) -> Result<bool, StoreError> {
         let now = self.store.clock.now();
         self.rounds.go_on(now, &self.store);
@@ -77,13 +77,13 @@ impl Checker {
             let (region, generation) = (reading.region, reading.generation);
             self.reading = None;
             let worker = &self.store.events[self.store.routing.of(region)];
-            // A worker that is gone is stopping, and so is this part.
+            // This fails only if the worker has stopped, and then the checker is stopping too.
             let _ = worker.send(Event::Checksum { region, generation, sum });
         }
         Ok(true)
     }
 
-    /// Waits until there may be something to do. Returns whether more can come.
+    /// Waits until there may be work. Returns false once no more tasks can come.
     pub(crate) fn wait(&mut self) -> bool {
         if self.reading.is_some() {
             std::thread::sleep(self.read_at - self.store.clock.now());
@@ -103,15 +103,15 @@ struct Reading {
     region: RegionId,
     generation: u64,
     index: LogIndex,
-    /// What is left of it. The last is read first.
+    /// The parts still to read. The last one is read first.
     parts: Vec<(Cf, KvIter)>,
     sum: ChecksumBuilder,
 }
 
 impl Reading {
-    /// Everything that must be equal on all replicas: the region's descriptor, its data, and its
-    /// deduplication table. Another selection, or another form of any of it, is another
-    /// [format](crate::envelope::CHECKSUM_FORMAT).
+    /// Covers everything that must be identical on all replicas: the region's descriptor, its data,
+    /// and its deduplication table. Changing this selection, or the encoding of any part, requires
+    /// a new [format](crate::envelope::CHECKSUM_FORMAT).
     fn new(task: ChecksumTask) -> Reading {
         let ChecksumTask { region, generation, index, view } = task;
         let part = |cf: Cf, start: &[u8], end: Option<&[u8]>| {
@@ -128,7 +128,7 @@ impl Reading {
         Reading { region: region.id, generation, index, parts, sum }
     }
 
-    /// Reads about so many bytes more. Returns the checksum when all is read.
+    /// Reads about `bytes` more. Returns the checksum once everything is read.
     fn read_on(&mut self, bytes: u64) -> Result<Option<RegionChecksum>, EngineError> {
         let mut read = 0;
         while let Some((cf, iter)) = self.parts.last_mut() {
@@ -153,19 +153,19 @@ impl Reading {
     }
 }
 
-/// Begins the checks that nobody asks for, one after another.
+/// Starts the periodic checks, one at a time.
 ///
-/// Each region has a slot in each round, which follows from its id and the time of day. So it is
-/// checked once in each round, whichever store leads it then and however often that store starts.
+/// Each region has one slot per round, derived from its id and the wall-clock time. So it is
+/// checked once per round, whichever store leads it and however often that store restarts.
 struct Rounds {
-    /// In milliseconds; zero where there are none.
+    /// The length of a round in milliseconds. Zero disables periodic checks.
     length: u64,
-    /// The time of day up to which the regions were found that are due.
+    /// The wall-clock time up to which due regions have been collected.
     found_until: u64,
-    /// When the next are found.
+    /// When to collect the next due regions.
     find_at: Time,
     due: VecDeque<RegionId>,
-    /// The check that was begun last.
+    /// The most recently started check.
     in_flight: Option<ResponseReceiver<RegionCheck>>,
 }
 
@@ -185,7 +185,7 @@ impl Rounds {
         {
             return;
         }
-        // What it found is said by the region's leader.
+        // The result is not needed here, because the region's leader logs it.
         self.in_flight = None;
         if self.due.is_empty() && now >= self.find_at {
             self.find_at = now + CHECK_SCHEDULE_INTERVAL;
@@ -206,14 +206,14 @@ impl Rounds {
     }
 }
 
-/// Whether the region's slot in a round of so many milliseconds lies between two times of day.
+/// Whether the region's slot, in rounds of `round` milliseconds, lies between two wall-clock times.
 fn is_due(region: RegionId, round: u64, since: u64, until: u64) -> bool {
     let slot = (u64::from(mixed(region)) * round) >> 32;
     let rounds = |time: u64| (time + slot) / round;
     rounds(until) > rounds(since)
 }
 
-/// Whether there is something to compare, and no replica is on its way from store to store.
+/// Whether the region has several replicas with data, and none of them is being moved.
 fn is_settled(region: &Region) -> bool {
     region.peers.iter().filter(|peer| !peer.witness).count() > 1
         && region.peers.iter().all(|peer| peer.role == Role::Voter)

@@ -53,23 +53,24 @@ impl Peer {
         Err(RequestError::ServerIsBusy { reason: format!("region {}: {why}", self.id) })
     }
 
-    /// Whether a check waits for checksums, or for a corrupt replica to leave.
+    /// Whether a check is waiting for checksums, or for a corrupt replica to be removed.
     pub(crate) fn is_being_checked(&self) -> bool {
         let is_member = |peer: &PeerMeta| self.descriptor.peer(peer.id).is_some();
         let check = self.check.as_ref();
         check.is_some_and(|check| check.is_awaited() || check.corrupt().iter().any(is_member))
     }
 
-    /// This peer no longer leads. It still waits for the checksums in flight: the next leader acts on
-    /// them, and a second check would not name a replica that is removed by then. It does not wait
-    /// long, because its entry may be lost and it cannot tell which replicas respond.
+    /// Shortens a check after this peer has lost its leadership. It still waits for the checksums
+    /// in flight, because the next leader acts on them, and a repeated check would not report a
+    /// replica that has been removed by then. It waits only briefly, because its entry may be lost,
+    /// and it can no longer tell which replicas respond.
     pub(crate) fn abandon_check_soon(&mut self, now: Time) {
         if let Some(check) = &mut self.check {
             check.abandon_at.get_or_insert(now + CHECK_POLL_INTERVAL);
         }
     }
 
-    /// The checksum of this replica is here. The others get it, too.
+    /// Handles this replica's own checksum, and sends it to the others.
     pub fn on_checksum(&mut self, now: Time, sum: RegionChecksum, out: &mut Outputs) {
         if self.check_here().is_ok() {
             self.broadcast(&Content::Checksum(sum), out);
@@ -77,7 +78,7 @@ impl Peer {
         }
     }
 
-    /// The checksum of another replica is here.
+    /// Handles a checksum from another replica.
     pub fn on_checksum_of(
         &mut self,
         now: Time,
@@ -88,7 +89,8 @@ impl Peer {
         if self.check_here().is_err() || self.descriptor.peer(peer).is_none() || self.me.witness {
             return;
         }
-        // A leader that says it again lacks a checksum, which may have been lost on its way from here.
+        // A leader that repeats its checksum is missing one, which may be this replica's. Send it
+        // again.
         let known = self.check.as_ref().filter(|check| check.of(peer) == Some(sum));
         if let Some(own) = known.and_then(|check| check.of(self.me.id))
             && self.group.leader() == Some(peer)
@@ -101,12 +103,13 @@ impl Peer {
     fn compare(&mut self, now: Time, of: PeerId, sum: RegionChecksum) {
         let mut check = match self.check.take() {
             Some(check) if check.index == sum.applied => check,
-            // The next leader's check needs this replica.
+            // Give up the old check, because the next leader's check needs this replica.
             Some(mut check) if check.abandon_at.is_some() && sum.applied > check.index => {
                 check.fail(&self.not_leader());
                 Box::new(Check::new(now, sum.applied, &self.descriptor, None))
             }
-            // Somebody waits for another one, or this one is older.
+            // Ignore the checksum: a caller waits for a different check, or it belongs to an older
+            // one.
             Some(check) if check.is_awaited() || sum.applied < check.index => {
                 self.check = Some(check);
                 return;
@@ -131,19 +134,19 @@ impl Peer {
         self.drive_check(now);
     }
 
-    /// Polls a check that is not over, when it is time.
+    /// Polls an unfinished check when that is due.
     pub(crate) fn poll_check(&mut self, now: Time, out: &mut Outputs) {
         let Some(check) = self.check.as_ref().filter(|check| now >= check.check_at) else { return };
-        // Messages are lost at times. A leader gets what it lacks as the response to this. A
-        // corrupt one that does not know of its corruption hears it from those that do.
+        // Resend, because messages may be lost. A leader gets its missing checksums in reply. A
+        // corrupt replica that has not noticed its corruption learns of it from those that have.
         if let Some(own) = check.of(self.me.id).filter(|_| now < check.until) {
             self.broadcast(&Content::Checksum(own), out);
         }
         self.drive_check(now);
     }
 
-    /// Responds to whoever waits, when there is nothing left to wait for. Handles corrupt replicas
-    /// until they have left the region.
+    /// Responds to the waiting caller once no more checksums are expected. Keeps handling corrupt
+    /// replicas until they have left the region.
     fn drive_check(&mut self, now: Time) {
         let Some(mut check) = self.check.take() else { return };
         let is_over = now >= check.until;
@@ -160,11 +163,12 @@ impl Peer {
         }
         bug!(ServeCorruptReplica, is_corrupt = false);
         if is_corrupt {
-            // Again and again, while it leads: the others may not be able to take over at once.
+            // Repeat this while the replica leads, because the others may not be able to take over
+            // at once.
             self.mark_corrupt(now);
         }
         if !check.is_awaited() {
-            // One change at a time.
+            // Remove only one, because membership changes are made one at a time.
             if let Some(other) = corrupt.iter().find(|peer| peer.id != self.me.id) {
                 self.remove_corrupt(now, other);
             }
@@ -176,10 +180,10 @@ impl Peer {
         }
     }
 
-    /// Whether the peer responds, as far as is known here. Only a leader knows.
+    /// Whether the peer is believed to respond. Only a leader knows.
     fn is_heard(&self, peer: PeerId) -> bool {
         let mut progress = self.group.progress();
-        // One on a full disk gets no entries, and not the one that asks for its checksum.
+        // A peer on a full disk gets no entries, including the one that requests its checksum.
         !self.health.paused_followers().contains(&peer)
             && progress.find(|(known, _)| *known == peer).is_none_or(|(_, it)| it.recently_active)
     }
@@ -199,10 +203,12 @@ impl Peer {
         let _ = reply.send(Ok(result));
     }
 
-    /// Takes a corrupt replica out of the region, if this peer leads and the others can decide
-    /// without it. It could lead, and pass on its data by snapshots. Placement makes another one.
+    /// Removes a corrupt replica from the region, if this peer leads and the others form a quorum
+    /// without it. Otherwise it could become the leader and spread its data by snapshots. Placement
+    /// creates a replacement.
     fn remove_corrupt(&mut self, now: Time, corrupt: &PeerMeta) {
-        // A region that waits to be merged keeps its members. The merge is given up for this one.
+        // A region that is waiting to be merged cannot change its members. The corrupt replica
+        // never becomes ready, so that merge is abandoned.
         if !self.leads() || self.lifecycle == Lifecycle::Corrupt || self.merging.is_some() {
             return;
         }
@@ -220,7 +226,7 @@ impl Peer {
             region = %self.id, store = %corrupt.store, peer = %corrupt.id,
             "this replica is removed from its region, because its data is corrupt"
         );
-        // Where another change is in flight, it is tried again at the next check.
+        // If another change is in flight, the removal is retried at the next poll.
         let nobody = oneshot::channel().0.into();
         self.change_peers(now, &[PeerChange::Remove(corrupt.into())], nobody);
     }

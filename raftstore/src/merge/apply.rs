@@ -1,4 +1,4 @@
-//! The application of merge entries, in the logs of both regions: see [`crate::merge`].
+//! Applies the merge entries in the logs of both regions: see [`crate::merge`].
 
 use esker_engine::KvEngine;
 use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId};
@@ -13,15 +13,15 @@ use crate::region;
 use crate::snapshot::installation::write_tombstone;
 use crate::state::{self, Applied, RegionState};
 
-/// A region that is here, waits to be merged, and has a part of the range that a snapshot of its target
-/// brings. So the target has taken it over.
+/// A local merge source whose range overlaps a snapshot of its target. The overlap proves that the
+/// target has taken it over.
 pub(crate) struct MergedSource {
     pub region: Region,
     applied: Applied,
 }
 
 impl MergedSource {
-    /// All such regions.
+    /// All local merge sources of `target` that overlap `range`.
     pub fn all(
         kv: &KvEngine,
         target: RegionId,
@@ -39,10 +39,10 @@ impl MergedSource {
         Ok(merged_sources)
     }
 
-    /// What the store keeps of it from now on.
+    /// The tombstone that replaces the source on this store.
     pub fn tombstone(self, store: StoreId) -> RegionState {
         let MergedSource { region, applied } = self;
-        // It was applied here, so it has a peer here.
+        // The source was applied here, so it has a peer on this store.
         let peer = region.peer_on(store).map_or(esker_raft::PeerId(0), |me| me.id);
         RegionState::Tombstone { region, peer, applied }
     }
@@ -106,7 +106,7 @@ impl Applier {
         Ok(Effect::MergePrepared { descriptor, merge })
     }
 
-    /// Takes over a neighbour, whose data is here. Both regions change in one write.
+    /// Takes over a neighbour whose data is on this store. Both regions change in one write.
     fn commit_merge(
         &mut self,
         progress: &mut Progress,
@@ -119,7 +119,8 @@ impl Applier {
         let merges = self.merges.clone();
         let _alone = merges.lock();
         let id = source.id;
-        // Its members may be others by now: see `is_over`.
+        // Compare only the range and its version, because the source's members may have changed:
+        // see `is_over`.
         let here = match state::region_state(&self.kv, id)? {
             Some(RegionState::Normal(here)) => Some(here),
             _ => None,
@@ -144,8 +145,8 @@ impl Applier {
         Ok(Some(Effect::MergeCommitted { descriptor, source: id }))
     }
 
-    /// Whether a neighbour has taken the region over, whose last entries still come. Only members
-    /// that are lost permanently are removed from a region that waits to be merged.
+    /// Whether a neighbour has already taken over this region, whose last entries may still arrive.
+    /// They can change its members, but only to remove permanently lost ones.
     pub(crate) fn is_over(&self, progress: &Progress) -> Result<bool, StoreError> {
         let state = state::region_state(&self.kv, progress.region.id)?;
         Ok(matches!(state, Some(RegionState::Tombstone { .. })))
@@ -160,7 +161,7 @@ impl Applier {
         let _alone = merges.lock();
         let id = progress.region.id;
         if state::merge(&self.kv, id)?.is_none() {
-            // A snapshot of the target has taken the place of this replica, which ends.
+            // A snapshot of the target has replaced this replica, which is being destroyed.
             return Ok(None);
         }
         let descriptor = region::renewed(&progress.region);
@@ -170,13 +171,13 @@ impl Applier {
         Ok(Some(Effect::MergeRefused { descriptor }))
     }
 
-    /// Checks whether this store knows that the region's merge was refused.
+    /// Checks whether this store can prove that the region's merge was refused.
     pub(crate) fn check_merge_outcome(
         &self,
         region: RegionId,
         generation: u64,
     ) -> Result<(), StoreError> {
-        // A commit between the two reads would look like a refusal.
+        // Hold the lock, because a commit between the two reads would look like a refusal.
         let _alone = self.merges.lock();
         if let Some(merge) = state::merge(&self.kv, region)? {
             let is_refused = merge.is_refused(&self.kv)?;
@@ -185,7 +186,7 @@ impl Applier {
         Ok(())
     }
 
-    /// A region was taken over by its neighbour, with its data. Its replica here ends.
+    /// Destroys the replica of a region whose data its neighbour has taken over.
     pub(crate) fn destroy_merged(
         &mut self,
         region: RegionId,
@@ -195,7 +196,7 @@ impl Applier {
         self.dedup_bytes -= progress.dedup.as_deref().map_or(0, dedup::DedupTable::bytes);
         let Progress { region: last, applied, .. } = progress;
         let peer = last.peer_on(self.store).map_or(esker_raft::PeerId(0), |me| me.id);
-        // Without a range: the data is the neighbour's.
+        // Pass no range, so that no data is deleted: it now belongs to the neighbour.
         write_tombstone(&self.kv, &Region::uninitialized(region), peer, last, applied, 0)?;
         self.notify(region, Event::Destroyed { region, generation });
         Ok(())

@@ -1,5 +1,5 @@
-//! The cleanup after a merge: the source's peer ends, and its log goes when the merged data is
-//! durable.
+//! The cleanup after a merge: the source's peer is destroyed, and its log is deleted once the
+//! merged data is durable.
 
 use std::collections::VecDeque;
 
@@ -8,20 +8,20 @@ use esker_model::RegionId;
 use crate::message::{ApplyTask, Event};
 use crate::worker::Worker;
 
-/// Logs of regions that were merged, and the watermarks that must be durable before they go. In the
-/// order of the watermarks.
+/// The logs of merged regions, each with the watermark that must be durable before it is deleted.
+/// Sorted by watermark.
 #[derive(Default)]
 pub struct MergedLogs(VecDeque<(u64, RegionId)>);
 
 impl MergedLogs {
-    /// Whether the log of this region is still to be dropped.
+    /// Whether this region's log is still waiting to be deleted.
     pub(crate) fn has(&self, region: RegionId) -> bool {
         self.0.iter().any(|(_, kept)| *kept == region)
     }
 }
 
 impl Worker {
-    /// A neighbour has taken over these regions, with their data.
+    /// Tells the workers of these regions that a neighbour has taken them over, with their data.
     pub(crate) fn notify_merged(&self, regions: &[RegionId]) {
         for &region in regions {
             let owner = self.shared.routing.of(region);
@@ -29,7 +29,7 @@ impl Worker {
         }
     }
 
-    /// Ends the peer of such a region.
+    /// Destroys the peer of a region that has been merged.
     pub(crate) fn destroy_merged(&mut self, region: RegionId) {
         let Some(peer) = self.peers.get_mut(&region).filter(|peer| !peer.is_destroying()) else {
             return;
@@ -41,14 +41,14 @@ impl Worker {
         self.out.apply.push(ApplyTask::DestroyMerged { region, generation });
     }
 
-    /// The region's log leads to data that a neighbour has now, and that a crash may still take back. So it
-    /// stays until that data is durable.
+    /// Keeps a merged region's log until its data is durable. The neighbour owns that data now, but
+    /// after a crash only this log could restore it.
     pub(crate) fn keep_merged_log(&mut self, region: RegionId) {
         let watermark = self.shared.logs.watermarks().next();
         self.merged_logs.0.push_back((watermark, region));
     }
 
-    /// Drops the logs that were kept and are not needed any more.
+    /// Deletes the kept logs that are no longer needed.
     pub(crate) fn drop_merged_logs(&mut self) {
         let watermarks = self.shared.logs.watermarks();
         while let Some((_, region)) =

@@ -19,18 +19,18 @@ use crate::read::ReadDelegates;
 use crate::region::are_neighbours;
 use crate::store::shared::Shared;
 
-/// While the region takes no requests, because it is to be merged.
+/// The state of a merge source while it serves no requests and waits for the decision.
 pub struct Merging {
     merge: Merge,
-    /// Followers that have applied everything up to the entry that prepared the merge. Only the leader
-    /// hears of them.
+    /// The followers that have applied the entry that prepared the merge. Only the leader tracks
+    /// them.
     ready: BTreeSet<PeerId>,
-    /// Whether this follower has to tell its leader that it has.
+    /// Whether this follower must tell its leader that it has applied that entry.
     must_notify_leader: bool,
     leads: bool,
     /// When this replica began to wait, or won or lost its leadership.
     since: Time,
-    /// When the leader checks again.
+    /// When the leader next drives the merge.
     check_at: Time,
 }
 
@@ -42,12 +42,12 @@ impl Merging {
 }
 
 impl Peer {
-    /// The merge that the region waits for.
+    /// The merge that the region is waiting for.
     pub fn merge(&self) -> Option<&Merge> {
         self.merging.as_ref().map(|merging| &merging.merge)
     }
 
-    /// When the leader of a region that waits has something to do.
+    /// When the leader of a merge source next needs a turn.
     pub(crate) fn merge_deadline(&self) -> Option<Time> {
         self.merging.as_ref().filter(|_| self.leads()).map(|merging| merging.check_at)
     }
@@ -79,7 +79,8 @@ impl Peer {
         let Some(here) = shared.delegates.get(into) else {
             return Err(format!("region {into} has no replica on store {}", self.me.store));
         };
-        // First its epoch: if it begins to be merged after this, it has a later one.
+        // Read the target's epoch first. If the target begins a merge of its own after this, its
+        // epoch will no longer match.
         let target = here.descriptor();
         let stores = |region: &Region, is_meant: fn(&PeerMeta) -> bool| -> BTreeSet<StoreId> {
             region.peers.iter().filter(|peer| is_meant(peer)).map(|peer| peer.store).collect()
@@ -111,15 +112,15 @@ impl Peer {
         Err(format!("into region {into}: {refused}"))
     }
 
-    /// Whether all other replicas come along by the log. A region that waits to be merged sends no snapshot, so
+    /// Whether all other replicas can catch up from the log. A merge source sends no snapshots, so
     /// it could not follow its target's leader to a replica that needs one.
     fn has_all_followers(&self) -> bool {
-        /// More entries than are on their way as a rule.
+        /// More entries than are normally in flight.
         const MAX_LAG_ENTRIES: u64 = 1 << 10;
         if !self.health.paused_followers().is_empty() {
             return false;
         }
-        // Other replicas may have carried out a truncation that waits here.
+        // Other replicas may already have carried out a truncation that is still pending here.
         let agreed = self.log.pending_truncation().map_or(LogIndex(0), LogIndex::next);
         let (first, last) = (self.group.first_index().max(agreed), self.group.last_index());
         self.group.progress().filter(|(peer, _)| *peer != self.me.id).all(|(_, progress)| {
@@ -130,10 +131,10 @@ impl Peer {
         })
     }
 
-    /// Ends a merge of a neighbour into this region: takes the neighbour over, or refuses to.
+    /// Proposes the target's decision on a merge: to take over the source, or to refuse.
     pub(crate) fn end_merge(&mut self, now: Time, step: MergeStep, reply: Reply<AdminResult>) {
-        // A replica that is yet to be filled with older data would need the neighbour's for longer than
-        // it is there.
+        // A lagging replica may yet get a snapshot from before the merge, and would then need the
+        // source's data after that is gone.
         if matches!(step, MergeStep::Commit(_)) && !self.has_all_followers() {
             let reason = "one of its replicas is behind, or does not respond".into();
             let _ = reply.send(Err(RequestError::Merge { region: self.id, reason }));
@@ -141,28 +142,29 @@ impl Peer {
         }
         let command = self.command(Body::Merge(step));
         if let Some(index) = self.propose(now, command, Waiters::Admin(reply)) {
-            // The neighbour's clients wait for it.
+            // Announce the commit at once, because the source's clients are waiting.
             self.group.announce_commit(index);
         }
     }
 
-    /// From now on the region takes no requests.
+    /// Handles an applied `Prepare`. From now on the region serves no requests.
     pub fn on_merge_prepared(&mut self, now: Time, descriptor: Region, merge: Merge) {
         self.delegate.withdraw_lease();
         self.merging = Some(Box::new(Merging::new(merge, now)));
-        // Placement refuses a later version with the same range, unless it hears the reason.
+        // Report the merge, because placement refuses a later version with the same range unless it
+        // is told why.
         self.reports.record_merge(now, self.id);
         self.set_descriptor(descriptor);
     }
 
-    /// The region has taken over a neighbour.
+    /// Handles an applied `Commit`: this region has taken over a neighbour.
     pub fn on_merge_committed(&mut self, now: Time, descriptor: Region, source: RegionId) {
         self.delegate.size().forget();
         self.reports.record_merge(now, source);
         self.set_descriptor(descriptor);
     }
 
-    /// A merge was refused: of this region, or of a neighbour into it.
+    /// Handles a refused merge, in which this region was either the source or the target.
     pub fn on_merge_refused(&mut self, now: Time, descriptor: Region) {
         if self.merging.take().is_some() {
             self.reports.record_merge(now, self.id);
@@ -170,7 +172,7 @@ impl Peer {
         self.set_descriptor(descriptor);
     }
 
-    /// A follower has applied everything up to this entry.
+    /// Records that a follower has applied the `Prepare` entry at `index`.
     pub fn on_prepared_by(&mut self, now: Time, peer: PeerId, index: LogIndex) {
         if let Some(merging) = &mut self.merging
             && merging.merge.prepared == index
@@ -180,18 +182,18 @@ impl Peer {
         }
     }
 
-    /// The leader has been heard of, and may not know yet that this replica is ready.
+    /// Schedules another notice to the leader, which may not know yet that this replica is ready.
     pub(crate) fn resend_merge_prepared(&mut self) {
         if let Some(merging) = &mut self.merging {
             merging.must_notify_leader = true;
         }
     }
 
-    /// Does what is due for the merge that the region waits for.
+    /// Takes the next due step of the merge that the region is waiting for.
     pub(crate) fn drive_merge(&mut self, now: Time, delegates: &ReadDelegates, out: &mut Outputs) {
         let is_leader = self.leads();
         if self.lifecycle == Lifecycle::Corrupt {
-            // What it has may be corrupt, and the neighbour must not get it.
+            // This replica's data may be corrupt, so the neighbour must not get it.
             return;
         }
         let Some(merging) = &mut self.merging else { return };
@@ -214,7 +216,8 @@ impl Peer {
         merging.check_at = now + MERGE_POLL_INTERVAL;
         let target = delegates.get(into);
         let Some(target) = target.filter(|here| !is_later(here.descriptor().epoch, epoch)) else {
-            // It has been decided. Otherwise this replica would have ended.
+            // The merge has been decided. It was probably refused, since a commit would have
+            // destroyed this replica.
             merging.check_at = now + MERGE_RETRY_INTERVAL;
             let task = ApplyTask::CheckMerge { region: self.id, generation: self.generation };
             out.apply.push(task);
@@ -226,14 +229,16 @@ impl Peer {
             let is_late = now - merging.since >= MERGE_TIMEOUT;
             if there.is_some() || is_late {
                 merging.check_at = now + MERGE_RETRY_INTERVAL;
-                // Where that is not possible now, it is tried again, and later with any other store.
+                // Follow the target's leader. If that fails now, it is retried, and after the
+                // timeout any other store will do.
                 let next = there.filter(|_| !is_late).map(|peer| peer.id);
                 let _ = self.group.transfer_leader(now, next);
             }
             return;
         }
         let is_ready = |peer: PeerId| peer == self.me.id || merging.ready.contains(&peer);
-        // Also when all are ready: the target takes no commit while a replica of its own is silent.
+        // Time out even if all are ready, because the target proposes no commit while one of its
+        // own replicas is silent.
         let step = if now - merging.since >= MERGE_TIMEOUT {
             MergeStep::Refuse
         } else if self.descriptor.peers.iter().all(|peer| is_ready(peer.id)) {
@@ -242,24 +247,25 @@ impl Peer {
             return;
         };
         merging.check_at = now + MERGE_RETRY_INTERVAL;
-        // What comes of it is seen in the target's epoch.
+        // No reply is needed, because the outcome shows in the target's epoch.
         let reply = oneshot::channel().0.into();
         out.admin.push(AdminRequest { region: into, epoch, admin: Admin::EndMerge(step), reply });
     }
 
-    /// Whether this store knows that the merge was refused. If it does not, another may.
+    /// Handles the result of the local check. A proven refusal is rolled back. Otherwise leadership
+    /// moves on, because another store may be able to prove it.
     pub fn on_merge_checked(&mut self, now: Time, is_refused: bool) {
         if self.merging.is_none() || !self.leads() {
             return;
         }
         if is_refused {
             let command = self.command(Body::Merge(MergeStep::RollBack));
-            // A refusal is made good at the next check.
+            // If the proposal is refused, the next check repeats it.
             if let Ok((index, _)) = self.group.propose(now, command.encode()) {
                 self.group.announce_commit(index);
             }
         } else {
-            // One after the other, so that each is asked that can lead.
+            // Go round the peers in order, so that every one that can lead gets a turn.
             let peers = &self.descriptor.peers;
             let own = peers.iter().position(|peer| peer.id == self.me.id).unwrap_or(0);
             let mut others = peers.iter().cycle().skip(own + 1).take(peers.len());

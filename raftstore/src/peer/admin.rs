@@ -1,5 +1,5 @@
-//! Admin requests to a peer: their validation, membership changes and leader transfers. Splits go
-//! on to [`crate::split`], merges to [`crate::merge`].
+//! Admin requests to a peer: their validation, membership changes and leader transfers. Splits are
+//! passed to [`crate::split`], merges to [`crate::merge`].
 
 use bytes::Bytes;
 use esker_model::{Epoch, PeerChange};
@@ -19,7 +19,8 @@ impl Peer {
             let _ = reply.send(Err(error));
             return;
         }
-        // A quiescent leader knows of its followers only what was so when it was last checked.
+        // Tick first, because a quiescent leader's knowledge of its followers dates from its last
+        // tick.
         self.group.tick(now);
         match admin {
             Admin::Split { keys, regions } => self.propose_split(now, keys, regions, reply),
@@ -40,7 +41,8 @@ impl Peer {
         if !self.is_leader() {
             return Err(self.not_leader());
         }
-        // Who leads is no matter of the epoch, and a peer on corrupt data is to be succeeded.
+        // A transfer does not depend on the epoch, and a corrupt peer must be able to give up its
+        // leadership.
         if matches!(admin, Admin::TransferLeader(_)) {
             return Ok(());
         }
@@ -57,7 +59,7 @@ impl Peer {
         Ok(())
     }
 
-    /// The region as it is, for a request that has taken effect.
+    /// The result of a request that succeeds without changing the region.
     fn unchanged(&self) -> AdminResult {
         AdminResult { regions: vec![(*self.descriptor).clone()] }
     }
@@ -75,7 +77,7 @@ impl Peer {
             }
             ConfChange { steps: Vec::new(), leave: LeaveJoint::Auto, context: Bytes::new() }
         } else {
-            // To know who responds, also where the region is quiescent.
+            // Tick to learn which followers respond, even if the region is quiescent.
             self.group.tick(now);
             let next = region::changed(&self.descriptor, changes);
             if let Err(error) = next.and_then(|next| self.check_witnesses(&next, changes)) {
@@ -106,7 +108,8 @@ impl Peer {
         if to.is_some_and(|to| self.group.configuration().is_witness(to)) {
             return refused("the replica there is a witness, which holds no data".into());
         }
-        // The region would take no writes until the transfer has failed.
+        // Refuse a silent target, because the region would accept no writes until the transfer had
+        // failed.
         let mut progress = self.group.progress();
         let silent = progress.find(|(peer, known)| Some(*peer) == to && !known.recently_active);
         if silent.is_some() {
@@ -115,7 +118,8 @@ impl Peer {
         drop(progress);
         match self.group.transfer_leader(now, to) {
             Ok(_) => Ok(self.unchanged()),
-            // It is over within an election timeout, and whoever leads then is asked again.
+            // The running transfer ends within an election timeout, and the request can then be
+            // retried with the new leader.
             Err(error @ TransferError::InProgress { .. }) => {
                 Err(RequestError::ServerIsBusy { reason: format!("region {}: {error}", self.id) })
             }
@@ -202,7 +206,7 @@ mod tests {
             alone
         }
 
-        /// Longer than any election takes.
+        /// Runs the store for longer than any election takes.
         fn run(&mut self) {
             for _ in 0..100 {
                 self.clock.0.fetch_add(50_000_000, Ordering::Relaxed);
@@ -242,7 +246,7 @@ mod tests {
             assert_eq!(alone.status().role, ReplicaRole::Leader, "nobody else could lead");
             assert_eq!(alone.ask(admin), not_led);
             assert_eq!(alone.status().region, alone.region);
-            // It is carried out, as far as that is possible.
+            // The transfer passes validation, and fails only for lack of a target.
             let transfer = alone.ask(Admin::TransferLeader(None));
             assert!(matches!(transfer, Err(RequestError::Transfer { .. })), "{transfer:?}");
         }

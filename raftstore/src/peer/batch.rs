@@ -1,5 +1,5 @@
-//! Batches: the waiting writes that share one entry. They stay whole until the group has taken the entry, so
-//! that a refusal can give each caller its write back.
+//! Batches: the waiting writes that share one entry. The writes stay intact until the group has
+//! accepted the entry, so that a refusal can return each one to its caller.
 
 use std::sync::LazyLock;
 
@@ -22,12 +22,12 @@ pub(super) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// As many of the first writes as an entry's size allows.
+    /// The longest prefix of `waiting` that can share one entry.
     pub fn first_of(waiting: &'a [WriteRequest]) -> Option<Self> {
         let (first, rest) = waiting.split_first()?;
         let (mut count, mut bytes) = (1, first.bytes);
         for next in if is_swap(first) { &[] } else { rest } {
-            // The term decides for a whole entry, so only commands that agree share one.
+            // An entry has one term, so only commands that require the same term can share it.
             if bytes + next.bytes > MAX_BATCHED_ENTRY_BYTES
                 || next.context.term != first.context.term
                 || is_swap(next)
@@ -73,7 +73,7 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Who waits for the entry of a batch with these writes.
+/// The waiters for the entry that holds these writes.
 pub(super) fn waiters(requests: impl Iterator<Item = WriteRequest>) -> Waiters {
     let mut numbers = 0..;
     let waiters = requests.map(|request| {
@@ -83,12 +83,12 @@ pub(super) fn waiters(requests: impl Iterator<Item = WriteRequest>) -> Waiters {
     Waiters::Write(waiters.collect())
 }
 
-/// An empty write needs no tag: applying it twice changes nothing.
+/// The tag of a write. An empty write needs none, because applying it twice changes nothing.
 pub(super) fn tag_of(request: &WriteRequest) -> Option<WriteTag> {
     request.context.tag.filter(|_| !request.mutations.is_empty())
 }
 
-/// Whether the request decides on what it finds: it is alone in its entry.
+/// Whether the request is a compare-and-swap, which must be alone in its entry.
 fn is_swap(request: &WriteRequest) -> bool {
     if bug!(BatchCompareAndSwap) {
         return false;
@@ -96,7 +96,7 @@ fn is_swap(request: &WriteRequest) -> bool {
     request.mutations.iter().any(Mutation::is_swap)
 }
 
-/// A place among the mutations of one entry, of which there are as many as its size allows.
+/// Converts an index into an entry's mutations. The entry's size limit bounds their number.
 fn position(of: usize) -> u32 {
     u32::try_from(of).expect("an entry has fewer than 2^32 mutations")
 }
@@ -139,7 +139,7 @@ pub(super) mod tests {
         })
     }
 
-    /// How many commands are in each entry.
+    /// The number of commands in each entry.
     fn entries(requests: Vec<WriteRequest>) -> Vec<usize> {
         let mut counts = Vec::new();
         while let Some(batch) = Batch::first_of(&requests[counts.iter().sum()..]) {
@@ -168,7 +168,7 @@ pub(super) mod tests {
             request.context.tag = sequence.map(tag);
             request
         };
-        // With both encoders.
+        // Test both encoders.
         for last in [put(), Mutation::DeleteRange { cf: Cf::Default, range: KeyRange::all() }] {
             let requests = vec![
                 request(Some(8), vec![put(), put()]),

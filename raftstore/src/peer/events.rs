@@ -19,7 +19,7 @@ impl Peer {
         self.group.persisted(now, number);
     }
 
-    /// Entries that the group wanted to have again are here, or are not to be had.
+    /// Handles the result of a fetch of entries that the group requested.
     pub fn on_fetched(
         &mut self,
         fetch: &Fetch,
@@ -28,7 +28,7 @@ impl Peer {
         if self.group.reader().ended(fetch) {
             match entries {
                 Ok(entries) => self.group.reader().arrived(fetch.low, entries),
-                // The log was shortened meanwhile: the group knows that they are gone.
+                // The log was truncated meanwhile, and the group knows that these entries are gone.
                 Err(_) if fetch.low < self.group.first_index() => {}
                 Err(error) => return Err(error),
             }
@@ -37,7 +37,8 @@ impl Peer {
         Ok(())
     }
 
-    /// Entries are applied. Effects on the region's metadata are the worker's to carry out first.
+    /// Handles applied entries. The worker must first carry out their effects on the region's
+    /// metadata.
     pub fn on_applied(&mut self, outcome: &ApplyResult) {
         assert!(
             self.applied.index <= outcome.applied.index,
@@ -64,12 +65,12 @@ impl Peer {
         }
         self.group.applied(outcome.applied.index);
         if !self.wants_turn() && !self.deferral.is_active() {
-            // Nothing is left that the apply worker is still to be given from memory.
+            // No cached entries remain to be submitted to the apply worker.
             self.log.trim_cache(&mut self.group);
         }
     }
 
-    /// A change of members is applied. Returns whether this peer is still a member.
+    /// Handles an applied membership change. Returns whether this peer is still a member.
     pub fn on_changed(
         &mut self,
         now: Time,
@@ -102,7 +103,7 @@ impl Peer {
         self.group.ignore_change();
     }
 
-    /// The snapshot's data is in place; what the log still holds is obsolete.
+    /// Handles an installed snapshot, which makes the whole log obsolete.
     pub fn on_installed(
         &mut self,
         now: Time,
@@ -112,7 +113,7 @@ impl Peer {
     ) {
         self.snapshots.installed();
         if self.is_destroying() {
-            // Only its tombstone speaks of it.
+            // The new state is needed only for the peer's tombstone.
             self.applied = Applied { index: meta.index, term: meta.term };
             self.descriptor = Arc::new(descriptor);
             return;

@@ -17,62 +17,65 @@ use crate::split::size::RegionSize;
 
 /// How soon a leader checks again whether its pending peers have caught up.
 const PENDING_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The same when none of them responds: they may come back. While the region is quiescent the
-/// interval doubles: the leader's store notices when theirs is back.
+/// The interval of that check while none of the pending peers responds, since they may return. It
+/// doubles while the region is quiescent, because the leader's store notices when their store is
+/// back.
 const SILENT_CHECK_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
-/// How soon placement hears of a region that was quiescent, and is read again.
+/// How soon a quiescent region that is read again is reported to placement.
 const ACTIVITY_REPORT_DELAY: Duration = Duration::from_secs(10);
-/// A peer is caught up when it lacks no more entries than may be on their way to it.
+/// A peer counts as caught up if it lags by at most this many entries, which may be in flight to
+/// it.
 const MAX_CAUGHT_UP_LAG_ENTRIES: u64 = 256;
-/// How soon a leader reports again when the size of its region was not known.
+/// How soon a leader reports again if the size of its region was not known.
 const SIZE_REPORT_DELAY: Duration = Duration::from_secs(1);
-/// How soon a leader reports a busy region again when its last report did not show the current rates.
+/// How soon a leader reports a busy region again if its last report did not show the current rates.
 const RATE_REPORT_DELAY: Duration = Duration::from_secs(1);
-/// The requests in one report from which a region counts as busy for that.
+/// The number of requests in one report at which a region counts as busy for `RATE_REPORT_DELAY`.
 const MIN_BUSY_REQUESTS: u64 = 100;
-/// Writes below one part in so many of a region's target size hardly change its size.
+/// Writes of less than the region's target size divided by this barely change its size.
 const SMALL_WRITES_SHARE: u64 = 4_096;
-/// After such writes, so many reports in a row keep the size. Deletions and compactions change it too.
+/// After such small writes, at most this many consecutive reports reuse the old size, because
+/// deletions and compactions change it too.
 const MAX_REPORTS_WITH_OLD_SIZE: u8 = 5;
 
 pub struct Reports {
     region: RegionId,
-    /// When the region is reported next, if it is led here then. In the past after every change
-    /// of the descriptor or of the leadership; about one interval after the last report otherwise.
+    /// When to report the region next, if it is led here then. A change of the descriptor or of the
+    /// leadership sets it to the past. Otherwise it is about one interval after the last report.
     next: Time,
-    /// When it would be due if the region were in use.
+    /// When the next report would be due if the region were in use.
     usual: Time,
-    /// When to check whether the peers that were pending at the last check have caught up:
-    /// placement's next step waits for that. `None` when there were none.
+    /// When to check whether the peers that were pending at the last check have caught up, because
+    /// placement's next step waits for that. `None` if there were none.
     next_check: Option<Time>,
-    /// How soon to check again if none of them responds.
+    /// The delay between those checks while none of the pending peers responds.
     backoff: Backoff,
-    /// Whether nobody did anything with the region when it was reported last.
+    /// Whether the region was idle at its last report.
     was_idle: bool,
-    /// Whether the next report comes only with the region's slot in the
-    /// [`QUIESCENT_REPORT_INTERVAL`].
+    /// Whether the next report waits for the region's slot in the [`QUIESCENT_REPORT_INTERVAL`].
     is_quiescent: bool,
-    /// Whether placement was told last that a replica is down.
+    /// Whether the last report named a down replica.
     reported_down: bool,
     /// The peers that were pending in the last report.
     reported_pending: Vec<PeerId>,
-    /// What entries have written here since the last report, or since this peer has led: for as
-    /// long as another leads, that is another's to report.
+    /// The bytes and keys that entries have written since the last report, or since this peer
+    /// became the leader. Earlier writes were for the previous leader to report.
     written_bytes: u64,
     written_keys: u64,
     /// The start of the interval that the next report covers. `None` until this leader's first report.
     interval_start: Option<IntervalStart>,
-    /// Bytes written here since the region's size was last asked for.
+    /// The bytes written since the last request for a size check.
     grown_by: u64,
-    /// Whether it was told sooner once that the size was not known.
+    /// Whether an early report has already been scheduled once because the size was unknown.
     awaited_size: bool,
-    /// Reports in a row after which the size was not scanned.
+    /// The number of consecutive reports that skipped the size scan.
     skipped_size_scans: u8,
-    /// Regions that were merged into this one lately, and when. At most [`MAX_REPORTED_MERGES`].
+    /// The regions that were recently merged into this one, and when. At most
+    /// [`MAX_REPORTED_MERGES`].
     merged: VecDeque<(Time, RegionId)>,
 }
 
-/// The state of a region at a report.
+/// The state of a region at the time of a report.
 #[derive(Clone, Copy)]
 struct IntervalStart {
     at: Time,
@@ -87,9 +90,10 @@ pub struct LeaderView<'a> {
     pub descriptor: &'a Region,
     pub applied: LogIndex,
     pub requests_per_second: Option<u64>,
-    /// All requests that this replica has served.
+    /// The total number of requests that this replica has served.
     pub requests_served: u64,
-    /// It is quiescent, and whoever is not quiescent with it is on a store that does not respond.
+    /// Whether the region is quiescent, and any replica that has not quiesced with it is on an
+    /// unresponsive store.
     pub stays_quiescent: bool,
 }
 
@@ -115,7 +119,7 @@ impl Reports {
         }
     }
 
-    /// A neighbour was merged into the region.
+    /// Records that a neighbour was merged into the region.
     pub fn record_merge(&mut self, now: Time, source: RegionId) {
         if self.merged.len() >= MAX_REPORTED_MERGES {
             self.merged.pop_front();
@@ -123,42 +127,44 @@ impl Reports {
         self.merged.push_back((now, source));
     }
 
-    /// There is news.
+    /// Schedules a report at once, because something has changed.
     pub fn report_soon(&mut self) {
         self.report_twice_by(Time(0));
     }
 
-    /// There is news, or will be by then. It is said twice before the region is reported seldom: a report may
-    /// be lost.
+    /// Schedules a report by `time`. A second one follows before the region returns to the
+    /// quiescent interval, because a report may be lost.
     pub fn report_twice_by(&mut self, time: Time) {
         self.report_by(time);
         self.was_idle = false;
     }
 
-    /// The region has quiesced, perhaps with a replica that was down.
+    /// Schedules a report after the region has quiesced, if a replica was reported as down and may
+    /// be back.
     pub fn on_quiesced(&mut self, now: Time) {
         if self.reported_down {
             self.report_twice_by(next_second(now));
         }
     }
 
-    /// The region is used again, and perhaps many others are since the same moment.
+    /// Schedules a report for a region that is in use again. Reports are spread out, because many
+    /// regions may become active at the same moment.
     pub fn on_activity(&mut self, now: Time) {
         self.report_by(next_slot(now, self.region, ACTIVITY_REPORT_DELAY));
     }
 
-    /// Checks by then at the latest whether there is something to report.
+    /// Schedules a check of the pending peers by `time` at the latest.
     pub fn check_by(&mut self, time: Time) {
         self.next_check = Some(self.next_check.map_or(time, |check| check.min(time)));
         self.backoff.reset();
     }
 
-    /// There is a report to make by then, if there is none before.
+    /// Schedules a report by `time` at the latest.
     pub fn report_by(&mut self, time: Time) {
         self.next = self.next.min(time);
     }
 
-    /// This peer has become the leader.
+    /// Resets the counters when this peer becomes the leader.
     pub fn begin_to_lead(&mut self) {
         self.written_bytes = 0;
         self.written_keys = 0;
@@ -173,8 +179,8 @@ impl Reports {
         self.grown_by += outcome.written_bytes;
     }
 
-    /// Whether so much was written that the region's size is to be checked again. Then the count
-    /// begins again.
+    /// Whether at least `by` bytes have been written since the last size check. If so, resets the
+    /// count.
     pub fn take_growth(&mut self, by: u64) -> bool {
         let has_grown = self.grown_by >= by;
         if has_grown {
@@ -183,8 +189,9 @@ impl Reports {
         has_grown
     }
 
-    /// Whether the region's size is to be scanned with the report that is due. Thousands of regions with
-    /// a few writes each would keep the scanner busy. The first report without writes always scans.
+    /// Whether to scan the region's size for the report that is due. Small writes skip the scan,
+    /// because thousands of regions with a few writes each would keep the scanner busy. The first
+    /// report without writes always scans.
     pub fn take_size_scan(&mut self, size: &RegionSize, sizes: &RegionSizes) -> bool {
         let skips = self.written_keys > 0
             && self.written_bytes < sizes.target / SMALL_WRITES_SHARE
@@ -195,16 +202,17 @@ impl Reports {
         !skips
     }
 
-    /// When a leader has a report to make, or has to check whether it has.
+    /// When a leader must next report, or check its pending peers.
     pub fn deadline(&self) -> Time {
         self.next_check.map_or(self.next, |check| check.min(self.next))
     }
 
-    /// Whether it is time for a report; then the next time is set.
+    /// Whether a report is due. If so, schedules the next one.
     pub fn take_due(&mut self, now: Time, region: &LeaderView<'_>, interval: Duration) -> bool {
         if self.next_check.is_some_and(|check| now >= check) {
             let pending = self.pending(now, region);
-            // Placement may wait for one of them while another one is away for long.
+            // Report as soon as any pending peer catches up. Placement may be waiting for it while
+            // another stays down for a long time.
             let has_caught_up = |peer: &PeerId| !pending.contains(peer);
             if pending.is_empty() || self.reported_pending.iter().any(has_caught_up) {
                 self.report_soon();
@@ -225,20 +233,20 @@ impl Reports {
         due
     }
 
-    /// Whether the region's next report is a long time off.
+    /// Whether the region is reported only at the long quiescent interval.
     pub fn is_quiescent(&self) -> bool {
         self.is_quiescent
     }
 
-    /// Whether nothing has been written since the last report, little is read, and nothing is expected
-    /// to change.
+    /// Whether nothing has been written since the last report, almost nothing is read, and no
+    /// change is expected.
     fn is_idle(&self, region: &LeaderView<'_>) -> bool {
         self.written_keys == 0
             && region.requests_per_second.is_none_or(|requests| requests == 0)
             && region.stays_quiescent
     }
 
-    /// Peers that are not caught up. Sets when to check them again.
+    /// The peers that are not caught up. Also schedules their next check.
     fn pending(&mut self, now: Time, region: &LeaderView<'_>) -> Vec<PeerId> {
         let (pending, are_coming) = region.pending();
         self.next_check = match (pending.is_empty(), are_coming) {
@@ -254,7 +262,7 @@ impl Reports {
         pending
     }
 
-    /// Ends the interval that a report covers. Returns its requests and its length.
+    /// Ends the interval that a report covers. Returns its number of requests and its length.
     fn end_interval(&mut self, now: Time, region: &LeaderView<'_>) -> (u64, Duration) {
         let (epoch, requests_served) = (region.descriptor.epoch, region.requests_served);
         let next =
@@ -262,14 +270,15 @@ impl Reports {
         let Some(start) = self.interval_start.replace(next) else { return (0, Duration::ZERO) };
         let requests = requests_served.saturating_sub(start.requests_served);
         let is_same_range = start.epoch.is_same_range(epoch);
-        // The counts are of other keys, or spread over minutes of quiescence.
+        // Report again soon, because these counts belong to another range, or are diluted by
+        // minutes of quiescence.
         if requests >= MIN_BUSY_REQUESTS && (!is_same_range || start.is_quiescent) {
             self.report_by(now + RATE_REPORT_DELAY);
         }
         (requests, if is_same_range { now - start.at } else { Duration::ZERO })
     }
 
-    /// The report, with the size as far as it is known. The counts of what was written begin again.
+    /// Builds the report, with the size as far as it is known, and resets the write counters.
     pub fn report(
         &mut self,
         now: Time,
@@ -303,7 +312,7 @@ impl Reports {
                 requests,
                 interval_ms: Some(interval.as_millis() as u64),
             },
-            // Zero stands for one that is not known yet.
+            // Zero means that the size is not known yet.
             approximate_size: approximate_size.unwrap_or(0),
             approximate_keys: size.keys(),
             absorbed: self.merged.iter().map(|(_, source)| *source).collect(),
@@ -313,12 +322,12 @@ impl Reports {
 }
 
 impl LeaderView<'_> {
-    /// Whether placement knows of this peer, and it is not the leader.
+    /// Whether `peer` is in the region's descriptor, and is not the leader.
     fn is_follower(&self, peer: PeerId) -> bool {
         peer != self.group.id() && self.descriptor.peer(peer).is_some()
     }
 
-    /// Peers that are not caught up, and whether any of them responds.
+    /// The peers that are not caught up, and whether any of them responds.
     fn pending(&self) -> (Vec<PeerId>, bool) {
         let first = self.group.first_index();
         let (mut pending, mut coming) = (Vec::new(), false);

@@ -1,4 +1,4 @@
-//! Raft messages of a peer: those from the region's other peers, and those to them.
+//! A peer's incoming and outgoing Raft messages.
 
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ use crate::snapshot::incoming;
 use crate::snapshot::{ReceivedSnapshot, RegionSnapshotSource};
 
 impl Peer {
-    /// Takes a message of the group's own protocol.
+    /// Passes a Raft message to the group.
     pub fn step(
         &mut self,
         now: Time,
@@ -56,8 +56,8 @@ impl Peer {
         }
         match stepped {
             Ok(()) => {
-                // Others than the leader have nothing to say of it, and nobody has applied
-                // what no log can hold yet.
+                // Accept an applied index only from the leader, and only if a log could have
+                // reached it.
                 let possible = self.group.last_index().0.saturating_add(MAX_INDEX_JUMP);
                 if self.group.leader() == Some(sender.id) {
                     self.members.on_leader_contact();
@@ -68,7 +68,7 @@ impl Peer {
                 }
                 Ok(())
             }
-            // Going on would lose data or make replicas differ.
+            // Continuing would lose data or make replicas diverge.
             Err(
                 broken @ (StepError::CommittedConflict { .. }
                 | StepError::LostEntries { .. }
@@ -86,7 +86,7 @@ impl Peer {
                 Err(StoreError::Corrupt { what, why })
             }
             Err(broken @ StepError::PeerLostEntries { .. }) => {
-                // The peer says so again with every message.
+                // Limit the logging, because every message from that peer causes this error again.
                 static LOSSES: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
                 metrics::counter!("esker_raft_peers_lost_entries_total").increment(1);
                 if let Some(times) = LOSSES.lock().failed(Instant::now()) {
@@ -104,7 +104,7 @@ impl Peer {
         }
     }
 
-    /// Takes a snapshot whose files are on this store's disk already.
+    /// Passes a snapshot message to the group. Its files are already on this store's disk.
     pub fn step_snapshot(
         &mut self,
         now: Time,
@@ -117,13 +117,13 @@ impl Peer {
         self.step(now, address, consensus, outbox)
     }
 
-    /// The group did not want the snapshot that was received: its files go.
+    /// Deletes the files of a received snapshot that the group ignored.
     pub fn drop_unused_snapshot(&mut self) {
         self.snapshots.drop_unused();
     }
 
-    /// Messages to a store may have been lost. Returns whether the replica there is served in another way
-    /// from now on.
+    /// Reports that messages to a store may have been lost. Returns whether the leader stops
+    /// streaming entries to the replica there.
     pub fn unreachable(&mut self, store: StoreId) -> bool {
         let Some(peer) = self.descriptor.peer_on(store).map(|peer| peer.id) else { return false };
         let is_streamed = |(other, progress): (PeerId, Progress)| {
@@ -145,15 +145,16 @@ impl Peer {
         self.group.snapshot_sent(to, outcome);
     }
 
-    /// The message that goes with a snapshot to a follower; nothing if it cannot be sent any more.
+    /// The message that accompanies a snapshot to a follower. `None` if the snapshot can no longer
+    /// be sent.
     pub fn snapshot_message(
         &mut self,
         now: Time,
         to: PeerId,
         taken: &mut RegionSnapshotSource,
     ) -> Option<Envelope> {
-        // One whose data may be corrupt does not pass it on. Nor does one that waits to be merged:
-        // the message has no place for that.
+        // A peer whose data may be corrupt sends no snapshot. Neither does a merge source, because
+        // the message cannot express a pending merge.
         let may_give =
             self.leads() && self.lifecycle == Lifecycle::Serving && self.merging.is_none();
         let target = self.meta_of(to).filter(|_| may_give);
@@ -169,21 +170,23 @@ impl Peer {
             check.snapshot_taken(to, taken.meta.index);
         }
         let consensus = incoming::message(&self.group, to, taken);
-        // The epoch of the region in the snapshot.
+        // Use the epoch of the region in the snapshot.
         let address = Address { epoch: taken.descriptor.epoch, ..self.address_of(target) };
         Some(Envelope { address, content: Content::Consensus(Box::new(consensus)) })
     }
 
-    /// From this peer to another of its region.
+    /// The address from this peer to another peer of its region.
     pub(crate) fn address_of(&self, to: PeerMeta) -> Address {
         Address { region: self.id, from: self.me, to, epoch: self.descriptor.epoch }
     }
 
-    /// A message of the group, addressed; nothing if it is not known where its receiver lives.
+    /// Wraps one of the group's messages in an envelope. `None` if the recipient's store is
+    /// unknown.
     pub(crate) fn address(&self, message: Message) -> Option<Envelope> {
         let to = self.meta_of(message.to)?;
-        // Only a message that may create a peer needs the range, for the check
-        // against the regions that are there. The bounds of a region may be long.
+        // Only a message that may create a peer carries the range, which the recipient checks
+        // against its existing regions. Other messages omit it, because region boundaries may be
+        // long.
         let creates = self.may_create(&message).then(|| self.descriptor.range.clone());
         let applied = if self.leads() { self.applied.index } else { LogIndex(0) };
         let short_timeout = self.short_timeout.filter(|_| message.body.is_reply());
@@ -192,7 +195,7 @@ impl Peer {
         Some(Envelope { address: self.address_of(to), content })
     }
 
-    /// Whether the message's addressee may not exist yet, and is to be created by it.
+    /// Whether the recipient may not exist yet, and this message should create it.
     fn may_create(&self, message: &Message) -> bool {
         let may = match &message.body {
             MessageBody::Append { entries, .. } => entries.is_empty(),
@@ -200,7 +203,8 @@ impl Peer {
             MessageBody::Vote { .. } | MessageBody::PreVote { .. } => true,
             _ => false,
         };
-        // A follower that has acknowledged anything exists; should it be gone, then permanently.
+        // A follower that has acknowledged anything has existed. If it is gone now, it is gone
+        // permanently.
         let is_known = || {
             let mut followers = self.group.progress();
             followers.any(|(peer, at)| peer == message.to && at.match_index.0 > 0)
@@ -208,8 +212,8 @@ impl Peer {
         may && self.is_initialized() && !is_known()
     }
 
-    /// Another region wants a part of this one's range, which it cannot have while both exist. A
-    /// quiescent peer may have missed its removal.
+    /// Handles another region's claim to part of this one's range, which cannot be granted while
+    /// both exist. This peer may have missed its removal while quiescent, so it asks.
     pub fn on_range_conflict(&mut self, now: Time, outbox: &dyn Outbox, out: &mut Outputs) {
         if self.group.is_quiescent() && !self.is_leader() && self.members.must_ask(now, false) {
             self.ask_for_membership(out);
@@ -217,9 +221,9 @@ impl Peer {
         }
     }
 
-    /// Tells the members that leave with this change, if this peer leads and they do not have it.
-    /// They may be quiescent, or have their replication paused because their disks are full, and
-    /// would not hear of it for long.
+    /// If this peer leads, notifies the members that this change removes and that do not have its
+    /// entry. They may be quiescent, or paused because their disks are full, and would otherwise
+    /// not learn of it for a long time.
     pub fn notify_removed(&self, next: &Region, applied: LogIndex, out: &mut Outputs) {
         if bug!(NeverNotifyRemovedPeer) {
             return;
@@ -236,12 +240,12 @@ impl Peer {
         }
     }
 
-    /// Asks all others whether this peer is still a member.
+    /// Asks all other members whether this peer is still a member.
     pub(crate) fn ask_for_membership(&self, out: &mut Outputs) {
         self.broadcast(&Content::Question, out);
     }
 
-    /// Asks the same of peers that this one does not know.
+    /// Asks peers that are not in this peer's descriptor whether it is still a member.
     pub fn ask_peers_for_membership(&self, others: &[PeerMeta], out: &mut Outputs) {
         for to in others.iter().filter(|peer| peer.store != self.me.store) {
             out.messages
@@ -249,7 +253,7 @@ impl Peer {
         }
     }
 
-    /// Says the same to all other peers of the region.
+    /// Sends `content` to all other peers of the region.
     pub(crate) fn broadcast(&self, content: &Content, out: &mut Outputs) {
         for to in self.descriptor.peers.iter().filter(|peer| peer.id != self.me.id) {
             let (address, content) = (self.address_of(*to), content.clone());

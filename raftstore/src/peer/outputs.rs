@@ -8,24 +8,24 @@ use crate::health::slow_disk::LagSample;
 use crate::message::{AdminRequest, ApplyTask, LogTask};
 use crate::worker::rounds::RoundProgress;
 
-/// What all peers of a worker want after one turn, gathered so that it leaves in batches.
+/// The outputs of all of a worker's peers in one turn, gathered so that they are sent in batches.
 #[derive(Debug, Default)]
 pub struct Outputs {
-    /// The appends of all regions: one task for the log writer.
+    /// The appends of all regions, as one task for the log writer.
     pub log: LogTask,
     pub apply: Vec<ApplyTask>,
-    /// The region that has waited longest for an apply backlog which had capacity when the turn began. It hands
-    /// over some entries even if other regions have filled that since.
+    /// The region that has waited longest for an apply backlog that had capacity when the turn
+    /// began. It submits some entries even if other regions have filled the backlog since.
     pub first_to_apply: Option<RegionId>,
-    /// May leave at once, beside the log write.
+    /// Messages that may be sent at once, in parallel with the log write.
     pub messages: Vec<Envelope>,
-    /// Where this worker's regions won or lost their leadership.
+    /// The regions that won or lost their leadership.
     pub leadership: Vec<RegionId>,
-    /// What regions ask of others on this store.
+    /// Requests from these regions to other regions on this store.
     pub admin: Vec<AdminRequest>,
-    /// What was seen of the disk.
+    /// Observations of how far the local disk lags the followers'.
     pub disk: LagSample,
     pub round: RoundProgress,
-    /// Memory that the groups fill in turn.
+    /// A buffer that the groups fill one after another.
     pub ready: Ready,
 }

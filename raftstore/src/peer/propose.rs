@@ -17,7 +17,8 @@ use crate::split::load::only;
 use crate::store::shared::Shared;
 
 impl Peer {
-    /// Returns whether the write was accepted. If not, it has its response.
+    /// Validates and queues a write. Returns false if it was refused, in which case the caller has
+    /// its response.
     pub fn on_write<'a>(
         &mut self,
         now: Time,
@@ -92,7 +93,8 @@ impl Peer {
         Err(RequestError::KeyNotInRegion { region: self.id, key, range })
     }
 
-    /// Refuses a write that every replica would refuse at apply, which saves its client a Raft round.
+    /// Refuses a write that every replica would refuse at apply, which saves its client a Raft
+    /// round trip.
     fn check_horizon<'a>(
         &self,
         request: &WriteRequest,
@@ -107,7 +109,7 @@ impl Peer {
 
     pub fn on_read(&mut self, mut request: ReadRequest, space: &DiskFullTracker) {
         self.load.count_input();
-        // For its view: see `RegionSnapshot::term`.
+        // Record the term for the read's view: see `RegionSnapshot::term`.
         request.context.term = self.leads().then(|| self.group.term());
         match self.check_read(&request.context, space) {
             Ok(()) => self.reads.push(request),
@@ -126,7 +128,7 @@ impl Peer {
         if context.replica_read && self.me.witness {
             return Err(RequestError::IsWitness(self.id));
         }
-        // A follower on a full disk may get no entries, and would never be as far as its leader.
+        // A follower on a full disk may get no entries, and would never catch up with its leader.
         let may_serve = self.leads() || context.replica_read && !space.is_full();
         if !may_serve || self.lifecycle == Lifecycle::Corrupt {
             return Err(self.not_leader());
@@ -140,7 +142,7 @@ impl Peer {
         self.check_range(context.epoch)
     }
 
-    /// Whether the region is here at all.
+    /// Checks that the region is initialized here, and is not being destroyed.
     pub(crate) fn check_here(&self) -> Result<(), RequestError> {
         if self.is_initialized() && !self.is_destroying() {
             Ok(())
@@ -149,8 +151,8 @@ impl Peer {
         }
     }
 
-    /// A region that waits to be merged takes no requests. Soon it does again, or another one has its
-    /// range: its clients look for a leader meanwhile.
+    /// Refuses requests while the region is waiting to be merged. It will soon either serve again
+    /// or be replaced by its target, so its clients are told to look for a leader.
     fn check_merge(&self) -> Result<(), RequestError> {
         if self.merging.is_some() {
             return Err(RequestError::NotLeader { region: self.id, leader: None });
@@ -176,20 +178,21 @@ impl Peer {
     }
 
     pub(crate) fn not_leader(&self) -> RequestError {
-        // A leader that this one follows in the current term; a guess would send
-        // clients back and forth.
+        // Name only a leader that this peer follows in the current term. A guess would send clients
+        // back and forth.
         let leader = self.leader().filter(|leader| leader.id != self.me.id);
         RequestError::NotLeader { region: self.id, leader }
     }
 
-    /// Proposes what waits, as far as there is capacity in the log's backlog.
+    /// Proposes the waiting writes, as far as the log's backlog has capacity.
     pub(crate) fn propose_waiting(&mut self, now: Time, shared: &Shared, out: &mut Outputs) {
         self.writes.end_throttling(now);
         if !self.writes.is_waiting() {
             return;
         }
         let beside = out.log.batch.bytes();
-        // They may have waited while the region was split, or got another leader.
+        // Validate the writes again, because the region may have split or changed its leader while
+        // they waited.
         let (descriptor, term) = (&self.descriptor, self.group.term());
         let not_leader = (!self.leads()).then(|| self.not_leader());
         self.writes.refuse(&shared.held, |request| {
@@ -217,7 +220,7 @@ impl Peer {
         self.writes.set_slowed_until(pause.map(|pause| now + pause));
         if pause.is_some() {
             metrics::counter!("esker_log_slowed_entries_total").increment(1);
-            // Perhaps the log can be shortened already.
+            // The log may already be ready for truncation, so check it soon.
             self.log.check_by(now + MIN_THROTTLE_DELAY);
         }
         let late_after = shared.config.round_timeout * LATE_AFTER_ROUND_TIMEOUTS;
@@ -246,7 +249,7 @@ impl Peer {
         waiting.for_each(|request| self.writes.push(request));
     }
 
-    /// A command for the region as it is now.
+    /// A command with the region's current epoch.
     pub(crate) fn command(&self, body: Body) -> Command {
         Command { epoch: self.descriptor.epoch, body }
     }
@@ -261,8 +264,8 @@ impl Peer {
         self.await_outcome(now, outcome, waiters)
     }
 
-    /// Keeps who waits for an entry that the group has taken, and returns its index. Tells them
-    /// why, where the group has refused it.
+    /// Registers the waiters of an entry that the group accepted, and returns its index. If the
+    /// group refused the entry, fails them with the reason.
     pub(crate) fn await_outcome(
         &mut self,
         now: Time,
@@ -283,8 +286,9 @@ impl Peer {
 
     pub(crate) fn confirm_waiting_reads(&mut self, now: Time) {
         let Some((number, mut reads)) = self.reads.next_round() else { return };
-        // This peer may have been deposed since they came. It could ask the next leader for an index. But what a
-        // reader has told this store, because it led, the next leader does not know (tikv#9721).
+        // This peer may have been deposed since the reads arrived. It could ask the next leader for
+        // an index, but that leader does not know what the readers told this store as their leader
+        // (tikv#9721).
         let leader_term = self.leads().then(|| self.group.term());
         let is_late =
             |read: &mut ReadRequest| !read.context.replica_read && read.context.term != leader_term;
@@ -308,8 +312,7 @@ impl Peer {
             self.not_leader()
         };
         for read in reads {
-            // A leader that lost its place says so; a follower asked for a
-            // replica read may be asked again.
+            // A deposed leader redirects the client. A follower read may be retried here.
             let _ = read.reply.send(Err(error.clone()));
         }
     }

@@ -1,5 +1,5 @@
-//! `Ready` handling: each part of what the group wants after a turn goes to its component, in the
-//! order that Raft's guarantees need.
+//! `Ready` handling: passes each part of the group's output to its component, in the order that
+//! Raft's guarantees require.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::worker::backpressure::Held;
 use crate::worker::interest::AwaitsSync;
 
 impl Peer {
-    /// Moves everything the group wants to `out`.
+    /// Moves all of the group's pending output to `out`.
     pub fn collect(
         &mut self,
         now: Time,
@@ -39,7 +39,8 @@ impl Peer {
         self.writes.end_throttling(now);
         self.confirm_waiting_reads(now);
         self.drive_merge(now, &shared.delegates, out);
-        // What was read back for it is applied now, or it would have to be read again.
+        // Fetched entries are applied now even without capacity, or they would have to be read
+        // again.
         let mut has_arrived = self.group.reader().has_arrived();
         let mut is_first = out.first_to_apply.take_if(|first| *first == self.id).is_some();
         let mut ready = std::mem::take(&mut out.ready);
@@ -55,7 +56,8 @@ impl Peer {
             }
             self.serve_confirmed(&shared.kv);
             let Some(number) = self.reads.next_round_for_views(self.applied.index) else { break };
-            // If it is refused, the leader's next heartbeat says the same.
+            // A refusal can be ignored, because the leader's next heartbeat carries the same
+            // information.
             let _ = self.group.read_index(now, number);
         }
         out.ready = ready;
@@ -68,8 +70,8 @@ impl Peer {
         self.watch_disk(now, out);
         self.forget_failed_transfer();
         self.delegate.set_committed(self.group.commit_index());
-        // Before the messages of this turn leave: among them may be the one that
-        // makes another peer the leader.
+        // Update the lease before this turn's messages are sent, because one of them may make
+        // another peer the leader.
         self.publish_lease(&shared.config);
         self.expire_proposals(now, &shared.config);
         self.track_quiescence(now, shared.quiescence.counts());
@@ -81,11 +83,12 @@ impl Peer {
         Ok(())
     }
 
-    /// Frees what the proposals of a deposed leader hold, because a region without a majority may never
-    /// decide them: first their memory and write quota, then their callers, with stream slots and other quotas.
+    /// Releases the resources of a deposed leader's proposals, which a region without a majority
+    /// may never decide. Their memory and write quota go first. Later their callers are failed,
+    /// which frees stream slots and other quotas.
     ///
-    /// Callers release their latches then. So the lease must have been withdrawn, or a read could miss a
-    /// write that is committed later.
+    /// Callers then release their latches. So the lease must already be withdrawn, or a read could
+    /// miss a write that is committed later.
     fn expire_proposals(&mut self, now: Time, config: &StoreConfig) {
         let Some(proposed_at) = self.writes.oldest_proposed_at() else { return };
         let has_waited = |timeouts| proposed_at + config.election_timeout * timeouts <= now;
@@ -97,7 +100,7 @@ impl Peer {
         }
     }
 
-    /// Whether this peer has something to do as soon as its log is synced.
+    /// Whether this peer has work to do as soon as its log is synced.
     fn is_blocked_on_sync(&self, config: &StoreConfig) -> bool {
         self.group.commit_index() > self.group.persisted_index() && !self.deferral.is_active()
             || self.group.needs_own_log_to_commit()
@@ -105,18 +108,18 @@ impl Peer {
             || !self.log.has_capacity_for(0, config)
     }
 
-    /// What is kept here until there is capacity for it elsewhere.
+    /// The work that this peer holds back until a backlog has capacity.
     pub fn held(&self, config: &StoreConfig) -> Held {
         if self.is_destroying() {
             return Held::default();
         }
         Held {
-            // Where the region itself has no capacity, it is touched when its own writes are
-            // durable.
+            // A region that is at its own limit is not held here. It gets a turn when its own
+            // writes are durable.
             for_log: self.writes.is_waiting()
                 && self.writes.slowed_until().is_none()
                 && self.log.has_capacity_for(0, config),
-            // One that leaves goes on at another worker.
+            // A peer that is moving continues on its new worker.
             for_apply: self.group.has_held_committed()
                 && !self.load.is_moving()
                 && !self.deferral.is_active(),
@@ -195,8 +198,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Has snapshots taken for the followers whose turn it is, as far as there are permits for
-    /// them.
+    /// Requests snapshots for the followers that are due one, as far as the limiter has permits.
     fn begin_snapshots(&mut self, now: Time, limiter: &Arc<SnapshotLimiter>, out: &mut Outputs) {
         while let Some(to) = self.snapshot_targets.next_due(now) {
             let store = self.meta_of(to).map(|peer| peer.store);
@@ -229,7 +231,8 @@ impl Peer {
             out.leadership.push(self.id);
             self.reports.report_soon();
             if leads {
-                // What was written and read here under other leaders is no traffic of this one.
+                // Reset the counters, because traffic under earlier leaders is not this leader's to
+                // report.
                 self.reports.begin_to_lead();
                 for peer in &self.descriptor.peers {
                     if shared.quiescence.liveness().has_fallen_silent(peer.store) {
@@ -248,7 +251,7 @@ impl Peer {
             );
         }
         if !leads && role.leader.is_none() {
-            // Nobody could tell it how far it may read.
+            // Without a leader, nothing could release these reads.
             let waiting = self.reads.take_confirmed();
             self.refuse_reads(waiting);
         }
@@ -258,7 +261,7 @@ impl Peer {
         shared.outbox.leadership(self.id, role.term, leader, leads);
     }
 
-    /// Puts the snapshot that was received in the place of this peer's data.
+    /// Starts to replace this peer's data by the received snapshot.
     fn install(
         &mut self,
         meta: SnapshotMeta,
@@ -267,7 +270,7 @@ impl Peer {
     ) -> Result<(), StoreError> {
         let (index, term) = (meta.index, meta.term);
         let task = self.snapshots.install(self.generation, meta, data)?;
-        // Before the task leaves: a reader under the lease would find part of the data.
+        // Withdraw the lease before the task is submitted, or a lease read could see partial data.
         self.delegate.withdraw_lease();
         self.delegate.position().withdraw();
         self.writes.replaced_up_to(index, term);
@@ -275,7 +278,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Serves reads for which this replica is far enough, and its leader too.
+    /// Serves the confirmed reads whose index both this replica and its leader have applied.
     fn serve_confirmed(&mut self, kv: &KvEngine) {
         if !self.is_installing() {
             self.reads.take_views(kv, self.applied.index);

@@ -12,7 +12,7 @@ use crate::quiesce::timers::next_leader_tick;
 use crate::store::shared::Shared;
 
 impl Peer {
-    /// When this peer next has something to do without being asked.
+    /// When this peer's next timer is due.
     pub fn next_deadline(&self) -> Option<Time> {
         if self.is_destroying() {
             return None;
@@ -27,7 +27,7 @@ impl Peer {
         ];
         let periodic = periodic.into_iter().flatten().min();
         let deadlines = [
-            // Election timeouts keep their randomness.
+            // Round only a leader's deadlines, so that election timeouts stay random.
             if leads { periodic.map(next_leader_tick) } else { periodic },
             self.writes.slowed_until(),
             self.snapshot_targets.deadline(),
@@ -47,27 +47,28 @@ impl Peer {
         self.group.campaign(now);
     }
 
-    /// Has a leader report its region by then at the latest.
+    /// Makes a leader report its region by `time` at the latest.
     pub fn report_by(&mut self, time: Time) {
         self.reports.report_by(time);
     }
 
-    /// Has a leader report its region by then at the latest, and once more after that.
+    /// Makes a leader report its region by `time` at the latest, and once more after that.
     pub fn report_twice_by(&mut self, time: Time) {
         self.reports.report_twice_by(time);
     }
 
-    /// Has a leader check by then at the latest whether it has something to report.
+    /// Makes a leader check by `time` at the latest whether it has something to report.
     pub fn check_by(&mut self, time: Time) {
         self.reports.check_by(time);
     }
 
-    /// Somebody uses the region again, without a turn of its worker.
+    /// Records that the region is in use again, through reads that bypass its worker.
     pub fn on_activity(&mut self, now: Time) {
         self.reports.on_activity(now);
     }
 
-    /// Reports and shortens the log when it is time.
+    /// Does the periodic work that is due, such as log truncation. Returns a region heartbeat if
+    /// one is due.
     pub fn housekeep(
         &mut self,
         now: Time,
@@ -85,7 +86,8 @@ impl Peer {
             if self.leads() {
                 self.check_snapshot_targets(now, config);
             }
-            // A region that waits to be merged sends no snapshot, so a replica can only catch up by the log.
+            // A merge source sends no snapshots, so its log must stay for any replica that has to
+            // catch up.
             if self.merging.is_none() {
                 if self.leads() {
                     self.propose_truncation(now, config);
@@ -123,8 +125,8 @@ impl Peer {
             return None;
         }
         self.delegate.load().set_reported_seldom(self.reports.is_quiescent());
-        // To find the region's size may take a read of the disk. It is for the next report. Where too
-        // many are to be found already, that one asks again.
+        // Measuring the size may read the disk, so it is done in the background, for the next
+        // report. If the scanner's queue is full, that report asks again.
         let (read, size) = (self.delegate.take_read_load(), self.delegate.size());
         if self.reports.take_size_scan(size, &config.region_sizes) {
             let _ = size_scans.try_send(self.delegate.clone());
@@ -132,22 +134,23 @@ impl Peer {
         Some(self.reports.report(now, &region, self.me, read, size))
     }
 
-    /// Has the region's size checked when it is led here and much was written to it.
+    /// Requests a size check if the region is led here and has been written to heavily.
     pub fn watch_growth(&mut self, shared: &Shared) {
         if self.leads() && self.reports.take_growth(shared.config.region_sizes.growth()) {
-            // Where too many are to be checked already, its next report asks again.
+            // If the scanner's queue is full, the region's next report asks again.
             let _ = shared.size_scans.try_send(self.delegate.clone());
         }
     }
 
-    /// Checks which followers have caught up that got a snapshot, and for which the log is kept no
-    /// longer.
+    /// Stops retaining the log for snapshot recipients that have caught up, or that exceed the
+    /// quota.
     fn check_snapshot_targets(&mut self, now: Time, config: &StoreConfig) {
         let (group, stored) = (&self.group, &self.log);
         let of =
             |peer: PeerId| group.progress().find(|(other, _)| *other == peer).map(|(_, at)| at);
         let has_caught_up = |peer| {
-            // One that has its snapshot and went away is waited for like any other that is away.
+            // A follower that got its snapshot and then fell silent is treated like any other
+            // silent follower.
             let is_there = |at: Progress| {
                 at.state == ProgressState::Replicate
                     && (!at.recently_active || stored_log::is_close(group, stored, &at))
@@ -161,11 +164,11 @@ impl Peer {
         self.snapshot_targets.poll(now, config.log_kept_for_snapshot, has_caught_up, is_given_up);
     }
 
-    /// Proposes that everybody may forget the log up to what all useful followers hold. Where witnesses need
-    /// more of it, this leader may still forget its own.
+    /// Proposes to truncate all replicas' logs up to what all useful followers hold. If a witness
+    /// must keep more, this leader may still truncate its own log.
     fn propose_truncation(&mut self, now: Time, config: &StoreConfig) {
         if self.group.has_pending_change() {
-            // Which of it witnesses need depends on the members.
+            // The entries that a witness must keep depend on the members, so wait for the change.
             return;
         }
         let (stored, snapshot_targets) = (&self.log, &self.snapshot_targets);
@@ -181,7 +184,7 @@ impl Peer {
             )
         };
         let limit = self.truncation_limit();
-        // The witness's log may be long, however short this one is.
+        // The witness's log may be long even if this one is short.
         let overdue = || {
             let index = self.witness.overdue_truncation(limit)?;
             Some((index, self.group.term_at(index)?))
@@ -195,7 +198,7 @@ impl Peer {
             return;
         }
         let command = self.command(Body::Compact { index, term });
-        // Nobody waits for it; a refusal is made good at the next check.
+        // No caller waits for this entry. If it is refused, the next check repeats it.
         if self.group.propose(now, command.encode()).is_ok() {
             self.witness.on_truncation(index, false);
         }

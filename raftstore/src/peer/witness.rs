@@ -1,20 +1,20 @@
-//! The witness log rule, by which a leader ensures that every majority of its voters can go on
-//! alone.
+//! The witness log rule, by which a leader ensures that every majority of its voters can continue
+//! on its own.
 //!
-//! A witness has the log and no data, so it can bring a replica up to date only by entries. Say
-//! that one of two replicas with data is behind, and the other one is lost. Then the witness must
-//! have every entry that the first one lacks. So the logs of such a region are truncated only as
-//! far as each majority has a replica with data that is as far (`held_by_every_majority`). The log
-//! of a new witness begins where its leader's does. And the members change only while that leaves
-//! each majority such a replica.
+//! A witness has the log and no data, so it can catch up another replica only by sending entries.
+//! Suppose that one of two replicas with data lags, and the other one is lost. The witness must
+//! then have every entry that the first one lacks. So such a region's logs are truncated only up to
+//! an entry that a replica with data holds in every majority (`held_by_every_majority`). A new
+//! witness's log begins where its leader's does. And the members change only if every new majority
+//! still has such a replica.
 //!
-//! A replica that is behind may be given a snapshot instead, but none that skips a split. It would
-//! take away the data with which that replica is to begin the new region. If the other one was lost
-//! then, the witness's log of the new region would help nobody. So either this leader's log is
-//! truncated behind what a replica has, or the region is split (`Missed`). For the same reason its
-//! voters do not change meanwhile (`check_parts`).
+//! A lagging replica may be sent a snapshot instead, but not one that skips a split. That would
+//! delete the data from which the replica must start the new region. If the other replica with data
+//! were then lost, the witness's log of the new region would be useless. So while a replica lags,
+//! the leader may truncate its own log past that replica or split the region, but not both
+//! (`Missed`). For the same reason, the voters do not change after a missed split (`check_parts`).
 //!
-//! A region has one witness at most. Only while one takes the place of another are there two.
+//! A region has at most one witness, except while one is replacing another.
 //!
 //! The argument is in `docs/design/witnesses.md`.
 
@@ -31,20 +31,21 @@ use crate::read::ReadDelegates;
 use crate::region::{ChangeError, changed, configuration};
 use crate::snapshot::RegionSnapshotSource;
 
-/// What has happened to a region, and a replica with data may have missed. Only its leader asks.
+/// The events that a lagging replica with data may have missed. Only a leader uses this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Missed {
     Nothing,
-    /// Entries up to this one, which are not in this leader's log any more.
+    /// Entries up to this index, which this leader has truncated from its own log.
     Entries(LogIndex),
-    /// Splits up to this entry. The log has everything that leads there.
+    /// Splits up to this index. The log still has all the entries that lead to them.
     Splits(LogIndex),
-    /// One or the other up to this entry: this peer does not know what happened before.
+    /// Entries or splits up to this index. This peer does not know which, because it lacks the
+    /// earlier history.
     Either(LogIndex),
 }
 
-/// The last entry that every majority of these voters has in a replica with data. `matched` returns how far
-/// a peer's log is known to be.
+/// The last entry that a replica with data holds in every majority of these voters. `matched`
+/// returns the known end of a peer's log.
 fn held_by_every_majority(
     voters: &PeerSet,
     witnesses: &PeerSet,
@@ -53,13 +54,13 @@ fn held_by_every_majority(
     let with_data = voters.iter().filter(|peer| !witnesses.contains(peer));
     let mut logs: Vec<LogIndex> = with_data.map(|peer| matched(*peer)).collect();
     logs.sort_unstable();
-    // So many replicas with data are in a majority at least. In the worst one they are those that are
-    // furthest behind.
+    // Every majority has at least this many replicas with data. In the worst case, they are the
+    // ones that lag most.
     let least = (voters.len() / 2 + 1).saturating_sub(voters.len() - logs.len());
     least.checked_sub(1).and_then(|at| logs.get(at)).copied().unwrap_or_default()
 }
 
-/// The stores on which a region has voters, old or new, and whether each is a witness.
+/// The stores of a region's voters, old and new, each with whether that voter is a witness.
 fn votes(region: &Region) -> BTreeSet<(StoreId, bool)> {
     let voters = region.peers.iter().filter(|peer| peer.role != Role::Learner);
     voters.map(|peer| (peer.store, peer.witness)).collect()
@@ -67,19 +68,21 @@ fn votes(region: &Region) -> BTreeSet<(StoreId, bool)> {
 
 /// What a peer tracks so that a witness can always bring a lagging replica up to date.
 pub struct WitnessState {
-    /// No witness has a log that begins behind this entry, as far as a leader can know: where its
-    /// log ended when it was elected, or where the logs were truncated since.
+    /// An upper bound on where any witness's log begins, as far as a leader can know: the end of
+    /// its own log when it was elected, or the latest truncation since.
     logs_begin_by: LogIndex,
-    /// What a witness could not make up for if another replica got a snapshot now.
+    /// The events that a lagging replica may have missed. They decide whether it may be sent a
+    /// snapshot.
     missed: Missed,
-    /// The regions that were made by the splits which are missed, unless another replica with data led then.
+    /// The regions created by the missed splits, unless another replica with data led at the time.
     split_off: Box<[RegionId]>,
-    /// This leader has truncated its own log up to here, and the witness may not have been told to.
+    /// The index up to which this leader has truncated its own log, if the witness may not have
+    /// been told to do the same.
     truncated_alone: Option<LogIndex>,
 }
 
 impl WitnessState {
-    /// For a peer whose log ends at `last`. A `fresh` one never ran before.
+    /// The initial state of a peer whose log ends at `last`. A `fresh` peer has never run before.
     pub fn new(fresh: bool, last: LogIndex) -> Self {
         let missed = if fresh { Missed::Nothing } else { Missed::Either(last) };
         WitnessState {
@@ -90,8 +93,9 @@ impl WitnessState {
         }
     }
 
-    /// This peer became the leader of its group. It does not know whether an earlier leader told the witness
-    /// to truncate as far as its own log. A `pending` truncation of that waits for a flush.
+    /// Records that this peer became the leader. It cannot know whether an earlier leader told the
+    /// witness to truncate as far as this peer has. `pending` is a local truncation that is still
+    /// waiting for a flush.
     pub fn on_elected(&mut self, group: &Group<GroupLog>, pending: Option<LogIndex>) {
         self.logs_begin_by = group.last_index();
         let truncated = group.first_index().prev().max(pending.unwrap_or_default());
@@ -99,7 +103,8 @@ impl WitnessState {
         self.truncated_alone = (has_witness && truncated.0 > INITIAL_INDEX).then_some(truncated);
     }
 
-    /// This leader truncates the log up to `index`: on all replicas, or only its own if `alone`.
+    /// Records that this leader truncates the log up to `index`: on all replicas, or only its own
+    /// if `alone`.
     pub fn on_truncation(&mut self, index: LogIndex, alone: bool) {
         self.logs_begin_by = self.logs_begin_by.max(index);
         if alone {
@@ -114,7 +119,8 @@ impl WitnessState {
         self.truncated_alone.is_some()
     }
 
-    /// Up to where only this leader has truncated its log, if all may do so up to `limit` by now.
+    /// The index up to which only this leader has truncated, if `limit` now allows all replicas to
+    /// follow.
     pub fn overdue_truncation(&self, limit: LogIndex) -> Option<LogIndex> {
         self.truncated_alone.filter(|index| *index <= limit)
     }
@@ -127,8 +133,8 @@ impl Peer {
         known.map_or(LogIndex(0), |(_, progress)| progress.match_index)
     }
 
-    /// How far the logs of the region may be truncated: no witness may need to help a replica with
-    /// what is gone.
+    /// The highest index up to which all of the region's logs may be truncated, without losing
+    /// entries that a witness may need to catch up a replica.
     pub(crate) fn truncation_limit(&self) -> LogIndex {
         let members = self.group.configuration();
         if members.witnesses.is_empty() {
@@ -144,9 +150,10 @@ impl Peer {
         }
     }
 
-    /// Whether this replica may forget more of its log than the others, where its store has no
-    /// quota. Whoever needs that of it gets a snapshot, which a witness cannot give. And a witness
-    /// that got one would lose its own log, which only another witness could make up for.
+    /// Whether this replica may truncate its log further than the others, when its store is short
+    /// of quota. A replica that needs the truncated entries must then get a snapshot, which a
+    /// witness cannot send. And a witness that got a snapshot would lose its own log, which only
+    /// another witness could restore.
     pub(crate) fn may_truncate_alone(&self) -> bool {
         let may_skip = || {
             !self.writes.is_splitting()
@@ -154,7 +161,8 @@ impl Peer {
         };
         match self.group.configuration().witnesses.len() {
             0 => !self.me.witness,
-            // Another leader handles who is behind. Without one, this replica may lead next.
+            // If another replica with data leads, it looks after lagging replicas. Otherwise this
+            // replica may lead next.
             1 => !self.me.witness && (self.follows_replica_with_data() || may_skip()),
             _ => false,
         }
@@ -164,12 +172,12 @@ impl Peer {
         self.leader().is_some_and(|leader| leader.id != self.me.id)
     }
 
-    /// Whether the region may be split, although a replica with data may be behind.
+    /// Whether the region may be split now, even if a replica with data lags.
     pub(crate) fn may_be_split(&self) -> bool {
         matches!(self.missed(), Missed::Nothing | Missed::Splits(_))
     }
 
-    /// What of it is missed by now.
+    /// The events that are still missed, given how far the replicas have caught up.
     fn missed(&self) -> Missed {
         let (Missed::Entries(end) | Missed::Splits(end) | Missed::Either(end)) =
             self.witness.missed
@@ -179,7 +187,7 @@ impl Peer {
         if self.truncation_limit() >= end { Missed::Nothing } else { self.witness.missed }
     }
 
-    /// These regions were split off with this entry.
+    /// Records that the entry at `index` split off these regions.
     pub(crate) fn was_split(&mut self, index: LogIndex, children: &[Region]) {
         // A split that was proposed here may be committed by a witness, which then transfers
         // leadership to this peer.
@@ -195,16 +203,17 @@ impl Peer {
         }
     }
 
-    /// Who leads has changed.
+    /// Updates the missed events after a change of leader.
     pub(crate) fn on_leader_changed(&mut self) {
         let Configuration { voters, witnesses, .. } = self.group.configuration();
         let with_data = voters.iter().filter(|peer| !witnesses.contains(peer)).count();
         match self.leader() {
-            // That one has all that is committed, and handles the others.
+            // That leader has all committed entries, and looks after the other replicas.
             Some(leader) if leader.id != self.me.id => {
                 (self.witness.missed, self.witness.split_off) = (Missed::Nothing, Box::default());
             }
-            // So had the leader before. But of more than two replicas another one may lack something.
+            // This peer leads now. The previous leader had all committed entries too, but with more
+            // than two replicas with data, a third may lag.
             Some(_) if with_data > 2 => {
                 self.witness.missed = Missed::Either(self.group.last_index())
             }
@@ -212,21 +221,22 @@ impl Peer {
         }
     }
 
-    /// Has the log count as one that only the disk bounds, if this replica may not truncate it
-    /// alone. Otherwise the other regions of the store would pay for it.
+    /// Exempts the log from the store's quota if this replica may not truncate it alone. Otherwise
+    /// the store's other regions would be penalised for its size.
     pub(crate) fn count_log(&mut self) {
         let is_kept = !self.may_truncate_alone();
         self.log.keep(is_kept);
     }
 
-    /// Checks that no region that was split off counts on the voters as they are. A replica that has missed the
-    /// split has the data with which the new region begins, and gets to it only by this region's log. With other
-    /// voters that replica would be removed, or get a snapshot. Then the new region would have its oldest data on
-    /// one store alone. A new region whose own voters have changed counts on nothing here any more: its leader
-    /// has seen to that.
+    /// Checks that no split-off region depends on the current voters. A replica that missed the
+    /// split holds the data from which the new region starts, and can reach that point only through
+    /// this region's log. With other voters, that replica would be removed or get a snapshot, and
+    /// the new region's initial data would exist on only one store. A new region whose own voters
+    /// have changed no longer depends on this one, because its leader has checked that change.
     ///
     /// # Errors
-    /// Which replica is to catch up, or to be replaced in which region first.
+    /// `MissedSplit`, naming the replica that must catch up, or else be replaced in the new region
+    /// first.
     pub(crate) fn check_parts(
         &self,
         changes: &[PeerChange],
@@ -255,11 +265,12 @@ impl Peer {
         }
     }
 
-    /// Checks that each majority of the new voters could go on alone, if there is a witness among them, and that
-    /// no second one comes, nor one that replaces a replica with data on its store, or the reverse.
+    /// Checks a membership change against the witness rules. If the new voters include a witness,
+    /// each of their majorities must be able to continue on its own. No second witness may be
+    /// added. A witness may not replace a replica with data on the same store, or the reverse.
     ///
     /// # Errors
-    /// Which replica is to catch up first, or which store has to wait.
+    /// The replica that must catch up first, or the store that must wait.
     pub(crate) fn check_witnesses(
         &self,
         next: &Region,
@@ -274,7 +285,7 @@ impl Peer {
         if among_voters(&members) > among_voters(before).max(1) {
             return Err(ChangeError::SecondWitness(region));
         }
-        // After a crash in that change, the new peer would start with what the old one holds.
+        // After a crash during such a change, the new peer would start with the old peer's data.
         let changes_kind =
             |old: &&PeerMeta| next.peer_on(old.store).is_some_and(|new| new.witness != old.witness);
         if let Some(old) = self.descriptor.peers.iter().find(changes_kind) {
@@ -282,7 +293,7 @@ impl Peer {
         }
         let is_concerned =
             *voters != before.voters && voters.iter().any(|peer| witnesses.contains(peer));
-        // One that does not lead any more is told so by its group.
+        // A peer that no longer leads is refused by its Raft group instead.
         if !is_concerned || !self.is_leader() {
             return Ok(());
         }
@@ -296,7 +307,8 @@ impl Peer {
             let behind = next.peers.iter().find(is_behind).unwrap_or(&self.me);
             return Err(ChangeError::DataBehind { region, store: behind.store });
         }
-        // It has no log yet, and its store may not respond.
+        // A new witness has no log yet and its store may not respond, so the others must form a
+        // quorum without it.
         let added = changes.iter().find_map(|change| match change {
             PeerChange::AddWitness(location) => Some(location.store),
             _ => None,
@@ -313,8 +325,8 @@ impl Peer {
         }
     }
 
-    /// Has the log of a witness begin where this leader's does, and not with the entry as of which the
-    /// snapshot shows the region: a replica that is behind may need what lies in between.
+    /// Makes a witness's log begin where this leader's does, rather than at the snapshot's index,
+    /// because a lagging replica may need the entries in between.
     pub(crate) fn begin_log_of_witness(&self, taken: &mut RegionSnapshotSource) {
         let before = self.group.first_index().prev();
         if before < taken.meta.index

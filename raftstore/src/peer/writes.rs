@@ -1,5 +1,5 @@
-//! Pending writes and proposals: commands between their request and the apply worker. Each gets
-//! exactly one response.
+//! Pending writes and proposals: commands from their arrival until they are passed to the apply
+//! worker. Each gets exactly one response.
 
 use std::collections::VecDeque;
 
@@ -14,32 +14,33 @@ use crate::router::RetryPools;
 
 pub struct Writes {
     region: RegionId,
-    /// Writes that are not proposed yet, each checked against the region when it came, and again
-    /// when it is proposed: it may wait until the log writer has capacity. Their bytes are taken
-    /// from the store's quota, and their number counts with that of the proposals.
+    /// Writes that are not proposed yet, for example because the log writer has no capacity. Each
+    /// is validated on arrival, and again when it is proposed. Their bytes count against the
+    /// store's quota, and their number against the same limit as the proposals.
     waiting: Vec<WriteRequest>,
-    /// The bytes of these.
+    /// The total size of the waiting writes.
     waiting_bytes: usize,
-    /// Entries of this peer whose outcome somebody waits for. Their terms never fall, and within
-    /// a term their indexes rise. From one term to the next the indexes may fall. An entry is
-    /// added when the group has taken it. It leaves
+    /// This peer's entries whose outcome a caller waits for. Their terms never decrease, and within
+    /// a term their indexes increase. From one term to the next, the index may decrease. A proposal
+    /// is added when the group has accepted it. It is removed
     ///
-    /// - with the committed entry of the same index and term, to the apply worker;
-    /// - with a committed entry which shows that it can never be committed;
-    /// - when a snapshot covers it, the peer ends, or it times out on a deposed leader: nobody can tell
-    ///   what became of it.
+    /// - when the entry with the same index and term is committed, and then goes to the apply
+    ///   worker;
+    /// - when a committed entry shows that it can never be committed;
+    /// - when a snapshot covers it, the peer ends, or it times out on a deposed leader. Its outcome
+    ///   is then unknown.
     ///
-    /// Every waiter gets one response. No more writes are taken when there are
-    /// [`MAX_WAITING_PROPOSALS`].
+    /// Every waiter gets one response. No more writes are accepted at [`MAX_WAITING_PROPOSALS`].
     proposals: VecDeque<Proposal>,
-    /// Whether all of these have given back their part of the store's quota.
+    /// Whether all proposals have released their part of the store's quota.
     is_quota_released: bool,
-    /// A split that this peer has proposed since it became the leader, and has not applied yet.
-    /// Another store may apply it first and let the new region be written there: until it is
-    /// applied here, this leader serves no reads under its lease, and proposes no other split.
+    /// The index of a split that this peer has proposed as the leader, and has not applied yet.
+    /// Another store may apply it first, and accept writes to the new region. So until it is
+    /// applied here, this leader serves no lease reads, and proposes no other split.
     splitting: Option<LogIndex>,
-    /// Until when no more writes are proposed, because the log takes the quota of others, or that
-    /// of a new replica. Only while there are writes that wait, or were proposed just before.
+    /// The time until which proposals are throttled, because the log is using up the quota of other
+    /// logs, or the quota for a new replica. It is set only while writes wait, or were just
+    /// proposed.
     slowed_until: Option<Time>,
 }
 
@@ -58,12 +59,12 @@ impl Writes {
         }
     }
 
-    /// Whether more than enough wait for their outcome.
+    /// Whether the limit of waiting writes and proposals is reached.
     pub fn is_full(&self) -> bool {
         self.proposals.len() + self.waiting.len() >= MAX_WAITING_PROPOSALS
     }
 
-    /// Takes a write that has been checked.
+    /// Queues a validated write.
     pub fn push(&mut self, request: WriteRequest) {
         self.waiting_bytes += request.bytes;
         self.waiting.push(request);
@@ -78,7 +79,7 @@ impl Writes {
         !self.waiting.is_empty()
     }
 
-    /// Refuses those of the writes that waited which do not fit any more.
+    /// Refuses the waiting writes for which `why` returns an error.
     pub fn refuse(
         &mut self,
         held: &RetryPools,
@@ -96,7 +97,7 @@ impl Writes {
         }
     }
 
-    /// Everything that waits. What is not proposed is to be [pushed](Self::push) again.
+    /// Takes all waiting writes. Those that are not proposed must be [pushed](Self::push) again.
     pub fn take_waiting(&mut self) -> Vec<WriteRequest> {
         debug_assert_eq!(
             self.waiting_bytes,
@@ -106,7 +107,7 @@ impl Writes {
         std::mem::take(&mut self.waiting)
     }
 
-    /// The group has taken an entry for which somebody waits.
+    /// Registers the waiters of an entry that the group has accepted.
     pub fn await_outcome(&mut self, now: Time, index: LogIndex, term: Term, waiters: Waiters) {
         debug_assert!(
             self.proposals.back().is_none_or(|last| (last.term, last.index) < (term, index)),
@@ -116,7 +117,8 @@ impl Writes {
         self.is_quota_released = false;
     }
 
-    /// Gives back the quota of the proposals, whose entries have left memory. They go on waiting.
+    /// Releases the quota of all proposals, after their entries have left memory. The callers keep
+    /// waiting.
     pub fn release_quota(&mut self) {
         if std::mem::replace(&mut self.is_quota_released, true) {
             return;
@@ -128,13 +130,13 @@ impl Writes {
         }
     }
 
-    /// When the entry was proposed that has waited longest for its outcome.
+    /// When the oldest undecided entry was proposed.
     pub fn oldest_proposed_at(&self) -> Option<Time> {
         self.proposals.front().map(|proposal| proposal.proposed_at)
     }
 
-    /// The proposals among the committed entries, for the apply worker to respond. Fails those that
-    /// can never be committed any more.
+    /// Takes the proposals among the committed entries, so that the apply worker can respond to
+    /// them. Fails those that can no longer be committed.
     pub fn take_committed(&mut self, committed: &Entries) -> Vec<Proposal> {
         let mut taken = Vec::new();
         for entry in committed {
@@ -146,13 +148,13 @@ impl Writes {
         taken
     }
 
-    /// Fails what can never be committed any more: a committed entry of a later
-    /// term means that nothing of an earlier one follows it in any log to come.
+    /// Fails the proposals that can no longer be committed. Once an entry of a later term is
+    /// committed, no entry of an earlier term can follow it in any future log.
     ///
     /// It stops at the first proposal that may still follow the committed entry. The proposals
-    /// behind that one are of the same term with higher indexes, or of later terms, so none of
-    /// them is the committed entry. One of a later term may be dead, if its index is taken now.
-    /// It waits until the proposal that was stopped at is committed or fails.
+    /// after that one have the same term and higher indexes, or later terms, so none of them is the
+    /// committed entry. One of a later term may be dead, if its index is now taken. It stays queued
+    /// until the proposal before it is committed or fails.
     fn fail_superseded(&mut self, committed: &Entry) {
         while let Some(front) = self.proposals.front() {
             if front.term >= committed.term && front.index > committed.index {
@@ -167,10 +169,11 @@ impl Writes {
         }
     }
 
-    /// A snapshot, whose last entry is of `term`, takes the place of the log up to `index`. What
-    /// became of the proposals there will not be known here. Those behind it that are of an earlier
-    /// term are dead, because terms do not go back in a log. Every proposal is checked: one of a
-    /// later term may wait behind one with a higher index, which another leader has cut off.
+    /// Handles a snapshot that replaces the log up to `index`, and whose last entry has `term`. The
+    /// outcome of the proposals that it covers will never be known here. Later proposals of an
+    /// earlier term are dead, because terms never decrease in a log. All proposals are checked,
+    /// because one of a later term may be queued behind one with a higher index that another leader
+    /// has overwritten.
     pub fn replaced_up_to(&mut self, index: LogIndex, term: Term) {
         let outcome = RequestError::Undetermined(self.region);
         for proposal in std::mem::take(&mut self.proposals) {
@@ -184,7 +187,8 @@ impl Writes {
         }
     }
 
-    /// Responds to every proposal that its outcome is unknown. Others may still commit it.
+    /// Tells every proposal's callers that its outcome is unknown. Another leader may still commit
+    /// it.
     pub fn abandon_proposals(&mut self) {
         let unknown = RequestError::Undetermined(self.region);
         for proposal in self.proposals.drain(..) {
@@ -192,7 +196,7 @@ impl Writes {
         }
     }
 
-    /// Responds to everybody who waits.
+    /// Fails all waiting writes and proposals.
     pub fn fail_all(&mut self, error: &RequestError) {
         debug_assert!(error.transient().is_none(), "these writes do not come back to be retried");
         self.abandon_proposals();
@@ -207,12 +211,12 @@ impl Writes {
         self.slowed_until
     }
 
-    /// Throttles proposals until then, or not at all.
+    /// Throttles proposals until the given time, or ends the throttling.
     pub fn set_slowed_until(&mut self, until: Option<Time>) {
         self.slowed_until = until;
     }
 
-    /// Ends the throttling if its time is over.
+    /// Ends the throttling if its time has passed.
     pub fn end_throttling(&mut self, now: Time) {
         self.slowed_until = self.slowed_until.filter(|until| now < *until);
     }
@@ -221,19 +225,20 @@ impl Writes {
         self.splitting.is_some()
     }
 
-    /// The group has taken a split.
+    /// Records that the group has accepted a split.
     pub fn split_proposed(&mut self, index: LogIndex) {
         self.splitting = Some(index);
     }
 
-    /// A split is applied here, or was refused when it was to be applied.
+    /// Records that the split at `index` has been applied here, successfully or not.
     pub fn split_is_over(&mut self, index: LogIndex) {
         if self.splitting.is_some_and(|splitting| splitting <= index) {
             self.splitting = None;
         }
     }
 
-    /// The leadership was won or lost: a split of an earlier term is no longer this peer's.
+    /// Forgets a pending split when leadership is won or lost, because it belongs to an earlier
+    /// term.
     pub fn forget_split(&mut self) {
         self.splitting = None;
     }
@@ -244,7 +249,7 @@ fn is_proposed_as(proposal: &Proposal, entry: &Entry) -> bool {
     proposal.index == entry.index && proposal.term == entry.term
 }
 
-/// What a client is told when the group does not take its command.
+/// The error for a client whose command the group has refused.
 pub fn refusal(
     region: RegionId,
     refused: &ProposeError,
@@ -252,9 +257,9 @@ pub fn refusal(
 ) -> RequestError {
     match refused {
         ProposeError::NotLeader { .. } => not_leader(),
-        // The client waits a moment and asks again, perhaps the new leader.
+        // The client retries in a moment, perhaps at the new leader.
         ProposeError::TransferInProgress { .. } => RequestError::NotLeader { region, leader: None },
-        // Of its own size, so that it would be refused again.
+        // The command itself is too large, so a retry would be refused too.
         ProposeError::TooLarge { bytes, limit } => {
             RequestError::EntryTooLarge { region, size: *bytes as u64, limit: *limit as u64 }
         }
@@ -296,7 +301,7 @@ mod tests {
         assert!(!writes.is_waiting());
     }
 
-    /// Somebody waits for an entry of this index and term.
+    /// Adds a proposal with this index and term, and returns its response channel.
     fn propose(writes: &mut Writes, index: u64, term: u64) -> ResponseReceiver<WriteResult> {
         let (reply, response) = oneshot::channel();
         let (reply, taken) = (reply.into(), Permit::default());
@@ -318,7 +323,8 @@ mod tests {
         let taken = writes.take_committed(&committed(8, 3));
         assert_eq!(taken.iter().map(|proposal| proposal.index.0).collect::<Vec<_>>(), [8]);
         assert!(responses[0].try_recv().is_err(), "the apply worker responds");
-        // Another leader's entry: what this one had behind it is gone from every log.
+        // Another leader's entry is committed, so this peer's later entries are gone from every
+        // log.
         assert_eq!(writes.take_committed(&committed(9, 4)).len(), 0);
         for response in &mut responses[1..] {
             assert_eq!(response.try_recv().unwrap(), Err(RequestError::StaleCommand(REGION)));
@@ -340,8 +346,8 @@ mod tests {
     #[test]
     fn a_snapshot_covers_a_proposal_that_waits_behind_one_with_a_higher_index() {
         let mut writes = Writes::new(REGION);
-        // Another leader cut off what this peer had proposed in term 3. Then it led again. Nothing
-        // need be committed for the response: the region may be idle.
+        // Another leader overwrote this peer's proposal of term 3, and then this peer led again.
+        // The response must not wait for another commit, because the region may be idle.
         let mut lost = propose(&mut writes, 12, 3);
         let mut covered = propose(&mut writes, 9, 5);
         writes.replaced_up_to(LogIndex(10), Term(5));
@@ -349,9 +355,9 @@ mod tests {
         assert_eq!(lost.try_recv().unwrap(), Err(RequestError::StaleCommand(REGION)));
     }
 
-    /// A log that comes to be, with a snapshot in the place of a part of it, and what a peer of it
-    /// has proposed in the terms in which it led: the log has the beginning of what was proposed
-    /// in such a term, or nothing of it.
+    /// Generates a final log, a snapshot that replaces part of it, and one peer's proposals from
+    /// the terms in which it led. For each such term, the log holds a prefix of the proposals,
+    /// possibly empty.
     #[test]
     fn no_write_gets_a_wrong_outcome() {
         for seed in 0..2_000 {
@@ -390,7 +396,7 @@ mod tests {
                 match response.try_recv() {
                     Ok(Err(RequestError::StaleCommand(_))) => assert!(!happened, "{what}"),
                     Ok(Err(RequestError::Undetermined(_))) => assert!(index <= snapshot, "{what}"),
-                    // The apply worker has it.
+                    // The proposal was passed to the apply worker.
                     Err(TryRecvError::Closed) => assert!(applied_here, "{what}"),
                     Err(TryRecvError::Empty) => assert!(!happened, "{what}"),
                     Ok(other) => panic!("{what}: {other:?}"),

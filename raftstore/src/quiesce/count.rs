@@ -1,4 +1,5 @@
-//! Quiescence counters: how many of a store's replicas are quiescent, and how often one woke.
+//! Quiescence counters: how many of a store's replicas are quiescent, and how often replicas have
+//! woken.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
@@ -16,18 +17,18 @@ pub struct QuiesceCounts {
 }
 
 impl QuiesceCounts {
-    /// Replicas that are quiescent now, leaders and followers.
+    /// The number of replicas that are quiescent now, both leaders and followers.
     pub fn quiescent(&self) -> usize {
         self.quiescent.load(Relaxed)
     }
 
-    /// Replicas that have woken since the store started.
+    /// The number of times that a replica has woken since the store started.
     pub fn woken(&self) -> u64 {
         self.woken.load(Relaxed)
     }
 }
 
-/// A quiescent replica, until this is dropped.
+/// Counts one replica as quiescent until it is dropped.
 #[derive(Debug)]
 pub struct QuiescentGuard(Arc<QuiesceCounts>);
 

@@ -1,13 +1,13 @@
 //! Election pacing: the regions of a lost store elect new leaders in steps, and not all at once.
 //!
 //! A store may have led many thousands of quiescent regions. If all of them campaigned together,
-//! the requests of all other regions would wait behind their messages and their writes
-//! (tikv#17101). So a worker tells its followers of the loss in steps. A follower that gets a
-//! request or a message does not wait for its step. The campaigns that follow are admitted like all
-//! others (`worker/campaigns.rs`).
+//! the requests of all other regions would be queued behind their messages and writes (tikv#17101).
+//! So a worker tells its followers of the loss in steps. A follower that gets a request or a
+//! message does not wait for its step. The resulting campaigns are admitted like all others
+//! (`worker/campaigns.rs`).
 //!
-//! Nothing here bears on a lease. A follower that has not been told only stays in lease for longer
-//! than it must.
+//! Pacing cannot affect the safety of a lease. A follower that has not been told merely honours its
+//! leader's lease for longer than it must.
 
 use std::collections::BTreeMap;
 
@@ -19,18 +19,18 @@ use crate::config::{
 };
 use crate::worker::Worker;
 
-/// The followers of one worker that are still to check their support, by the stores of their
-/// leaders.
+/// One worker's followers that have yet to check their support, grouped by their leader's store.
 #[derive(Default)]
 pub(crate) struct ElectionPacer {
     waiting: BTreeMap<StoreId, Waiting>,
-    /// When the next step is due, while any wait.
+    /// When the next step is due, if any followers are waiting.
     step_at: Time,
 }
 
 #[derive(Default)]
 struct Waiting {
-    /// In an order of this store's own, so that the other followers of a region mostly need not campaign.
+    /// The order differs between stores, so that a region's other followers usually need not
+    /// campaign too.
     regions: Vec<RegionId>,
     /// How many of them are told in one step.
     batch_size: usize,
@@ -47,9 +47,9 @@ impl ElectionPacer {
 }
 
 impl Worker {
-    /// Has these followers check whether they are still supporting their leaders on that store.
-    /// `share` is how many of the elections fall to this worker if the followers on other stores do
-    /// their part.
+    /// Schedules these followers to check whether they still support their leaders on `store`.
+    /// `share` is the number of elections that fall to this worker if the followers on other stores
+    /// do their part.
     pub(crate) fn begin_elections(
         &mut self,
         now: Time,
@@ -65,7 +65,7 @@ impl Worker {
             return;
         }
         let steps = ELECTION_SPREAD_TIME.div_duration_f64(ELECTION_STEP_INTERVAL);
-        // News of the same store do not slow down what has begun.
+        // A further notice about the same store must not slow down the steps in progress.
         let least = earlier.map_or(MIN_ELECTIONS_PER_STEP, |earlier| earlier.batch_size);
         let batch_size = ((share / steps).ceil() as usize).max(least);
         self.elections.waiting.insert(store, Waiting { regions, batch_size });
@@ -76,7 +76,8 @@ impl Worker {
         if self.elections.deadline().is_none_or(|step_at| now < step_at) {
             return;
         }
-        // From now on: a worker that is late has enough to do.
+        // Count from now, not from the missed deadline, because a worker that is late is already
+        // busy.
         self.elections.step_at = now + ELECTION_STEP_INTERVAL;
         let mut waiting = std::mem::take(&mut self.elections.waiting);
         waiting.retain(|store, Waiting { regions, batch_size }| {
@@ -86,8 +87,8 @@ impl Worker {
         self.elections.waiting = waiting;
     }
 
-    /// Tells so many of the followers. Those that have woken meanwhile do not count, nor do those
-    /// that quiesce again with another leader.
+    /// Tells up to `count` of the followers. Those that have woken meanwhile, or have quiesced
+    /// again under another leader, are not counted.
     fn wake_followers(
         &mut self,
         now: Time,

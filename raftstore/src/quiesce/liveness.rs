@@ -2,9 +2,9 @@
 //! `docs/design/quiescence.md`. A store announces a full disk in the same way: see
 //! [`crate::health::disk_full`].
 //!
-//! The protocol of quiescent regions is in [`SupportTracker`]. Here it gets a clock, a lock and a
-//! way to the other stores. Store-liveness heartbeats are taken and responded to on the thread that
-//! received them.
+//! The protocol itself is in [`SupportTracker`]. This module gives it a clock, a lock and a
+//! connection to the other stores. Store-liveness heartbeats are handled and answered on the thread
+//! that received them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -18,41 +18,43 @@ use crate::envelope::{Address, Content, Envelope};
 use crate::health::disk_full::DiskFullTracker;
 use crate::router::outbox::Outbox;
 
-/// What one store says to another.
+/// A store-liveness message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LivenessMessage {
-    /// It lives, and so do the leaders on it.
+    /// A heartbeat: the sender is alive, and so are the leaders on it.
     Alive {
-        /// The start of the sender. Later starts have higher numbers.
+        /// Identifies the sender's current run. Later starts have higher numbers.
         start: u64,
         /// When this was sent, by the sender's clock.
         sent: Time,
     },
-    /// For one election timeout from when the heartbeat came to which this responds, no replica
-    /// here that is supporting a leader on the receiver elects another.
+    /// The reply to a heartbeat. For one election timeout from that heartbeat's arrival, no replica
+    /// on the sender that supports a leader on the receiver votes for another.
     Supported {
-        /// Echoed.
+        /// Echoed from the heartbeat.
         start: u64,
-        /// Echoed.
+        /// Echoed from the heartbeat.
         sent: Time,
-        /// It stays the same for as long as the support was never withdrawn.
+        /// The support epoch. It stays the same for as long as the support is not withdrawn.
         number: u64,
     },
-    /// Leaders on the receiver would quiesce with followers here, which have heard no heartbeat.
+    /// Asks for heartbeats. Leaders on the receiver want to quiesce with followers on the sender,
+    /// which has had no heartbeat from it.
     Missed,
     /// The sender's disk is full.
     Full,
 }
 
-/// The store-liveness heartbeats of one store.
+/// Sends and receives one store's liveness messages.
 pub struct StoreLiveness {
     store: StoreId,
     clock: Arc<dyn Clock>,
-    /// The workers have it. What is left of a store that has ended must not keep it.
+    /// A weak reference, so that handles which outlive the store do not keep the outbox alive. The
+    /// workers own it.
     outbox: Weak<dyn Outbox>,
-    /// A store-liveness heartbeat is on its way through the workers.
+    /// Whether a heartbeat is currently passing through the workers.
     in_flight: AtomicBool,
-    /// With stores that the cluster knows.
+    /// The support exchanged with other stores. It holds only stores that the cluster knows.
     promises: Mutex<SupportTracker>,
     space: Arc<DiskFullTracker>,
 }
@@ -64,7 +66,7 @@ impl std::fmt::Debug for StoreLiveness {
 }
 
 impl StoreLiveness {
-    /// For a store that starts now: see [`SupportTracker::new`].
+    /// The state of a store that starts now: see [`SupportTracker::new`].
     pub fn new(
         store: StoreId,
         start: u64,
@@ -78,13 +80,13 @@ impl StoreLiveness {
         StoreLiveness { store, clock, outbox, in_flight: AtomicBool::new(false), promises, space }
     }
 
-    /// Takes what another store says.
+    /// Handles a message from another store.
     pub fn take(&self, from: StoreId, heartbeat: LivenessMessage) {
         if !self.outbox.upgrade().is_some_and(|outbox| outbox.knows_store(from)) {
             return;
         }
-        // Not before the heartbeat is here: the support lasts at least as long as the other store
-        // believes.
+        // Read the clock only after the heartbeat has arrived, so that the support lasts at least
+        // as long as the other store believes.
         let now = self.clock.now();
         let mut promises = self.promises.lock();
         match heartbeat {
@@ -109,8 +111,7 @@ impl StoreLiveness {
         outbox.send(Envelope { address, content: Content::Liveness(heartbeat) });
     }
 
-    /// Whether a store-liveness heartbeat may begin its way through the workers: none is on its
-    /// way.
+    /// Starts a heartbeat's pass through the workers. Returns false if one is already in progress.
     pub fn begin(&self) -> bool {
         !self.in_flight.swap(true, Ordering::AcqRel)
     }
@@ -127,9 +128,9 @@ impl StoreLiveness {
         self.in_flight.store(false, Ordering::Release);
     }
 
-    /// Asks for store-liveness heartbeats that are missed here. Returns the stores from or for
-    /// which support was withdrawn since the last call, and those that are back: quiescent regions
-    /// with a replica there are to check whether they can stay so.
+    /// Asks other stores for the heartbeats that are missing here. Returns the stores from or for
+    /// which support was withdrawn since the last call, and those that have returned. Quiescent
+    /// regions with a replica on such a store must check whether they can stay quiescent.
     pub fn poll(&self, now: Time) -> Vec<StoreId> {
         let news = self.promises.lock().take_changes(now);
         for store in news.missed {
@@ -138,8 +139,8 @@ impl StoreLiveness {
         news.changed.into_iter().map(StoreId).collect()
     }
 
-    /// When [`poll`](Self::poll) has something to say again, if no store says anything until then.
-    /// Before the next heartbeat, it is that a store has fallen silent.
+    /// When [`poll`](Self::poll) will next have a result if no message arrives. Between heartbeats,
+    /// that result is that a store has fallen silent.
     pub fn next_check(&self) -> Option<Time> {
         self.promises.lock().next_change()
     }
@@ -155,13 +156,13 @@ impl StoreLiveness {
         promises.recipients().filter(|it| !promises.has_fallen_silent(*it)).map(StoreId).collect()
     }
 
-    /// Whether another store does not respond any more, as of the last check. It is sent
-    /// store-liveness heartbeats from now on.
+    /// Whether another store had stopped responding at the last check. From now on, that store is
+    /// sent heartbeats.
     pub fn is_silent(&self, now: Time, store: StoreId) -> bool {
         self.promises.lock().check_silence(store.0, now)
     }
 
-    /// The same for a store that is sent store-liveness heartbeats already.
+    /// Like `is_silent`, but does not start sending heartbeats to the store.
     pub fn has_fallen_silent(&self, store: StoreId) -> bool {
         self.promises.lock().has_fallen_silent(store.0)
     }

@@ -1,7 +1,7 @@
 //! A peer's side of quiescence: entering it, staying in it, and waking.
 //!
-//! The Raft group decides when it quiesces. The peer follows that after each turn, and withholds the
-//! ticks that would wake a leader for nothing.
+//! The Raft group decides when it quiesces. The peer tracks that after each turn, and withholds
+//! ticks that would wake a leader needlessly.
 
 use std::sync::Arc;
 
@@ -25,19 +25,20 @@ impl Peer {
         }
     }
 
-    /// Whether this peer sends nothing and expects nothing.
+    /// Whether this peer is quiescent, so that it neither sends nor expects Raft messages.
     pub fn is_quiescent(&self) -> bool {
         self.group.is_quiescent()
     }
 
-    /// Whether this peer asks seldom whether it is still a member. Learners do not campaign when they are
-    /// awake, either. They are few, and removed more often than others.
+    /// Whether this peer is a quiescent voter, which only rarely asks whether it is still a member.
+    /// Learners ask more often: they never campaign, even when awake, and they are few and more
+    /// often removed.
     pub(crate) fn is_quiescent_voter(&self) -> bool {
         self.group.is_quiescent() && !self.is_learner()
     }
 
-    /// The same for a peer that has something to do anyway. A leader that has no reason to wake
-    /// stays quiescent.
+    /// Ticks a peer that has a turn anyway. A quiescent leader that has no reason to wake only
+    /// advances its clock.
     pub fn tick_unless_quiescent(&mut self, now: Time, liveness: &StoreLiveness) {
         if self.stays_quiescent(now, liveness) {
             self.group.advance_clock(now)
@@ -46,8 +47,8 @@ impl Peer {
         }
     }
 
-    /// Whether this leader is quiescent, a majority responds, and whoever it has left out is on a
-    /// store that does not. Then there is nobody to wake for.
+    /// Whether this leader can stay quiescent: a majority supports it, and every follower that does
+    /// not is on a silent store. Waking would then achieve nothing.
     pub fn stays_quiescent(&self, now: Time, liveness: &StoreLiveness) -> bool {
         let Some(quiescent_lease) = self.group.quiescent_lease() else { return false };
         let is_away = |peer: PeerId| {
@@ -57,13 +58,13 @@ impl Peer {
             && self.group.followers_without_support(now).into_iter().all(is_away)
     }
 
-    /// Whether this peer, which does not lead, may be supporting a leader on that store.
+    /// Whether this follower may be supporting a leader on `store`.
     pub fn may_support(&self, store: StoreId) -> bool {
         self.leader().is_none_or(|leader| leader.store == store)
     }
 
-    /// Has a quiescent follower check whether it is still supporting its leader. Returns whether
-    /// this is one. If its support has ended, its election timer runs again.
+    /// Makes a quiescent follower check whether it still supports its leader. If its support has
+    /// ended, its election timer runs again. Returns whether this peer was a quiescent follower.
     pub fn check_support(&mut self, now: Time) -> bool {
         let supports_leader = self.is_quiescent() && !self.is_leader() && !self.is_destroying();
         if supports_leader {

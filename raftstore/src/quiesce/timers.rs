@@ -1,9 +1,9 @@
 //! Timer coalescing: the timers of many regions fall on the same instants.
 //!
-//! There may be thousands of idle regions, and each is looked after only from time to time. If each
-//! had a time of its own, threads would wake for every single one. So all of them are looked after at the
-//! beginning of a second, and what they have to say leaves together. And each region has its own second in
-//! a round of some minutes, so that those that were made together do not speak together for ever.
+//! There may be thousands of idle regions, each of which needs attention only occasionally. If each
+//! had its own timer, threads would wake for every single one. So their timers fire at whole
+//! seconds, and their messages are sent together. Each region has its own second within a round of
+//! some minutes, so that regions which were created together do not all fire together forever.
 
 use std::time::Duration;
 
@@ -14,29 +14,30 @@ use crate::config::LEADER_TIMER_GRANULARITY;
 use crate::worker::routing::mixed;
 
 const SECOND: u64 = 1_000_000_000;
-/// More ticks would cost more turns, and fewer would hold up writes behind a burst of reports.
+/// The number of shared ticks per report interval. More would cost more turns, and fewer would
+/// delay writes behind a burst of reports.
 const TICKS_PER_INTERVAL: u32 = 50;
 
-/// The first beginning of a second that is not before this time.
+/// Rounds a time up to a whole second.
 pub fn next_second(time: Time) -> Time {
     Time(time.0.div_ceil(SECOND).saturating_mul(SECOND))
 }
 
-/// The first multiple of [`LEADER_TIMER_GRANULARITY`] that is not before this time.
+/// Rounds a time up to a multiple of [`LEADER_TIMER_GRANULARITY`].
 pub fn next_leader_tick(time: Time) -> Time {
     const TICK: u64 = LEADER_TIMER_GRANULARITY.as_nanos() as u64;
     Time(time.0.div_ceil(TICK).saturating_mul(TICK))
 }
 
-/// About an `interval` after `now`, and at most one part in [`TICKS_PER_INTERVAL`] sooner. Regions
-/// that are in use report at these times, so that their reports share a turn and a request.
+/// The time one `interval` after `now`, rounded down to one of [`TICKS_PER_INTERVAL`] shared ticks.
+/// Active regions report at these times, so that their reports share a turn and a request.
 pub fn shared_tick(now: Time, interval: Duration) -> Time {
     let tick = u64::try_from((interval / TICKS_PER_INTERVAL).as_nanos()).unwrap_or(u64::MAX);
     let due = (now + interval).0;
     Time(due - due % tick.max(1))
 }
 
-/// The region's first slot that is not before this time, of one in each `round`.
+/// The region's first slot at or after `time`. It has one slot in each `round`.
 pub fn next_slot(time: Time, region: RegionId, round: Duration) -> Time {
     let round = round.as_secs().max(1);
     let (second, slot) = (next_second(time).0 / SECOND, u64::from(mixed(region)) % round);

@@ -1,8 +1,9 @@
 //! A worker's side of store liveness: it relays the heartbeats, and wakes regions when support
 //! changes. See [`super::liveness`].
 //!
-//! A store-liveness heartbeat says that the leaders on this store live. So it is sent when each
-//! worker has taken an event since it began: the first begins it, and the last sends it.
+//! A store-liveness heartbeat asserts that the leaders on this store are alive. So it is sent only
+//! after it has passed through every worker as an event: the first worker starts it, and the last
+//! one sends it.
 
 use esker_model::StoreId;
 use esker_raft::Time;
@@ -18,9 +19,9 @@ use crate::worker::Worker;
 /// The store-liveness timers. Only the first worker sets them.
 #[derive(Default)]
 pub struct LivenessTimer {
-    /// When the next heartbeat is due, which the first worker begins.
+    /// When the first worker should start the next heartbeat.
     heartbeat_at: Option<Time>,
-    /// When another store will have been silent for too long, if it says nothing until then.
+    /// When another store will count as silent, unless it sends something first.
     silent_at: Option<Time>,
 }
 
@@ -30,7 +31,7 @@ impl LivenessTimer {
         self.heartbeat_at
     }
 
-    /// When the worker has something to do. The first heartbeat is due at once.
+    /// When the next timer is due. The first heartbeat is due at once.
     pub fn deadline(&self) -> Time {
         let heartbeat = self.heartbeat_at.unwrap_or_default();
         self.silent_at.map_or(heartbeat, |silent| silent.min(heartbeat))
@@ -42,8 +43,8 @@ impl Worker {
         self.number == 0 && self.shared.config.quiesce_idle_regions
     }
 
-    /// Begins a store-liveness heartbeat when it is time, and tells all workers of stores that fell
-    /// silent or are back.
+    /// Starts a heartbeat when one is due, and tells all workers about stores that have fallen
+    /// silent or returned.
     pub(crate) fn tick_liveness(&mut self, now: Time) {
         if !self.begins_heartbeats() || now < self.liveness_timer.deadline() {
             return;
@@ -54,8 +55,8 @@ impl Worker {
                 let _ = worker.send(Event::SupportChanged(store));
             }
         }
-        // When a store dies, its regions elect others as soon as that is safe, and not with the
-        // next heartbeat.
+        // Use a separate timer, so that a dead store's regions elect new leaders as soon as that is
+        // safe, rather than at the next heartbeat.
         self.liveness_timer.silent_at = liveness.next_check();
         if self.liveness_timer.heartbeat_at.is_some_and(|due| now < due) {
             return;
@@ -74,9 +75,9 @@ impl Worker {
         }
     }
 
-    /// Wakes the quiescent regions that have a replica on that store, unless they can stay
-    /// quiescent. Those that it only followed stay quiescent while it is away. Otherwise the loss
-    /// of one store would wake all regions of the cluster.
+    /// Wakes the quiescent regions that have a replica on `store`, unless they can stay quiescent.
+    /// A region in which that store was only a follower stays quiescent while it is away. Otherwise
+    /// the loss of one store would wake all regions of the cluster.
     pub(crate) fn on_support_changed(&mut self, now: Time, store: StoreId) {
         let liveness = self.shared.quiescence.liveness().clone();
         let (mut followers, mut share) = (Vec::new(), 0.0);
@@ -93,28 +94,30 @@ impl Worker {
                 && !self.campaigns.enqueue_if_due(now, peer, &liveness)
             {
                 peer.tick(now);
-                // It may have tried to take somebody along, and quiesce again.
+                // The leader may have tried to catch up a follower, and may quiesce again.
                 self.touched.insert(*region);
             }
         }
         self.begin_elections(now, store, followers, share);
         if liveness.is_silent(now, store) {
-            // Then its replicas count as down. A report may come before, and must not be the last for long.
+            // Report when its replicas begin to count as down. A report may be sent before then,
+            // and must not be the last one for a long time.
             self.spread_reports(now + DOWN_AFTER, store, Peer::report_twice_by)
         } else {
             self.spread_reports(now + REPORT_DELAY_AFTER_RETURN, store, Peer::check_by)
         }
     }
 
-    /// Has the leaders of regions with a replica on that store check what they tell placement, from
-    /// this time on, and not all at once.
+    /// Schedules `check` for the leaders of all regions with a replica on `store`, in steps that
+    /// begin at `from`.
     fn spread_reports(&mut self, from: Time, store: StoreId, check: fn(&mut Peer, Time)) {
         let is_concerned =
             |peer: &Peer| peer.is_leader() && peer.descriptor().peer_on(store).is_some();
         self.spread(from, is_concerned, check);
     }
 
-    /// Gives some peers something to do in steps, from this time on, within [`REPORT_ALL_WITHIN`].
+    /// Calls `give` for each matching peer, with times that are spread in steps over
+    /// [`REPORT_ALL_WITHIN`], beginning at `from`.
     pub(crate) fn spread(
         &mut self,
         from: Time,

@@ -18,15 +18,15 @@ use crate::message::RequestContext;
 
 const SHARDS: usize = 16;
 
-/// What a store leads.
+/// The regions that one store leads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StoreLeaders {
     pub regions: usize,
-    /// Whether it leads already, and will not only when it takes what it is given.
+    /// Whether the store already leads a region, as opposed to only being the target of transfers.
     pub leads: bool,
 }
 
-/// The delegates of all regions of a store, found without passing a worker.
+/// The delegates of all of a store's regions, which readers look up without involving a worker.
 #[derive(Debug)]
 pub struct ReadDelegates {
     hasher: RandomState,
@@ -55,7 +55,8 @@ impl Default for ReadDelegates {
 }
 
 impl ReadDelegates {
-    /// For a store whose data lacks versions up to the safe point `collected`.
+    /// An empty set for a store that has garbage-collected versions up to the safe point
+    /// `collected`.
     pub(crate) fn new(collected: Timestamp, tap_bytes: usize) -> Self {
         let tap = Arc::new(Tap::new(tap_bytes));
         ReadDelegates { collected: AtomicU64::new(collected.0), tap, ..Self::default() }
@@ -79,13 +80,13 @@ impl ReadDelegates {
         self.shard(region).read().get(&region).cloned()
     }
 
-    /// The highest safe point for which this store has removed versions by its log. To be asked after a
-    /// view was taken.
+    /// The highest safe point for which this store has applied a garbage collection. Read it after
+    /// taking a view.
     pub fn collected(&self) -> Timestamp {
         Timestamp(self.collected.load(Ordering::SeqCst))
     }
 
-    /// How many commands that remove versions this store has applied since it started.
+    /// How many garbage-collection commands this store has applied since it started.
     pub fn collections(&self) -> u64 {
         self.collections.load(Ordering::Relaxed)
     }
@@ -95,8 +96,9 @@ impl ReadDelegates {
         self.collected.fetch_max(safe_point.0, Ordering::SeqCst);
     }
 
-    /// How many snapshots this store has begun to install since it started. What was removed before
-    /// one of them was made is not in [`collected`](Self::collected).
+    /// How many snapshots this store has begun to install since it started. Versions that were
+    /// removed before such a snapshot was taken are not reflected in
+    /// [`collected`](Self::collected).
     pub fn snapshots(&self) -> u64 {
         self.snapshots.load(Ordering::SeqCst)
     }
@@ -105,29 +107,31 @@ impl ReadDelegates {
         self.snapshots.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// The copy of what is applied to watched keys.
+    /// The tap, which copies the changes of watched keys.
     pub fn tap(&self) -> &Arc<Tap> {
         &self.tap
     }
 
-    /// The raw writes without a tag that the store has applied lately.
+    /// The untagged raw writes that the store has applied recently.
     pub fn untagged_writes(&self) -> &UntaggedWrites {
         &self.untagged_writes
     }
 
-    /// Shows every region of the store. Regions cannot come or go meanwhile, so `check` must be short.
+    /// Calls `check` for every region of the store. Regions cannot be added or removed meanwhile,
+    /// so it must be quick.
     pub fn for_each(&self, mut check: impl FnMut(&Arc<ReadDelegate>)) {
         for shard in &self.shards {
             shard.read().values().for_each(&mut check);
         }
     }
 
-    /// Regions on the store, whatever their role.
+    /// The number of regions on the store, whatever their role.
     pub fn count(&self) -> usize {
         self.shards.iter().map(|shard| shard.read().len()).sum()
     }
 
-    /// What each store leads, of the regions that have a replica here. `None` has those without a leader.
+    /// Counts this store's regions by the store that leads them. The key `None` counts those
+    /// without a leader.
     pub fn led(&self) -> HashMap<Option<StoreId>, StoreLeaders> {
         let mut led: HashMap<Option<StoreId>, StoreLeaders> = HashMap::new();
         for shard in &self.shards {
@@ -140,7 +144,7 @@ impl ReadDelegates {
         led
     }
 
-    /// How many regions are led here that others could lead.
+    /// How many regions are led here and have another replica that could lead.
     pub fn transferable_leaders(&self) -> usize {
         let could_go = |delegate: &&Arc<ReadDelegate>| {
             let region = delegate.descriptor.load();
@@ -159,9 +163,9 @@ impl ReadDelegates {
             .collect()
     }
 
-    /// The region's data under its leader's lease, or nothing where only the region's worker can
-    /// respond. `now` must have been taken by the caller for this request, on the clock that the
-    /// workers run on.
+    /// A view of the region under its leader's lease, or `None` if the read must go through the
+    /// region's worker. The caller must have read `now` for this request, from the clock that the
+    /// workers use.
     pub fn lease_read(
         &self,
         kv: &KvEngine,
@@ -172,7 +176,7 @@ impl ReadDelegates {
         self.lease_read_with(region, context, now, || kv.snapshot())
     }
 
-    /// The same, with a view that `snapshot` takes when it is time.
+    /// Like `lease_read`, but calls `snapshot` to take the view, after the lease has been checked.
     pub fn lease_read_with(
         &self,
         region: RegionId,

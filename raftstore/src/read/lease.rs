@@ -1,20 +1,18 @@
 //! Lease reads: reads at a leader, on the caller's thread. They are linearizable if the clocks can be
 //! trusted, and otherwise once they are [confirmed](super::confirm).
 //!
-//! The worker that owns a region publishes until when its leader's lease holds, or, while the
-//! region is quiescent, what the lease depends on. A read takes the time *first*, then checks the
-//! lease, then takes a snapshot of the engine, then checks that the lease was not withdrawn
-//! meanwhile and that the region's range is still the same:
+//! The worker that owns a region publishes the end of its leader's lease or, while the region is
+//! quiescent, the support on which the lease depends. A read takes the time *first*, then checks
+//! the lease, then takes a snapshot of the engine, and finally checks that the lease was not
+//! withdrawn and the region's range has not changed. The order matters:
 //!
-//! - Time before lease: a lease that is withdrawn (transfer, split, step-down) is
-//!   withdrawn before anybody else may lead, so a lease that is seen after the
-//!   time was taken was in force at that time.
-//! - Snapshot after lease: all writes acknowledged before the read began were
-//!   applied here by then.
-//! - Lease and range after snapshot: data leaves a store only after the lease was
-//!   withdrawn (a snapshot of the leader's is installed in its place) or the
-//!   descriptor has changed (a split, a removal). A reader may be held up between any
-//!   two of its steps for as long as that takes.
+//! - Time before lease: on a transfer, split or step-down, the lease is withdrawn before any other
+//!   peer may lead. So a lease that is seen after the time was read was in force at that time.
+//! - Snapshot after lease: all writes acknowledged before the read began have been applied here by
+//!   then.
+//! - Lease and range after snapshot: data leaves a store only after the lease was withdrawn (before
+//!   a snapshot is installed) or the descriptor has changed (a split or a removal). A reader may
+//!   stall for that long between any two of its steps.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,36 +32,39 @@ use crate::split::load::{RegionLoad, only};
 use crate::split::size::RegionSize;
 use crate::state::bounds;
 
-/// What a worker lets readers on other threads know of one of its regions.
+/// The state of one region that its worker publishes to readers on other threads.
 #[derive(Debug)]
 pub struct ReadDelegate {
     pub(super) descriptor: ArcSwap<Region>,
-    /// Nanoseconds on the store's clock; zero when there is no lease.
+    /// The end of the lease, in nanoseconds on the store's clock. Zero if there is no lease.
     lease_until: AtomicU64,
     /// The term in which that lease was won.
     lease_term: AtomicU64,
     /// When this leader sent the newest Raft message that a majority has replied to.
     acked_at: AtomicU64,
-    /// For how many nanoseconds after such a message all followers' promises hold.
+    /// How many nanoseconds after such a message the promises of all followers still hold.
     lease_nanos: AtomicU64,
     /// The newest round in which a majority has confirmed this leader.
     confirmed_round: AtomicU64,
-    /// The replica's term, which is published before any message of that term leaves.
+    /// The replica's term. It is published before any message of that term is sent.
     term: AtomicU64,
-    /// While the leader is quiescent.
+    /// The lease that applies while the leader is quiescent.
     pub(super) quiescent_lease: PublishedQuiescentLease,
     peer: AtomicU64,
-    /// The store that leads the region, or is about to, as far as its replica here knows; 0 for none.
+    /// The store that leads the region, or is about to, as far as this replica knows. Zero if there
+    /// is none.
     leader: AtomicU64,
     /// Whether this replica leads.
     leads: AtomicBool,
-    /// Bytes and keys that reads returned since they were last asked for, whoever leads.
+    /// The bytes and keys that reads have returned since the counters were last taken, whichever
+    /// replica led.
     read_bytes: AtomicU64,
     read_keys: AtomicU64,
     load: RegionLoad,
     size: RegionSize,
     pub(super) position: Position,
-    /// Of changes of the descriptor, the quiescent lease, the leader and the commit index.
+    /// Notifies watches of changes to the descriptor, the quiescent lease, the leader and the
+    /// commit index.
     pub(super) notifier: ChangeNotifier,
 }
 
@@ -72,14 +73,14 @@ esker_raft::impl_prefetch!(ReadDelegate);
 /// The value of one key as the engine returns it.
 pub type Lookup = Result<Option<Vec<u8>>, EngineError>;
 
-/// What a reader took for the region's lease.
+/// The kind of lease that a reader found.
 enum Lease {
     Published,
     Quiescent(FoundLease),
 }
 
-/// A region's data as of one moment, linearizable with respect to the request that asked for it.
-/// What is read of it is counted, for placement's picture of the load.
+/// A view of a region's data at one moment, linearizable with respect to the request that asked for
+/// it. Reads through it are counted, for the load reports to placement.
 #[derive(Clone)]
 pub struct RegionSnapshot {
     kv: KvSnapshot,
@@ -91,16 +92,16 @@ pub struct RegionSnapshot {
 /// How the pairs of a range are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScanMode {
-    /// On a thread that must not be held up: fails with [`EngineError::TooManyDeleted`] where a
-    /// step would take long.
+    /// For a thread that must not block. A step that would take long fails with
+    /// [`EngineError::TooManyDeleted`].
     SkipLimited,
-    /// For as long as it takes.
+    /// A step may take as long as it needs.
     Unlimited,
-    /// So much that the blocks would push everything else out of the engine's cache.
+    /// Bypasses the engine's block cache, for scans so large that they would evict everything else.
     Uncached,
 }
 
-/// The pairs of a range of one region, in key order.
+/// An iterator over a range of one region, in key order.
 pub struct RegionIter {
     iter: KvIter,
     range: KeyRange,
@@ -120,7 +121,7 @@ impl ReadDelegate {
             acked_at: AtomicU64::new(0),
             lease_nanos: AtomicU64::new(0),
             confirmed_round: AtomicU64::new(0),
-            // It confirms no leader until its worker has published the real term.
+            // The replica confirms no leader until its worker has published the real term.
             term: AtomicU64::new(u64::MAX),
             quiescent_lease: PublishedQuiescentLease::default(),
             peer: AtomicU64::new(peer.0),
@@ -135,12 +136,12 @@ impl ReadDelegate {
         }
     }
 
-    /// How far the replica is in the region's log.
+    /// The replica's position in the region's log.
     pub fn position(&self) -> &Position {
         &self.position
     }
 
-    /// The replica.
+    /// The id of this replica.
     pub fn peer(&self) -> PeerId {
         PeerId(self.peer.load(Ordering::Relaxed))
     }
@@ -150,12 +151,12 @@ impl ReadDelegate {
         Term(self.lease_term.load(Ordering::Acquire))
     }
 
-    /// The region's data here.
+    /// The estimated size of the region's data on this store.
     pub fn size(&self) -> &RegionSize {
         &self.size
     }
 
-    /// The region's requests here.
+    /// The region's request load on this store.
     pub fn load(&self) -> &RegionLoad {
         &self.load
     }
@@ -174,7 +175,7 @@ impl ReadDelegate {
         self.notifier.changed();
     }
 
-    /// The store that leads the region, as far as its replica here knows.
+    /// The store that leads the region, as far as this replica knows.
     pub fn leader(&self) -> Option<StoreId> {
         Some(StoreId(self.leader.load(Ordering::Relaxed))).filter(|store| store.0 != 0)
     }
@@ -184,23 +185,24 @@ impl ReadDelegate {
         self.notifier.changed();
     }
 
-    /// Whether the replica here leads the region.
+    /// Whether this replica leads the region.
     pub fn leads(&self) -> bool {
         self.leads.load(Ordering::Relaxed)
     }
 
-    /// Only the region's worker calls this, after withdrawing the lease of an earlier term.
+    /// Publishes the lease. Only the region's worker calls this, after withdrawing the lease of any
+    /// earlier term.
     pub fn publish_lease(&self, term: Term, until: Time) {
         assert!(self.last_lease_term() <= term, "the term of a lease must not fall");
         self.lease_term.store(term.0, Ordering::Release);
         self.lease_until.store(until.0, Ordering::Release);
     }
 
-    /// Publishes the evidence behind the lease, after the lease itself: a reader that sees evidence of a
-    /// term then sees that term, too.
+    /// Publishes the acknowledgements behind the lease. Call it after publishing the lease itself,
+    /// so that a reader that sees evidence of a term also sees that term.
     pub(crate) fn publish_acks(&self, acked_at: Time, lease: Duration) {
         let nanos = u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX);
-        // First the length, because a newer reply may have come with a shorter promise.
+        // Store the length first, because a newer reply may have come with a shorter promise.
         self.lease_nanos.store(nanos, Ordering::Release);
         self.acked_at.store(acked_at.0, Ordering::Release);
     }
@@ -233,8 +235,8 @@ impl ReadDelegate {
         self.quiescent_lease.get().is_some()
     }
 
-    /// The term of the lease that is in force at `now`, for those who keep what they
-    /// learnt in one term from being used in another.
+    /// The term of the lease that is in force at `now`. Callers use it to keep state from one term
+    /// out of another.
     pub fn lease_term(&self, now: Time) -> Option<Term> {
         let before = self.lease_term.load(Ordering::Acquire);
         let holds = self.holds_lease(now);
@@ -250,7 +252,7 @@ impl ReadDelegate {
         }
     }
 
-    /// What the lease depends on besides, from now on. Only the region's worker calls this.
+    /// Publishes or clears the quiescent lease. Only the region's worker calls this.
     pub fn set_quiescent_lease(&self, quiescent_lease: Option<QuiescentLease>) {
         if self.quiescent_lease.set(quiescent_lease) {
             self.notifier.changed();
@@ -269,7 +271,7 @@ impl ReadDelegate {
         lease.holds(now).then_some(Lease::Quiescent(lease))
     }
 
-    /// Counts one read. `asked` returns the range that it went over.
+    /// Counts one read. `asked` returns the range that it covered.
     fn count_read(&self, keys: u64, bytes: u64, asked: impl FnOnce() -> KeyRange) {
         self.read_keys.fetch_add(keys, Ordering::Relaxed);
         self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -281,15 +283,15 @@ impl ReadDelegate {
         (self.read_bytes.swap(0, Ordering::Relaxed), self.read_keys.swap(0, Ordering::Relaxed))
     }
 
-    /// Whether the lease that a reader took was not withdrawn. It is published again only in a later
-    /// term, or while its leader still leads and has kept its data.
+    /// Whether the lease that a reader found has not been withdrawn. A lease is published again
+    /// only in a later term, or while its leader still leads and has kept its data.
     ///
-    /// A reader asks this after it took its view. A view that lacks data was taken after the data
-    /// left, and the data left after the lease was withdrawn. So the reader sees the withdrawal,
-    /// or the lease of a later term.
+    /// A reader checks this after taking its view. A view that lacks data was taken after the data
+    /// left, and the data left after the lease was withdrawn. So the reader sees either the
+    /// withdrawal or the lease of a later term.
     ///
-    /// What the stores say to each other counts for a quiescent leader only. So one that woke
-    /// meanwhile may have had no such lease.
+    /// Store liveness sustains a lease only while the leader is quiescent. So a leader that woke
+    /// meanwhile may not have had that lease.
     fn kept_lease(&self, lease: &Lease, term: u64) -> bool {
         let is_there = match lease {
             Lease::Published => self.lease_until.load(Ordering::Acquire) != 0,
@@ -298,7 +300,7 @@ impl ReadDelegate {
         is_there && self.lease_term.load(Ordering::Acquire) == term
     }
 
-    /// What `read` finds in the engine, if the region's lease and range hold until it has found it.
+    /// Runs `read`, and returns its result if the region's lease and range held until it finished.
     fn under_lease<T>(
         &self,
         context: &RequestContext,
@@ -311,7 +313,8 @@ impl ReadDelegate {
         self.led(now, Some(context.epoch), read)
     }
 
-    /// The same for a region of this range, or of any.
+    /// Runs `read` under the lease, for any peer. If `epoch` is given, the region's range must
+    /// match it.
     pub(super) fn led<T>(
         &self,
         now: Time,
@@ -342,7 +345,7 @@ impl ReadDelegate {
         })
     }
 
-    /// The value of a key of the region. A single read of the engine needs no snapshot.
+    /// Reads one key of the region under the lease. A single engine read needs no snapshot.
     pub(crate) fn lease_get(
         &self,
         get: impl FnOnce() -> Lookup,
@@ -374,9 +377,9 @@ impl RegionSnapshot {
         RegionSnapshot { term, ..self }
     }
 
-    /// The term in which this replica led when it was asked; `None` for a follower. The view has all
-    /// that earlier terms committed. So a write that is decided on it, and demands this term, follows
-    /// nothing that the view lacks but writes of this very leader.
+    /// The term in which this replica led when it served the read; `None` for a follower. The view
+    /// includes everything that earlier terms committed. So if a write is based on this view and
+    /// requires this term, the only entries between the view and the write are this leader's own.
     pub fn term(&self) -> Option<Term> {
         self.term
     }
@@ -386,7 +389,7 @@ impl RegionSnapshot {
         &self.delegate
     }
 
-    /// The region as it was at that moment.
+    /// The region's descriptor when the view was taken.
     pub fn descriptor(&self) -> &Arc<Region> {
         &self.descriptor
     }
@@ -418,8 +421,8 @@ impl RegionSnapshot {
         Ok(found)
     }
 
-    /// The part of a range that lies in the region; `None` where none does. The iterator is not
-    /// positioned yet.
+    /// An iterator over the part of `range` that lies in the region, or `None` if no part does. It
+    /// is not positioned yet.
     pub fn iter(&self, cf: Cf, range: &KeyRange, mode: ScanMode) -> Option<RegionIter> {
         let part = range.intersection(&self.descriptor.range)?;
         let (start, end) = bounds(&part);
@@ -432,7 +435,8 @@ impl RegionSnapshot {
         Some(RegionIter { iter, range: part, is_reverse: false, delegate, keys: 0, bytes: 0 })
     }
 
-    /// The engine's whole view, whose reads nobody counts: for what placement does not balance.
+    /// The view of the whole engine, whose reads are not counted. Use it for load that placement
+    /// should not balance.
     pub fn uncounted(&self) -> &KvSnapshot {
         &self.kv
     }
@@ -492,8 +496,8 @@ impl RegionIter {
         self.bytes += (self.iter.key().len() + self.iter.value().len()) as u64;
     }
 
-    /// The part of its range up to where it is. A scan seldom needs all of the range that it may go
-    /// over.
+    /// The part of its range that the iterator has covered. A scan rarely needs all of the range
+    /// that it is allowed.
     fn passed(&self) -> KeyRange {
         let Ok(true) = self.iter.valid() else { return self.range.detached() };
         let here = self.iter.key();
@@ -534,8 +538,8 @@ pub(super) mod tests {
         (kv, delegate, RequestContext { epoch, ..RequestContext::default() })
     }
 
-    /// What happens while readers are held up between their check of the lease and their read of
-    /// the data. Returns whether they returned data.
+    /// Runs `happens` while readers are stalled between their lease check and their read of the
+    /// data. Returns whether they returned data.
     fn read_while(happens: impl Fn(&ReadDelegate)) -> bool {
         let (kv, delegate, context) = led();
         let snapshot = || {
@@ -557,7 +561,7 @@ pub(super) mod tests {
     fn a_reader_that_is_held_up_gets_nothing_of_a_lease_that_was_withdrawn() {
         assert!(read_while(|_| ()));
         assert!(read_while(|delegate| delegate.publish_lease(Term(5), Time(900))), "renewed");
-        // Deposed; the data may be exchanged for a snapshot's from now on.
+        // The leader is deposed, so a snapshot may replace its data from now on.
         assert!(!read_while(ReadDelegate::withdraw_lease));
         assert!(
             !read_while(|delegate| {
@@ -568,7 +572,7 @@ pub(super) mod tests {
         );
     }
 
-    /// Other nodes say nothing.
+    /// Store liveness in which no other store responds.
     #[derive(Debug)]
     pub(crate) struct Silence;
 

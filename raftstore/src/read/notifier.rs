@@ -1,5 +1,5 @@
-//! Change notification: each replica reports a change to the store's leader watches, once until a watch
-//! has polled it.
+//! Change notification: each replica tells the store's leader watches that it has changed, at most
+//! once between two polls.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::AcqRel};
@@ -8,10 +8,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use esker_model::RegionId;
 use parking_lot::Mutex;
 
-/// The regions that have changed, and of which one watch has not heard yet.
+/// The changed regions that one watch has not polled yet.
 pub(super) type Unheard = Mutex<BTreeSet<RegionId>>;
 
-/// The watches of a store. Without one, nothing is kept.
+/// The watches of a store. If there are none, no changes are recorded.
 #[derive(Debug, Default)]
 pub(super) struct Watches(Mutex<Vec<Weak<Unheard>>>);
 
@@ -26,7 +26,7 @@ impl Watches {
     }
 }
 
-/// How one replica tells of its changes: once, until a watch has heard of it.
+/// Notifies the watches of one replica's changes, at most once between two polls.
 #[derive(Debug, Default)]
 pub(super) struct ChangeNotifier {
     to: OnceLock<(RegionId, Arc<Watches>)>,
@@ -34,13 +34,14 @@ pub(super) struct ChangeNotifier {
 }
 
 impl ChangeNotifier {
-    /// When the replica can be found among those of its store.
+    /// Starts notifying. Call this once the replica is registered with its store.
     pub fn begin(&self, region: RegionId, watches: &Arc<Watches>) {
         self.to.get_or_init(|| (region, watches.clone()));
         watches.notify(region);
     }
 
-    /// After a change. Both sides swap the flag, so a watch sees the change or is told of it.
+    /// Call this after a change. Both sides swap the flag, so a watch either sees the change or is
+    /// notified of it.
     pub fn changed(&self) {
         if !self.has_notified.swap(true, AcqRel)
             && let Some((region, watches)) = self.to.get()
@@ -49,7 +50,7 @@ impl ChangeNotifier {
         }
     }
 
-    /// Before the replica is checked.
+    /// Re-arms the notifier. A watch calls this before it inspects the replica.
     pub fn reset(&self) {
         self.has_notified.swap(false, AcqRel);
     }

@@ -1,8 +1,9 @@
 //! The lease of a quiescent leader, as its worker publishes it to readers on other threads.
 //!
-//! With thousands of regions, most writes wake a leader, which quiesces again with the same support. To
-//! exchange an [`ArcSwapOption`] takes time for each thread that has ever read one. So the lease stays in
-//! place while its leader is awake, and a generation says whether it is in force.
+//! With thousands of regions, most writes wake a leader, which then quiesces again with the same
+//! support. Swapping an [`ArcSwapOption`] takes time for each thread that has ever read one. So the
+//! lease stays in place while its leader is awake, and a generation counter tells whether it is in
+//! force.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -11,10 +12,10 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use arc_swap::ArcSwapOption;
 use esker_raft::{QuiescentLease, Time};
 
-/// Only the region's worker changes it.
+/// A quiescent leader's published lease. Only the region's worker changes it.
 #[derive(Debug, Default)]
 pub(super) struct PublishedQuiescentLease {
-    /// Odd while `last` is in force. It rises whenever a lease begins or ends.
+    /// Odd while `last` is in force. It is incremented whenever a lease begins or ends.
     generation: AtomicU64,
     last: ArcSwapOption<CachedLease>,
 }
@@ -22,21 +23,22 @@ pub(super) struct PublishedQuiescentLease {
 #[derive(Debug)]
 struct CachedLease {
     lease: QuiescentLease,
-    /// The end of the lease at the last check. Nanoseconds on the store's clock. It depends on the
-    /// support alone, so it also holds when the leader has quiesced again.
+    /// The end of the lease at the last check, in nanoseconds on the store's clock. It depends only
+    /// on the support, so it stays valid when the leader quiesces again.
     until: AtomicU64,
-    /// When the newest heartbeat was sent that a majority had replied to at the last check.
+    /// The send time of the newest heartbeat that a majority had acknowledged at the last check.
     acked_at: AtomicU64,
 }
 
-/// What a reader found in force.
+/// A lease that a reader found in force.
 pub(super) struct FoundLease {
     generation: u64,
     cached: Arc<CachedLease>,
 }
 
 impl PublishedQuiescentLease {
-    /// Puts this lease in force, or none. Returns whether that is a change.
+    /// Puts this lease in force, or with `None` suspends the current one. Returns whether anything
+    /// changed.
     pub fn set(&self, lease: Option<QuiescentLease>) -> bool {
         let Some(lease) = lease else { return self.set_in_force(false) };
         if self.last.load().as_ref().is_none_or(|last| !last.lease.has_same_support(&lease)) {
@@ -50,8 +52,8 @@ impl PublishedQuiescentLease {
         self.set_in_force(true)
     }
 
-    /// Ends the lease and drops it, because it keeps the store's liveness alive. Returns whether one was in
-    /// force.
+    /// Ends the lease and drops it, because it holds a reference to the store's liveness tracker.
+    /// Returns whether one was in force.
     pub fn clear(&self) -> bool {
         let was_in_force = self.set_in_force(false);
         if self.last.load().is_some() {
@@ -69,7 +71,7 @@ impl PublishedQuiescentLease {
         changes
     }
 
-    /// The lease that is in force. A reader that is held up may get one that the leader has had since.
+    /// The lease that is in force. A reader that stalls here may get a later lease of the leader.
     pub fn get(&self) -> Option<FoundLease> {
         let generation = Some(self.generation.load(SeqCst)).filter(|it| it % 2 == 1)?;
         Some(FoundLease { generation, cached: self.last.load_full()? })
@@ -100,7 +102,7 @@ impl FoundLease {
         if now.0 < self.cached.until.load(Relaxed) {
             return true;
         }
-        // Once for all reads until the next heartbeat.
+        // Cache the result, so that it is computed only once per heartbeat.
         let until = self.lease().lease_until();
         self.cached.until.fetch_max(until.0, Relaxed);
         now < until
@@ -116,7 +118,7 @@ mod tests {
     use super::*;
     use crate::read::lease::tests::Silence;
 
-    /// A lease on the support of two nodes, each with its epoch.
+    /// A lease that depends on the support of two nodes, each given with its epoch.
     fn supported_by(supports: [(u64, u64); 2]) -> Option<QuiescentLease> {
         let supports = supports.map(|(node, epoch)| Support { node, epoch }).into();
         Some(QuiescentLease::new(supports, 1, Duration::from_secs(1), Arc::new(Box::new(Silence))))

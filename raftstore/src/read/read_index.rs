@@ -1,9 +1,9 @@
-//! ReadIndex reads: those that no lease served on the caller's thread, from the request until the
-//! response.
+//! ReadIndex reads, from request to response. These are the reads that no lease could serve on the
+//! caller's thread.
 //!
-//! A read passes through four queues: it waits for the end of the turn, then for the leader's
-//! confirmation, then for this replica to be far enough, then for the leader to be as far as the
-//! view that was taken for it.
+//! A read passes through four queues. It waits for the end of the turn, then for the leader's
+//! confirmation, then for this replica to apply the read index, and finally for the leader to apply
+//! as far as the view that was taken for it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,34 +19,34 @@ use crate::message::ReadRequest;
 use crate::read::{ReadDelegate, RegionSnapshot};
 
 pub struct Reads {
-    /// The reads themselves. Boxed, because most regions have none.
+    /// The pending reads. They are boxed, because most regions have none.
     pending: Option<Box<PendingReads>>,
-    /// Larger than every number under which the group was asked: none is used twice.
+    /// The number of the next ReadIndex request. No number is used twice.
     next_number: u64,
-    /// The last entry that the apply worker was given. No view is further.
+    /// The last entry that was submitted to the apply worker. No view can include a later one.
     given: LogIndex,
-    /// How far the leader of the latest term is known to have applied. An earlier leader may have
-    /// been further, and only a majority that was lost permanently had that.
+    /// The applied index that the leader of the latest term is known to have reached. An earlier
+    /// leader may have been further ahead, but only with a majority that has been lost permanently.
     leader_applied: (Term, LogIndex),
 }
 
-/// Every read is in one of the four queues, and all together are at most [`MAX_WAITING_READS`].
-/// Each is served once.
+/// The four queues. Every read is in exactly one, and is served once. Together they hold at most
+/// [`MAX_WAITING_READS`].
 #[derive(Default)]
 struct PendingReads {
-    /// Reads of this turn, which one confirmation will serve. Empty after every `collect`.
+    /// This turn's reads, which one confirmation will serve. Empty after every `collect`.
     waiting: Vec<ReadRequest>,
-    /// Reads whose confirmation is in flight, by the number under which the group was asked. The
-    /// group names each number once: confirmed, or failed.
+    /// Reads whose confirmation is in flight, keyed by request number. The group reports each
+    /// number once, as confirmed or failed.
     confirming: BTreeMap<u64, Vec<ReadRequest>>,
-    /// Reads with the index that they must see, in the order of their confirmation. After a
-    /// `collect` the index of the first is not applied here yet, or a snapshot is being installed.
+    /// Confirmed reads with their read index, in the order of confirmation. After a `collect`,
+    /// either the first one's index is not yet applied here, or a snapshot is being installed.
     confirmed: VecDeque<(LogIndex, Vec<ReadRequest>)>,
-    /// A follower's reads, with a view that has what they must see, and how far
-    /// that view can be: they wait until the leader is known to be as far. A leader has none after a
+    /// A follower's reads that have their view, with the last entry that the view may include. They
+    /// wait until the leader is known to have applied that entry. A leader has none after a
     /// `collect`.
     ahead: VecDeque<(LogIndex, KvSnapshot, Vec<ReadRequest>)>,
-    /// The furthest view for which the leader was asked again.
+    /// The highest view index for which the leader has been asked again.
     asked_for: LogIndex,
     /// The last read index that this peer gave a follower before applying it itself.
     replied_ahead: Option<LogIndex>,
@@ -80,12 +80,12 @@ impl Reads {
         self.pending.take_if(|pending| pending.count() == 0 && pending.replied_ahead.is_none());
     }
 
-    /// Takes a read that has been checked.
+    /// Queues a validated read.
     pub fn push(&mut self, request: ReadRequest) {
         self.pending.get_or_insert_default().waiting.push(request);
     }
 
-    /// The reads of this turn, and the number under which the group is asked to confirm them.
+    /// Takes this turn's reads, with the request number under which the group should confirm them.
     pub fn next_round(&mut self) -> Option<(u64, Vec<ReadRequest>)> {
         let pending = self.pending.as_mut().filter(|pending| !pending.waiting.is_empty())?;
         let number = self.next_number;
@@ -93,12 +93,12 @@ impl Reads {
         Some((number, std::mem::take(&mut pending.waiting)))
     }
 
-    /// The number for a round without reads, if a follower's views may wait for the leader's applied
-    /// index, which all of the leader's messages carry.
+    /// The number for an extra round without reads, if a follower's views may be waiting to learn
+    /// the leader's applied index. All of the leader's messages carry that index.
     ///
-    /// A follower asks once for each view that is ahead, unless a round is in flight. The read index in
-    /// the reply covers the view. A leader that replied ahead of its applied index begins a round once
-    /// it has applied the last such read index.
+    /// A follower asks once for each view that is ahead of the leader, unless a round is in flight.
+    /// The read index in the reply covers the view. A leader that replied with an index that it had
+    /// not applied starts a round once it has applied the last such index.
     pub fn next_round_for_views(&mut self, applied: LogIndex) -> Option<u64> {
         let pending = self.pending.as_mut()?;
         if pending.replied_ahead.take_if(|index| *index <= applied).is_none() {
@@ -109,18 +109,18 @@ impl Reads {
         Some(self.next_number - 1)
     }
 
-    /// This leader has given a follower a read index that it has yet to apply.
+    /// Records that this leader has given a follower a read index that it has yet to apply.
     pub fn replied_ahead(&mut self, index: LogIndex) {
         self.pending.get_or_insert_default().replied_ahead = Some(index);
     }
 
-    /// The group was asked to confirm these.
+    /// Registers reads that the group has been asked to confirm.
     pub fn await_confirmation(&mut self, number: u64, reads: Vec<ReadRequest>) {
         let earlier = self.pending.get_or_insert_default().confirming.insert(number, reads);
         assert!(earlier.is_none(), "ReadIndex request {number} was made twice");
     }
 
-    /// The reads of this number must see what is applied up to `index`.
+    /// Records that the reads of this request must see the entries up to `index`.
     pub fn confirmed(&mut self, number: u64, index: LogIndex) {
         if let Some(pending) = &mut self.pending
             && let Some(reads) = pending.confirming.remove(&number)
@@ -129,43 +129,44 @@ impl Reads {
         }
     }
 
-    /// The reads of this number cannot be confirmed; the caller refuses them.
+    /// Takes the reads of a request that cannot be confirmed, for the caller to refuse.
     pub fn take_failed(&mut self, number: u64) -> Option<Vec<ReadRequest>> {
         self.pending.as_mut()?.confirming.remove(&number)
     }
 
-    /// Reads that wait for this replica or for its leader; the caller refuses them.
+    /// Takes the reads that wait for this replica or its leader to apply, for the caller to refuse.
     pub fn take_confirmed(&mut self) -> Vec<ReadRequest> {
         let Some(pending) = &mut self.pending else { return Vec::new() };
         let confirmed = pending.confirmed.drain(..).map(|(_, reads)| reads);
         confirmed.chain(pending.ahead.drain(..).map(|(_, _, reads)| reads)).flatten().collect()
     }
 
-    /// The region's leader says how far it has applied.
+    /// Records the applied index that the region's leader has reported.
     pub fn leader_is_at(&mut self, term: Term, index: LogIndex) {
         self.leader_applied = self.leader_applied.max((term, index));
     }
 
-    /// The apply worker was given the entries up to this one. It may be done with them before this
-    /// peer hears of it.
+    /// Records the last entry submitted to the apply worker, which may apply it before this peer is
+    /// told.
     pub fn given_to_apply(&mut self, index: LogIndex) {
         self.given = index;
     }
 
-    /// The last entry that the apply worker was given.
+    /// The last entry that was submitted to the apply worker.
     pub fn given(&self) -> LogIndex {
         self.given
     }
 
-    /// Whether reads, here or at a follower, wait for this replica or for its leader to be far enough.
+    /// Whether any read, here or at a follower, is waiting for this replica or its leader to apply
+    /// entries.
     pub fn is_waiting(&self) -> bool {
         self.pending.as_deref().is_some_and(|it| {
             !it.confirmed.is_empty() || !it.ahead.is_empty() || it.replied_ahead.is_some()
         })
     }
 
-    /// Takes views for the reads for which this replica, which has applied so much, is far enough.
-    /// Not to be called while a snapshot replaces the data.
+    /// Takes views for the reads whose index is at most `applied`. Do not call this while a
+    /// snapshot is replacing the data.
     pub fn take_views(&mut self, kv: &KvEngine, applied: LogIndex) {
         let Some(pending) = &mut self.pending else { return };
         let mut view = None;
@@ -174,17 +175,18 @@ impl Reads {
         while pending.confirmed.front().is_some_and(|(index, _)| *index <= readable) {
             let Some((_, reads)) = pending.confirmed.pop_front() else { break };
             let view = view.get_or_insert_with(|| kv.snapshot());
-            // The engine knows how far the view is, but a worker does not read the disk.
+            // Use an upper bound. The view's exact index is in the engine, but a worker must not
+            // read the disk.
             let at_most = self.given.max(applied);
             pending.ahead.push_back((at_most, view.clone(), reads));
         }
     }
 
-    /// Serves reads whose view is no further than the leader, which this peer may be.
+    /// Serves the reads whose view is not ahead of the leader. This peer may be the leader itself.
     ///
-    /// It matters on a follower, which may have applied more than its leader has. A
-    /// reader who saw that here and then asked the leader, who reads under a lease
-    /// from what it has applied, would see time run backwards.
+    /// The condition matters on a follower, which may have applied more than its leader. A client
+    /// that read the newer data here, and then made a lease read at the leader, would see time run
+    /// backwards.
     pub fn respond(&mut self, leads: bool, descriptor: &Arc<Region>, delegate: &Arc<ReadDelegate>) {
         let Some(pending) = &mut self.pending else { return };
         let may_show = |index: LogIndex, leader: LogIndex| leads || index <= leader;
@@ -205,7 +207,7 @@ impl Reads {
         }
     }
 
-    /// Ends all reads that wait.
+    /// Fails all pending reads.
     pub fn fail_all(&mut self, error: &RequestError) {
         let Some(pending) = self.pending.take() else { return };
         let PendingReads { waiting, confirming, confirmed, ahead, .. } = *pending;
@@ -248,7 +250,7 @@ mod tests {
         let (number, round) = reads.next_round().unwrap();
         reads.await_confirmation(number, round);
         reads.confirmed(number, LogIndex(8));
-        // The apply worker may be at 9, and has told the peer of 8.
+        // The apply worker may have applied 9, but has reported only 8.
         reads.given_to_apply(LogIndex(9));
         reads.take_views(&kv, LogIndex(8));
         reads.leader_is_at(Term(7), LogIndex(8));

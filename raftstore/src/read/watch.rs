@@ -1,13 +1,13 @@
-//! The leader watch: which regions a store leads under a lease, and how far, at no cost for a
-//! quiescent region.
+//! The leader watch: tracks which regions a store leads under a lease, and their commit indexes, at
+//! no cost for a quiescent region.
 //!
-//! A quiescent leader is checked once. What was found then holds for as long as its worker changes
-//! nothing, and the support lasts on which its lease depends. A worker says when it changes
-//! something, before anybody else can learn of it. And there is one support epoch for each other
-//! store, however many regions depend on it.
+//! A quiescent leader is checked once. The result stays valid as long as its worker changes
+//! nothing, and the support behind its lease lasts. A worker announces each change before any other
+//! party can learn of it. And there is only one support epoch per other store, however many regions
+//! depend on it.
 //!
-//! A check has the order of a read under a lease: the time, then the support, then what has
-//! changed. Like such a read, it counts only what is [confirmed](super::confirm).
+//! A check follows the order of a lease read: the time, then the support, then the changes. Like
+//! such a read, it relies only on what is [confirmed](super::confirm).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use super::notifier::Unheard;
 use super::{ReadDelegate, ReadDelegates, ReadStart};
 use crate::router::StoreHandle;
 
-/// A region, and an entry up to which it has every write that was acknowledged before a check.
+/// A region, and an index that covers every write acknowledged before a check.
 pub type LeaderPosition = (Arc<Region>, LogIndex);
 
 type QuiescentLeader = (QuiescentLease, Arc<ReadDelegate>);
@@ -44,19 +44,20 @@ impl Evidence for (&Confirmer, ReadStart) {
     }
 }
 
-/// Follows the leaders of one store's regions. Every call must be given that store's delegates.
+/// Tracks the leaders of one store's regions. Every call must be given that store's delegates.
 #[derive(Debug, Default)]
 pub struct LeaderWatch {
-    /// From the first call on.
+    /// The regions that have changed since the last call. `None` before the first call.
     unheard: Option<Arc<Unheard>>,
-    /// What the next poll covers: regions that have changed, and leaders that are not quiescent.
+    /// The regions that the next poll checks: those that have changed, and leaders that are not
+    /// quiescent.
     awake: BTreeSet<RegionId>,
     quiescent: BTreeMap<RegionId, (Arc<Region>, Vec<Support>)>,
-    /// The quiescent regions that depend on each store's support, and the quiescent lease of any of
-    /// them with its leader, which know how long it counts.
+    /// For each store's support, the quiescent regions that depend on it. One of their leases and
+    /// its leader are kept too, to check how long the support is valid.
     promises: BTreeMap<Support, (QuiescentLeader, BTreeSet<RegionId>)>,
     leaders: BTreeMap<RegionId, StoreId>,
-    /// How many of those each store leads.
+    /// How many of the regions in `leaders` each store leads.
     led: BTreeMap<StoreId, usize>,
     successions: u64,
 }
@@ -68,7 +69,7 @@ impl LeaderWatch {
         self.led.keys().copied().collect()
     }
 
-    /// How often a region was found to have another leader, or to be gone.
+    /// How many times a region was found to have changed its leader, or to be gone.
     pub fn successions(&self) -> u64 {
         self.successions
     }
@@ -79,9 +80,9 @@ impl LeaderWatch {
         self.awake.iter().filter_map(|id| delegates.get(*id)).filter(|it| it.leads()).collect()
     }
 
-    /// For each region that may have changed since the last check: how far it is, if it is led here
-    /// [since `start`](StoreHandle::leads_since) and holds none of the sorted keys `except`. For all
-    /// others, what the last poll of them said holds at `start`, too.
+    /// Returns each region that may have changed since the last check. Its position is included if
+    /// it has been led here [since `start`](StoreHandle::leads_since), and contains none of the
+    /// sorted keys in `except`. For all other regions, the last result still holds at `start`.
     pub fn poll(
         &mut self,
         store: &StoreHandle,
@@ -141,7 +142,7 @@ impl LeaderWatch {
         awake.into_iter().map(check).collect()
     }
 
-    /// Takes what the workers have told.
+    /// Processes the changes that the workers have announced.
     fn hear(&mut self, delegates: &ReadDelegates) {
         let changed = match &self.unheard {
             Some(unheard) => take(&mut *unheard.lock()),
@@ -223,7 +224,7 @@ mod tests {
         }
     }
 
-    /// A region of the one key `id`, whose only voter is quiescent.
+    /// A region that holds only the key `id`, and whose only voter is quiescent.
     fn quiescent(delegates: &ReadDelegates, id: u8) -> Arc<ReadDelegate> {
         let range = KeyRange::new(vec![id].into(), Some(vec![id + 1].into())).unwrap();
         let region = Region { id: RegionId(id.into()), range, epoch: Epoch::FIRST, peers: vec![] };
@@ -257,7 +258,7 @@ mod tests {
         assert_eq!(check(&[vec![2].into()]), [(2, None)]);
         assert_eq!(check(&[]), [(2, Some(5))]);
 
-        // A leader without a lease may get one at any time.
+        // A leader without a lease is checked in every poll, because it may get one at any time.
         replicas[0].withdraw_lease();
         delegates.remove(RegionId(3));
         assert_eq!(check(&[]), [(0, None), (3, None)]);

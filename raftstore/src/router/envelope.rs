@@ -1,9 +1,10 @@
-//! Envelopes: the messages between peers or stores, each an address and one of a few kinds of
+//! Envelopes: the messages between peers or stores. Each has an address and one of a few kinds of
 //! content.
 //!
-//! On the wire it is a `RaftMessage`, or has a compact form. [`Envelope::from_wire`] and
-//! [`Envelope::from_compact`] refuse what no correct store can have sent, as far as that shows
-//! without the region. Entries and snapshots are checked in [`crate::router::validation`].
+//! On the wire, an envelope is a `RaftMessage` or has a compact form. [`Envelope::from_wire`] and
+//! [`Envelope::from_compact`] refuse messages that no correct store could have sent, as far as that
+//! can be decided without the region. Entries and snapshots are validated in
+//! [`crate::router::validation`].
 
 mod compact;
 
@@ -21,15 +22,15 @@ use crate::read::confirm::ConfirmMessage;
 use crate::router::validation_error::ValidationError;
 use crate::split::size_scan::RegionChecksum;
 
-/// One message from a peer of a region to another, or from a store.
+/// One message between two peers of a region, or between two stores.
 #[derive(Clone, Debug)]
 pub struct Envelope {
     pub address: Address,
     pub content: Content,
 }
 
-/// Which peers a message is between, and the sender's epoch. By the epoch a receiver recognises a
-/// message from a time when the region had other members or another range.
+/// The sender and receiver of a message, and the sender's epoch. The epoch lets the receiver
+/// recognise a message from a time when the region had other members or another range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Address {
     pub region: RegionId,
@@ -38,47 +39,49 @@ pub struct Address {
     pub epoch: Epoch,
 }
 
-/// What a message is.
+/// The content of a message.
 #[derive(Clone, Debug)]
 pub enum Content {
-    /// For the receiver's Raft group.
+    /// A message for the receiver's Raft group.
     Consensus(Box<Consensus>),
-    /// The receiver has been removed from the region: it is to destroy itself.
+    /// The receiver has been removed from the region, and should destroy itself.
     Gone,
-    /// Is the sender still a member? It gets a response, [`Content::Gone`], only if it is not.
+    /// Asks whether the sender is still a member. It gets a response, [`Content::Gone`], only if it
+    /// is not.
     Question,
     /// The sender has applied the entry that prepared the region's merge.
     MergePrepared(LogIndex),
-    /// From one store to another, and about no region: see [`Address::of_stores`].
+    /// A liveness message between stores, which concerns no region: see [`Address::of_stores`].
     Liveness(LivenessMessage),
-    /// From one store to another, to confirm leaders for their reads.
+    /// A message between stores that confirms leaders for their reads.
     Confirm(Box<ConfirmMessage>),
-    /// What the sender holds of the region, as of an entry that asked for it.
+    /// The checksum of the sender's replica, as of the entry that requested it.
     Checksum(RegionChecksum),
 }
 
-/// What is in a [`Content::Checksum`]: see `consistency/checker.rs`. The replicas of two releases must
-/// not take each other for corrupt because they read other things.
+/// The version of what a [`Content::Checksum`] covers: see `consistency/checker.rs`. It keeps
+/// replicas of two releases from taking each other for corrupt because they checksum different
+/// things.
 pub(crate) const CHECKSUM_FORMAT: u32 = 1;
 
-/// A message of the consensus core, and what the store adds to it.
+/// A message of the Raft core, with the fields that the store adds to it.
 #[derive(Clone, Debug)]
 pub struct Consensus {
     pub message: Message,
-    /// From a leader: how far it has applied. A follower shows readers nothing that its leader,
-    /// which reads from its own data under a lease, may not show yet.
+    /// The sender's applied index, if it is the leader. A follower must show readers nothing that
+    /// the leader's own lease reads might not show yet.
     pub applied: LogIndex,
-    /// The receiver may not exist yet, and is to be created empty if the region has no peer there.
-    /// With the sender's range the receiving store sees whether one of its other regions still
-    /// covers it.
+    /// Set if the receiver may not exist yet, and should be created empty if the region has no peer
+    /// on its store. It holds the sender's range, so that the receiving store can check whether
+    /// another of its regions still overlaps it.
     pub creates: Option<KeyRange>,
-    /// In a follower's reply: its election timeout, if that is shorter than the longest lease. The
-    /// leader's lease must not outlast it.
+    /// In a follower's reply, the follower's election timeout, if that is shorter than the longest
+    /// lease. The leader's lease must not outlast it.
     pub short_timeout: Option<Duration>,
 }
 
 impl Address {
-    /// Of what concerns no region.
+    /// The address of a message between two stores that concerns no region.
     #[must_use]
     pub fn of_stores(from: StoreId, to: StoreId) -> Address {
         let nobody = |store| Peer::voter(PeerId(0), store);
@@ -96,13 +99,13 @@ impl Address {
         Ok(Address::of_stores(store(from, "sender")?, store(to, "receiver")?))
     }
 
-    /// The way back, from what the receiver of a message knows.
+    /// The address for a reply, with the replier's epoch.
     #[must_use]
     pub fn reversed(&self, epoch: Epoch) -> Address {
         Address { from: self.to, to: self.from, epoch, ..*self }
     }
 
-    /// Checks that it is between two peers.
+    /// Checks that the sender and the receiver differ.
     fn check(&self) -> Result<(), ValidationError> {
         if self.from.id == self.to.id {
             return Err(ValidationError::Contradiction("its sender and its receiver"));
@@ -167,7 +170,7 @@ impl Envelope {
     }
 
     /// # Errors
-    /// What is absent in it, cannot be, or contradicts itself.
+    /// If a field is missing, has an impossible value, or contradicts another.
     pub fn from_wire(message: RaftMessage) -> Result<Envelope, ValidationError> {
         if let Some(raft_message::Content::Beat(heartbeat)) = message.content {
             return Envelope::of_liveness(message.from, message.to, heartbeat);
@@ -232,7 +235,7 @@ impl Envelope {
 }
 
 impl Consensus {
-    /// The size of the entries that it brings.
+    /// The size of the entries that it carries.
     pub(crate) fn appended_bytes(&self) -> usize {
         match &self.message.body {
             MessageBody::Append { entries, .. } => entries.bytes(),
@@ -252,7 +255,8 @@ impl Consensus {
         Ok(Consensus { short_timeout: short_timeout.filter(|it| !it.is_zero()), ..checked })
     }
 
-    /// Joins the parts of either form, if they are possible and agree with the address.
+    /// Builds the message from the fields of either wire form, and checks that they are possible
+    /// and agree with the address.
     fn checked(
         address: &Address,
         message: Message,
@@ -311,7 +315,7 @@ fn region_id(id: u64) -> Result<RegionId, ValidationError> {
     }
 }
 
-/// The consensus message in a message, still encoded; empty where it is of another kind.
+/// The encoded Raft message inside a wire message. Empty if the content is of another kind.
 pub fn encoded(message: &RaftMessage) -> Bytes {
     match &message.content {
         Some(raft_message::Content::Consensus(consensus)) => consensus.message.clone(),

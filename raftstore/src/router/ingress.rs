@@ -1,8 +1,9 @@
-//! The entry for other stores' messages: from a peer stream, from gRPC, or from this process.
+//! The entry point for other stores' messages: from a peer stream, from gRPC, or from this process.
 //!
-//! Each message is validated on the caller's thread and queued for the worker of its region. A
-//! worker is woken once, after all messages that came together. A message is dropped if no correct
-//! store can have sent it, or if its worker is too busy: Raft sends again what matters.
+//! Each message is validated on the caller's thread, and queued for the worker of its region. A
+//! worker is woken once for all messages that arrived together. A message is dropped if no correct
+//! store could have sent it, or if its worker is too busy. That is safe, because Raft resends what
+//! matters.
 
 use std::io;
 
@@ -21,24 +22,24 @@ use crate::router::validation::{
 };
 
 impl StoreHandle {
-    /// Takes a message of the store that it names as its sender.
+    /// Delivers a message, trusting the sender that it names.
     pub fn raft_message(&self, message: RaftMessage) {
         // A message without a sender is refused below.
         let from = message.from.map_or(0, |from| from.store_id);
         self.raft_messages_from(StoreId(from), vec![message]);
     }
 
-    /// Takes messages that came together, from a store that is known to have sent them.
+    /// Delivers messages that arrived together from a known store.
     pub fn raft_messages_from(&self, from: StoreId, messages: Vec<RaftMessage>) {
         self.deliver_all(messages.into_iter().filter_map(|message| self.check(from, message)));
     }
 
-    /// Takes a frame of a store's peer stream.
+    /// Delivers a frame from a store's peer stream.
     pub fn raft_frame(&self, from: StoreId, frame: Frame) {
         self.deliver_all(frame.filter_map(|record| self.check_record(from, record)));
     }
 
-    /// Takes messages of a store in this process, which need no validation.
+    /// Delivers messages from a store in this process, which need no validation.
     pub fn local_raft_messages(&self, messages: Vec<Envelope>) {
         self.deliver_all(messages.into_iter().map(|Envelope { address, content }| {
             let (content, bytes) = match content {
@@ -49,7 +50,7 @@ impl StoreHandle {
                 Content::Liveness(heartbeat) => (Checked::Liveness(heartbeat), 0),
                 Content::Confirm(message) => (Checked::Confirm(message), 0),
                 Content::Consensus(consensus) => {
-                    // Another process would refuse it.
+                    // Catch a message that a store in another process would refuse.
                     debug_assert_eq!(ValidatedMessage::span(&consensus).err(), None, "{address:?}");
                     let bytes = consensus.appended_bytes();
                     (Checked::Raft(consensus, KeySpan::default()), bytes)
@@ -59,8 +60,8 @@ impl StoreHandle {
         }));
     }
 
-    /// A store's peer stream has ended. Its sender reports a broken connection, but cannot know of
-    /// corruption.
+    /// Logs the end of a store's peer stream. The sender reports a broken connection itself, but
+    /// cannot know about corruption.
     pub(crate) fn on_stream_error(&self, from: StoreId, error: &io::Error) {
         if error.kind() == io::ErrorKind::InvalidData {
             log_refusal(self.store, from, &ValidationError::Encoding(error.to_string()));
@@ -69,7 +70,7 @@ impl StoreHandle {
         }
     }
 
-    /// The message and its size, unless it is refused.
+    /// Validates a message. Returns it with its size, or `None` if it is refused.
     fn check(&self, from: StoreId, message: RaftMessage) -> Option<(ValidatedMessage, usize)> {
         let said = StoreId(message.from.map_or(0, |from| from.store_id));
         let (sender, bytes) = (Claimed::of(&message), message.encoded_len());
@@ -103,7 +104,7 @@ impl StoreHandle {
     }
 
     fn deliver_all(&self, messages: impl Iterator<Item = (ValidatedMessage, usize)>) {
-        // Workers beyond 64 would share bits, which costs them a turn without input.
+        // Workers beyond 64 share bits, which only costs them a needless turn.
         let bit_of = |worker: usize| 1_u64 << (worker % 64);
         let mut to_wake = 0;
         for (message, bytes) in messages {
@@ -133,8 +134,8 @@ impl StoreHandle {
         }
     }
 
-    /// Heartbeats and votes are bounded by the inbox alone: entries that find no capacity must not
-    /// cost leases.
+    /// Takes memory quota for a message. Small ones, such as heartbeats and votes, are bounded by
+    /// the inbox alone, so that a quota filled with entries cannot cost leases.
     fn acquire_message_permit(&self, bytes: usize) -> Option<Permit> {
         if bytes <= SMALL_MESSAGE_BYTES {
             Some(Permit::default())

@@ -1,8 +1,8 @@
 //! Reads on the caller's thread: a read under the leader's lease, and the
 //! [confirmation](crate::read::confirm) that makes it linearizable.
 //!
-//! The two steps are separate, so that the caller can work on the data while a round is in flight, or do
-//! without a round where a write or an earlier round proves the same.
+//! The two steps are separate, so that the caller can work on the data while a round is in flight,
+//! or skip the round if a write or an earlier round proves the same thing.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -31,7 +31,8 @@ impl Leaseholder {
     }
 }
 
-/// A confirmation that has begun. Nothing that was read under the lease may be shown before it succeeds.
+/// A confirmation in progress. Nothing that was read under the lease may be returned before it
+/// succeeds.
 #[must_use = "a read is linearizable only after its confirmation"]
 #[derive(Debug, Default)]
 pub struct Confirmation(Option<(Leaseholder, Option<oneshot::Receiver<()>>)>);
@@ -40,7 +41,7 @@ impl Confirmation {
     /// Waits for the round, and falls back to ReadIndex if that does not confirm the leader.
     ///
     /// # Errors
-    /// When the replica does not lead in that term any more, or reaches no majority.
+    /// If the replica no longer leads in that term, or cannot reach a majority.
     pub async fn wait(self, store: &StoreHandle) -> Result<(), RequestError> {
         let Some((holder, round)) = self.0 else { return Ok(()) };
         if let Some(round) = round
@@ -52,7 +53,8 @@ impl Confirmation {
         let region = holder.delegate.descriptor();
         let context = RequestContext { epoch: region.epoch, ..RequestContext::default() };
         let read = Request::new(store, region.id, Read { context, may_use_lease: false });
-        // Rare and large, so it is boxed to keep the future of every read small.
+        // This path is rare and its future is large, so box it to keep the future of every read
+        // small.
         let view = Box::pin(read).await?;
         if view.term() != Some(holder.term) {
             return Err(RequestError::StaleCommand(region.id));
@@ -89,8 +91,9 @@ impl StoreHandle {
         Some(Leaseholder { term: delegate.lease_term(now)?, delegate })
     }
 
-    /// The region's data under its lease, to be [confirmed](Self::confirm). `None` without a lease: then
-    /// [`snapshot`](Self::snapshot) has the data, or tells why there is none.
+    /// A view of the region under its lease, which must then be [confirmed](Self::confirm). `None`
+    /// without a lease. In that case [`snapshot`](Self::snapshot) returns the data, or the reason
+    /// why it cannot.
     pub fn lease_snapshot(
         &self,
         region: RegionId,
@@ -104,8 +107,8 @@ impl StoreHandle {
         Some((view, holder))
     }
 
-    /// The value of one key under the region's lease, to be [confirmed](Self::confirm). `None` without a
-    /// lease, or if the key is not in the region.
+    /// The value of one key under the region's lease, which must then be
+    /// [confirmed](Self::confirm). `None` without a lease, or if the key is not in the region.
     pub fn lease_get(
         &self,
         region: RegionId,
@@ -119,9 +122,9 @@ impl StoreHandle {
         Some((value, Leaseholder { delegate, term }))
     }
 
-    /// Whether it is known already that the leaseholder still led at `start`.
+    /// Whether the leaseholder is already known to have still led at `start`.
     pub(super) fn has_confirmed(&self, holder: &Leaseholder, start: ReadStart) -> bool {
-        // Evidence of a later term would say nothing of the leaders in between.
+        // Evidence from a later term would say nothing about the leaders in between.
         self.confirmer.is_confirmed(&holder.delegate, start)
             && holder.delegate.last_lease_term() == holder.term
     }
@@ -133,14 +136,16 @@ impl StoreHandle {
             count_read(start.mode);
             return Confirmation(None);
         }
-        // With leases, ReadIndex is the better way: its heartbeat also renews the lease.
+        // In lease mode, use ReadIndex instead of a round, because its heartbeat also renews the
+        // lease.
         let round = (start.mode == ReadMode::Quorum)
             .then(|| self.confirmer.confirm(&holder.delegate, holder.term, start));
         Confirmation(Some((holder, round)))
     }
 
-    /// Has one round confirm these leaders and all quiescent ones. Returns a moment after the call began, for
-    /// [`leads_since`](Self::leads_since) and [`LeaderWatch`](crate::LeaderWatch).
+    /// Confirms these leaders and all quiescent ones in one round. Returns a point in time after
+    /// the call began, for [`leads_since`](Self::leads_since) and
+    /// [`LeaderWatch`](crate::LeaderWatch).
     pub async fn confirm_leaders(&self, leaders: Vec<Arc<ReadDelegate>>) -> ReadStart {
         let start = self.read_start();
         let unconfirmed = leaders.into_iter().filter(|it| !self.confirmer.is_confirmed(it, start));

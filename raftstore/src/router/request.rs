@@ -25,7 +25,8 @@ use crate::router::validation::check_request;
 
 /// Counts a read that needed no ReadIndex.
 pub(super) fn count_read(mode: ReadMode) {
-    // Kept, because a lookup in the registry of the metrics costs more than the rest of a short read.
+    // Cache the counters, because a lookup in the metrics registry costs more than the rest of a
+    // short read.
     static BY_LEASE: LazyLock<Counter> =
         LazyLock::new(|| metrics::counter!("esker_reads_total", "path" => "lease"));
     static BY_QUORUM: LazyLock<Counter> =
@@ -36,27 +37,28 @@ pub(super) fn count_read(mode: ReadMode) {
     }
 }
 
-/// Something that a region can be asked.
+/// A kind of request to a region.
 pub trait Call: Unpin {
     type Response;
-    /// Whether the region may be another afterwards: then the outcome is unknown where no response
-    /// comes.
+    /// Whether the request may change the region. If so, a missing response means that its outcome
+    /// is unknown.
     const CHANGES: bool;
-    /// Whether the request is held and sent again while its refusal is one that is over soon.
+    /// Whether the request is held and sent again after a transient refusal.
     const IS_RETRIED: bool;
 
-    /// What can be served on the caller's thread, without the region's worker.
+    /// Serves the request on the caller's thread if that is possible, without the region's worker.
     fn serve_locally(&self, _store: &StoreHandle, _region: RegionId) -> Option<Self::Response> {
         None
     }
 
-    /// Takes what came back with a refusal. Returns whether the request is still here to be sent again.
+    /// Takes back the write that a refusal returned. Returns whether the request can still be sent
+    /// again.
     fn on_refusal(&mut self, _: &StoreHandle, _: &RequestError, _: Option<UnsentWrite>) -> bool {
         true
     }
 
-    /// The message to the region's worker, if it is one that may be sent, and if there is capacity
-    /// for it in the store.
+    /// Builds the input for the region's worker. Fails if the request is invalid, or the store has
+    /// no capacity for it.
     fn input(
         &mut self,
         store: &StoreHandle,
@@ -65,8 +67,8 @@ pub trait Call: Unpin {
     ) -> Result<Input, RequestError>;
 }
 
-/// A request that is not sent yet. It is sent when it is awaited, and again for as long as it is
-/// held. [`Request::start`] sends it once, for callers without an executor.
+/// A request that has not been sent yet. Awaiting it sends it, and retries it after transient
+/// refusals. [`Request::start`] sends it once, for callers without an executor.
 #[must_use = "a request is sent when it is awaited or started"]
 pub struct Request<'a, C: Call> {
     store: &'a StoreHandle,
@@ -74,19 +76,20 @@ pub struct Request<'a, C: Call> {
     call: C,
     retry: Retry,
     at: At<C::Response>,
-    /// Nothing while the request is with the region's worker, or a caller that stalls would keep it.
+    /// `None` while the request is with the region's worker. Otherwise a stalled caller would keep
+    /// the guard alive.
     guard: Option<Guard>,
 }
 
-/// Where a request is that is awaited.
+/// The state of a request that is being awaited.
 enum At<T> {
-    /// Here, and new.
+    /// The request has not been polled yet.
     New,
-    /// Here, to be sent.
+    /// The request is ready to be sent.
     Due,
-    /// With the region's worker.
+    /// The request is with the region's worker.
     Sent(oneshot::Receiver<Response<T>>),
-    /// Refused, and held.
+    /// The request was refused, and is waiting for its retry.
     Held(Pin<Box<Sleep>>),
 }
 
@@ -95,8 +98,8 @@ impl<'a, C: Call> Request<'a, C> {
         Request { store, region, call, retry: Retry::default(), at: At::New, guard: None }
     }
 
-    /// Keeps `guard` alive while the request can still take effect on this store: until the region
-    /// has responded, also if the caller is cancelled before.
+    /// Keeps `guard` alive for as long as the request can still take effect on this store, which is
+    /// until the region has responded, even if the caller is cancelled first.
     pub fn with_guard(self, guard: impl Send + Sync + 'static) -> Self {
         let guard: Guard = Arc::new(guard);
         Request { guard: Some(guard), ..self }
@@ -106,7 +109,7 @@ impl<'a, C: Call> Request<'a, C> {
     /// it stops.
     ///
     /// # Errors
-    /// When the request cannot be sent. It has had no effect then.
+    /// If the request cannot be sent. It has then had no effect.
     pub fn start(mut self) -> Result<ResponseReceiver<C::Response>, RequestError> {
         let (reply, receiver) = oneshot::channel();
         match self.call.serve_locally(self.store, self.region) {
@@ -127,17 +130,18 @@ impl<'a, C: Call> Request<'a, C> {
         Ok(())
     }
 
-    /// How long to wait before a request that was refused so is sent again; nothing when its client
-    /// is to be told.
+    /// The delay before retrying a refused request, or `None` if the client should get the error.
     fn hold(&mut self, refused: &RequestError, retained: Option<UnsentWrite>) -> Option<Duration> {
         if !C::IS_RETRIED || !self.call.on_refusal(self.store, refused, retained) {
             return None;
         }
-        // A store that is about to stop may not hear of the next leader any more.
+        // Do not wait for a leader on a store that is about to stop, because it may never hear of
+        // one.
         if self.store.disk.is_stopping() && refused.transient() == Some(Transient::Leaderless) {
             return None;
         }
-        // What is held has had no effect, as every error but an unknown outcome promises.
+        // A retry is safe, because every error except an unknown outcome promises that the request
+        // had no effect.
         self.retry.next_wait(&self.store.held, refused)
     }
 
@@ -204,9 +208,9 @@ impl<C: Call> Future for Request<'_, C> {
 /// See [`StoreHandle::write`].
 pub struct Write {
     context: RequestContext,
-    /// What the write takes in an entry, or why no store takes it.
+    /// The write's size in an entry, or the reason why it is invalid.
     bytes: Result<usize, Box<RequestError>>,
-    /// Nothing while it is with the region's worker, and when it will not be sent again.
+    /// `None` while the write is with the region's worker, and once it will not be retried.
     unsent: Option<UnsentWrite>,
 }
 
@@ -216,7 +220,7 @@ impl Write {
         context: RequestContext,
         mutations: Vec<Mutation>,
     ) -> Write {
-        /// What a tag adds to its entry.
+        /// The bytes that a tag adds to its entry.
         const TAG_BYTES: usize = 40;
         let tag = context.tag.map_or(0, |_| TAG_BYTES);
         let bytes = check_mutations(region, &mutations).map(|bytes| bytes + tag).map_err(Box::new);
@@ -237,7 +241,7 @@ impl Call for Write {
         error: &RequestError,
         retained: Option<UnsentWrite>,
     ) -> bool {
-        // It is still here if the store's quota refused it.
+        // If the store's quota refused the write, it was never sent, and is still in `unsent`.
         self.unsent = retained.or_else(|| store.held.retain(self.unsent.take()?, error));
         self.unsent.is_some()
     }
@@ -346,7 +350,8 @@ impl Call for Check {
     }
 }
 
-/// What other stores would refuse to take into their logs must not get into this one's.
+/// Validates an admin request, so that this store's log gets no entry that other stores would
+/// refuse.
 fn check_admin(region: RegionId, admin: &Admin) -> Result<(), RequestError> {
     check_request(admin).map_err(|fault| match admin {
         Admin::Split { .. } => RequestError::Split { region, reason: fault.to_string() },
@@ -359,12 +364,13 @@ fn check_mutations(region: RegionId, mutations: &[Mutation]) -> Result<usize, Re
         mutations.len() == 1 || !mutations.iter().any(Mutation::is_swap),
         "a compare-and-swap must be alone in its write"
     );
-    // What an entry needs for each mutation besides its keys and values: without
-    // it a great many small ones would make an entry too large to be sent.
+    // The overhead of each mutation in an entry. Without counting it, very many small mutations
+    // would make an entry too large to be sent.
     const MUTATION_BYTES: usize = 32;
     let mut bytes = mutations.len() * MUTATION_BYTES;
     for mutation in mutations {
-        // A range may end where the last region begins, above all keys.
+        // A range bound has a higher limit, because it may be the start of the last region, which
+        // lies above all keys.
         let (limit, longest) = match mutation.keys() {
             Keys::One(key) if key.is_empty() => return Err(RequestError::EmptyKey),
             Keys::One(key) => (MAX_STORED_KEY_BYTES, key.len()),

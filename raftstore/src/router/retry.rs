@@ -2,10 +2,11 @@
 //! gets the error.
 //!
 //! A write's mutations move to the region's worker, and come back with a transient refusal, so no
-//! copy is kept for a retry. While a write is with the worker, its bytes are in the store's quota for
-//! writes. While it is refused, they are in a pool of their own, or else the write is not kept.
-//! That is decided when the response is given, and not when the caller checks it: a client that
-//! has stopped reading its responses must neither keep memory nor use up a quota.
+//! copy is kept for a retry. While a write is with the worker, its bytes count against the store's
+//! write quota. While it waits for a retry, they count against a separate pool, and if that is full
+//! the write is dropped. This is decided when the response is sent, not when the caller reads it,
+//! because a client that has stopped reading its responses must neither hold memory nor use up a
+//! quota.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +23,8 @@ use crate::config::{
 use crate::error::{RequestError, Transient};
 use crate::message::WriteRequest;
 
-/// The pools of requests that wait until the store is less busy, and for those that wait until a
-/// region has a leader.
+/// The two pools of held requests: those that wait for the store to be less busy, and those that
+/// wait for a region to have a leader.
 #[derive(Debug)]
 pub struct RetryPools {
     busy: RetryPool,
@@ -33,12 +34,12 @@ pub struct RetryPools {
 #[derive(Debug)]
 struct RetryPool {
     slots: Arc<Semaphore>,
-    /// For the writes among them.
+    /// The memory quota for the held writes.
     bytes: Arc<Quota>,
 }
 
 impl RetryPools {
-    /// Pools that hold so many bytes of writes together.
+    /// Creates pools that together hold up to `bytes` of writes.
     pub fn new(bytes: usize) -> Self {
         let pool = |requests| RetryPool {
             slots: Arc::new(Semaphore::new(requests)),
@@ -54,7 +55,7 @@ impl RetryPools {
         }
     }
 
-    /// What is kept of a write that was refused so; nothing when it will not be sent again.
+    /// Charges a refused write to the pool for `error`. Returns `None` if it will not be retried.
     pub fn retain(&self, mut write: UnsentWrite, error: &RequestError) -> Option<UnsentWrite> {
         let transient = error.transient()?;
         if write.waits.as_ref().is_none_or(|(waits_for, _)| *waits_for != transient) {
@@ -63,7 +64,7 @@ impl RetryPools {
         Some(write)
     }
 
-    /// Refuses a write that is in no entry. Only a write that is refused here can be sent again.
+    /// Refuses a write that is in no entry. Only a write that is refused this way can be retried.
     pub fn refuse(&self, request: WriteRequest, error: RequestError) {
         let WriteRequest { mutations, bytes, reply, .. } = request;
         let write = reply.is_retried().then(|| UnsentWrite::new(mutations, bytes));
@@ -77,47 +78,47 @@ impl RetryPools {
 pub struct UnsentWrite {
     mutations: Vec<Mutation>,
     bytes: usize,
-    /// Once it is refused: why, and its part of the bytes of that pool.
+    /// Set once the write is refused: the reason, and its permit in that reason's pool.
     waits: Option<(Transient, Permit)>,
 }
 
 impl UnsentWrite {
-    /// A write of so many bytes.
+    /// Wraps mutations whose size is `bytes`.
     pub fn new(mutations: Vec<Mutation>, bytes: usize) -> UnsentWrite {
         UnsentWrite { mutations, bytes, waits: None }
     }
 
-    /// The mutations, to be sent. From now on they are in the store's quota.
+    /// Releases the mutations for sending. From now on they count against the store's write quota.
     pub fn into_mutations(self) -> Vec<Mutation> {
         self.mutations
     }
 }
 
-/// How one request is held.
+/// The retry state of one request.
 #[derive(Default)]
 pub(super) struct Retry {
-    /// Boxed to keep requests small: few are held.
+    /// Boxed to keep requests small, because few are held.
     slot: Option<Box<RetrySlot>>,
 }
 
 /// A slot in one of the two pools.
 struct RetrySlot {
-    /// The first refusal, in whichever pool.
+    /// The time of the first refusal, in either pool.
     since: Instant,
     transient: Transient,
-    /// Between the next two attempts.
+    /// The backoff between attempts.
     wait: Backoff,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Retry {
-    /// How long to wait before the next attempt; nothing when there should be none.
+    /// The delay before the next attempt, or `None` if there should be none.
     pub fn next_wait(&mut self, pools: &RetryPools, error: &RequestError) -> Option<Duration> {
         let transient = error.transient()?;
         if self.slot.as_ref().is_none_or(|slot| slot.transient != transient) {
             let permit = Arc::clone(&pools.of(transient).slots).try_acquire_owned().ok()?;
             let (since, wait) = match &self.slot {
-                // In the other pool by now, and for no longer in all.
+                // The request changes pools, and keeps its overall deadline.
                 Some(slot) => (slot.since, slot.wait.clone()),
                 None => {
                     metrics::counter!("esker_requests_held_total").increment(1);
@@ -145,7 +146,7 @@ mod tests {
     const VALUE: usize = 8 << 20;
     const POOL_BYTES: usize = 64 << 20;
 
-    /// The writes that are kept of so many that are refused at the same time.
+    /// Refuses `writes` writes at the same time, and returns those that are retained.
     fn refuse(pools: &RetryPools, writes: usize, error: &RequestError) -> Vec<UnsentWrite> {
         (0..writes)
             .filter_map(|_| pools.retain(UnsentWrite::new(Vec::new(), VALUE), error))
@@ -161,7 +162,7 @@ mod tests {
         assert_eq!(held.len(), POOL_BYTES / VALUE);
         let others = refuse(&pools, 100, &leaderless);
         assert_eq!(others.len(), POOL_BYTES / VALUE, "they have a pool of their own");
-        // One is tried again, and refused again, before it was sent.
+        // One is retried, and refused again before it is sent.
         let again = pools.retain(held.remove(0), &busy).expect("it keeps its place");
         assert_eq!(refuse(&pools, 100, &busy).len(), 0);
         // It is sent, and frees quota for another.

@@ -1,13 +1,13 @@
-//! Validation of what other stores send, before any part of this store uses it.
+//! Validation of other stores' messages, before any component of this store uses them.
 //!
-//! In: bytes from the network, on the thread that received them. Out: an [`ValidatedMessage`], whose ids,
-//! keys, sizes and entries are all possible, or a [`ValidationError`]. A message that a correct store of this
-//! release could not have sent is dropped here. Raft treats it like any message that was lost. If
-//! such a message got further, it could become a log that no start can read any more.
+//! The input is bytes from the network, on the thread that received them. The output is a
+//! [`ValidatedMessage`], whose ids, keys, sizes and entries are all possible, or a
+//! [`ValidationError`]. A message that a correct store of this release could not have sent is
+//! dropped here, and Raft treats it like any lost message. If it got further, it could produce a
+//! log that no later start can read.
 //!
-//! Some checks need the region as it is here: which peers are its members, what lies in its range,
-//! how far terms and indexes may be ahead. Those are in `worker/inbox.rs` and in the consensus
-//! core.
+//! Some checks need the local region: its members, its range, and how far terms and indexes may be
+//! ahead. Those are in `worker/inbox.rs` and in the Raft core.
 
 mod entries;
 mod snapshot;
@@ -31,31 +31,31 @@ use crate::quiesce::liveness::LivenessMessage;
 use crate::read::confirm::ConfirmMessage;
 use crate::split::size_scan::RegionChecksum;
 
-/// A message of another store that was checked: everything in it is possible.
+/// A message from another store that has passed validation.
 #[derive(Clone, Debug)]
 pub struct ValidatedMessage {
     pub address: Address,
     pub content: Checked,
 }
 
-/// What a checked message is.
+/// The content of a validated message.
 #[derive(Clone, Debug)]
 pub enum Checked {
-    /// The receiver is no member any more.
+    /// The receiver is no longer a member.
     Gone,
-    /// Is the sender still a member?
+    /// Asks whether the sender is still a member.
     Question,
     /// The sender has applied the entry that prepared the region's merge.
     MergePrepared(LogIndex),
-    /// For the peer's Raft group, with the range of keys that its entries name.
+    /// A message for the peer's Raft group, with the span of the keys in its entries.
     Raft(Box<Consensus>, KeySpan),
-    /// A snapshot's first part: the region as it is in the snapshot.
+    /// The first part of a snapshot, with the region as it is in the snapshot.
     Snapshot(Box<Consensus>, Region),
-    /// From the store, and for this one.
+    /// A liveness message between stores.
     Liveness(LivenessMessage),
-    /// A message of a confirmation round, also between stores.
+    /// A message of a confirmation round between stores.
     Confirm(Box<ConfirmMessage>),
-    /// What the sender holds of the region.
+    /// The checksum of the sender's replica.
     Checksum(RegionChecksum),
 }
 
@@ -64,10 +64,10 @@ impl ValidatedMessage {
         self.address.region
     }
 
-    /// Checks a message that came for `store`.
+    /// Validates a message that arrived for `store`.
     ///
     /// # Errors
-    /// Why no correct store can have sent it.
+    /// If no correct store could have sent it.
     pub fn check(
         store: StoreId,
         message: RaftMessage,
@@ -75,7 +75,7 @@ impl ValidatedMessage {
         ValidatedMessage::of(open(store, message)?)
     }
 
-    /// Checks the content of an envelope that is addressed to this store.
+    /// Validates the content of an envelope that is addressed to this store.
     pub(crate) fn of(envelope: Envelope) -> Result<ValidatedMessage, ValidationError> {
         let Envelope { address, content } = envelope;
         let content = match content {
@@ -93,20 +93,20 @@ impl ValidatedMessage {
         Ok(ValidatedMessage { address, content })
     }
 
-    /// What the entries of a message for a peer's group name.
+    /// Validates a Raft message's entries, and returns the span of their keys.
     ///
     /// # Errors
-    /// Why no correct store can have sent the message.
+    /// If no correct store could have sent the message.
     pub(crate) fn span(consensus: &Consensus) -> Result<KeySpan, ValidationError> {
         match &consensus.message.body {
-            // What may wait for a region that is yet to come must be small.
+            // A message that may be kept for a region that does not exist yet must be small.
             MessageBody::Append { entries, .. }
                 if consensus.creates.is_some() && !entries.is_empty() =>
             {
                 Err(ValidationError::Contradiction("its parts"))
             }
             MessageBody::Append { entries, .. } => KeySpan::of(entries),
-            // A snapshot comes with its files, by another way, or not at all.
+            // A snapshot must arrive with its files, through the snapshot stream.
             MessageBody::InstallSnapshot { .. } => {
                 Err(ValidationError::Missing("data for its snapshot"))
             }
@@ -114,7 +114,7 @@ impl ValidatedMessage {
         }
     }
 
-    /// Checks the first part of a snapshot that came for `store`.
+    /// Validates the first part of a snapshot that arrived for `store`.
     ///
     /// # Errors
     /// See [`ValidatedMessage::check`].
@@ -141,7 +141,7 @@ impl ValidatedMessage {
         let to = address.to;
         let me = region.peer(to.id).filter(|peer| peer.store == to.store);
         let me = me.ok_or(ValidationError::Missing("peer of this store in its region"))?;
-        // One for a witness brings no data, and would leave another replica empty.
+        // A snapshot for a witness has no data, and would leave any other replica empty.
         if me.witness != is_for_witness {
             return Err(ValidationError::Contradiction("its receiver's kind and what it brings"));
         }
@@ -155,7 +155,7 @@ impl ValidatedMessage {
 /// The range of the region that a snapshot's first part announces.
 ///
 /// # Errors
-/// When the message announces none.
+/// If the message announces no range.
 pub fn announced_range(message: &RaftMessage) -> Result<KeyRange, ValidationError> {
     match Envelope::from_wire(message.clone())?.content {
         Content::Consensus(consensus) => consensus.creates.ok_or(ValidationError::Missing("range")),
@@ -183,7 +183,7 @@ fn check_key(key: &[u8]) -> Result<(), ValidationError> {
     Ok(())
 }
 
-/// A bound of a range, which may lie above all keys.
+/// Validates a range bound. It may be longer than a key, so that it can lie above all keys.
 fn check_bound(bound: &[u8]) -> Result<(), ValidationError> {
     if bound.len() > MAX_BOUND_BYTES {
         return Err(ValidationError::TooLarge { size: bound.len(), limit: MAX_BOUND_BYTES });
@@ -191,7 +191,7 @@ fn check_bound(bound: &[u8]) -> Result<(), ValidationError> {
     Ok(())
 }
 
-/// Who a refused message says that it is from: for the log only, and not checked.
+/// The sender that a refused message claims. It is not verified, and is used only for logging.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Claimed {
     region: u64,
@@ -200,7 +200,7 @@ pub(crate) struct Claimed {
 }
 
 impl Claimed {
-    /// As an unchecked message names it.
+    /// The sender that an unvalidated message names.
     pub fn of(message: &RaftMessage) -> Claimed {
         let (peer, store) = message.from.map_or((0, 0), |from| (from.id, from.store_id));
         Claimed { region: message.region_id, store, peer }
@@ -220,7 +220,7 @@ impl From<&Address> for Claimed {
     }
 }
 
-/// Logs that a message was refused: once, and then at most once in a while, however many come.
+/// Logs a refused message. The logging is rate-limited, however many are refused.
 pub(crate) fn log_refusal(store: StoreId, from: impl Into<Claimed>, fault: &ValidationError) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     metrics::counter!("esker_raft_messages_refused_total").increment(1);

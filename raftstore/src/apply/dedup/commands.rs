@@ -1,21 +1,21 @@
-//! The commands of a deduplication table: a set from which the oldest leave first.
+//! The commands of a deduplication table: a set that evicts its oldest members first.
 //!
-//! A store holds all its writes of the last half minute, so each is only a slot of eight bytes in its
-//! client's sorted list. Esker's client numbers its writes in ascending order, so most are appended. Any
-//! other order is as exact, but moves the slots behind.
+//! A store holds all its writes of the last half minute, so each takes only an eight-byte slot in
+//! its client's sorted list. Esker's client numbers its writes in ascending order, so most are
+//! appended. Any other order is just as correct, but shifts the later slots.
 
 use esker_raft::prefetch::Prefetch;
 
 use super::spare_capacity;
 use crate::store::id_hash::IdMap;
 
-/// Names a write: its client, and which of that client's writes it is.
+/// Identifies a write by its client and its sequence number.
 pub(super) type CommandId = (u64, u64);
 
 /// A client, and the upper half of its sequence numbers.
 type ListKey = (u64, u64);
 
-/// A write that was overtaken on its way is mostly among so many of its client's last.
+/// A write that was overtaken in transit usually belongs among this many of its client's latest.
 const RECENT_SLOTS: usize = 64;
 
 #[derive(Clone, Copy, Debug)]
@@ -32,18 +32,20 @@ esker_raft::impl_prefetch!(Slot);
 pub(super) struct Commands {
     /// Each is sorted by sequence, and none is empty.
     lists: IdMap<ListKey, Vec<Slot>>,
-    /// The position of the oldest command. Slots before it are removed, and wait for the next sweep.
+    /// The position of the oldest live command. Slots with lower positions have been removed, and
+    /// await the next sweep.
     first: u32,
     /// The position of the next command.
     end: u32,
-    /// The capacity of all lists.
+    /// The total capacity of all lists.
     slots: usize,
 }
 
 impl Prefetch for Commands {
     #[inline(always)]
     fn prefetch(&self, depth: usize) {
-        // A map does not tell where a key will go. In a small map, its first list may be the one.
+        // A map cannot tell where a key's list is without a lookup. In a small map, the first list
+        // is a good guess.
         const MAX_LISTS: usize = 8;
         if depth <= 1 && self.lists.capacity() <= MAX_LISTS {
             let list = self.lists.values().next();
@@ -60,7 +62,7 @@ fn locate((client, sequence): CommandId) -> (ListKey, u32) {
     ((client, sequence >> u32::BITS), sequence as u32)
 }
 
-/// As [`slice::binary_search`], from the end.
+/// Like [`slice::binary_search`], but tries the end of the list first.
 fn search(list: &[Slot], sequence: u32) -> Result<usize, usize> {
     if list.last().is_none_or(|last| last.sequence < sequence) {
         return Err(list.len());
@@ -76,7 +78,7 @@ impl Commands {
         (self.end - self.first) as usize
     }
 
-    /// About the memory that it has allocated.
+    /// The approximate size of its allocations.
     pub fn bytes(&self) -> usize {
         self.slots * size_of::<Slot>() + self.lists.capacity() * size_of::<(ListKey, Vec<Slot>)>()
     }
@@ -87,7 +89,7 @@ impl Commands {
         search(list, sequence).is_ok_and(|at| list[at].position >= self.first)
     }
 
-    /// Adds a command that it does not contain.
+    /// Adds a command, which must not be in the set.
     pub fn push(&mut self, command: CommandId) {
         let (key, sequence) = locate(command);
         let (list, slot) =
@@ -113,7 +115,7 @@ impl Commands {
         }
     }
 
-    /// Frees the slots of removed commands, and counts the positions from zero again.
+    /// Frees the slots of removed commands, and renumbers the positions from zero.
     fn sweep(&mut self) {
         let removed = std::mem::take(&mut self.first);
         self.end -= removed;
@@ -152,7 +154,7 @@ mod tests {
         let mut random = ChaCha8Rng::seed_from_u64(33);
         let (mut commands, mut expected) = (Commands::default(), Vec::new());
         for _ in 0..50_000 {
-            // In any order, and around the end of all numbers.
+            // Sequence numbers come in any order, and include the largest ones.
             let command =
                 (random.random_range(0..2), random.random_range(0..400_u64).wrapping_sub(70));
             assert_eq!(commands.contains(command), expected.contains(&command));

@@ -1,7 +1,7 @@
-//! The entries of a deduplication table: a queue in the order of the log.
+//! The entries of a deduplication table: a queue in log order.
 //!
-//! With many regions most entries have a single write. So an entry is kept as its difference from the
-//! one before, in four bytes.
+//! With many regions, most entries have a single write. So each entry is delta-encoded against the
+//! previous one, in four bytes.
 
 use std::collections::VecDeque;
 
@@ -14,11 +14,11 @@ use super::spare_capacity;
 pub(super) struct Entry {
     pub index: LogIndex,
     pub at_s: u64,
-    /// How many of the table's commands are its. At least one.
+    /// How many of the table's commands belong to this entry. At least one.
     pub commands: usize,
 }
 
-/// From one entry to the next.
+/// The difference between an entry and the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Step {
     indexes: u16,
@@ -29,7 +29,7 @@ struct Step {
 esker_raft::impl_prefetch!(Step);
 
 impl Step {
-    /// To an entry that is kept whole, because no other step reaches it.
+    /// Marks an entry that is stored in full, because its difference does not fit in a step.
     const FAR: Step = Step { indexes: 0, seconds: 0, commands: 0 };
 
     fn between(from: Entry, to: Entry) -> Option<Step> {
@@ -55,18 +55,18 @@ impl Step {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Entries {
-    /// The first and the last.
+    /// The first and the last entry.
     ends: Option<(Entry, Entry)>,
-    /// One to each entry but the first.
+    /// The step to each entry but the first.
     steps: VecDeque<Step>,
-    /// Where each [`Step::FAR`] leads.
+    /// The entry for each [`Step::FAR`].
     far: VecDeque<Entry>,
 }
 
 esker_raft::impl_prefetch!(Entries: steps);
 
 impl Entries {
-    /// The memory that it has allocated.
+    /// The size of its allocations.
     pub fn bytes(&self) -> usize {
         self.steps.capacity() * size_of::<Step>() + self.far.capacity() * size_of::<Entry>()
     }
@@ -96,7 +96,7 @@ impl Entries {
         self.steps.push_back(step);
     }
 
-    /// Removes the first entry if it is so.
+    /// Removes and returns the first entry if `is_due` holds for it.
     pub fn pop_front_if(&mut self, is_due: impl FnOnce(&Entry) -> bool) -> Option<Entry> {
         let (first, last) = self.ends.filter(|(first, _)| is_due(first))?;
         let step = self.steps.pop_front();

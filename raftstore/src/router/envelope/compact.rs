@@ -64,7 +64,7 @@ impl Outgoing for Envelope {
 }
 
 impl Envelope {
-    /// Reads the compact form, which came on a stream between these stores.
+    /// Decodes the compact form, which arrived on a stream between these stores.
     ///
     /// # Errors
     /// See [`Envelope::from_wire`].
