@@ -1,4 +1,4 @@
-//! Compiles the schemas in `proto/` to Rust, in Rust, so that no `protoc` is needed on the machine.
+//! Compiles the schemas in `proto/` with a pure-Rust compiler, so that the machine needs no `protoc`.
 
 use std::error::Error;
 
@@ -23,8 +23,8 @@ const SCHEMAS: &[&str] = &[
     "proto/upgradepb.proto",
 ];
 
-/// Fields of responses that are large and rarely there, such as the errors of keys with the locks in
-/// them. Every response of every procedure would be as large.
+/// Response fields that are large and rarely set, such as key errors with their locks. They are boxed,
+/// because otherwise every reply of every procedure would take their size.
 const RARE: [&str; 22] = [
     "exec_details",
     "exec_details_v2",

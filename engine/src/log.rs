@@ -462,7 +462,7 @@ impl LogEngine {
         iter.seek_to_first();
         while let Some((key, value)) = iter.item() {
             let Some(number) = last_number(key).filter(|_| key.len() == NUMBER_KEY_BYTES) else {
-                let reason = format!("{} is no key of its kind", key.escape_ascii());
+                let reason = format!("{} is not a valid key of its kind", key.escape_ascii());
                 return Err(self.shared.at.corruption(reading, reason));
             };
             visit(number, value);

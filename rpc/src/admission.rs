@@ -1,6 +1,6 @@
 //! Admission control: the memory quotas of [`requests`] and [`responses`].
 //!
-//! [`elements`] bounds what a request becomes when it is decoded, and [`decoded`] what all of them become.
+//! [`elements`] bounds the memory of one decoded request, and [`decoded`] that of all of them together.
 //!
 //! The sizes of messages flow in, and permits flow out. No number of clients can make a store hold more
 //! than its quotas in large requests or unread responses, and every wait for a permit ends.

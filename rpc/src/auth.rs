@@ -5,8 +5,8 @@
 //! every call against the table of methods and routes, and gives its handler an [`Access`], which checks
 //! keys and stores. Administrative changes and refusals flow out to the [`AuditLog`].
 //!
-//! What the table does not name is refused. A connection without TLS has no identity and all rights,
-//! and so has a call within the process.
+//! A call that the table does not list is refused. A connection without TLS has no identity and all
+//! rights, and so does a call within the process.
 
 mod access;
 mod audit;

@@ -1,4 +1,4 @@
-//! Region boundaries as clients see them. `docs/reference/protocol.md` explains the whole.
+//! Region boundaries as clients see them. `docs/reference/protocol.md` has the details.
 //!
 //! A stored boundary is any byte string. Clients of transactions and of keyspaces decode every boundary that
 //! they get as a memcomparable key. They get regions from [`rounded`] alone, which rounds each boundary up to the
@@ -59,16 +59,18 @@ fn marked(peer: Peer) -> Peer {
     Peer { role, ..peer }
 }
 
-/// Which boundaries the sender of a request knows for its region.
+/// The boundaries that the sender of a request has cached for its region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// The stored ones.
+    /// The stored boundaries.
     Stored,
-    /// Those of [`rounded`].
+    /// The boundaries of [`rounded`].
     Rounded,
-    /// Either: the request names another epoch, in which its peer may really have had the marked role.
+    /// Either kind. The request names another epoch, in which its peer may really have had the marked
+    /// role.
     Unknown,
-    /// Either: the request names a learner or a witness, which has no mark. Such a peer serves no leader's requests.
+    /// Either kind. The request names a learner or a witness, which has no mark. Such a peer never
+    /// serves requests that need a leader.
     Unmarked,
 }
 
@@ -112,7 +114,8 @@ impl Route {
     }
 }
 
-/// Leaves only boundaries that decode in a store's reply to a client that decodes them.
+/// Rewrites a store's reply for a client that decodes boundaries, so that it has only boundaries that
+/// decode.
 pub fn round_reply(reply: &mut Reply, quirk: ScanQuirk) {
     if let Reply::SplitRegion(response) = reply {
         let stored = std::mem::take(&mut response.regions);
@@ -171,7 +174,7 @@ impl LookupHistory {
     }
 }
 
-/// The reply that refuses any request with a region error.
+/// Builds the reply that refuses a request of any procedure with a region error.
 pub fn refusal(request: &Request, error: errorpb::Error) -> Reply {
     request.region_error()(error)
 }

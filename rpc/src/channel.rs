@@ -29,8 +29,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a server may take for its part of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A connection on which nothing is heard for this long is sent a ping. Short, because everything
-/// that is sent on a dead connection is lost until its death is noticed.
+/// A connection on which nothing is heard for this long is sent a ping. The interval is short, because
+/// everything sent on a dead connection is lost until the failure is noticed.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long the response to the ping may take before the connection counts as broken.
@@ -48,7 +48,7 @@ const MAX_FRAME_BYTES: u32 = 128 << 10;
 /// noticed within seconds, and calls that wait for a response on that connection fail.
 ///
 /// # Errors
-/// When the text is no address.
+/// When the text is not an address.
 pub fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
     let endpoint = Endpoint::from_shared(format!("http://{}", address.parse::<Address>()?))
         .expect("a canonical address is a valid URI authority");
@@ -113,7 +113,7 @@ impl std::fmt::Debug for Dialer {
     }
 }
 
-/// The way in which a program reaches servers: by TCP, unless it is given another. Cheap to clone.
+/// Opens a program's connections to servers: by TCP, unless it is configured otherwise. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Dialer {
     way: Way,
@@ -150,10 +150,10 @@ impl Dialer {
         if matches!(self.way, Way::Tls(_)) { "https" } else { "http" }
     }
 
-    /// As [`endpoint`], which with TLS may also have `https://` before it.
+    /// Like [`endpoint`]. With TLS, the address may also begin with `https://`.
     ///
     /// # Errors
-    /// When the text is no address.
+    /// When the text is not an address.
     #[doc(hidden)]
     pub fn endpoint(&self, address: &str) -> Result<Endpoint, AddressError> {
         let with_pings = |endpoint: Endpoint| {
@@ -167,12 +167,13 @@ impl Dialer {
         if !matches!(self.way, Way::Tls(_)) {
             return endpoint(address).map(with_pings);
         }
-        // The two steps have timeouts of their own, whose errors say more.
+        // Connecting and the handshake have their own timeouts, whose errors are more specific.
         let both = CONNECT_TIMEOUT + HANDSHAKE_TIMEOUT;
         endpoint(bare(address)).map(|endpoint| with_pings(endpoint).connect_timeout(both))
     }
 
-    /// Connects to `target`, which is or stands for `address`. Also returns the address reached.
+    /// Connects to `target`, which is `address` or one of its resolved addresses. Also returns the
+    /// address reached.
     pub(crate) async fn open(
         &self,
         address: &str,
@@ -238,7 +239,7 @@ impl Dialer {
     /// within a runtime.
     ///
     /// # Errors
-    /// When the address is none.
+    /// When the text is not an address.
     pub fn connect_lazy(&self, address: &str) -> Result<Channel, AddressError> {
         let endpoint = self.endpoint(address)?;
         Ok(match &self.way {
@@ -248,7 +249,7 @@ impl Dialer {
     }
 }
 
-/// What tonic opens a connection with.
+/// The connector with which tonic opens a connection.
 fn connector(
     dialer: Dialer,
 ) -> impl Service<Uri, Response = TokioIo<Box<dyn Stream>>, Error = std::io::Error, Future: Send>

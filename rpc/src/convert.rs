@@ -1,5 +1,5 @@
 //! Conversion between the messages of the wire and the types of `esker-model`. It is the one place
-//! where a missing or senseless field becomes a typed error.
+//! where a missing or invalid field becomes a typed error.
 //!
 //! `TryFrom` converts from the wire, with [`Malformed`] as the error. `From` converts to the wire,
 //! and cannot fail. An open end of a range is an empty key on the wire, and nowhere else.
@@ -18,7 +18,7 @@ use thiserror::Error;
 
 use crate::proto::{bulkpb, eraftpb, metapb, pdpb};
 
-/// What a message lacks, or what it contradicts itself in.
+/// Why a message is invalid: a field is missing, impossible, or contradicts another.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Malformed {
     #[error("the message has no {0}")]
@@ -35,8 +35,8 @@ pub enum Malformed {
 
 /// A range of keys from the two keys of the wire, where an empty end means no end.
 ///
-/// The range has copies of the keys. It may live on for ever as that of a region, and a key of the
-/// wire is a slice of the buffer that its message came in.
+/// The range copies the keys. It may live indefinitely as a region's range, and a key from the wire
+/// would keep its message's whole buffer alive.
 ///
 /// # Errors
 /// When the range holds no key, or a bound is longer than any that exists.
@@ -116,7 +116,7 @@ fn peer_id(what: &'static str, id: u64) -> Result<PeerId, Malformed> {
     }
 }
 
-/// The id of a region of which the message has nothing else.
+/// Validates a region id that a message gives without the region's other fields.
 fn region_id(what: &'static str, id: u64) -> Result<RegionId, Malformed> {
     match id {
         1..=MAX_ID => Ok(RegionId(id)),
@@ -166,7 +166,7 @@ impl From<PeerLocation> for metapb::Peer {
 impl TryFrom<metapb::Region> for Region {
     type Error = Malformed;
 
-    /// No peers in the message mean that its sender does not know them.
+    /// An empty list of peers means that the sender does not know them.
     fn try_from(message: metapb::Region) -> Result<Region, Malformed> {
         let wrong = |what| Malformed::Region { region: message.id, what };
         if !(1..=MAX_ID).contains(&message.id) {
@@ -228,7 +228,7 @@ pub fn region(region: Option<metapb::Region>) -> Result<Region, Malformed> {
 /// The peer of a message in which it is optional. A peer with the id 0 counts as absent.
 ///
 /// # Errors
-/// When it is there and malformed.
+/// When it is present and malformed.
 pub fn optional_peer(peer: Option<metapb::Peer>) -> Result<Option<Peer>, Malformed> {
     peer.filter(|peer| peer.id != 0).map(Peer::try_from).transpose()
 }
@@ -472,7 +472,7 @@ impl TryFrom<pdpb::SplitId> for NewRegion {
 
 impl bulkpb::Bypass {
     /// The record of an unsafe recovery, which may undo writes of any key and any age. All recoveries
-    /// share one record, whose end placement moves on.
+    /// share one record, whose end time placement advances.
     pub fn of_recovery() -> Self {
         bulkpb::Bypass { began_ts: 1, ..Default::default() }
     }

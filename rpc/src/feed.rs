@@ -1,5 +1,5 @@
-//! What both ends of the change feed agree on: the timing of a session, and how the keys of a watch
-//! map to regions. `proto/feedpb.proto` has the messages.
+//! The rules that both ends of the change feed share: the timing of a session, and how the keys of a
+//! watch map to regions. `proto/feedpb.proto` has the messages.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use tonic::Status;
 use crate::admission::responses::ResponsePermit;
 use crate::proto::feedpb::{FeedRequest, FeedResponse};
 
-/// How long a poll waits for something to return.
+/// How long a poll waits for changes.
 pub const POLL_WAIT: Duration = Duration::from_secs(1);
 
-/// A store drops a session that has made no request for so long.
+/// A store drops a session that has made no request for this long.
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The future of a step's response, with the permit that the response holds until its client has it.
@@ -42,13 +42,13 @@ impl Keys {
         }
     }
 
-    /// The same for a range.
+    /// The form of a client's range that is compared with the bounds of regions.
     pub fn stored_range(self, range: &KeyRange) -> KeyRange {
         KeyRange::new(self.stored(range.start()), range.end().map(|end| self.stored(end)))
             .expect("stored keys sort as their clients' keys do")
     }
 
-    /// The first key of a client that is not stored below `bound`; `None` if all are.
+    /// The smallest client key whose stored form is at least `bound`; `None` if there is none.
     pub fn first_from(self, bound: &[u8]) -> Option<Bytes> {
         (bound < &KEYS_TOP[..]).then(|| match self {
             Keys::Raw => Bytes::copy_from_slice(bound),
@@ -56,7 +56,7 @@ impl Keys {
         })
     }
 
-    /// The first key of a client that lies after the region; `None` if none does.
+    /// The smallest client key that lies after the region; `None` if there is none.
     pub fn end_of(self, region: &Region) -> Option<Bytes> {
         self.first_from(region.range.end()?)
     }

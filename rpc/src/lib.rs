@@ -1,4 +1,4 @@
-//! The wire: types, services and sockets, never decisions.
+//! The wire layer: message types, services and sockets, with the authorization and admission of calls.
 //!
 //! | module | what flows in | what flows out |
 //! |---|---|---|
@@ -15,7 +15,7 @@
 //! | [`limits`] | | the largest message, and the flow-control windows |
 //! | [`page`] | the pairs of a scan or a batch get | whether they fill a page that is bounded in bytes |
 //! | [`server`] | a listener and services | one port that speaks gRPC and HTTP; `Tikv` and `BatchCommands` over a store |
-//! | [`transport`] | Raft messages and snapshots, from any thread | the same on another store, in order or not at all |
+//! | [`transport`] | Raft messages and snapshots, from any thread | their delivery to another store, in order or not at all |
 //! | [`address`] | `HOST:PORT` as it was typed | its canonical spelling, or what is wrong with it |
 //! | [`channel`] | an address | a connection with the settings that all of them share |
 //! | [`tls`] | certificates, keys and revocation lists | connections whose other side is verified |

@@ -64,8 +64,9 @@ impl MemberClient {
     }
 }
 
-/// Asks the member that leads, at `address`, to have the member of this name lead, or without a name any other.
-/// Returns why it does not, or nothing if that has begun. Must be called within a runtime.
+/// Asks the leading member, at `address`, to transfer leadership to the member `name`, or to any other
+/// if `name` is empty. Returns the reason for a refusal, or an empty string if the transfer has begun.
+/// Must be called within a runtime.
 ///
 /// # Errors
 /// One line about why there is no response.
@@ -79,7 +80,7 @@ pub async fn transfer_leader(
     refusal(address, within, leader.hand_over(HandOverRequest { name })).await
 }
 
-/// Asks the member that leads, at `address`, to remove the member of this name permanently.
+/// Asks the leading member, at `address`, to remove the member of this name permanently.
 ///
 /// # Errors
 /// One line about why there is no response.

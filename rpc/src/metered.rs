@@ -1,8 +1,7 @@
 //! The metrics of a store's requests: their rate, errors and latency, by procedure.
 //!
-//! [`Metered`] stands in front of a [`StoreService`], so it sees unary, batched and embedded requests
-//! alike, and the region errors that travel inside replies. It also runs each request in its node's
-//! [`Scope`].
+//! [`Metered`] wraps a [`StoreService`], so it sees unary, batched and embedded requests alike, and the
+//! region errors that travel inside replies. It also runs each request in its node's [`Scope`].
 
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
@@ -58,7 +57,8 @@ macro_rules! accessors {
 
 with_procedures!(accessors);
 
-/// A lock or a conflict in a reply is a transaction's result, and no failure of the store.
+/// Classifies a failed request. A lock or a conflict in a reply is a transaction's result, and not a
+/// failure of the store.
 fn failure(outcome: &Result<StoreResponse, Status>) -> Option<Failure> {
     let reply = match outcome {
         Ok(response) => &response.reply,
@@ -165,7 +165,7 @@ impl Future for Timed {
 pub struct RequestTotals {
     pub reads: Distribution,
     pub writes: Distribution,
-    /// Reads and writes that failed, without the redirects that clients follow at once.
+    /// Reads and writes that failed, not counting the redirects that clients follow at once.
     pub errors: u64,
 }
 

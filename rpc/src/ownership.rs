@@ -1,7 +1,7 @@
 //! The ownership table: which keys belong to a keyspace, to etcd's API, or to a restore. All others are plain.
 //!
-//! Placement's table flows in, and the owners of keys and ranges flow out. Ranges are of stored keys, as those of
-//! regions are. `docs/design/ownership.md` explains the whole.
+//! Placement's table flows in, and the owners of keys and ranges flow out. Ranges are of stored keys,
+//! as those of regions are. `docs/design/ownership.md` has the details.
 
 use std::fmt;
 
@@ -58,7 +58,8 @@ pub fn id_of_stored(keys: Keys, stored: &[u8]) -> Option<u32> {
     })
 }
 
-/// A short key may lie just below the first key of the id that it spells.
+/// Finds the id in whose range a key lies. A short key may sort just below the first key of the id that
+/// its bytes spell, and then belongs to the id before.
 #[inline]
 fn id_by_first_keys(keys: Keys, key: &[u8], is_below: impl Fn(u32) -> bool) -> Option<u32> {
     if key.first() != Some(&mode(keys)) {
@@ -99,7 +100,8 @@ impl Owner<'_> {
         }
     }
 
-    /// Whether plain keys of this kind may lie among the owner's. They are those that are not in memcomparable form.
+    /// Whether plain keys of this kind may lie among the owner's. Such keys are recognized by not being
+    /// in memcomparable form.
     pub fn shares_range(self, keys: Keys) -> bool {
         keys == Keys::Raw && matches!(self, Owner::Keyspace(keyspace) if keyspace.shares_raw_range)
     }
@@ -126,7 +128,7 @@ pub struct Fence {
     pub ended: Option<Timestamp>,
 }
 
-/// Who owns which keys, at one version of placement's table.
+/// The owners of all keys, at one version of placement's table.
 #[derive(Clone, Debug, Default)]
 pub struct Ownership {
     table: wire::Table,
@@ -186,7 +188,8 @@ impl Ownership {
 
     /// The owners whose ranges overlap a range, in the order of their keys.
     pub fn owners_in(&self, keys: Keys, range: &KeyRange) -> impl Iterator<Item = Owner<'_>> {
-        // The id in whose range a bound lies, where all ids lie above or below it, too.
+        // The id in whose range a bound lies, or a value below or above all ids if it lies outside
+        // them.
         let position = |bound: &Bytes| match id_of_stored(keys, bound) {
             Some(id) => i64::from(id),
             None if bound.first().is_some_and(|first| *first > mode(keys)) => i64::MAX,

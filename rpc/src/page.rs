@@ -1,8 +1,8 @@
 //! Pages that are bounded in bytes: the rule that a store and Esker's client share.
 //!
 //! A scan or a batch get may name `max_bytes`. The store ends the page once its keys and values have
-//! reached that size, and not before. So the client learns from a page's size whether more may
-//! follow, and it is also right about a store that ignores the field.
+//! reached that size, and not before. So the client learns from a page's size whether more may follow,
+//! even from a store that ignores the field.
 
 use crate::proto::kvrpcpb::KvPair;
 

@@ -18,7 +18,7 @@ use self::messages::*;
 use crate::proto::tikvpb::tikv_client::TikvClient;
 use crate::proto::{errorpb, tikvpb};
 
-/// The messages that the table names, whichever package they are of.
+/// The messages that the table names, from all packages.
 pub(crate) mod messages {
     pub(crate) use crate::proto::bulkpb::*;
     pub(crate) use crate::proto::kvrpcpb::*;
@@ -30,7 +30,7 @@ pub type Batched = tikvpb::batch_commands_request::request::Cmd;
 /// The response to a command of a `BatchCommands` stream.
 pub type BatchedReply = tikvpb::batch_commands_response::response::Cmd;
 
-/// A region error that all clients take as final and show to their callers: an entry that is too large,
+/// A region error that all clients treat as final and show to their callers. It is `RaftEntryTooLarge`,
 /// without a size.
 pub(crate) fn final_error(why: &str) -> errorpb::Error {
     errorpb::Error {
@@ -133,7 +133,7 @@ macro_rules! types {
             $($alone($aq),)*
         }
 
-        /// A store's reply. It has the name of its request.
+        /// A store's reply. Each variant is named like that of its request.
         #[derive(Clone, Debug, PartialEq)]
         #[allow(missing_docs, reason = "each is named after its procedure")]
         pub enum Reply {
@@ -206,8 +206,8 @@ macro_rules! types {
         }
 
         impl Reply {
-            /// Takes the pairs out of a reply that may have very many. What is left has no field:
-            /// the wire's form of the reply is that of its pairs, one after another.
+            /// Takes the pairs out of a reply that may have very many. The remainder has no field set,
+            /// so the reply's encoding is just that of its pairs, one after another.
             pub(crate) fn take_pairs(&mut self) -> Vec<KvPair> {
                 match self {
                     Reply::RawScan(RawScanResponse { region_error: None, kvs: pairs })

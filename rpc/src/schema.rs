@@ -1,7 +1,8 @@
 //! The schemas at run time: the messages of each method, and the fields of each message.
 //!
-//! They serve code that reads messages without their Rust types: the bound before decoding, and the
-//! audit log. The bound looks up every field of a request, so the descriptors are reduced to plain tables.
+//! They serve code that reads messages without their Rust types: the bound on a request's elements, and
+//! the audit log. The bound looks up every field of a request, so the descriptors are reduced to plain
+//! tables.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -42,7 +43,7 @@ pub(crate) struct Method {
 }
 
 struct Schemas {
-    /// By [`MessageType`].
+    /// Indexed by [`MessageType`].
     fields: Vec<Vec<Field>>,
     /// By path.
     methods: HashMap<String, Method>,

@@ -68,7 +68,8 @@ pub use recipient::{OTHER_CLUSTER_ADVICE, set_recipient};
 pub use socket::{LISTEN_BACKLOG, listen};
 pub use tikv::{TikvService, is_tikv_client};
 
-/// What a call's connection has looked up so far; `None` for a call that came by no socket.
+/// The region lookups that a call's connection has made so far; `None` for a call that came by no
+/// socket.
 pub fn lookup_history(call: &tonic::Extensions) -> Option<Arc<crate::boundaries::LookupHistory>> {
     call.get::<Arc<connections::Connection>>().map(|connection| Arc::clone(&connection.lookups))
 }
@@ -86,9 +87,10 @@ pub fn scheme(call: &tonic::Extensions) -> &'static str {
 /// Calls that may be open at once on one connection.
 pub const MAX_CONCURRENT_STREAMS: u32 = 4096;
 
-/// Calls of one connection that their client may cancel before the server has read them. One more closes
-/// the connection, which bounds their memory. Every call whose deadline passes while the process is paused
-/// is one, and the client goes on to send others, so this is well above [`MAX_CONCURRENT_STREAMS`].
+/// The most calls of one connection that their client may cancel before the server has read them. One
+/// more closes the connection, which bounds their memory. Every call whose deadline passes while this
+/// process is paused counts, and the client keeps sending more, so the limit is well above
+/// [`MAX_CONCURRENT_STREAMS`].
 pub const MAX_PENDING_RESET_STREAMS: usize = 8 * MAX_CONCURRENT_STREAMS as usize;
 
 /// The call whose messages have many requests.
@@ -124,11 +126,11 @@ pub struct PortOptions {
     pub limits: ConnectionLimits,
     /// Without it, the port speaks no TLS.
     pub tls: Option<(Tls, TlsMode)>,
-    /// Checks what the holders of certificates do.
+    /// Authorizes the calls of certificate holders.
     pub guard: Arc<Guard>,
-    /// For the decoded requests of all services but the store's, which has the one in its [`RequestQuota`].
+    /// The decode quota of all services except the store's, which uses the one in its [`RequestQuota`].
     pub decoded: DecodeQuota,
-    /// Takes its methods before the routes do.
+    /// Serves its methods ahead of the router.
     pub inline: Option<Arc<dyn InlineService>>,
 }
 

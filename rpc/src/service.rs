@@ -1,5 +1,5 @@
-//! The store service: the one entrance to a store's requests, between the sockets and what a
-//! request means.
+//! The store service: the single entry point for a store's requests, between the sockets and the layer
+//! that executes them.
 //!
 //! Requests flow in as wire types, from a unary call, from a `BatchCommands` stream, or from a
 //! client in the same process. Replies flow out as wire types. An implementation promises that a
@@ -18,14 +18,15 @@ use crate::feed::FeedFuture;
 pub use crate::procedures::{Procedure, Reply, Request};
 use crate::proto::feedpb::FeedRequest;
 
-/// A get or a transaction's command of more keys has a task of its own, so that it does not hold up its stream.
+/// A get or a transactional command with more keys than this runs in its own task, so that it does not
+/// block its stream.
 pub const MAX_INLINE_KEYS: usize = 8;
 
 /// The future of a store's response. A `Status` is for three cases:
 ///
 /// - a procedure that the store does not serve at all (`UNIMPLEMENTED`);
 /// - a store that stops (`UNAVAILABLE`), which also ends the stream that a batched command came by;
-/// - a refusal where the response has no field for a text that no client takes for data
+/// - a refusal for which the response has no error field that every client recognizes
 ///   (`INVALID_ARGUMENT` and the like).
 ///
 /// Everything else about a region or a key is inside the reply.
@@ -62,11 +63,11 @@ pub struct Caller {
 /// them with the reasons.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ScanQuirk {
-    /// Goes on where the region ends, until there are no more regions or the range ends.
+    /// Continues at the end of each region, until there are no more regions or the range ends.
     #[default]
     Walks,
-    /// `tikv-client` 0.4. Without an end of the range, it stops where the first region ends. With
-    /// an end, it takes a region without an end for "go on at the beginning".
+    /// `tikv-client` 0.4. Without an end of the range, it stops where the first region ends. With an
+    /// end, it mistakes a region without an end for one that wraps around to the first key.
     StopsOrWraps,
     /// The client in the Python package `tikv-client` 0.0.4. It takes a region error for an empty
     /// region.
@@ -93,7 +94,7 @@ pub trait StoreService: Send + Sync + 'static {
         false
     }
 
-    /// Serves a request. The reply has the name of the request.
+    /// Serves a request. The reply's variant is named like the request's.
     fn handle(&self, request: Request, caller: Caller) -> ResponseFuture;
 
     /// Serves one step of a session of the change feed.

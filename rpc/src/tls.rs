@@ -68,8 +68,8 @@ pub const UNTRUSTED_SERVER: &str = "the server is not trusted: ";
 #[error("{0}")]
 pub struct TlsError(String);
 
-/// How far a node with certificates has come on the way from plain connections to TLS. Nodes in
-/// neighbouring modes work together.
+/// A node's stage in the migration from plain connections to TLS. Nodes in neighbouring modes work
+/// together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TlsMode {
@@ -105,7 +105,7 @@ impl FromStr for TlsMode {
     fn from_str(text: &str) -> Result<Self, TlsError> {
         let modes = [TlsMode::Accept, TlsMode::Prefer, TlsMode::Require];
         modes.into_iter().find(|mode| mode.to_string() == text).ok_or_else(|| {
-            TlsError(format!("`{text}` is no TLS mode; write accept, prefer or require"))
+            TlsError(format!("`{text}` is not a TLS mode; write accept, prefer or require"))
         })
     }
 }

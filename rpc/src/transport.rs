@@ -2,9 +2,9 @@
 //!
 //! Outgoing: [`RaftTransport::send`] takes messages from any thread and never blocks. That thread
 //! writes them to a peer stream (see `stream`). While there is no connection, they wait in a bounded
-//! queue. If a store cannot be reached, the messages that wait for it are dropped.
-//! The region logic is notified, so that it stops streaming entries there, and Raft repeats what
-//! matters. Snapshots travel on connections of their own, so that they do not delay heartbeats.
+//! queue. If a store cannot be reached, the messages that wait for it are dropped. The region logic is
+//! notified, so that it stops streaming entries there, and Raft resends what is still needed. Snapshots
+//! travel on connections of their own, so that they do not delay heartbeats.
 //!
 //! Incoming: a peer stream or a call is checked to be meant for this cluster and store, and to come
 //! from a certificate that may speak as its sender. Every frame and message has a checksum. A
@@ -109,8 +109,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// How long the queue to one store may be now: as long as what is free. So one slow store takes half of the
-    /// quota, and any number of them leave some of it to the others.
+    /// The current limit of one store's queue, which is the free part of the shared quota. So one slow
+    /// store takes at most half of the quota, and any number of them leave some of it to the others.
     fn queue_limit(&self) -> usize {
         let free = self.max_queued_bytes.load(Relaxed).saturating_sub(self.queued.used());
         free.min(MAX_QUEUED_BYTES)
@@ -152,7 +152,7 @@ impl RaftTransport {
         self.shared.snapshots.set_rate(bytes_per_second);
     }
 
-    /// Lets no more than so many bytes wait for all stores together. One store never has more than
+    /// Limits the bytes that wait for all stores together. One store's queue never exceeds
     /// [`MAX_QUEUED_BYTES`].
     pub fn set_queue_limit(&self, bytes: usize) {
         self.shared.max_queued_bytes.store(bytes, Relaxed);

@@ -18,7 +18,8 @@ pub const HOLD_PATH: &str = "/esker/";
 /// See [`HOLD_PATH`].
 pub const HOLD_NAME: &str = "cluster-version-hold";
 
-/// Less than the two seconds after which the leader's own caller abandons an attempt.
+/// How long a member may take to respond. It is less than the two seconds after which the leader's own
+/// caller abandons an attempt.
 const SYNC_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// TiKV 7.5 has API v2 and fair locking, and not yet pipelined transactions. The suffix is not build

@@ -1,9 +1,9 @@
 //! The memory quota of decoded requests.
 //!
-//! A request with many small elements takes many times its length once it is decoded. So when a message has
-//! arrived and its [elements](super::elements) are counted, it waits for a second permit, and is decoded only then.
-//! This quota is separate from that of [requests](super::requests), because messages that hold a part of one quota
-//! and wait for more of the same could block each other.
+//! A request with many small elements takes many times its length once it is decoded. So when a message
+//! has arrived and its [elements](super::elements) are counted, it waits for a second permit, and is
+//! decoded only then. This quota is separate from that of [requests](super::requests), because messages
+//! that held part of one quota while they waited for more of it could deadlock.
 
 use std::time::Duration;
 
@@ -13,16 +13,17 @@ use esker_model::limits::MAX_COMMAND_BYTES;
 use crate::proto::errorpb;
 use crate::service::Request;
 
-/// A message whose elements take no more needs no permit.
+/// A message whose decoded elements take at most this much needs no permit.
 pub(super) const SMALL_DECODED_BYTES: usize = 32 << 10;
 
-/// Ordinary batches take no more. They have a pool of their own, so that they never wait behind a huge request.
+/// The most that an ordinary batch takes. Such requests have their own pool, so that they never wait
+/// behind a huge one.
 const SHORT_DECODED_BYTES: usize = 1 << 20;
 
-/// The quota of a port whose owner sets no other.
+/// A port's quota, unless its owner sets another.
 const DEFAULT_DECODE_QUOTA_BYTES: usize = 96 << 20;
 
-/// Each key of a write counts for at least so many bytes towards [`MAX_COMMAND_BYTES`].
+/// Each key of a write counts for at least this many bytes towards [`MAX_COMMAND_BYTES`].
 const MIN_WRITTEN_KEY_BYTES: usize = 32;
 
 /// A node's memory quota for decoded requests. Clones share it.
@@ -33,13 +34,14 @@ pub struct DecodeQuota {
 }
 
 impl DecodeQuota {
-    /// A quota of so many bytes.
+    /// A quota of `bytes`.
     pub fn new(bytes: usize) -> Self {
         let half = (bytes / 2).clamp(SHORT_DECODED_BYTES, u32::MAX as usize);
         DecodeQuota { short: AsyncQuota::new(half), large: AsyncQuota::new(half) }
     }
 
-    /// The pool for so many bytes, and what they take of it. A request that exceeds the pool has it to itself.
+    /// The pool for a request of this size, and the amount that it takes there. A request that exceeds
+    /// the pool takes all of it.
     fn pool_for(&self, bytes: usize) -> (&AsyncQuota, usize) {
         let pool = if bytes <= SHORT_DECODED_BYTES { &self.short } else { &self.large };
         (pool, bytes.min(pool.limit()))

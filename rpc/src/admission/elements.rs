@@ -1,10 +1,11 @@
 //! The bound on the elements of a request, which is checked as its bytes arrive.
 //!
-//! Two bytes on the wire can be an element of a repeated field, which takes dozens or hundreds when it is
-//! decoded. So a message within the limit on its size could still take gigabytes. A counter follows
-//! the message's schema, counts those elements at every depth, and refuses the message at the first one
-//! too many. It allocates nothing for them, skips keys and values unread, and skips small messages whole. It also
-//! estimates the memory of the elements, for the quota of [decoded](super::decoded) requests.
+//! Two bytes on the wire can be an element of a repeated field, which takes dozens or hundreds of bytes
+//! when it is decoded. So a message within the limit on its size could still take gigabytes. A counter
+//! follows the message's schema, counts those elements at every depth, and refuses the message as soon
+//! as there are too many. It allocates nothing for them, skips keys and values unread, and skips small
+//! messages whole. It also estimates the memory of the elements, for the quota of
+//! [decoded](super::decoded) requests.
 
 mod gzip;
 
@@ -27,31 +28,33 @@ use crate::schema::{self, Kind, MessageType};
 
 use gzip::GzipCounter;
 
-/// Elements of one message, where eight bytes of packed numbers count as one. It is also the bound on those numbers.
+/// The most elements in one message, where eight bytes of packed numbers count as one element. It also
+/// bounds the count of packed numbers.
 pub const MAX_ELEMENTS: u64 = 2 << 20;
 
-/// Elements that may be of any size. Further ones must have [`MIN_AVERAGE_ELEMENT_BYTES`].
+/// This many elements may be of any size. Beyond that, they must average [`MIN_AVERAGE_ELEMENT_BYTES`].
 const MAX_TINY_ELEMENTS: u64 = 64 << 10;
 
-/// As much as a key of two bytes takes.
+/// The encoded size of a two-byte key.
 const MIN_AVERAGE_ELEMENT_BYTES: u64 = 4;
 
-/// A compressed message with no more content than this cannot have too many elements.
+/// A compressed message whose content is at most this long cannot have too many elements.
 const MAX_UNCOUNTED_CONTENT_BYTES: u64 = 2 * MAX_TINY_ELEMENTS;
 
-/// What a decoded key or value takes besides its bytes. An inner message counts for as much for each of its fields.
+/// The memory of a decoded key or value besides its bytes. An inner message counts this much for each
+/// of its fields.
 const FIELD_BYTES: usize = size_of::<Bytes>();
 
 /// What a store may add to an element while it serves the request: a copy of its key, and the encoded form.
 const WORKING_BYTES: usize = 3 * FIELD_BYTES;
 
-/// Messages inside each other. Decoding allows no more.
+/// The deepest nesting of messages, which is also the decoder's limit.
 const MAX_DEPTH: usize = 100;
 
-/// What the next bytes are.
+/// The item that the counter expects next.
 #[derive(Clone, Copy, Debug)]
 enum Next {
-    /// The five bytes before a message, of which so many have come.
+    /// The five-byte head of a message, of which this many bytes have arrived.
     Head(u32),
     /// A varint: the number and wire type of a field.
     Key,
@@ -66,24 +69,25 @@ enum Next {
 pub(crate) struct Counter {
     request: MessageType,
     next: Next,
-    /// The part of the head or varint that has come, and the bits in that of a varint.
+    /// The received part of the head or varint, and the number of a varint's bits received so far.
     partial: u64,
     shift: u32,
-    /// Bytes to pass before `next`.
+    /// The bytes to skip before `next`.
     skip: u64,
     /// Bytes since the head of the present message.
     position: u64,
     /// The messages that have begun, outermost first, each with the position of its end.
     open: Vec<(MessageType, u64)>,
     elements: u64,
-    /// Whether the bytes to skip are packed numbers, and how many of those the present message has had.
+    /// Whether the skipped bytes are packed numbers, and how many such numbers the current message has
+    /// had.
     skips_numbers: bool,
     numbers: u64,
-    /// About what the elements of all messages so far take when they are decoded.
+    /// The estimated decoded size of the elements of all messages so far.
     decoded_bytes: usize,
     /// Whether compressed messages are counted, as gzip. Otherwise they are skipped.
     counts_gzip: bool,
-    /// Takes the bytes to skip, if they are such a message.
+    /// Receives the skipped bytes if they are a gzip message.
     gzip: Option<Box<GzipCounter>>,
 }
 
@@ -92,7 +96,7 @@ fn malformed() -> Status {
 }
 
 impl Counter {
-    /// Counts a whole message with its head. Returns about what its elements take when they are decoded.
+    /// Counts a whole message, including its head. Returns the estimated decoded size of its elements.
     pub fn decoded_bytes(request: MessageType, message: &[u8]) -> Result<usize, Status> {
         let mut counter = Counter::new(request);
         counter.feed(message).map(|()| counter.decoded_bytes)
@@ -121,7 +125,7 @@ impl Counter {
         }
     }
 
-    /// Takes in the next bytes of the body.
+    /// Consumes the next bytes of the body.
     pub fn feed(&mut self, mut bytes: &[u8]) -> Result<(), Status> {
         loop {
             let skipped = self.skip.min(bytes.len() as u64);
@@ -174,7 +178,7 @@ impl Counter {
         let head = std::mem::take(&mut self.partial);
         let (is_compressed, length) = (head >> 32 != 0, head & u64::from(u32::MAX));
         (self.position, self.elements, self.numbers) = (0, 0, 0);
-        // The reader refuses a message that is too long, with its size.
+        // An overlong message is skipped too: the gRPC decoder refuses it, and reports its size.
         if is_compressed
             || length <= SMALL_REQUEST_BYTES as u64
             || length > MAX_MESSAGE_BYTES as u64
@@ -263,21 +267,22 @@ impl Counter {
     }
 }
 
-/// Where a call keeps the permit of its decoded request.
+/// The slot in which a call keeps the permit of its decoded request.
 pub(crate) type PermitSlot = Arc<OnceLock<AsyncPermit>>;
 
-/// Puts the body of a gRPC call under the bound, and that of a unary call under the quota too. The caller keeps the
-/// slot until the call has its response. Any other request stays as it is.
+/// Applies the element bound to the body of a gRPC call, and to a unary call also the decode quota. The
+/// caller keeps the slot until the call has its response. Other requests are returned unchanged.
 pub(crate) fn bounded(
     request: Request<Body>,
     quota: &DecodeQuota,
 ) -> (Request<Body>, Option<PermitSlot>) {
-    // Request admission counts the messages to a store, when they have their permits.
+    // Messages to a store are counted by request admission instead, once they have their permits.
     let path = Some(request.uri().path()).filter(|path| !path.starts_with("/tikvpb.Tikv/"));
     let Some(method) = path.and_then(schema::method) else { return (request, None) };
     let mut counter = Counter::new(method.request);
     counter.counts_gzip = request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip");
-    // A stream decodes one message at a time, and nothing tells when that is served.
+    // A stream needs no permit: it decodes one message at a time, and nothing signals when that message
+    // has been served.
     let slot = (!method.is_streaming).then(PermitSlot::default);
     let charge = slot.clone().map(|slot| (quota.clone(), slot));
     (request.map(|body| Body::new(Bounded { body, counter, charge, held: None })), slot)
@@ -288,12 +293,12 @@ struct Bounded {
     counter: Counter,
     /// Taken when a message needs a permit.
     charge: Option<(DecodeQuota, PermitSlot)>,
-    /// Yields the end of that message when it has the permit.
+    /// Yields the last part of that message once its permit is granted.
     held: Option<BoxFuture<'static, Result<Frame<Bytes>, Status>>>,
 }
 
 impl Bounded {
-    /// Later bytes are not passed on: they would complete the message.
+    /// Fails the body. Later bytes are withheld, because they would complete the message.
     fn refuse(&mut self, status: Status) -> axum::Error {
         self.body = Body::empty();
         axum::Error::new(status)

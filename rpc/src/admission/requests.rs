@@ -1,27 +1,26 @@
 //! Request admission: the memory quota of large requests, from before they are read until they are
 //! served.
 //!
-//! gRPC reads a message as a whole before anything else sees it. Two thousand clients that write a
-//! megabyte each would bring two gigabytes into memory, which no quota behind the socket knows of.
-//! So the body of each call is watched as it arrives. Where a message begins that is larger than
-//! [`SMALL_REQUEST_BYTES`], nothing more of the body is read until that message has a permit.
-//! HTTP/2 then applies backpressure to the client. The permit is released when the requests in the
-//! message have their responses.
+//! gRPC reads a whole message before any handler sees it. Two thousand clients that write a megabyte
+//! each would bring two gigabytes into memory, unnoticed by any later quota. So the body of each call
+//! is inspected as it arrives. When a message larger than [`SMALL_REQUEST_BYTES`] begins, reading stops
+//! until that message has a permit. HTTP/2 then applies backpressure to the client. The permit is
+//! released when the message's requests have their responses.
 //!
-//! A unary call waits for at most [`UNARY_ADMISSION_TIMEOUT`], and for half of its deadline. Then its
-//! message is read and discarded, and the client gets the protocol's `ServerIsBusy`. A batch cannot be
-//! refused so, because the ids of its requests are inside of it. It waits for
-//! [`BATCH_ADMISSION_TIMEOUT`], and then its stream ends. A write that came when its client has long
-//! sent it again could undo a later one. What the client had sent behind it has waited, too, and has so
-//! much less time.
+//! A unary call waits for at most [`UNARY_ADMISSION_TIMEOUT`], or half of its deadline if that is
+//! shorter. Then its message is read and discarded, and the client gets the protocol's `ServerIsBusy`.
+//! A batch cannot be refused in this way, because the ids of its requests are inside the unread
+//! message. It waits for [`BATCH_ADMISSION_TIMEOUT`], and then its stream ends. Without that limit, a
+//! write could be served long after its client had resent it, and undo a later write. Messages that the
+//! client sent behind a waiting one have waited too, so that time counts against their limit.
 //!
-//! What a client sends and nobody reads lies in the buffers of its connection, and takes away from what
-//! its other calls may send. So few messages of one connection wait, and not too many of all.
+//! Unread bytes stay in the connection's buffers, and use up the window of its other calls. So the
+//! number of waiting messages is bounded, both for each connection and for the store.
 //!
-//! A request without a response within [`RESPONSE_TIMEOUT`], because its region has lost its
-//! majority, releases its permit, and its client learns that the outcome is unknown. A client that
-//! does not read its responses holds up its stream, and with it the messages there: their permits
-//! last for twice that time, and then the connection is closed.
+//! A request may get no response within [`RESPONSE_TIMEOUT`], because its region has lost its majority.
+//! It then releases its permit, and its client learns that the outcome is unknown. A client that does
+//! not read its responses blocks its stream, and so the messages on it. Their permits last for twice
+//! that time, and then the connection is closed.
 //!
 //! A message that is compressed with gzip is decompressed here, because gRPC would do so outside the
 //! quota. It first gets a permit for its own length, and when it has arrived, for that of its content.
@@ -67,7 +66,7 @@ pub const SMALL_REQUEST_BYTES: usize = 8 << 10;
 /// How long a unary call waits for a permit before it is refused as busy.
 pub const UNARY_ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a batch waits. Clients wait for twice as long for what is in it.
+/// How long a batch waits for a permit. Clients wait twice as long for the requests in it.
 pub const BATCH_ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A larger message is decompressed on a blocking thread, so that it holds up no other calls.
@@ -77,12 +76,12 @@ const MAX_INLINE_GZIP_BYTES: usize = 256 << 10;
 pub(crate) const REQUEST_QUOTA_EXHAUSTED: &str =
     "the store's memory quota for large requests is exhausted";
 
-/// What comes before a message of gRPC: whether it is compressed, and its length in four bytes.
+/// The head of a gRPC message: a compression flag, and the length in four bytes.
 const HEAD_BYTES: usize = 5;
 
 const EMPTY_MESSAGE: &[u8] = &[0; HEAD_BYTES];
 
-/// What became of a message that was read.
+/// The outcome of admission for a message that was read.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Admitted {
     /// It is small.
@@ -100,9 +99,9 @@ impl Admitted {
     }
 }
 
-/// The slot from which a call's reader learns what became of its last message. A large batch is
-/// here, and an empty one replaces it in the stream: the reader's own buffer would keep its memory
-/// for as long as the stream is open.
+/// The slot from which a call's handler takes the admission outcome of its last message. A large batch
+/// is passed through this slot too, and an empty message replaces it in the stream. Otherwise the
+/// decoder's buffer would keep the batch's memory for as long as the stream is open.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AdmissionSlot(Arc<Mutex<(Admitted, Bytes)>>);
 
@@ -113,7 +112,7 @@ impl AdmissionSlot {
     }
 }
 
-/// What is known of a call before its body is read.
+/// The facts about a call that are known before its body is read.
 struct Call {
     quota: RequestQuota,
     connection: Arc<RequestShare>,
@@ -128,22 +127,22 @@ struct Call {
     request: Option<MessageType>,
 }
 
-/// A large or compressed message that comes in.
+/// A large or compressed message that is being received.
 struct Collected {
     /// `None` for a small one.
     permit: Option<RequestPermit>,
-    /// With its head, unless it is compressed.
+    /// The bytes so far. They include the head, unless the message is compressed.
     bytes: BytesMut,
     is_compressed: bool,
 }
 
-/// A message that has arrived, and is not compressed.
+/// A complete, uncompressed message.
 struct Arrived {
-    /// With its head.
+    /// The message, including its head.
     message: Bytes,
     /// `None` for a small one.
     permit: Option<RequestPermit>,
-    /// What it still needs of the quota for decoded requests.
+    /// The bytes that it still needs from the quota for decoded requests.
     decoded_bytes: usize,
 }
 
@@ -159,29 +158,30 @@ impl Arrived {
     }
 }
 
-/// The body of a call, of which no large message is read without a permit.
+/// A call's body, from which no large message is read without a permit.
 pub struct AdmissionBody<B> {
     body: B,
     call: Call,
-    /// Bytes that have come since the call began.
+    /// The bytes received since the call began.
     received: u64,
-    /// Of these, what is not passed on yet.
+    /// The received bytes that have not been passed on yet.
     buffered: Bytes,
     /// Bytes of the present message that are not passed on yet.
     missing: usize,
     /// Bytes of a refused message that are still to come.
     refused: usize,
     waiting: Option<(Instant, Waiting)>,
-    /// When earlier messages have waited, and where the bytes end that the client could send
-    /// meanwhile. Those that still matter, which are few: only large messages wait.
+    /// The waits of earlier messages, each with the stream offset up to which the client could have
+    /// sent meanwhile. Only waits that still matter are kept. They are few, because only large messages
+    /// wait.
     waited: VecDeque<(u64, Range<Instant>)>,
     collected: Option<Collected>,
     /// Decompresses the last message, or waits for its second permit. Yields `None` if that does not come.
     preparing: Option<JoinHandle<Result<Option<Arrived>, Status>>>,
-    /// Runs out when nothing has come for too long, while a message holds a permit.
+    /// Expires if nothing arrives for too long while a message holds a permit.
     silence: Option<Pin<Box<Sleep>>>,
     last_received: Instant,
-    /// A large or compressed one, of a unary call.
+    /// Whether a unary call has already had a large or compressed message.
     has_message: bool,
     ended: bool,
 }
@@ -231,7 +231,7 @@ impl<B> AdmissionBody<B> {
         Some(u32::from_be_bytes(*length) as usize)
     }
 
-    /// Whether a message begins at this offset that is to be decompressed.
+    /// Whether a message that must be decompressed begins at this offset.
     fn is_gzip(&self, at: usize) -> bool {
         self.call.gzip
             && self.next_length(at).is_some_and(|length| length <= MAX_MESSAGE_BYTES)
@@ -247,7 +247,8 @@ impl<B> AdmissionBody<B> {
     ) -> Poll<Option<RequestPermit>> {
         if self.waiting.is_none() {
             let begins_at = self.received - (self.buffered.len() + collected) as u64;
-            // On a quiet stream the window lasts long. Whatever was queued then has timed out.
+            // On a quiet stream, a window of bytes lasts long. Requests that were queued so long ago
+            // have timed out, so forget those waits.
             self.waited
                 .retain(|(sent, wait)| *sent > begins_at && wait.end.elapsed() < RESPONSE_TIMEOUT);
             let waited = self.waited.iter().map(|(_, wait)| wait.end - wait.start).sum();
@@ -270,8 +271,8 @@ impl<B> AdmissionBody<B> {
         Poll::Ready(permit.ok().flatten())
     }
 
-    /// Lets the large or compressed message in that begins what came, if it has the permit that it
-    /// needs. Returns what is to be passed on in place of its head.
+    /// Admits the large or compressed message at the start of the buffer, if it has the permit that it
+    /// needs. Returns the bytes to pass on in place of its head.
     fn admit(&mut self, length: usize, permit: Option<RequestPermit>) -> Result<Bytes, Status> {
         let is_compressed = self.is_gzip(0);
         let head = self.buffered.split_to(HEAD_BYTES);
@@ -302,7 +303,7 @@ impl<B> AdmissionBody<B> {
         Ok(Bytes::new())
     }
 
-    /// Returns what is passed on in place of a message that got no permit.
+    /// Returns the bytes to pass on in place of a message that got no permit.
     fn refuse(&mut self) -> Result<Bytes, Status> {
         metrics::counter!("esker_store_busy_total").increment(1);
         if self.call.batched {
@@ -312,8 +313,8 @@ impl<B> AdmissionBody<B> {
         Ok(EMPTY_MESSAGE.into())
     }
 
-    /// Takes in what came of the message that is collected. When all of it is here, returns what is passed
-    /// on in its place, which is nothing while it is being prepared.
+    /// Adds the buffered bytes to the message being collected. Once it is complete, returns the bytes
+    /// to pass on in its place, which are empty while it is being prepared.
     fn collect(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let Some(collected) = &mut self.collected else { return Poll::Ready(Ok(None)) };
         let count = self.missing.min(self.buffered.len());
@@ -347,7 +348,7 @@ impl<B> AdmissionBody<B> {
             Some(permit) => Some(permit.grown(growth)),
             None => growth,
         };
-        // The permit goes with the work, which goes on if the call is cancelled.
+        // The permit moves into the closure, because the work continues even if the call is cancelled.
         let request = self.call.request;
         let decompress = move || Arrived::counted(request, gzip::decompress(&bytes)?, permit);
         if length.max(arrived) <= MAX_INLINE_GZIP_BYTES {
@@ -357,13 +358,14 @@ impl<B> AdmissionBody<B> {
         Poll::Ready(Ok(Some(Bytes::new())))
     }
 
-    /// Returns what is passed on for a whole message, which is nothing while it waits to be decoded.
+    /// Returns the bytes to pass on for a complete message, which are empty while it waits for its
+    /// decode permit.
     fn pass_on(&mut self, arrived: Arrived) -> Result<Bytes, Status> {
         let Arrived { message, mut permit, decoded_bytes } = arrived;
         if let Some(held) = permit.take_if(|_| decoded_bytes > SMALL_DECODED_BYTES) {
             let quota = self.call.quota.decode_quota();
             let Some(decoded) = quota.try_acquire(decoded_bytes) else {
-                // A task of its own, so that the wait ends even where nobody polls the call.
+                // Wait in a separate task, so that the wait ends even if nothing polls the call.
                 let acquire = quota.clone().acquire(decoded_bytes, self.call.max_wait);
                 self.preparing = Some(tokio::spawn(async move {
                     let Some(decoded) = acquire.await else { return Ok(None) };
@@ -391,7 +393,7 @@ impl<B> AdmissionBody<B> {
         self.buffered = if self.buffered.is_empty() {
             data
         } else {
-            // After a head that came in parts.
+            // The buffer holds the first part of a message's head.
             let mut both = BytesMut::from(&self.buffered[..]);
             both.extend_from_slice(&data);
             both.freeze()
@@ -412,7 +414,7 @@ impl<B> AdmissionBody<B> {
     }
 }
 
-/// What is larger than any message may be is refused by whoever reads its head.
+/// An oversized message needs no permit, because the decoder refuses it at its head.
 fn needs_permit(length: usize) -> bool {
     (SMALL_REQUEST_BYTES + 1..=MAX_MESSAGE_BYTES).contains(&length)
 }
@@ -475,7 +477,7 @@ where
                 }
             }
             if this.ended {
-                // A head that is truncated, for the reader to complain of.
+                // Pass on a truncated head, so that the decoder reports it.
                 let tail = std::mem::take(&mut this.buffered);
                 return Poll::Ready((!tail.is_empty()).then(|| Ok(Frame::data(tail))));
             }
@@ -487,7 +489,7 @@ where
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error.into()))),
                 Poll::Ready(None) => this.ended = true,
                 Poll::Pending if this.poll_idle_timeout(context) => {
-                    let late = Status::deadline_exceeded("the rest of the request does not come");
+                    let late = Status::deadline_exceeded("the rest of the request has not arrived");
                     return Poll::Ready(Some(Err(late.into())));
                 }
                 Poll::Pending => return Poll::Pending,

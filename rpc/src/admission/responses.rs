@@ -10,8 +10,8 @@
 //! | [`SHORT_RESPONSE_BYTES`] | for such responses alone: a quarter of the quota | as much as one such response |
 //! | [`Reservation::max_bytes`] | for all others, and for short ones whose pool is exhausted | [`CONNECTION_SHARE_BYTES`], or one larger response |
 //!
-//! So a client that exhausts the pool for large responses costs other connections no short scan. A
-//! response with no more than one small value needs no permit: [`SMALL_VALUE_BYTES`].
+//! So a client that exhausts the pool for large responses cannot block other connections' short scans.
+//! A response with no more than one small value needs no permit: [`SMALL_VALUE_BYTES`].
 //!
 //! A response's size is known only once it is built. A [`Reservation`] grows with it, and never
 //! waits while it holds anything. When it cannot grow, the unfinished response is dropped, and the
@@ -27,17 +27,18 @@ use tokio::time::{Instant, timeout_at};
 /// The largest response, whatever the memory quota. Clients decode no message of 2 GiB.
 pub const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
-/// The largest message that a client must decode: such a response, and what is sent with it.
+/// The largest message that a client must decode: such a response, and the other responses of its
+/// batch.
 pub const MAX_RESPONSE_MESSAGE_BYTES: usize = MAX_RESPONSE_BYTES + (64 << 20);
 
 /// The most that a response reserves ahead of its need.
 const MAX_RESERVED_BYTES: usize = 48 << 20;
 
-/// A single value up to this size needs no permit. The buffers of its call take as much in any case,
-/// and the number of calls is bounded.
+/// A single value up to this size needs no permit. Its call's buffers take that much anyway, and the
+/// number of calls is bounded.
 pub const SMALL_VALUE_BYTES: usize = 8 << 10;
 
-/// More than a hundred pairs of a kilobyte take.
+/// The largest short response. It fits well over a hundred pairs of a kilobyte each.
 pub const SHORT_RESPONSE_BYTES: usize = 256 << 10;
 
 /// How much of the pool for large responses one connection may hold. A larger response takes the
@@ -86,7 +87,7 @@ pub struct ResponseQuota {
     /// The size of the largest response.
     max_bytes: usize,
     waiting: Semaphore,
-    /// How long a request waits in all.
+    /// The longest total wait of one request.
     max_wait: Duration,
 }
 
@@ -102,14 +103,14 @@ pub struct ConnectionQuota(Pools);
 pub struct QuotaExhausted;
 
 impl ResponseQuota {
-    /// A quota of so many bytes, at least [`MIN_RESPONSE_QUOTA_BYTES`]. A request waits for a permit
-    /// for `max_wait` at most.
+    /// A quota of `bytes`, but at least [`MIN_RESPONSE_QUOTA_BYTES`]. A request waits for a permit for
+    /// `max_wait` at most.
     pub fn new(bytes: usize, max_wait: Duration) -> Arc<Self> {
         let bytes = bytes.clamp(MIN_RESPONSE_QUOTA_BYTES, AsyncQuota::MAX_BYTES);
         let short = bytes / 4;
         let large = bytes - short;
-        // An eighth is out of the reach of a response that exceeds the share of its connection. So
-        // one client that does not read leaves quota for the large values of others.
+        // A response that exceeds its connection's share still cannot take the last eighth of the pool.
+        // So one client that does not read leaves quota for the large values of others.
         let max_bytes = (large - large / 8).max(share_of(large)).min(MAX_RESPONSE_BYTES);
         Arc::new(ResponseQuota {
             pools: Pools::new(short, large),
@@ -119,8 +120,8 @@ impl ResponseQuota {
         })
     }
 
-    /// Begins a response that goes out by this connection. A response without a connection stays in
-    /// this process, with whoever asked, and needs no permit.
+    /// Begins a response for this connection. A response without a connection goes to a caller in this
+    /// process, and needs no permit.
     pub fn reserve(self: &Arc<Self>, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
         Reservation { store: Arc::clone(self), connection, permits: None, deadline: None }
     }
@@ -132,7 +133,8 @@ impl Default for ConnectionQuota {
     }
 }
 
-/// The permits of one response. Both hold as many bytes, up to the share of a connection.
+/// The permits of one response. Both hold the same number of bytes, except that the connection's is
+/// capped at its share.
 #[derive(Debug)]
 struct Permits {
     kind: Kind,
@@ -141,7 +143,8 @@ struct Permits {
 }
 
 impl Permits {
-    /// Acquires what a response that holds `held` bytes lacks of `bytes`, if that is available.
+    /// Acquires the difference between `bytes` and the `held` bytes of a response, if that much is
+    /// available.
     fn try_acquire(
         kind: Kind,
         connection: &Pools,
@@ -153,7 +156,7 @@ impl Permits {
         Some(Permits { kind, of_connection, of_store: store.of(kind).try_acquire(bytes - held)? })
     }
 
-    /// Waits for so many bytes; `None` if too many responses wait already.
+    /// Waits for `bytes`. Returns `None` if too many responses wait already.
     async fn acquire(
         kind: Kind,
         connection: &Pools,
@@ -161,7 +164,8 @@ impl Permits {
         bytes: usize,
     ) -> Option<Permits> {
         let of_connection = connection.of(kind).acquire(share_of(bytes)).await?;
-        // A request that waits for responses of its own connection takes no waiter's slot from others.
+        // Take the waiter's slot only now, so that a request that waits for its own connection's share
+        // keeps no slot from others.
         let _slot = store.waiting.try_acquire().ok()?;
         let of_store = store.pools.of(kind).acquire(bytes).await?;
         Some(Permits { kind, of_connection, of_store })
@@ -177,14 +181,14 @@ impl Permits {
         self.of_store.merge(more.of_store);
     }
 
-    /// Releases all but so many bytes.
+    /// Releases all but `bytes`.
     fn shrink(&mut self, bytes: usize) {
         self.of_connection.shrink_to(bytes);
         self.of_store.shrink_to(bytes);
     }
 }
 
-/// What a response of so many bytes takes of its connection's share.
+/// The part of its connection's share that a response of this size takes.
 fn share_of(bytes: usize) -> usize {
     bytes.min(CONNECTION_SHARE_BYTES)
 }
@@ -195,7 +199,7 @@ pub struct Reservation {
     store: Arc<ResponseQuota>,
     connection: Option<Arc<ConnectionQuota>>,
     permits: Option<Permits>,
-    /// From the first wait on.
+    /// Set at the first wait.
     deadline: Option<Instant>,
 }
 
@@ -205,8 +209,8 @@ impl Reservation {
         self.store.max_bytes
     }
 
-    /// Grows to so many bytes, and returns whether it could. To be called before the response becomes
-    /// so large.
+    /// Grows the reservation to `bytes`, and returns whether it could. Call it before the response
+    /// reaches that size.
     #[must_use]
     pub fn try_reserve(&mut self, bytes: usize) -> bool {
         let held = self.permits.as_ref().map_or(0, Permits::bytes);
@@ -216,7 +220,7 @@ impl Reservation {
         if bytes > self.max_bytes() {
             return false;
         }
-        // If there is enough, twice what is needed now: so a response grows in few steps.
+        // Reserve twice the current need if possible, so that a response grows in few steps.
         let ahead = bytes + bytes.min(MAX_RESERVED_BYTES);
         let is_short = bytes <= SHORT_RESPONSE_BYTES
             && self.permits.as_ref().is_none_or(|permits| permits.kind == Kind::Short);
@@ -227,7 +231,7 @@ impl Reservation {
             || self.try_grow(Kind::Large, bytes)
     }
 
-    /// Grows to so many bytes of this pool, if they are available.
+    /// Grows the reservation to `bytes` of this pool, if they are available.
     fn try_grow(&mut self, kind: Kind, bytes: usize) -> bool {
         let Some(connection) = &self.connection else { return true };
         let present = self.permits.as_mut().filter(|permits| permits.kind == kind);
@@ -243,17 +247,18 @@ impl Reservation {
         true
     }
 
-    /// Releases everything. The unfinished response must be dropped before, and everything that it was
-    /// made from.
+    /// Releases everything. The caller must first drop the unfinished response, and the data that it
+    /// was built from.
     pub fn release(&mut self) {
         self.permits = None;
     }
 
-    /// Releases everything, as above, and waits for `wanted` bytes. For a response that is short so
-    /// far, a short permit will do. `reached` is the size that could not be reserved.
+    /// Releases everything, like [`release`](Self::release), and waits for `wanted` bytes. For a
+    /// response that is short so far, a short permit will do. `reached` is the size that could not be
+    /// reserved.
     ///
     /// # Errors
-    /// When too many wait, or this request has waited for too long in all.
+    /// When too many requests wait, or this one has used up its total wait.
     pub async fn wait_for(&mut self, reached: usize, wanted: usize) -> Result<(), QuotaExhausted> {
         self.release();
         let Some(connection) = &self.connection else { return Ok(()) };
@@ -280,7 +285,7 @@ impl Reservation {
         Err(QuotaExhausted)
     }
 
-    /// The permit of the finished response, which has so many bytes. The excess is released.
+    /// Returns the permit of the finished response, whose size is `bytes`. The excess is released.
     pub fn finish(self, bytes: usize) -> ResponsePermit {
         let permits = self.permits.filter(|_| bytes > 0);
         let Some(mut permits) = permits else { return ResponsePermit::default() };

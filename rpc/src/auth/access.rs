@@ -49,7 +49,7 @@ pub(super) struct Call {
     pub address: Option<SocketAddr>,
     /// The node that forwarded the call.
     pub via: Option<SocketAddr>,
-    /// The method or route.
+    /// The gRPC method or HTTP route.
     pub action: String,
     /// `Some` if and only if the identity has a tenant.
     pub keys: Option<KeyScope>,
@@ -57,7 +57,7 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// A call without a tenant's keys.
+    /// A call that has no tenant's key scope yet.
     pub fn new(
         guard: &Arc<Guard>,
         identity: Option<Arc<Identity>>,
@@ -68,12 +68,12 @@ impl Call {
         Call { guard, identity, address, via: None, action, keys: None, is_forwarded }
     }
 
-    /// Whether this node has passed the call on.
+    /// Whether this node has forwarded the call.
     pub fn is_forwarded(&self) -> bool {
         self.is_forwarded.load(Relaxed)
     }
 
-    /// The beginning of its line in the audit log.
+    /// The first fields of the call's line in the audit log.
     pub fn entry(&self) -> Entry {
         let entry = Entry::new(self.identity.as_deref(), self.address, &self.action);
         match self.via {
@@ -203,7 +203,7 @@ impl Access {
     /// Checks that the caller is the node that listens on `address`.
     ///
     /// # Errors
-    /// When it is no node, or its certificate is not for that host.
+    /// When the caller is not a node, or its certificate is not valid for that host.
     pub fn check_address(&self, address: &str) -> Result<(), Denied> {
         match self.identity() {
             Some(it) if it.role() != Role::Node || !it.is_valid_for(address) => {
@@ -240,7 +240,7 @@ impl Access {
     }
 
     /// Refuses the call, counts that and audits it. `why` follows the caller's name, as in "may not
-    /// write", and has no values in it.
+    /// write". It must not contain stored values.
     pub fn deny(&self, why: &str) -> Denied {
         match &self.0 {
             Some(call) => call.deny(why),

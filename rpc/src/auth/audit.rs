@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use super::identity::Identity;
 
-/// A file of this size is renamed to `NAME.1`.
+/// A file that reaches this size is renamed to `NAME.1`.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// Renamed files that are kept.
@@ -35,7 +35,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time over which refusals are limited.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Lines about refusals in one [`WINDOW`]: for one caller, and for all.
+/// The most lines about refusals in one [`WINDOW`]: for one caller, and for all callers together.
 const MAX_REFUSALS_PER_CALLER: u32 = 10;
 const MAX_REFUSALS: u32 = 100;
 
@@ -189,7 +189,8 @@ fn write_lines(path: &Path, queued: &Receiver<Line>, refusals: &Mutex<Refusals>)
     }
 }
 
-/// Whether a full disk or a crash has left a part of a line, which must not take the next one with it.
+/// Whether a full disk or a crash has left a partial last line. The next line must not be appended to
+/// it.
 fn ends_within_a_line(path: &Path) -> bool {
     let length = fs::metadata(path).ok().filter(|found| found.is_file()).map(|found| found.len());
     let Some(offset) = length.and_then(|length| length.checked_sub(1)) else { return false };
@@ -205,7 +206,7 @@ fn append(path: &Path, line: &str, max_bytes: u64) -> io::Result<()> {
     }
     file.write_all(line.as_bytes())?;
     let written = file.metadata()?;
-    // A link such as `/dev/stdout` is not Esker's to rename.
+    // Do not rotate a symbolic link such as `/dev/stdout`.
     if written.len() < max_bytes || !fs::symlink_metadata(path)?.is_file() {
         return Ok(());
     }

@@ -28,10 +28,10 @@ use crate::schema::{self, Kind, MessageType};
 /// How much of a request, and of a response, is read for the log.
 const MAX_QUOTED_BYTES: usize = 4 << 10;
 
-/// Messages inside each other that are quoted.
+/// The deepest nesting of messages that is quoted.
 const MAX_QUOTED_DEPTH: usize = 8;
 
-/// What comes before a gRPC message.
+/// The head of a gRPC message: a compression flag, and the length in four bytes.
 const HEAD_BYTES: usize = 5;
 
 /// Serves a call, and writes its line before its response leaves.
@@ -76,8 +76,8 @@ pub(super) async fn serve(
     Response::from_parts(head, Body::new(Replayed { frames, body }))
 }
 
-/// A call whose line is not written yet. A change may go on when its caller hangs up, so it gets a line
-/// then, too.
+/// A call whose audit line is not written yet. A change may continue after its caller hangs up, so the
+/// line is also written when this is dropped.
 struct Change {
     call: Arc<Call>,
     audit: Audit,
@@ -93,7 +93,7 @@ impl Change {
         outcome: &str,
         error: Option<String>,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        // The leader writes the line of a call that it was sent.
+        // A forwarded call is audited by the leader that receives it.
         if !std::mem::take(&mut self.is_pending) || self.call.is_forwarded() {
             return None;
         }
@@ -111,7 +111,8 @@ impl Change {
         };
         let mut entry = self.call.entry().with("outcome", outcome);
         match (self.audit, parameters) {
-            // Padding must not hide a change.
+            // A call without parameters only reads. A truncated one is logged anyway, so that padding
+            // cannot hide a change.
             (Audit::WithParameters, None) if !is_truncated => return None,
             (Audit::Unquoted, _) | (_, None) => {}
             (_, Some(parameters)) => entry = entry.with("parameters", parameters),
@@ -161,7 +162,7 @@ fn error_in(response: &Map<String, Value>) -> Option<String> {
 fn decompress(body: &mut Vec<u8>) {
     if let Some(([1, ..], compressed)) = body.split_first_chunk::<HEAD_BYTES>() {
         let mut plain = vec![0; HEAD_BYTES];
-        // Its end may be missing. What comes before counts.
+        // The message may be truncated. Keep what was decompressed before the error.
         let mut content = GzDecoder::new(compressed).take((MAX_QUOTED_BYTES - HEAD_BYTES) as u64);
         let _ = content.read_to_end(&mut plain);
         *body = plain;
@@ -177,7 +178,7 @@ fn quote_message(message: MessageType, body: &[u8]) -> Map<String, Value> {
     fields
 }
 
-/// Adds fields to `quoted` until one cannot be read. Of fields with bytes it adds only keys and ids.
+/// Adds fields to `quoted` until one cannot be read. Among fields of bytes, it adds only keys and ids.
 fn quote_fields(
     message: MessageType,
     mut bytes: &[u8],
@@ -194,7 +195,7 @@ fn quote_fields(
                 let length = decode_varint(&mut bytes).ok()?.min(bytes.len() as u64);
                 (None, bytes.split_off(..length as usize)?)
             }
-            // As the call's decoder does, so that a group hides no later field.
+            // Skip a group as the call's decoder does, so that it hides no later field.
             WireType::StartGroup | WireType::EndGroup => {
                 skip_field(wire_type, number, &mut bytes, DecodeContext::default()).ok()?;
                 continue;

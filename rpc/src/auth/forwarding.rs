@@ -1,6 +1,6 @@
 //! The header by which a node that forwards a call names its caller.
 //!
-//! It is believed only from callers that have all rights, so it can only take rights away. It carries no
+//! It is trusted only from callers that have all rights, so it can only take rights away. It carries no
 //! hosts, so a forwarded call never speaks as a store.
 
 use std::net::SocketAddr;

@@ -12,10 +12,10 @@ use esker_common::text::{Inert, display_key};
 /// The beginning of a URI that states a grant.
 pub(super) const SCHEME: &str = "esker:";
 
-/// Bytes of a tenant's prefix.
+/// The longest prefix of a tenant.
 const MAX_PREFIX_BYTES: usize = 256;
 
-/// Characters of a keyspace's name, as placement allows them.
+/// The longest keyspace name that placement allows.
 const MAX_KEYSPACE_CHARS: usize = 64;
 
 /// The kind of a caller.
@@ -93,7 +93,7 @@ impl fmt::Display for Tenant {
     }
 }
 
-/// Why something is not a grant.
+/// Why a grant is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct GrantError(String);

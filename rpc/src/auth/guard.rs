@@ -28,7 +28,7 @@ use crate::schema;
 /// Characters of a request's target that errors and the audit log show.
 const MAX_ACTION_CHARS: usize = 256;
 
-/// What a guard must look up in the cluster.
+/// The facts that a guard must look up in the cluster.
 pub trait Directory: Send + Sync + 'static {
     /// The id of the keyspace with this name; `None` if there is none.
     fn keyspace_id<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<u32>, Status>>;
@@ -42,7 +42,7 @@ pub trait Directory: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<String, Status>>;
 }
 
-/// What serves a request after the guard.
+/// The handler that serves a request after the guard.
 pub(crate) trait Next: FnOnce(Request) -> BoxFuture<'static, Response> {}
 
 impl<F: FnOnce(Request) -> BoxFuture<'static, Response>> Next for F {}
@@ -98,7 +98,7 @@ impl Guard {
         Access::new(Arc::new(call)).check_store(store).await
     }
 
-    /// Has `next` serve a request, if its caller has the right to.
+    /// Passes a request to `next`, if its caller has the right to make it.
     pub(crate) async fn serve(
         self: &Arc<Self>,
         identity: Option<Arc<Identity>>,
@@ -143,7 +143,7 @@ impl Guard {
                     is_grpc,
                 );
             };
-            // A caller without TLS has all rights, as the node that let it in has.
+            // A forwarded caller without TLS has all rights, like the node that admitted it.
             call.identity = identity.map(Arc::new).or(call.identity.take());
             (call.address, call.via) = (origin, address);
         }

@@ -49,8 +49,8 @@ fn need(request: &Request) -> Need {
         | Request::RawBatchScan(_)
         | Request::RawGetKeyTtl(_)
         | Request::RawChecksum(_) => Need::Read,
-        // A reader must get past the locks of dead clients. The store does not take its word for
-        // what became of them.
+        // A reader must be able to resolve the locks of dead clients. The store verifies their outcome
+        // itself, instead of trusting the reader.
         Request::CheckTxnStatus(_) | Request::Cleanup(_) | Request::ResolveLock(_) => Need::Read,
         Request::MvccGetByStartTs(_) | Request::GetLockWaitInfo(_) => Need::ReadAll,
         Request::Prewrite(_)
@@ -85,7 +85,7 @@ fn check_requester(request: &Request, access: &Access) -> Result<(), Denied> {
     let need = match (requester, request) {
         (Requester::Client, _) => return Ok(()),
         (Requester::Etcd, _) => Need::Node,
-        // Whoever may move the safe point must be able to end the transactions before it.
+        // A caller that may move the safe point must be able to end the transactions before it.
         (
             Requester::Maintenance,
             Request::ScanLock(_)
@@ -105,7 +105,7 @@ fn name_keyspace(request: &mut Request, access: &Access) -> Result<(), Denied> {
         return Ok(());
     };
     match keys.keyspace_id() {
-        // Its raw requests of version 1 must keep that version, by which they are refused.
+        // Raw requests of API version 1 keep their version, so that they are refused for it.
         Some(id) => context.keyspace_id = Some(id),
         None if context.api_version() == ApiVersion::V2 => {
             return Err(access.deny("must use API version 1"));
@@ -141,7 +141,8 @@ fn check_keys(request: &Request, access: &Access) -> Result<(), Denied> {
         Request::BatchGet(it) => all(txn, &it.keys),
         Request::MvccGetByKey(it) => one(txn, &it.key),
         Request::ReadIndex(it) => ranges(txn, &it.ranges, false),
-        // Whoever resolves a lock acts on its primary and its secondaries, with rights of its own.
+        // Check the primary and the secondaries too: a client that later resolves the lock acts on them
+        // with its own rights.
         Request::Prewrite(it) => {
             mutated(&it.mutations)?;
             one(txn, &it.primary_lock)?;
@@ -183,7 +184,7 @@ fn check_keys(request: &Request, access: &Access) -> Result<(), Denied> {
                 all(kind, &it.split_keys)
             }
         }
-        // Their responses say nothing of any key.
+        // Their responses reveal nothing about any key.
         Request::StoreSafeTs(_) | Request::GetHealthFeedback(_) => Ok(()),
         Request::MvccGetByStartTs(_)
         | Request::GetLockWaitInfo(_)

@@ -5,7 +5,7 @@ use esker_model::KeyRange;
 
 use crate::proto::kvrpcpb::{ApiVersion, Context};
 
-/// How a key of a request is stored. The same bytes name another datum in each kind.
+/// How a key of a request is stored. Equal bytes name different data in different kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyKind {
@@ -52,7 +52,7 @@ impl KeyScope {
         let range = |mode| {
             let [_, a, b, c] = (id + 1).to_be_bytes();
             let bound = |bytes: [u8; 4]| Bytes::copy_from_slice(&bytes);
-            // Clients end a keyspace at all four bytes of the next one.
+            // Clients end a keyspace's range at the full four-byte prefix of the next keyspace.
             KeyRange::new(bound([mode, high, middle, low]), Some(bound([mode, a, b, c])))
                 .unwrap_or_else(|_| beginning_with(&[mode, high, middle, low]))
         };

@@ -12,7 +12,7 @@ use super::grant::{Grant, Role};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Need {
-    /// Any role: health, and the way to regions and stores.
+    /// Any role: health checks, and the lookup of regions and stores.
     Any,
     /// Reading the cluster's state and metrics.
     Monitor,
@@ -20,11 +20,11 @@ pub enum Need {
     Metadata,
     /// Reading data. The handler checks tenants' keys, and anything more that a request needs.
     Read,
-    /// Reading what belongs to no tenant.
+    /// Reading data that belongs to no tenant.
     ReadAll,
     /// Writing data. The handler checks tenants' keys.
     Write,
-    /// Changing regions for a load. They belong to no tenant.
+    /// Changing regions in preparation for a bulk load. Regions belong to no tenant.
     WriteAll,
     /// Moving the safe point, or holding it back.
     SafePoint,
@@ -54,7 +54,7 @@ impl Need {
         }
     }
 
-    /// Who has it, for a refusal.
+    /// The holders of this right, as a refusal names them.
     pub(super) fn holders(self) -> &'static str {
         match self {
             Need::Any => "a certificate",
@@ -71,15 +71,15 @@ impl Need {
     }
 }
 
-/// Whether the audit log gets a line for a call.
+/// Whether and how a call is written to the audit log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Audit {
     Never,
-    /// With its parameters.
+    /// Always, with its parameters.
     Always,
-    /// If it has parameters. Without any it only reads.
+    /// Only if it has parameters. Without any, it only reads.
     WithParameters,
-    /// Without its parameters, which are values.
+    /// Always, but without its parameters, which contain values.
     Unquoted,
 }
 
@@ -146,7 +146,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
     ("meta_storagepb.MetaStorage", plain(Need::Read), "Get"),
     ("meta_storagepb.MetaStorage", audited(Need::SafePoint), "Put"),
 
-    // Their handlers check writes, and refuse them in etcd's words.
+    // Their handlers check writes, and refuse them with etcd's own errors.
     ("etcdserverpb.KV", plain(Need::Read), "Range Put DeleteRange Txn Compact"),
     ("etcdserverpb.Watch", plain(Need::Read), "Watch"),
     ("etcdserverpb.Lease", plain(Need::Read), "LeaseGrant LeaseRevoke LeaseKeepAlive LeaseTimeToLive

@@ -1,4 +1,4 @@
-//! When the bytes of a call last moved, so that a client can tell a slow link from a dead server.
+//! Tracks when a call's bytes last moved, so that a client can tell a slow link from a dead server.
 //!
 //! gRPC delivers whole messages, and one message may take many seconds on a slow link. [`Observed`]
 //! watches the HTTP/2 bodies below the messages instead.
@@ -32,7 +32,7 @@ impl Activity {
         Observed { channel, activity: self.clone() }
     }
 
-    /// `None` if nothing has moved yet.
+    /// The time of the last activity; `None` if there has been none.
     pub fn last(&self) -> Option<Instant> {
         *self.0.lock()
     }

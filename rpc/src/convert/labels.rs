@@ -6,7 +6,7 @@ use esker_model::limits::MAX_LABEL_BYTES;
 use super::Malformed;
 use crate::proto::esker as wire;
 
-/// Values that one condition may name.
+/// The most values that one constraint may name.
 const MAX_VALUES: usize = 64;
 
 impl TryFrom<wire::LabelConstraint> for Constraint {

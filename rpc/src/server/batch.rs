@@ -1,11 +1,11 @@
 //! One `BatchCommands` stream: many requests at once, with responses in the order in which they finish.
 //!
-//! The response stream owns the request stream and all unfinished work. The connection polls it.
-//! When the client hangs up, the connection drops it, and the work with it. When the client stops
-//! reading, the `watchdog` has the work go on.
+//! The response stream owns the request stream and all unfinished work. The connection polls it. When
+//! the client hangs up, the connection drops it, and the work with it. When the client stops reading,
+//! the `watchdog` keeps the work running.
 //!
-//! A lease read is served as it is begun. The responses to the first half of a long message leave
-//! before the second half is begun. Otherwise the client and the store would take turns, each idle
+//! A lease read completes as soon as it begins. The responses to the first half of a long message are
+//! sent before the second half begins. Otherwise the client and the store would take turns, each idle
 //! while the other works.
 
 mod watchdog;
@@ -57,12 +57,12 @@ use crate::service::{
 /// message wait, and the stream is not read, so that the client has to wait.
 pub const MAX_IN_FLIGHT_PER_STREAM: usize = 4096;
 
-/// Requests in one message. Two bytes of a message can be a request, which takes some hundred bytes when
-/// it is decoded.
+/// The most requests in one message. Two bytes can encode a request, which takes a few hundred bytes
+/// once decoded.
 pub const MAX_REQUESTS_PER_MESSAGE: usize = 64 << 10;
 
-/// What the requests of a large message have on average at least. With the region that every request
-/// names, those of real clients are larger.
+/// The smallest average size of the requests in a large message. Those of real clients are larger,
+/// because each names its region.
 const MIN_AVERAGE_REQUEST_BYTES: usize = 8;
 
 /// Responses sent in one message.
@@ -71,11 +71,11 @@ pub const MAX_RESPONSES_PER_BATCH: usize = 256;
 /// A message is sent once its responses have reached this size.
 pub const MAX_RESPONSE_BATCH_BYTES: usize = 64 << 10;
 
-/// Fewer responses do not leave before the other requests of their message are begun: a write to the
-/// socket costs as much as several reads.
+/// The fewest responses that are sent before the other requests of their message have begun. A write to
+/// the socket costs as much as serving several reads.
 const MIN_EARLY_RESPONSES: usize = 32;
 
-/// How long a stream that ends with an error goes on for the responses to requests in flight.
+/// How long a failing stream stays open for the responses to its requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest delay that a client may ask for in an empty request.
@@ -85,7 +85,7 @@ const MAX_EMPTY_DELAY: Duration = Duration::from_secs(60);
 struct Done {
     id: u64,
     response: Response,
-    /// Taken out of a large response.
+    /// The pairs of a large response, which are encoded separately.
     pairs: Vec<KvPair>,
     permit: ResponsePermit,
 }
@@ -124,12 +124,13 @@ enum Work {
         /// The permit of its message, if that is large, and until when the request may hold it.
         permit: Option<(Arc<RequestPermit>, time::Instant)>,
     },
-    /// No request to the store.
+    /// A command that does not go to the store.
     Other(BoxFuture<'static, Done>),
 }
 
 impl Work {
-    /// Moves a request to a task of its own. Returns whether it had none.
+    /// Moves a request to its own task. Returns `false` if it already had one, or is not a request to
+    /// the store.
     fn detach(&mut self) -> bool {
         let Work::Store { response, is_detached: is_detached @ false, .. } = self else {
             return false;
@@ -161,7 +162,8 @@ impl Future for Work {
                 tracing::debug!(%status, "a batched command was refused");
                 Ok(Done::small(id, region_error(final_error(status.message())).into_batched()))
             }
-            // The stream ends with it, so that the client turns to another store instead of failing.
+            // The stream ends with this status, so that the client turns to another store instead of
+            // failing.
             Err(status) => Err(status),
         })
     }
@@ -193,7 +195,7 @@ impl Outgoing {
         if self.len() == 0 {
             return None;
         }
-        // With their ids and lengths.
+        // Allow 16 bytes for each response's id and length.
         let about = std::mem::take(&mut self.bytes) + 16 * self.len();
         let message = Message::whole(&self.batch, about, std::mem::take(&mut self.permits));
         self.batch.clear();
@@ -215,11 +217,11 @@ pub(crate) struct Responses<S, I> {
     incoming: I,
     /// The incoming half has ended. Requests that were read are still served.
     ended: bool,
-    /// What is left of the last message because [`MAX_IN_FLIGHT_PER_STREAM`] requests are in flight.
-    /// The next message is not read before.
+    /// The requests of the last message that have not begun, because [`MAX_IN_FLIGHT_PER_STREAM`] are
+    /// in flight. The next message is not read until they have.
     waiting: Option<Commands>,
     in_flight: InFlight<Work>,
-    /// Runs out no later than the first request in flight must release its message's permit.
+    /// Expires no later than the first request in flight must release its message's permit.
     response_timer: Option<Pin<Box<Sleep>>>,
     outgoing: Outgoing,
     /// Whether a message was returned since the task last yielded. The connection's task, which
@@ -227,7 +229,7 @@ pub(crate) struct Responses<S, I> {
     is_unflushed: bool,
     /// Whether the responses in `outgoing` have waited for the runtime's other tasks.
     has_gathered: bool,
-    /// Whether a command that ends in a task of its own has begun since none was in flight.
+    /// Whether a command that completes in its own task has begun since the stream was last idle.
     awaits_tasks: bool,
     /// Commands that are not served, until their responses are sent. They count as in flight.
     unserved: Vec<(u64, Unserved)>,
@@ -235,7 +237,7 @@ pub(crate) struct Responses<S, I> {
     large: Option<Done>,
     /// An error that ends the stream when the responses that are ready have been sent.
     failed: Option<Status>,
-    /// When that is at the latest.
+    /// The deadline by which a failing stream ends.
     until: Option<Pin<Box<Sleep>>>,
 }
 
@@ -282,8 +284,8 @@ where
         self.failed = Some(status);
     }
 
-    /// Takes nothing more, and ends with this error. Requests in flight have a little time left: a
-    /// write may have happened, and its client should hear of it.
+    /// Stops reading requests, and ends with this error. Requests in flight get a little more time,
+    /// because a write may have happened, and its client should learn that.
     fn end_soon(&mut self, status: Status) {
         self.ended = true;
         self.failed = Some(status);
@@ -326,7 +328,8 @@ where
         }
     }
 
-    /// Reads and begins requests, up to [`MAX_IN_FLIGHT_PER_STREAM`] or until responses are to leave.
+    /// Reads and begins requests, up to [`MAX_IN_FLIGHT_PER_STREAM`] or until a message of responses is
+    /// ready to send.
     fn begin(&mut self, context: &mut Context<'_>) {
         while self.in_flight.len() + self.unserved.len() < MAX_IN_FLIGHT_PER_STREAM
             && !self.has_full_message()
@@ -485,7 +488,8 @@ fn decode_large(message: Bytes) -> Result<Batch, Status> {
         skip_field(kind, field, &mut remaining, DecodeContext::default()).map_err(unreadable)?;
         match field {
             REQUESTS => requests += 1,
-            // Each ends with a byte below 128. The length before them may count for one more.
+            // Count the ids: each varint ends with a byte below 128. The length before them may add
+            // one.
             REQUEST_IDS => {
                 let value = &value[..value.len() - remaining.len()];
                 ids += value.iter().filter(|byte| **byte < 0x80).count();
@@ -556,8 +560,9 @@ where
         }
         this.begin(context);
         this.poll_response_timer(context);
-        // Long commands that one Raft write has completed end in tasks of their own, one after another.
-        // Each would cost a message. The others end in this task, and are not worth a yield.
+        // Long commands that one Raft write has completed finish in their own tasks, one after another.
+        // Yield once to gather them, or each would cost a message. Other commands finish in this task,
+        // and are not worth a yield.
         let may_grow = this.awaits_tasks
             && this.outgoing.len() > 0
             && !this.has_full_message()

@@ -1,5 +1,6 @@
-//! The way of every call through a port. It counts as open, so that its connection is not evicted. It runs
-//! in its node's scope of metrics, within its deadline, behind the guard and the bound on its elements.
+//! The path of every call through a port. The call counts as open, so that its connection is not
+//! evicted. It runs in its node's metrics scope and within its deadline, after the guard and the bound
+//! on its elements.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -57,7 +58,7 @@ impl Calls {
             (connection.scope, connection.identity(), connection.remote());
         request.extensions_mut().insert(Arc::clone(&connection));
         let call = connection.begin_call(request.version() == Version::HTTP_2, Instant::now());
-        // Only the router drops the body by itself.
+        // The router drops the body of a response to `HEAD`, but other responses need that done here.
         let has_body = request.method() != Method::HEAD;
         let relay = self.relay.as_ref().filter(|_| request.uri().path() == BATCH_COMMANDS_PATH);
         let waker = relay.map(WakeRelay::waker);
@@ -92,7 +93,7 @@ impl Calls {
 struct Counted {
     body: Body,
     scope: Scope,
-    /// Of a `BatchCommands` stream, which the store's threads wake after each round.
+    /// The relayed waker of a `BatchCommands` stream, which the store's threads wake after each round.
     waker: Option<RelayedWaker>,
     _call: OpenCall,
 }

@@ -32,10 +32,10 @@ use crate::proto::kvrpcpb::KvPair;
 use crate::proto::tikvpb::BatchCommandsResponse;
 use crate::proto::tikvpb::batch_commands_response::Response as BatchedResponse;
 
-/// A chunk is at most so large, unless a single pair is larger.
+/// A chunk is at most this large, unless a single pair is larger.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
-/// What comes before a message of gRPC: whether it is compressed, and its length in four bytes.
+/// The head of a gRPC message: a compression flag, and the length in four bytes.
 const MESSAGE_HEAD_BYTES: usize = 5;
 
 /// The wire's key of the field that holds the pairs, in all replies that have many: field 2, with a
@@ -46,9 +46,9 @@ const RESPONSES_KEY: u8 = 1 << 3 | 2;
 
 /// One message of a response.
 pub(crate) struct Message {
-    /// The first bytes, until they have left.
+    /// The message's first bytes, until they have been sent.
     head: BytesMut,
-    /// What follows them.
+    /// The pairs that follow them.
     pairs: IntoIter<KvPair>,
     permits: Vec<ResponsePermit>,
 }
@@ -58,7 +58,7 @@ fn put(message: &impl Encode, buffer: &mut BytesMut) {
     message.encode_raw(buffer);
 }
 
-/// What is before a message of this length, which is not compressed.
+/// Writes the gRPC head of an uncompressed message of this length.
 fn put_head(length: usize, buffer: &mut impl BufMut) {
     buffer.put_u8(0);
     buffer.put_u32(u32::try_from(length).expect("responses are smaller than a message may be"));
@@ -68,7 +68,7 @@ fn put_length(length: usize, buffer: &mut BytesMut) {
     prost::encode_length_delimiter(length, buffer).expect("a buffer that grows is never full");
 }
 
-/// Bytes of a field that holds so many.
+/// The encoded size of a field whose content has this length.
 fn field_bytes(length: usize) -> usize {
     1 + length_delimiter_len(length) + length
 }
@@ -78,7 +78,8 @@ fn encoded_len(pairs: &[KvPair]) -> usize {
 }
 
 impl Message {
-    /// Begins a message of so many bytes, of which at least so many belong to the first chunk.
+    /// Begins a message of `length` bytes, with space for at least `min_first_bytes` in its first
+    /// chunk.
     fn begin(length: usize, min_first_bytes: usize) -> BytesMut {
         let first = length.min(CHUNK_BYTES).max(min_first_bytes);
         let mut head = BytesMut::with_capacity(MESSAGE_HEAD_BYTES + first);
@@ -86,18 +87,18 @@ impl Message {
         head
     }
 
-    /// A message that is encoded as a whole, and has about so many bytes.
+    /// A message that is encoded all at once. `about` is its approximate size.
     pub(crate) fn whole(message: &impl Encode, about: usize, permits: Vec<ResponsePermit>) -> Self {
         let mut bytes = BytesMut::with_capacity(MESSAGE_HEAD_BYTES + about);
         put_head(0, &mut bytes);
         put(message, &mut bytes);
-        // To find the length before would be to visit every field once more.
+        // Patch the length in afterwards: computing it first would visit every field once more.
         let length = bytes.len() - MESSAGE_HEAD_BYTES;
         put_head(length, &mut &mut bytes[..MESSAGE_HEAD_BYTES]);
         Message { head: bytes, pairs: Vec::new().into_iter(), permits }
     }
 
-    /// The response to a unary call, of which the pairs were taken out.
+    /// The response to a unary call, given as its `pairs` and the `remainder` without them.
     pub(crate) fn unary(
         remainder: &impl Encode,
         pairs: Vec<KvPair>,
@@ -109,7 +110,7 @@ impl Message {
         Message { head, pairs: pairs.into_iter(), permits: vec![permit] }
     }
 
-    /// A batch with one response, of which the pairs were taken out, so that it has no field left.
+    /// A batch with one response, given as its `pairs` and a `remainder` that has no field left.
     pub(crate) fn batched(
         id: u64,
         remainder: &BatchedResponse,
@@ -218,7 +219,8 @@ where
 #[derive(Clone)]
 struct Replacement(Arc<Mutex<Option<tonic::body::Body>>>);
 
-/// A response that consists of these messages. `empty` is what the generated service wants to see.
+/// A response that consists of these messages. `empty` is the placeholder that the generated service
+/// returns.
 pub(crate) fn respond<T>(
     empty: T,
     messages: impl Stream<Item = Result<Message, Status>> + Unpin + Send + 'static,
@@ -282,7 +284,7 @@ mod tests {
         sizes.enumerate().map(pair).collect()
     }
 
-    /// The message in what is sent, and in how many chunks it is sent.
+    /// Returns the bytes that are sent for a message, and their number of chunks.
     fn sent(mut message: Message) -> (Vec<u8>, usize) {
         let (mut bytes, mut count) = (Vec::new(), 0);
         while let Some(chunk) = message.next_chunk() {

@@ -1,12 +1,12 @@
 //! The connection registry of one port, which enforces its connection limit and timeouts.
 //!
-//! A port holds at most [`ConnectionLimits::connections`]. When it is full, a new connection evicts
-//! the connection that has been idle for longest. So idle clients cannot lock out a
-//! client that works. A peer stream, or a connection with an open call over HTTP/2, is never idle.
-//! When all connections are such, the new one is refused. Also, a connection that does not send its
-//! preface or its request in time is closed, and so is one whose certificate is no longer valid. Callers
-//! without a certificate are evicted before those with one. All this is decided here, with the time as an argument,
-//! and carried out in `socket`.
+//! A port holds at most [`ConnectionLimits::connections`]. When it is full, a new connection evicts the
+//! connection that has been idle for longest. So idle clients cannot lock out an active client. A peer
+//! stream, or a connection with an open call over HTTP/2, is never idle. If no connection is idle, the
+//! new one is refused. Also, a connection that does not send its preface or its request in time is
+//! closed, and so is one whose certificate is no longer valid. Callers without a certificate are
+//! evicted before those with one. All this is decided here, with the time as an argument, and carried
+//! out in `socket`.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ use crate::admission::responses::ConnectionQuota;
 use crate::auth::Identity;
 use crate::tls::Peer;
 
-/// Connections of a port whose owner sets no other number.
+/// A port's connection limit, unless its owner sets another.
 pub const DEFAULT_CONNECTIONS: usize = 4096;
 
 /// How long a connection may take for its preface: HTTP/2's with SETTINGS, or the whole
@@ -44,11 +44,11 @@ pub const HTTP1_CALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long nothing may arrive on a peer stream. Its sender pings it every few seconds.
 const PEER_STREAM_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Connections that are severed, but still have their descriptor.
+/// The most connections that may be severed but still hold their descriptor.
 pub const MAX_CLOSING_CONNECTIONS: usize = 256;
 
-/// How many connections one search for the longest idle ones finds, so that a burst of new
-/// connections does not cause a search through all for each of them.
+/// How many of the longest idle connections one search collects, so that a burst of new connections
+/// does not cause a full search for each.
 const MAX_EVICTION_CANDIDATES: usize = 256;
 
 /// The limits of a port.
@@ -87,7 +87,7 @@ struct Activity {
     protocol: Protocol,
     calls: u32,
     /// When the connection was accepted or sent its preface, or when a call last began or ended.
-    /// Not when bytes came, because a byte now and then is no use of a connection.
+    /// Arriving bytes do not update it, because a trickle of bytes is not real use.
     since: Instant,
 }
 
@@ -97,12 +97,13 @@ impl Activity {
         match self {
             Activity { protocol: Protocol::Http2, calls: 1.., .. }
             | Activity { protocol: Protocol::PeerStream, .. } => None,
-            // A client repeats an HTTP/1 request.
+            // An HTTP/1 connection counts as idle even during a call, because its client retries the
+            // request.
             _ => Some(self.since),
         }
     }
 
-    /// The reason why the connection must go even below the limit; `None` if it may stay.
+    /// The reason why the connection must be closed even below the limit; `None` if it may stay.
     fn overdue(&self, now: Instant, limits: &ConnectionLimits) -> Option<&'static str> {
         let (allowed, reason) = match (self.protocol, self.calls) {
             (Protocol::Unknown, _) => (limits.preface, "silent"),
@@ -126,13 +127,13 @@ pub(super) struct Connection {
     /// Reading and writing have a waker each, because different tasks may do them.
     reader: AtomicWaker,
     writer: AtomicWaker,
-    /// For the responses that leave by this connection.
+    /// The quota for this connection's responses.
     pub(super) responses: Arc<ConnectionQuota>,
-    /// For the requests that come by it.
+    /// The quota for this connection's requests.
     pub(super) requests: Arc<RequestShare>,
-    /// For the lookups of regions that come by it.
+    /// The region lookups that this connection has made.
     pub(super) lookups: Arc<crate::boundaries::LookupHistory>,
-    /// Of the node that has accepted it.
+    /// The metrics scope of the node that accepted it.
     pub(super) scope: metrics::Scope,
 }
 
@@ -168,7 +169,7 @@ impl Connection {
         activity.since = now;
     }
 
-    /// Notes that the connection is a peer stream, and that its sender lives.
+    /// Notes that the connection is a peer stream, and that its sender is alive.
     pub(super) fn on_peer_stream(&self, now: Instant) {
         *self.activity.lock() = Activity { protocol: Protocol::PeerStream, calls: 0, since: now };
     }
@@ -396,7 +397,7 @@ pub(super) struct Registration {
     pub(super) connection: Arc<Connection>,
     connections: Arc<Connections>,
     is_plain: bool,
-    /// Learns of it if the connection ends for its certificate.
+    /// Is told if the connection ends because of its certificate.
     pub(super) opener: Option<Arc<Opener>>,
 }
 

@@ -12,13 +12,13 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What one connection holds back.
+/// The most bytes that one connection holds back.
 const MAX_BUFFER_BYTES: usize = 16 << 10;
 
 /// A larger write is not copied.
 const MAX_COPIED_BYTES: usize = 4 << 10;
 
-/// Only the connection's task uses it.
+/// The flag that holds a socket's writes back. Only the connection's task uses it.
 #[derive(Default)]
 pub(super) struct Cork {
     is_set: AtomicBool,
@@ -40,7 +40,7 @@ impl Cork {
 pub(super) struct Corked<S> {
     socket: S,
     cork: Arc<Cork>,
-    /// It has no memory while it is empty.
+    /// Holds no memory while it is empty.
     buffer: BytesMut,
 }
 

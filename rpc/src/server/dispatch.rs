@@ -1,5 +1,5 @@
 //! Dispatch of the `Tikv` service's calls: `BatchCommands` and the methods that are not served are
-//! handled here, because their messages are not the generated ones. The generated server has all
+//! handled here, because their messages are not the generated ones. The generated server handles all
 //! others.
 
 use std::convert::Infallible;
@@ -48,7 +48,8 @@ impl<S: StoreService> TikvService<S> {
 
 impl<S> Dispatch<S> {
     fn new(store: Arc<S>, unary: TikvService<S>) -> Self {
-        // This only admits the header. Request admission decompresses, within the quota for requests.
+        // This only accepts the encoding's header. Request admission does the decompression, within the
+        // request quota.
         let generated = TikvServer::new(unary)
             .accept_compressed(Gzip)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)

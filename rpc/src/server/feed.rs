@@ -21,12 +21,12 @@ use crate::service::{Caller, StoreService};
 /// The largest request: it has four keys.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 
-/// A poll is not repeated once its responses have so many bytes. That bounds what a client holds for a
-/// consumer that does not read.
+/// A poll is not repeated once its responses have this many bytes. That bounds what a client holds for
+/// a consumer that does not read.
 const MAX_REPEATED_BYTES: usize = 1 << 20;
 
-/// The responses of one call. The crate `h2` closes a connection that has too many unread small frames.
-/// At this number, all watches of a connection stay below its limit.
+/// The most responses to one call. The crate `h2` closes a connection that has too many unread small
+/// frames. At this number, all watches of a connection stay below its limit.
 const MAX_RESPONSES: usize = 16;
 
 /// Serves the calls of the `Feed` service from a store.
@@ -50,7 +50,7 @@ impl<S: StoreService> Feed for FeedService<S> {
         let connection = connection_quota(request.extensions());
         let mut request = request.into_inner();
         request.keyspace_id = access.keys().and_then(KeyScope::keyspace_id);
-        // The store refuses a step whose range is not its session's, and a span outside of that.
+        // The store refuses a step whose range is not its session's, and a span outside that range.
         let kind = if request.is_raw { KeyKind::Raw } else { KeyKind::Txn };
         access.check_range(kind, &request.start_key, &request.end_key)?;
         let caller = Caller { connection, ..Caller::default() };
@@ -81,7 +81,7 @@ struct Call<S> {
     caller: Caller,
     began: Instant,
     responses: usize,
-    /// Of those responses.
+    /// The total size of those responses.
     bytes: usize,
 }
 
@@ -94,7 +94,8 @@ impl<S: StoreService> Call<S> {
         self.responses += 1;
         self.bytes += bytes;
         response.has_more = matches!(self.request.step, Some(Step::Poll(poll)) if poll.is_repeated)
-            // So a call has one response at most that its connection's quota does not count.
+            // Repeat only after a response with a permit, so that at most one response of a call is
+            // outside its connection's quota.
             && (!permit.is_none() || self.caller.connection.is_none())
             && self.responses < MAX_RESPONSES
             && self.bytes < MAX_REPEATED_BYTES

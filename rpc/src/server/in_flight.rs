@@ -1,8 +1,8 @@
 //! A set of futures that one task polls, each only after it was woken.
 //!
-//! `FuturesUnordered` does the same. But it allocates for each future, and it wakes its own task
-//! whenever it has polled all of them, for which the runtime wakes another thread. Here slots and
-//! their wakers are reused, and a future that is ready at once never enters the set.
+//! `FuturesUnordered` would do this too, but it allocates for each future, and it wakes its own task
+//! whenever it has polled all of them, for which the runtime wakes another thread. Here slots and their
+//! wakers are reused, and a future that is ready at once never enters the set.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -105,7 +105,7 @@ impl<F: Future + Unpin> InFlight<F> {
 
     /// The output of a future that has become ready. An empty set is pending.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<F::Output> {
-        // Only once, or a future that wakes itself would keep the thread.
+        // Refill only once, or a future that wakes itself would never release the thread.
         let mut has_refilled = false;
         loop {
             if self.due.is_empty() && !std::mem::replace(&mut has_refilled, true) {
@@ -136,18 +136,18 @@ impl<F: Future + Unpin> InFlight<F> {
         }
     }
 
-    /// Whether the set has worked off a round of woken futures since the last call. Single polls are no progress,
-    /// because a future may wait behind thousands.
+    /// Whether the set has finished a round of woken futures since the last call. Single polls do not
+    /// count as progress, because a future may wait behind thousands.
     pub fn take_progress(&mut self) -> bool {
         std::mem::take(&mut self.has_progressed)
     }
 
-    /// Has no future wake the task until the next [`poll_next`](Self::poll_next).
+    /// Stops the futures from waking the task until the next [`poll_next`](Self::poll_next).
     pub fn mute(&mut self) {
         self.woken.task.take();
     }
 
-    /// Shows every future. Those for which `change` returns true are polled again.
+    /// Passes every future to `change`. Those for which it returns true are polled again.
     pub fn update(&mut self, mut change: impl FnMut(&mut F) -> bool) {
         for slot in &mut self.slots {
             if slot.future.as_mut().is_some_and(&mut change) {

@@ -25,7 +25,8 @@ use super::repoll::Repoller;
 /// Rounds after which a connection lets other tasks run.
 const MAX_ROUNDS: usize = 8;
 
-/// The same for the polls of a call in its own task: one that sends a message, and the next.
+/// The polls in a row after which a call's own task lets others run: one that sends a message, and the
+/// next.
 const MAX_CALL_POLLS: usize = 2;
 
 /// gRPC methods that are served before the router, in the task of their connection. A call must not block or
@@ -76,7 +77,8 @@ impl Executor {
         let (shared, mut calls) = (&self.0, FuturesUnordered::new());
         let mut round = |context: &mut Context<'_>| {
             cork.set(!calls.is_empty());
-            // The runtime's budget is left to the socket. Flow control bounds what the calls do.
+            // Poll the calls unconstrained, so that the runtime's budget is left for the socket. Flow
+            // control bounds their work.
             while let Poll::Ready(Some(())) = unconstrained(calls.next()).poll_unpin(context) {}
             let mut ended = connection.as_mut().poll(context);
             if ended.is_pending() && cork.release() {

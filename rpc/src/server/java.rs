@@ -1,5 +1,5 @@
-//! The Java client's requests that would delete or hide data, and errors in the forms that it recovers from, or
-//! shows. It sends only unary calls.
+//! Workarounds for the Java client, which sends only unary calls. Requests that would delete or hide
+//! data are restricted, and errors are rewritten into forms that it recovers from or shows.
 
 use esker_model::StoreId;
 use tonic::{Code, Status};
@@ -10,7 +10,7 @@ use crate::proto::errorpb::{self, NotLeader};
 use crate::proto::kvrpcpb::ApiVersion;
 use crate::service::{Reply, Request, StoreResponse, is_refusal};
 
-/// What has to be kept of a request to rewrite its error.
+/// The facts about a request that are needed to rewrite its error.
 pub(super) struct JavaCall {
     is_raw: bool,
     /// Whether it scans transactional keys.
@@ -29,7 +29,7 @@ impl JavaCall {
         }
         let redirect = misdirected(request, here);
         // After `NotLeader` the lock resolver repeats its request unchanged, so a redirect to a former
-        // leader would go to and fro. Without a peer, the request is served by whichever leads.
+        // leader would bounce back and forth. Without a peer, the current leader serves the request.
         if redirect.is_some()
             && let Request::ResolveLock(resolve) = request
             && let Some(context) = &mut resolve.context

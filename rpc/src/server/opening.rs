@@ -1,6 +1,6 @@
-//! The opening of an admitted connection, in a task of its own: its first byte tells TLS, a peer
-//! stream and HTTP apart. The registry severs a connection that takes too long, so no wait here needs
-//! a timeout.
+//! The opening of an admitted connection, in a task of its own: its first byte shows whether it speaks
+//! TLS, a peer stream or HTTP. The registry severs a connection that takes too long, so no wait here
+//! needs a timeout.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use crate::tls::{self, Accepted, Protocol, Refused, Socket, Tls, TlsMode};
 use crate::transport::StreamHandler;
 use crate::transport::stream::hello;
 
-/// What the connections of a port are opened with.
+/// The settings and services with which a port's connections are opened.
 pub(super) struct Opener {
     peers: Option<Arc<dyn StreamHandler>>,
     tls: Option<(Tls, TlsMode)>,
@@ -51,7 +51,8 @@ impl Opener {
         let secured = tokio::select! {
             biased;
             () = severed(&connection) => {
-                // The registry's clock has started a moment earlier.
+                // The registry's timer started slightly earlier, so half of the timeout already
+                // indicates one.
                 if self.tls.is_some() && started.elapsed() >= self.preface_timeout / 2 {
                     let waited = started.elapsed().as_secs();
                     let cause = format!("the TLS handshake did not end within {waited} s");
@@ -102,7 +103,8 @@ impl Opener {
             }
             (Some((_, mode)), false) => {
                 registration.count_as_plain();
-                // Nodes no longer open such connections, so the operator must find who does.
+                // In this mode nodes no longer open plain connections, so the operator must find out
+                // who still does.
                 if *mode == TlsMode::Prefer && self.log.take_line(remote.ip(), "plain") {
                     tracing::warn!(%remote, "a caller without TLS is served, with all rights");
                 }

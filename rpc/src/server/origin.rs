@@ -1,9 +1,8 @@
 //! The guard against web pages. A browser sends requests to any address for any site that its user
 //! visits, also to loopback, and also to the paths of gRPC methods.
 //!
-//! - **Cross-site requests.** A browser names the site in `Origin` on every request that is no
-//!   `GET` or `HEAD`. Such a request is refused unless the site is this server. Programs send no
-//!   `Origin`.
+//! - **Cross-site requests.** A browser names the site in `Origin` on every request other than `GET` or
+//!   `HEAD`. Such a request is refused unless the site is this server. Programs send no `Origin`.
 //! - **DNS rebinding.** A site that points its own name at this server is the same origin to the
 //!   browser, but `Host` still has that name. So an origin counts as this server only under a name
 //!   that no site can own, and a connection without TLS is refused reads under a public name, too.

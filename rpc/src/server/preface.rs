@@ -1,8 +1,8 @@
 //! The connection preface: a parser that reports when a client has sent all of it.
 //!
 //! HTTP/2 opens with a fixed string and a SETTINGS frame (RFC 9113, section 3.4). hyper waits for both
-//! without a limit, so the bytes are also followed here, one by one. A connection that sends
-//! anything else speaks HTTP/1, and shows that it is meant by its first call.
+//! without a limit, so the bytes are also followed here, one by one. A connection that sends anything
+//! else speaks HTTP/1, and counts as established with its first call.
 
 pub(super) const MAGIC: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(super) const FRAME_HEADER_BYTES: usize = 9;
@@ -11,11 +11,11 @@ pub(super) const SETTINGS: u8 = 0x04;
 /// How much of the preface has been received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Preface {
-    /// So many bytes of the fixed string have been received.
+    /// This many bytes of the fixed string have been received.
     Magic(usize),
     /// The header of the first frame.
     Header { bytes: [u8; FRAME_HEADER_BYTES], have: usize },
-    /// So many bytes of the first frame's payload are still to come.
+    /// This many bytes of the first frame's payload are still to come.
     Payload(u32),
     /// The preface is complete, or this is not HTTP/2.
     Over,

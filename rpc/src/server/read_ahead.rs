@@ -11,12 +11,12 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What one read asks the socket for at least, and so what one connection keeps at most.
+/// The least that one read requests from the socket, and so the most that one connection buffers.
 const READ_BYTES: usize = 32 << 10;
 
 pub(super) struct ReadAhead<S> {
     socket: S,
-    /// It has no memory while it is empty.
+    /// Holds no memory while it is empty.
     unread: Bytes,
 }
 

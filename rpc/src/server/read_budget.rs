@@ -24,7 +24,7 @@ const PORT_BUDGET_BYTES: usize = 8 << 20;
 /// The smallest share of a connection.
 const MIN_BUDGET_BYTES: usize = 32 << 10;
 
-/// After so long, uploaders are counted anew.
+/// The period after which uploaders are counted anew.
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// Counts the connections of a port that have read [`MIN_BUDGET_BYTES`] in one poll, since the start of
@@ -146,7 +146,7 @@ mod tests {
         Budgeted::new(sent, ReadBudget::default(), Arc::clone(uploaders))
     }
 
-    /// What a connection reads in one poll, if it tries again after each yield.
+    /// Returns the bytes that a connection reads in one poll, if it tries again after each yield.
     fn read_in_one_poll(socket: &mut Budgeted<&[u8]>) -> usize {
         let budget = socket.budget.clone();
         let task = pin!(async {

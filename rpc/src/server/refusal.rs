@@ -20,13 +20,13 @@ use crate::transport::stream::hello;
 const NEEDS_TLS: &str =
     "this server requires TLS and a client certificate; connect with both (esker: --certs-dir)";
 
-/// How long a refused client has for its request, and then to read the response.
+/// How long a refused client may take to send its request, and then again to read the response.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How much of its input is read in each of these times.
+/// The most input that is read in each of these two periods.
 const MAX_LINGER_BYTES: u64 = 64 << 10;
 
-/// Lines about connections in one [`REPEAT_INTERVAL`].
+/// The most log lines about connections in one [`REPEAT_INTERVAL`].
 const MAX_LOG_LINES: usize = 100;
 
 /// The rate limit of the log: one line for each host and cause in an interval.
@@ -50,8 +50,8 @@ impl RefusalLog {
     }
 }
 
-/// Closes a connection after the client has. To close it with unread input would reset it, and the
-/// client might lose what was sent last.
+/// Closes a connection once the client has closed its end. Closing with unread input would reset the
+/// connection, and the client might lose the last bytes sent to it.
 pub(super) async fn close(mut socket: TcpStream) {
     let _ = socket.shutdown().await;
     let (mut input, mut sink) = (socket.take(MAX_LINGER_BYTES), tokio::io::sink());

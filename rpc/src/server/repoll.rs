@@ -1,7 +1,8 @@
 //! Wake-ups that reach a task while it is polled.
 //!
-//! Tokio puts such a task at the end of its queue, and wakes another thread to take it. HTTP/2 wakes a
-//! stream's task in this way for every message that the task sends. Polling again costs far less.
+//! Tokio puts a task that is woken during its poll at the end of its queue, and wakes another thread to
+//! take it. HTTP/2 wakes a stream's task in this way for every message that the task sends. Polling
+//! again costs far less.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -22,14 +23,14 @@ thread_local! {
     static YIELDS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Has the task woken after the others that can run. If there are none, the runtime wakes another
-/// thread for nothing.
+/// Wakes the task after all other runnable tasks. If there are none, the runtime wakes another thread
+/// needlessly.
 pub(super) fn wake_after_others(context: &mut Context<'_>) {
     YIELDS.set(true);
     let _ = pin!(yield_now()).poll(context);
 }
 
-/// Stands for one task's waker.
+/// A substitute for one task's waker, which turns a wake-up during a poll into another poll.
 pub(super) struct Repoller {
     max_polls: usize,
     signal: Arc<Signal>,

@@ -59,8 +59,8 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)
 }
 
-/// The sockets that a listener accepts and `connections` admits, as far as `opener` finds that
-/// they speak HTTP. The stream never ends.
+/// The sockets that a listener accepts and `connections` admits, if `opener` finds that they speak
+/// HTTP. The stream never ends.
 pub(super) fn incoming(
     listener: TcpListener,
     connections: Arc<Connections>,
@@ -102,7 +102,8 @@ impl Acceptor {
         let mut opening = std::mem::take(&mut self.opening);
         loop {
             tokio::select! {
-                // First, so that a flood of new connections does not starve those that have spoken.
+                // Poll these first, so that a flood of new connections does not starve those that have
+                // already sent data.
                 biased;
                 Some(opened) = opening.join_next() => if let Ok(Some(socket)) = opened {
                     self.opening = opening;
@@ -145,7 +146,7 @@ impl Acceptor {
                     }
                     return (stream, remote, registration);
                 }
-                None => self.refuse("full", "as many as are allowed have calls open"),
+                None => self.refuse("full", "the port is full, and no connection is idle"),
             }
         }
     }

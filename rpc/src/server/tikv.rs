@@ -63,7 +63,7 @@ impl<S: StoreService> TikvService<S> {
             Box::pin(access.check_store(StoreId(closed.store_id))).await?;
         }
         let (name, region_error) = (request.name(), request.region_error());
-        // Some clients take a region error for no data.
+        // Some clients mistake a region error for an empty result.
         let takes_errors = caller.scans != ScanQuirk::IgnoresRegionErrors;
         let served = match admitted {
             _ if let Some(refusal) = java.as_ref().and_then(JavaCall::refusal) => {
@@ -113,7 +113,7 @@ fn header<'a>(headers: &'a MetadataMap, name: &str) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// What became of the message of a unary call.
+/// The admission outcome of a unary call's message.
 fn admitted(call: &Extensions) -> Admitted {
     call.get::<AdmissionSlot>().map(AdmissionSlot::take).unwrap_or_default().0
 }
@@ -149,8 +149,8 @@ pub fn is_tikv_client(user_agent: &str) -> bool {
     user_agent.split(' ').any(|part| part.starts_with("tonic/0.10."))
 }
 
-/// Recognises two published clients with quirks by their headers. Only the later accepts
-/// compressed responses.
+/// Recognises two published clients with quirks by their headers. Only the newer one accepts compressed
+/// responses.
 fn scan_quirk(headers: &MetadataMap) -> ScanQuirk {
     let of = |name| header(headers, name);
     let takes_gzip = of("grpc-accept-encoding").split(',').any(|kind| kind.trim() == "gzip");

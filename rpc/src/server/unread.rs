@@ -1,4 +1,4 @@
-//! The body of an HTTP/2 request that is responded to unread, as a refusal is.
+//! The body of an HTTP/2 request that gets its response without being read, such as a refused request.
 //!
 //! Dropping a body that has not ended resets its stream. gRPC clients expect that, but some versions of
 //! curl report an error in place of the response. So the response waits for the rest of the body.
@@ -15,7 +15,7 @@ use axum::http::Version;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 
-/// The response is sent in any case after so many bytes, or so long.
+/// The response is sent in any case after this many bytes, or after this time.
 const MAX_DISCARDED_BYTES: usize = 1 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -1,8 +1,9 @@
 //! Wake-ups from the store's threads, delivered through the runtime's I/O driver.
 //!
-//! Woken directly from outside, Tokio unparks one of its threads, which unparks a second to search
-//! for more work. Woken by I/O, the driver's thread runs the task itself. That saves a context
-//! switch and two system calls for each round of writes. It needs an `eventfd`, so only Linux has it.
+//! When a task is woken from outside the runtime, Tokio unparks one of its threads, which unparks a
+//! second to search for more work. When it is woken by I/O, the driver's thread runs the task itself.
+//! That saves a context switch and two system calls for each round of writes. It needs an `eventfd`, so
+//! only Linux has it.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -24,9 +25,9 @@ pub(super) struct WakeRelay {
 }
 
 struct Queue {
-    /// Each write is a new edge, so it is never read.
+    /// The `eventfd`. It is never read, because each write triggers a new edge.
     event: AsyncFd<OwnedFd>,
-    /// Each at most once. `event` is written when the first is added.
+    /// The woken targets, each at most once. `event` is written when the first is added.
     woken: Mutex<Vec<Weak<Target>>>,
 }
 
@@ -112,7 +113,7 @@ impl Wake for Target {
     }
 }
 
-/// Stands for a task's waker. Wake-ups from outside a runtime go through the relay.
+/// A substitute for a task's waker. Wake-ups from outside a runtime go through the relay.
 pub(super) struct RelayedWaker {
     target: Arc<Target>,
     waker: Waker,

@@ -1,4 +1,4 @@
-//! What an X.509 certificate says, as plain data.
+//! The content of an X.509 certificate, as plain data.
 
 use std::net::IpAddr;
 use std::time::SystemTime;
@@ -7,15 +7,15 @@ use std::time::SystemTime;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Certificate {
-    /// For messages, such as `O=Esker, CN=node`. Control characters are escaped.
+    /// The subject, for messages, such as `O=Esker, CN=node`. Control characters are escaped.
     pub subject: String,
     /// The subject of the CA that signed it.
     pub issuer: String,
     /// The subject alternative names that are host names.
     pub dns_names: Vec<String>,
-    /// Those that are IP addresses.
+    /// The subject alternative names that are IP addresses.
     pub ip_addresses: Vec<IpAddr>,
-    /// In lower-case hexadecimal, two digits a byte.
+    /// The serial number in lower-case hexadecimal, two digits a byte.
     pub serial: String,
     /// The start of its validity.
     pub not_before: SystemTime,
@@ -23,7 +23,7 @@ pub struct Certificate {
     pub not_after: SystemTime,
     /// Whether it may sign others.
     pub is_ca: bool,
-    /// 1 to 3. TLS needs 3.
+    /// The X.509 version, 1 to 3. TLS needs 3.
     pub version: u32,
 }
 

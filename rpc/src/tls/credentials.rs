@@ -22,12 +22,12 @@ pub struct Credentials {
     certificate: Source,
     key: Source,
     lists: Vec<Source>,
-    /// Every `*.crl` in it is a revocation list, too.
+    /// A folder in which every `*.crl` is a revocation list, too.
     folder: Option<PathBuf>,
     roles: Roles,
 }
 
-/// Where the roles of certificates that state none come from.
+/// The source of the roles of certificates that state none.
 #[derive(Clone, Debug)]
 enum Roles {
     Table(RoleTable),
@@ -49,10 +49,10 @@ impl fmt::Debug for Source {
     }
 }
 
-/// What a source held when it was read.
+/// The content of one source when it was read.
 #[derive(PartialEq)]
 pub(super) struct Content {
-    /// For messages.
+    /// The source's name, for messages.
     pub(super) name: String,
     pub(super) bytes: Result<Vec<u8>, TlsError>,
 }
@@ -63,7 +63,7 @@ pub(super) struct Contents {
     pub(super) ca: Content,
     pub(super) certificate: Content,
     pub(super) key: Content,
-    /// By name. An error if the folder cannot be listed.
+    /// The revocation lists by name, or an error if the folder cannot be listed.
     pub(super) lists: Result<BTreeMap<String, Content>, TlsError>,
     pub(super) roles: Result<RoleTable, TlsError>,
 }
@@ -189,7 +189,7 @@ impl Source {
     }
 }
 
-/// So that a later change of the working directory does not lose the file.
+/// Makes a path absolute, so that a later change of the working directory does not affect it.
 fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }

@@ -1,4 +1,4 @@
-//! Both sides of the handshake, and its failures in words.
+//! Both sides of the TLS handshake, and readable messages for its failures.
 //!
 //! Each connection gets a configuration of its own. It has the material of that moment, resumes no
 //! session, and keeps the verdict on the other side's certificate.
@@ -114,7 +114,7 @@ fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Why a server's handshake has failed, if not for the verdict on a certificate.
+/// Explains a failed handshake on the server's side, unless the cause is its verdict on a certificate.
 fn server_failure(error: &io::Error) -> Refused {
     let (reason, cause) = match tls_error(error) {
         Some(Error::NoCertificatesPresented) => {
@@ -130,7 +130,7 @@ fn server_failure(error: &io::Error) -> Refused {
                 }
                 AlertDescription::CertificateExpired => "it has expired, or is not valid yet",
                 AlertDescription::CertificateRevoked => "it is revoked",
-                _ => "it may lack the host name that was dialled, or be of another CA",
+                _ => "it may lack the host name that was dialled, or come from another CA",
             };
             ("alert", format!("the client refused this node's certificate ({alert:?}): {why}"))
         }
@@ -143,8 +143,8 @@ fn server_failure(error: &io::Error) -> Refused {
     Refused { reason, cause }
 }
 
-/// Why the handshake of a client with the certificate `own` has failed, if not for its verdict on
-/// the server's.
+/// Explains a failed handshake on the client's side, unless the cause is its verdict on the server's
+/// certificate. `own` is the client's certificate.
 fn client_failure(error: io::Error, own: &Certificate) -> io::Error {
     let alert = match tls_error(&error) {
         Some(Error::AlertReceived(alert)) => alert,
@@ -229,8 +229,8 @@ impl Verifier {
 
 impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Given the names of the CAs, Go and Java withhold a certificate of another one, and the
-        // log could only say that there was none.
+        // Send no CA names. Given those, Go and Java withhold a certificate from another CA, and the
+        // log could only say that none was presented.
         &[]
     }
 

@@ -48,7 +48,7 @@ impl Pair {
         })?;
         let key = provider.key_provider.load_private_key(key).map_err(|_| {
             TlsError(format!(
-                "{key_name} is no usable key; use ECDSA P-256 or P-384, Ed25519, or RSA of 2048 to \
+                "{key_name} is not a usable key; use ECDSA P-256 or P-384, Ed25519, or RSA of 2048 to \
                  4096 bits"
             ))
         })?;
@@ -67,7 +67,7 @@ impl Pair {
     }
 }
 
-/// What handshakes use at one time.
+/// The certificates, keys and roles that handshakes currently use.
 #[derive(Clone, Debug)]
 pub(super) struct Material {
     pub(super) provider: Arc<CryptoProvider>,
@@ -76,8 +76,8 @@ pub(super) struct Material {
 }
 
 impl Material {
-    /// Fails unless everything can be read, and the key matches the certificate. What is `revoked`
-    /// stays so.
+    /// Fails unless everything can be read, and the key matches the certificate. The entries of
+    /// `revoked` stay in effect.
     pub(super) fn new(contents: &Contents, revoked: &Revocations) -> Result<Material, TlsError> {
         // Never the process's default, which belongs to the program that embeds Esker.
         #[expect(
@@ -118,8 +118,8 @@ impl Material {
         Ok(())
     }
 
-    /// This material with as much of `contents` as works, and the first reason why not all of it
-    /// does. Revocations always take effect, that of its own certificate too.
+    /// Returns this material updated with the valid parts of `contents`, and the first reason why a
+    /// part is invalid. Revocations always take effect, even that of its own certificate.
     pub(super) fn updated(
         &self,
         contents: &Contents,
@@ -155,7 +155,8 @@ impl Material {
                 }
             }
         }
-        // Its own certificate has expired or is revoked. That must not keep others trusted.
+        // Its own certificate has expired or is revoked. Apply the new CAs and roles anyway, so that
+        // nobody stays trusted because of that.
         (with(&authorities, &self.pair, &roles), fault)
     }
 
@@ -176,7 +177,8 @@ fn new_or<T>(new: Result<T, TlsError>, old: &Arc<T>, fault: &mut Option<TlsError
     })
 }
 
-/// What was revoked `before` and what the lists of `contents` add, and the first fault of a list.
+/// Merges the lists of `contents` into the revocations from `before`. Also returns the first fault of a
+/// list.
 fn revocations(
     contents: &Contents,
     before: &Revocations,

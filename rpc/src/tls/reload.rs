@@ -48,17 +48,18 @@ struct Source {
     credentials: Credentials,
     /// The latest reading.
     contents: Contents,
-    /// Whether `contents` were tried, and whether they were valid.
+    /// The result of trying `contents`; `None` if they have not been tried yet.
     tried: Option<Result<(), TlsError>>,
     /// The hosts of the nodes that use the certificate.
     hosts: BTreeSet<String>,
-    /// The files in which those nodes keep revocations, and what each has.
+    /// The files in which those nodes keep revocations, and the revocations that each file holds.
     saved: BTreeMap<PathBuf, Arc<Revocations>>,
     failures: Repeated,
     attempts: u32,
 }
 
-/// Intervals between two attempts with the same files, which the passing of time may make valid.
+/// The reload intervals between two attempts with unchanged files, which may become valid as time
+/// passes.
 const RETRY_AFTER_INTERVALS: u32 = 10;
 
 impl fmt::Debug for Tls {
@@ -68,7 +69,7 @@ impl fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Reads the credentials. Blocks for that.
+    /// Reads the credentials. It blocks while it reads files.
     ///
     /// # Errors
     /// When a file is unreadable or malformed, the certificate is of X.509 version 1, or the key
@@ -111,8 +112,8 @@ impl Tls {
         Ok(Tls(shared))
     }
 
-    /// Uses other credentials from now on, in all clones. This is how bytes are rotated. What
-    /// was revoked stays so.
+    /// Uses other credentials from now on, in all clones. This is how credentials that were given as
+    /// bytes are rotated. Earlier revocations stay in effect.
     ///
     /// # Errors
     /// As [`load`](Self::load); also when the certificate is out of date, or unfit for a node that
@@ -144,8 +145,8 @@ impl Tls {
         Ok(())
     }
 
-    /// Makes revocations outlast the process: adds those that the file has, and saves all in it now
-    /// and after every change. Blocks. The file's folder must exist.
+    /// Makes revocations outlast the process. Adds those in the file, and saves all revocations to it
+    /// now and after every change. It blocks. The file's folder must exist.
     ///
     /// # Errors
     /// When the file cannot be read, or revokes the certificate of a node that uses it.
@@ -201,7 +202,8 @@ impl Tls {
         self.0.material.load_full()
     }
 
-    /// Verifies the peer of a new connection again from now on, and marks it when it is no longer valid.
+    /// Verifies the peer of a new connection periodically from now on, and marks it when it is no
+    /// longer valid.
     pub(super) fn watch(&self, opened: Opened) {
         self.0.opened.lock().push(opened);
     }
@@ -225,7 +227,7 @@ impl Shared {
         let mut source = self.source.lock();
         let contents = source.credentials.read();
         if contents != source.contents {
-            // They may be half written. They count once two readings agree.
+            // The files may be half written, so they count only once two readings agree.
             (source.contents, source.tried) = (contents, None);
             return;
         }
@@ -237,11 +239,12 @@ impl Shared {
         }
         let before = self.material.load_full();
         let (material, fault) = before.updated(&contents, &source.hosts, SystemTime::now());
-        // They are saved first, so that a restart cannot undo a refusal. They take effect even if
-        // that fails.
+        // Save revocations first, so that a restart cannot undo a refusal. They take effect even if
+        // saving fails.
         let fault = fault.or(source.save(&material.trust.revocations).err());
         let certificate = material.pair.certificate().clone();
-        // Every new material has all connections verified again, so a futile retry makes none.
+        // New material makes all connections be verified again, so do not replace it after a retry that
+        // has changed nothing.
         let is_renewed = certificate.serial != before.pair.certificate().serial;
         if is_renewed || source.tried.is_none() || source.tried != fault.clone().map(Err) {
             self.material.store(Arc::new(material));

@@ -20,7 +20,7 @@ use super::TlsError;
 use super::trust::Authorities;
 use super::x509::{self, Issuer, Parsed};
 
-/// How the organizational unit begins that states a [`Holder`]'s generation.
+/// The prefix of the organizational unit that states a [`Holder`]'s generation.
 const GENERATION_PREFIX: &str = "generation ";
 
 /// The longest serial number that RFC 5280 allows.
@@ -29,7 +29,7 @@ const MAX_SERIAL_BYTES: usize = 20;
 /// The version of the file of saved revocations.
 const FORMAT_VERSION: u32 = 1;
 
-/// Whom a certificate is issued to.
+/// The holder to whom a certificate is issued.
 ///
 /// A CA may have no record of the certificates of a name, so it revokes the name itself: its list
 /// gets an entry whose serial number is a hash of the holder. That is a standard list, and other
@@ -76,7 +76,7 @@ struct Revoked {
     serials: BTreeSet<String>,
 }
 
-/// What is revoked, with one element for each CA.
+/// All revocations, with one element for each CA.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Revocations(Vec<Revoked>);
 
@@ -106,8 +106,8 @@ impl Revocations {
         }
     }
 
-    /// The entries of a file of lists in PEM or DER. A list holds after its `nextUpdate`, too. An
-    /// error continues a sentence about the file.
+    /// The entries of a file of lists in PEM or DER. A list stays in effect after its `nextUpdate`,
+    /// too. An error continues a sentence about the file.
     pub(super) fn parse(bytes: &[u8], authorities: &Authorities) -> Result<Self, String> {
         let blocks: Result<Vec<_>, _> =
             CertificateRevocationListDer::pem_slice_iter(without_bom(bytes)).collect();
@@ -117,7 +117,7 @@ impl Revocations {
         let mut all = Revocations::default();
         while all.0.is_empty() || !remainder.is_empty() {
             let (after, list) = CertificateRevocationList::from_der(remainder).map_err(|_| {
-                "is no certificate revocation list (CRL) in PEM or DER; save PEM as UTF-8"
+                "is not a certificate revocation list (CRL) in PEM or DER; save PEM as UTF-8"
                     .to_owned()
             })?;
             let issuer = Issuer::of(list.issuer(), list.extensions());
@@ -173,7 +173,7 @@ impl Revocations {
     }
 }
 
-/// Whether the list claims to be of a CA in the bundle, which has not signed it.
+/// Whether the list names a CA in the bundle as its issuer, but is not signed by that CA.
 ///
 /// The list of an intermediate CA that only clients present cannot be checked, and neither can an
 /// unknown algorithm. Such a list is trusted as the bundle beside it is: it can only shut callers out.

@@ -1,9 +1,9 @@
 //! Connections after their handshake: one for tasks, and one for threads that poll a descriptor.
 //!
 //! A write of up to 16 KiB becomes one record, and the records of a write leave in one system call.
-//! Ciphertext is read through a buffer, because rustls alone asks for 4 KiB at a time. Reads and
-//! writes fail once the peer's certificate is no longer valid. Keepalives see to it that an idle
-//! connection notices.
+//! Ciphertext is read through a buffer, because rustls alone asks for 4 KiB at a time. Reads and writes
+//! fail once the peer's certificate is no longer valid. Keepalives ensure that an idle connection
+//! notices.
 
 use std::io::{self, BufRead, ErrorKind, IoSlice, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -22,7 +22,8 @@ use crate::transport::ByteStream;
 /// The ciphertext that a task reads at once. Every connection has such a buffer.
 pub(super) const READ_BUFFER_BYTES: usize = 32 << 10;
 
-/// The same for a peer stream, of which there are few.
+/// The ciphertext that a peer stream reads at once. Its buffer can be larger, because there are few
+/// such streams.
 const PEER_READ_BUFFER_BYTES: usize = 128 << 10;
 
 /// The ciphertext that a peer stream holds for a socket that is full: more than a usual frame.
@@ -49,7 +50,7 @@ impl Verified {
 pub(super) struct TlsStream {
     stream: tokio_rustls::TlsStream<BufReader<TcpStream>>,
     verified: Verified,
-    /// So many of the next bytes to be written have been sent already.
+    /// This many of the next bytes to be written have been sent already.
     sent_ahead: usize,
 }
 

@@ -1,4 +1,4 @@
-//! The decision whether a certificate is valid, and the cause in words if it is not.
+//! Decides whether a certificate is valid, and explains why if it is not.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -58,8 +58,8 @@ impl Authorities {
         all.filter(move |ca| chain.iter().any(|link| link.issuer.is_same(&ca.subject)))
     }
 
-    /// Checks that a chain leads to a CA that is valid now. webpki takes any certificate for a trust
-    /// anchor, whatever its dates and constraints are, so it gets only those that may be one.
+    /// Checks that a chain leads to a CA that is valid now. webpki accepts any certificate as a trust
+    /// anchor, whatever its dates and constraints, so it is given only those that qualify.
     fn verify_path(
         &self,
         first: &CertificateDer<'_>,
@@ -109,10 +109,10 @@ impl Authorities {
 
 /// Why a certificate of the bundle cannot vouch for others, to continue a sentence about it.
 fn anchor_fault(ca: &Parsed, now: SystemTime) -> Option<String> {
-    if ca.may_sign { out_of_date(&ca.certificate, now) } else { Some("is no CA".to_owned()) }
+    if ca.may_sign { out_of_date(&ca.certificate, now) } else { Some("is not a CA".to_owned()) }
 }
 
-/// Whom a process trusts at one time.
+/// The CAs, revocations and roles that a process currently trusts.
 #[derive(Clone, Debug)]
 pub(super) struct Trust {
     pub(super) authorities: Arc<Authorities>,
@@ -120,18 +120,18 @@ pub(super) struct Trust {
     pub(super) roles: Arc<RoleTable>,
 }
 
-/// What a certificate is presented as.
+/// The role in which a certificate is presented.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Usage {
     Client,
-    /// By the host that was dialled.
+    /// A server, with the host name that was dialled.
     Server(ServerName<'static>),
 }
 
 /// A chain that was found valid.
 #[derive(Debug)]
 pub(super) struct Valid {
-    /// Of a client.
+    /// The client's identity; `None` for a server.
     pub(super) identity: Option<Arc<Identity>>,
     /// When its first certificate became valid.
     pub(super) since: SystemTime,
@@ -177,7 +177,8 @@ impl Trust {
         }
         let is_revoked = |link: &Parsed| self.revocations.contains(link);
         if parsed.iter().any(|link| authorities.is_revoked_above(link, &is_revoked, MAX_CA_DEPTH)) {
-            let why = if is_revoked(leaf) { "is revoked" } else { "is of a CA that is revoked" };
+            let why =
+                if is_revoked(leaf) { "is revoked" } else { "comes from a CA that is revoked" };
             return Err(invalid(CertificateError::Revoked.into(), "revoked", about(why)));
         }
         // A chain may have an expired certificate that it does not need.
@@ -242,7 +243,7 @@ fn explain(
             ("unknown_ca", why)
         }
         (Fault::ExpiredContext { .. } | Fault::NotValidYetContext { .. }, _) => {
-            ("expired", "is of an intermediate CA that has expired or is not valid yet".into())
+            ("expired", "comes from an intermediate CA that has expired or is not valid yet".into())
         }
         (Fault::NotValidForName | Fault::NotValidForNameContext { .. }, Usage::Server(name)) => {
             let (name, hosts) = (name.to_str(), certificate.hosts().join(", "));
@@ -256,7 +257,9 @@ fn explain(
             let needed = if matches!(usage, Usage::Client) { "clientAuth" } else { "serverAuth" };
             ("certificate", format!("lacks the extended key usage {needed}"))
         }
-        _ if certificate.is_ca => ("certificate", "is a CA's, which can only sign others".into()),
+        _ if certificate.is_ca => {
+            ("certificate", "is a CA certificate, which can only sign others".into())
+        }
         _ => ("certificate", format!("is not valid: {fault}")),
     }
 }

@@ -3,7 +3,7 @@
 //! Finished handshakes flow in, and a connection whose peer is no longer valid is marked, which ends
 //! it. TLS cannot replace the certificate of an open connection. So a connection outlives its peer's
 //! certificate if the same holder, at the same address, has presented a valid renewal in another
-//! handshake. The side that dialled sees to it that there is one: it shakes hands again after its own
+//! handshake. The side that dialled ensures that there is one: it makes a new handshake after its own
 //! certificate has changed, and before the server's expires.
 
 use std::cell::RefCell;
@@ -22,23 +22,23 @@ use super::{Peer, Protocol, Tls};
 use crate::auth::{Grant, Identity};
 use crate::channel::Dialer;
 
-/// For so long before a server's certificate expires, each check asks the server for a newer one.
+/// During this time before a server's certificate expires, each check asks the server for a newer one.
 const RENEWAL_WINDOW: Duration = Duration::from_secs(10);
 
 /// The time between two attempts to present a renewed certificate to a server.
 const PRESENT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a successful handshake has shown.
+/// The result of a successful handshake.
 pub(super) struct Handshake {
     pub(super) remote: SocketAddr,
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) usage: Usage,
-    /// What has verified the chain. It also has the certificate that this side presented.
+    /// The material that verified the chain. It also has the certificate that this side presented.
     pub(super) by: Arc<Material>,
     pub(super) valid: Valid,
 }
 
-/// A new connection, on its way to the thread that checks all.
+/// A new connection, on its way to the thread that checks all connections.
 pub(super) struct Opened {
     peer: Weak<Peer>,
     handshake: Handshake,
@@ -57,8 +57,8 @@ impl Opened {
     }
 }
 
-/// What the connections of one holder have in common. The address keeps a stolen key from
-/// benefiting from a renewal by its rightful holder.
+/// The key that groups the connections of one holder. It includes the address, so that a stolen key
+/// does not benefit from a renewal by its rightful holder.
 #[derive(PartialEq, Eq, Hash)]
 struct HolderKey {
     /// With port 0 for a client, whose port differs between connections.
@@ -72,9 +72,9 @@ struct Newest {
     chain: Vec<CertificateDer<'static>>,
     since: SystemTime,
     until: SystemTime,
-    /// Of a server: the certificate of this side that it is known to have accepted.
+    /// For a server: the certificate of this side that it is known to have accepted.
     accepted: Arc<Pair>,
-    /// Of a server: when this side last began a handshake for the sake of a renewal.
+    /// For a server: when this side last began a handshake in order to exchange a renewal.
     dialled_at: Option<Instant>,
 }
 
@@ -87,7 +87,7 @@ struct Watched {
     /// A time at which `chain` was valid.
     opened_at: SystemTime,
     runtime: Handle,
-    /// What this side has presented.
+    /// The certificate that this side presented.
     pair: Arc<Pair>,
     by: Arc<Material>,
     until: SystemTime,
@@ -199,7 +199,8 @@ impl Watched {
         Ok(valid.until)
     }
 
-    /// Until when a renewal lets the connection go on. It makes up for nothing but expiry.
+    /// Until when a renewal lets the connection continue. A renewal excuses only expiry, and no other
+    /// fault.
     fn verify_renewal(
         &self,
         peer: &Peer,
@@ -216,7 +217,7 @@ impl Watched {
         identities.is_none_or(covers).then_some(renewal.until)
     }
 
-    /// If this side has dialled, shakes hands with the server again when either side may have a
+    /// If this side has dialled, makes a new handshake with the server when either side may have a
     /// certificate that the other has not seen. One handshake serves all connections to a server.
     fn exchange_renewals(&self, tls: &Tls, material: &Material, now: SystemTime) {
         let Usage::Server(name) = &self.usage else { return };

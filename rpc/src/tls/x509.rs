@@ -99,7 +99,7 @@ impl Certificate {
     /// Reads a certificate in DER, without verifying it.
     ///
     /// # Errors
-    /// When the bytes are none.
+    /// When the bytes are not a certificate.
     pub fn parse(der: &[u8]) -> Result<Certificate, TlsError> {
         Parsed::new(der)
             .map(|parsed| parsed.certificate)
@@ -144,7 +144,7 @@ pub(super) fn certificates(pem: &[u8]) -> Result<Vec<(CertificateDer<'static>, P
     Ok(all)
 }
 
-/// Without the zeros that DER puts first to keep a number positive.
+/// A serial number in hexadecimal, without the leading zeros that DER adds to keep it positive.
 pub(super) fn serial(bytes: &[u8]) -> String {
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     hex(&bytes[zeros.min(bytes.len().saturating_sub(1))..])

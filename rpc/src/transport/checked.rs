@@ -31,7 +31,7 @@ const SNAPSHOT: &str = "/esker.Transport/Snapshot";
 /// The key of field 2047, a `fixed32`.
 const CHECKSUM_KEY: [u8; 2] = [0xfd, 0x7f];
 
-/// Calls `Raft`, as a node of release 0.2.0 does that sends on no peer stream.
+/// Sends Raft messages by gRPC, as some nodes of release 0.2.0 do. This release only receives them.
 ///
 /// # Errors
 /// The receiver's refusal, or the failure of the connection.
@@ -122,7 +122,7 @@ impl<Out, In> Checked<Out, In> {
     }
 }
 
-/// Appends an encoded message to `buffer`, behind its checksum.
+/// Appends an encoded message to `buffer`, preceded by its checksum.
 pub fn write(message: &[u8], buffer: &mut impl BufMut) {
     buffer.put_slice(&CHECKSUM_KEY);
     buffer.put_u32_le(crc32c(message));

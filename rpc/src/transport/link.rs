@@ -21,14 +21,14 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The longest wait after such a failure. It ends sooner when the store opens a stream to this one.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// If a stream that lived this long breaks, the reason is a new one. It is opened again without a
-/// wait.
+/// If a stream breaks after living this long, the cause is a new one, and the stream is reopened
+/// without a wait.
 const STABLE_STREAM_AGE: Duration = Duration::from_secs(5);
 
 /// A stream that lived this long shows that the store is back.
 const RECOVERED_STREAM_AGE: Duration = Duration::from_secs(1);
 
-/// The way to one store. Dropping it ends its task.
+/// The link to one store. Dropping it ends its task.
 pub(super) struct Link(Arc<State>);
 
 struct State {
@@ -126,7 +126,8 @@ impl State {
             }
             metrics::counter!("esker_transport_dropped_messages_total", "reason" => "unreachable")
                 .increment(dropped as u64);
-            // Also if nothing was queued, because messages that the socket had taken may be lost.
+            // Report this even if nothing was queued, because messages that the socket had taken may be
+            // lost.
             self.shared.events.unreachable(store);
             if started.elapsed() >= STABLE_STREAM_AGE {
                 backoff.reset();

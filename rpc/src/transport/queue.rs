@@ -40,8 +40,9 @@ impl Overflow {
     }
 }
 
-/// Whether a message of this size may join so many messages and bytes that wait for a store. It counts for
-/// half of the `limit` at most, so that a few heartbeats do not keep the largest entry out of a small queue.
+/// Whether a message of `size` fits into a queue that holds `messages` and `bytes`. It counts for at
+/// most half of the `limit`, so that a few heartbeats do not keep the largest entry out of a small
+/// queue.
 pub(crate) fn has_capacity(messages: usize, bytes: usize, size: usize, limit: usize) -> bool {
     messages == 0 || (messages < MAX_QUEUED_MESSAGES && bytes + size.min(limit / 2) <= limit)
 }
@@ -74,7 +75,7 @@ impl Queue {
 
     /// Takes the messages that fit, in their order.
     pub(super) fn push(&self, messages: Vec<RaftMessage>, limit: usize) -> Result<(), Overflow> {
-        // Not under the lock: it visits every field.
+        // Compute the sizes before locking, because that visits every field.
         let sizes: Vec<usize> = messages.iter().map(Message::encoded_len).collect();
         let mut outcome = Ok(());
         {

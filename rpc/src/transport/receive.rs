@@ -25,7 +25,7 @@ pub trait RaftHandler: Send + Sync + 'static {
     /// The cluster of a store that runs here; `None` if the store does not run here.
     fn cluster_id(&self, store: u64) -> Option<u64>;
 
-    /// A sender of this cluster means a store that does not run here. Must not block.
+    /// A sender in this cluster has addressed a store that does not run here. Must not block.
     fn on_unknown_store(&self, _cluster_id: u64, _to_store: u64) {}
 
     /// Another store has opened a stream. Called before its first messages, and must not block.
@@ -40,8 +40,8 @@ pub trait RaftHandler: Send + Sync + 'static {
     fn begin_snapshot(&self, head: SnapshotHead) -> Result<Box<dyn SnapshotSink>, SnapshotError>;
 }
 
-/// Why [`RaftHandler::begin_snapshot`] refuses a snapshot that may come again soon: others have to be received first.
-/// Its sender does not take that for a failure.
+/// The error with which [`RaftHandler::begin_snapshot`] postpones a snapshot, because others must be
+/// received first. The sender does not count it as a failure.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct SnapshotBusy(pub String);
@@ -79,7 +79,7 @@ impl<H: RaftHandler> TransportService<H> {
     }
 }
 
-/// Checks that a sender means one of the handler's stores. A store that was rebuilt at another
+/// Checks that a sender addresses one of the handler's stores. A store that was rebuilt at another
 /// store's address, or that belongs to another cluster, must not take part in the votes of others.
 pub(super) fn check_receiver(
     handler: &dyn RaftHandler,

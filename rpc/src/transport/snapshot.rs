@@ -1,9 +1,9 @@
 //! The snapshot sender: a few snapshots at a time, rate-limited, each on a connection of its own.
 //!
-//! A thread that may block reads the data. A task throttles it and passes it on to the connection. The
-//! task promises that a receiver which takes nothing more does not keep the thread, the data that it
-//! reads, or a permit among the snapshots that are sent at once: see [`BLOCK_TIMEOUT`]. It also
-//! promises that snapshots for one store leave permits for those of others.
+//! A blocking thread reads the data, and a task throttles it and passes it to the connection. A
+//! receiver that stops reading cannot hold on to the thread, to its data, or to one of the permits for
+//! concurrent snapshots: see [`BLOCK_TIMEOUT`]. Snapshots for one store always leave permits for other
+//! stores.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -44,9 +44,9 @@ const MAX_READ_AHEAD_BLOCKS: usize = 4;
 /// Blocks passed on that the connection has not taken yet.
 const MAX_FORWARDED_BLOCKS: usize = 1;
 
-/// How long finding the receiver's address may take, and how long the receiver may then take no
-/// block while one is ready for it. A block is about 512 KiB and at most [`crate::limits::MAX_MESSAGE_BYTES`], so a
-/// receiver with a slow disk or a slow network is faster than that, and one whose disk hangs is not.
+/// How long finding the receiver's address may take, and how long the receiver may leave a ready block
+/// unread. A block is about 512 KiB, and at most [`crate::limits::MAX_MESSAGE_BYTES`]. So a slow disk
+/// or network stays within this time, and a hung disk does not.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the receiver may be silent after all data was sent, while it ingests the data.
@@ -73,7 +73,7 @@ pub trait SnapshotSource: Send + 'static {
 pub(super) struct Limits {
     running: Semaphore,
     started: Mutex<Started>,
-    /// [`BLOCK_TIMEOUT`], but for tests.
+    /// [`BLOCK_TIMEOUT`], except in tests.
     block_timeout: Duration,
     bytes_per_second: AtomicU64,
     /// When the next byte may be sent.
@@ -130,7 +130,7 @@ impl Limits {
 #[derive(Default)]
 struct Started {
     count: usize,
-    /// Without the stores that have none.
+    /// By store. A store without snapshots has no entry.
     to_stores: HashMap<u64, ToStore>,
 }
 
@@ -223,8 +223,8 @@ pub(super) fn start(
                 SnapshotOutcome::Failed
             }
             Err(Undelivered::Failed(reason)) => {
-                // Each snapshot is asked for again, and there are as many as the other store lacks
-                // regions.
+                // Rate-limit the warning: Raft retries every failed snapshot, and there is one for each
+                // region that the other store lacks.
                 if let Some(times) = limits.failures.lock().failed(Instant::now()) {
                     tracing::warn!(
                         region = snapshot.region,
@@ -276,9 +276,9 @@ async fn send(
     let (parts, read_parts) = mpsc::channel(MAX_READ_AHEAD_BLOCKS);
     let reader = tokio::task::spawn_blocking(move || read(head, source, &parts));
     let (chunks, outgoing) = mpsc::channel(MAX_FORWARDED_BLOCKS);
-    // Both are dropped at the end of this block, whatever its result is. A cancelled call resets its
-    // stream. The reader may be blocked because no one takes its parts. It ends when the other end
-    // of their channel is gone.
+    // The call and the forwarding are dropped at the end of this block, whatever its result. A
+    // cancelled call resets its stream. The reader may be blocked on its full channel, and ends when
+    // the channel's other end is dropped.
     let response = {
         let mut call = std::pin::pin!(super::checked::snapshot(
             connection.clone(),
@@ -295,8 +295,8 @@ async fn send(
             },
         }
     };
-    // The permit of this snapshot is released only when its data is. A thread that reads cannot be
-    // stopped while it waits for this store's own disk.
+    // Wait for the reader, so that the snapshot's permit is released only with its data. The thread
+    // cannot be stopped while it waits for this store's own disk.
     let read = reader.await.map_err(|error| error.to_string())?;
     match (read, response) {
         (Ok(bytes), Ok(Ok(_))) => Ok(bytes),
@@ -318,8 +318,8 @@ async fn send(
 struct Stuck;
 
 /// Passes parts on to the connection at the allowed rate, until there are no more or the connection
-/// takes no more because the call has ended. There is no limit to how long reading and throttling take,
-/// but to how long the connection leaves a part that is ready.
+/// takes no more because the call has ended. Reading and throttling may take any time. Only the
+/// connection's delay in taking a ready part is limited.
 async fn forward(
     limits: &Limits,
     mut parts: mpsc::Receiver<Part>,

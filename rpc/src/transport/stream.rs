@@ -10,7 +10,7 @@
 //! | to the receiver | frames of messages; an empty frame is a ping | `frame`, `outbound` |
 //! | back | one byte a second at most, while bytes arrive | `inbound` |
 //!
-//! A sender that hears nothing for some seconds takes the connection for dead.
+//! A sender that hears nothing for some seconds considers the connection dead.
 
 pub(super) mod frame;
 pub(crate) mod hello;
@@ -43,7 +43,7 @@ pub trait ByteStream: Read + Write + AsFd + Send + 'static {
 pub struct StreamOptions {
     /// Connections to each store: 1 to [`MAX_LANES`].
     pub lanes: usize,
-    /// A number for a region that never changes. Its remainder by `lanes` is the region's lane.
+    /// Maps a region to a number that never changes. That number modulo `lanes` is the region's lane.
     pub lane_key: Box<dyn Fn(u64) -> usize + Send + Sync>,
 }
 

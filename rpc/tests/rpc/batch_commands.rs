@@ -105,7 +105,7 @@ fn gets(keys: &[(u64, &'static str)]) -> BatchCommandsRequest {
     }
 }
 
-/// Reads until so many responses have come.
+/// Reads until `count` responses have arrived.
 async fn read(stream: &mut Stream, count: usize) -> Vec<(u64, Option<BatchedReply>)> {
     let mut responses = Vec::new();
     while responses.len() < count {

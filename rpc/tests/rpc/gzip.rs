@@ -19,7 +19,8 @@ async fn compressed_requests_of_every_size_are_served_alone_and_in_batches() {
     let mut client = client.send_compressed(Gzip);
     let mut keys: Vec<Bytes> = Vec::new();
     for length in [0, 100, 20_000, 400_000, 1] {
-        // Random symbols of eight bits do not compress, those of four to a half, and of none to little.
+        // Fully random bytes do not compress, four random bits compress to a half, and zeros to almost
+        // nothing.
         for mask in [0xff, 0x0f, 0] {
             keys.push(rand::rng().random_iter().map(|byte: u8| byte & mask).take(length).collect());
         }

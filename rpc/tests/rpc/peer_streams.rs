@@ -57,7 +57,7 @@ impl StreamHandler for Stores {
     }
 }
 
-/// What the sending store knows and hears.
+/// The sending store's address resolver, and the receiver of its events.
 struct Sender {
     address: SocketAddr,
     dialer: Dialer,

@@ -94,7 +94,7 @@ fn credentials_that_cannot_work_are_refused_with_their_cause() {
         (with_key(node.key.replace("PRIVATE", "ENCRYPTED PRIVATE")), "the key is encrypted"),
         (of(Issued { certificate: node.certificate[..200].into(), ..node.clone() }), "incomplete"),
         (Credentials::pem("", node.certificate.clone(), node.key.clone()), "bundle has no certif"),
-        (of(node.clone()).with_revocation_list("text"), "is no certificate revocation list"),
+        (of(node.clone()).with_revocation_list("text"), "is not a certificate revocation list"),
         (of(node.clone()).with_revocation_list(ca.revoking(&[&node]).der().to_vec()), "is revoked"),
         (of(ca.version_1("node")), "version 1"),
         (of(other.node()), "unknown CA, `CN=other`"),

@@ -1,5 +1,5 @@
-//! Counts the elements of a gzip message that the reader decompresses by itself, as its bytes arrive. The content
-//! is not kept.
+//! Counts the elements of a gzip message as its bytes arrive, for calls where tonic decompresses. The
+//! content is not kept.
 
 use std::io::{self, Write};
 
@@ -9,10 +9,10 @@ use tonic::Status;
 use super::{Counter, MAX_UNCOUNTED_CONTENT_BYTES};
 use crate::schema::MessageType;
 
-/// The content of such a message. It is gRPC's default limit, which placement's services have.
+/// The largest content of such a message. It is gRPC's default limit, which placement's services use.
 const MAX_CONTENT_BYTES: u64 = 4 << 20;
 
-/// The most bytes that one byte of DEFLATE stands for.
+/// The most bytes that one byte of DEFLATE can expand to.
 const MAX_COMPRESSION_RATIO: u64 = 1032;
 
 #[derive(Debug)]

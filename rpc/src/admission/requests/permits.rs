@@ -28,30 +28,31 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a client may send nothing in the middle of a message that holds a permit.
 pub const MESSAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// And how many bytes of it must come in a second, or the connection is closed in the end.
+/// The slowest rate at which such a message may arrive. A slower connection is eventually closed.
 const MIN_BYTES_PER_SECOND: usize = 512 << 10;
 
-/// Messages of one connection that wait for a permit. What is unread of them takes up half of the
-/// connection's window at most.
+/// The most messages of one connection that may wait for a permit. Their unread bytes take at most half
+/// of the connection's window.
 pub const MAX_WAITING_PER_CONNECTION: usize =
     CONNECTION_WINDOW_BYTES as usize / 2 / STREAM_WINDOW_BYTES as usize;
 
-/// For so many bytes of a store's quota one message may wait.
+/// One message may wait for each this many bytes of a store's quota.
 const QUOTA_BYTES_PER_WAITER: usize = 64 << 10;
 
-/// Compressed messages may hold the quota divided by this. They need more once their length is
-/// known, so the remainder must be held by messages that release it without waiting for any.
+/// Compressed messages may hold at most the quota divided by this. They need more quota once their
+/// content's length is known. To avoid a deadlock, the remainder must be left to messages that finish
+/// without waiting for more.
 const COMPRESSED_DIVISOR: usize = 4;
 
 /// A store's memory quota for large requests.
 #[derive(Clone, Debug)]
 pub struct RequestQuota {
     pub(super) bytes: AsyncQuota,
-    /// How much of it the messages of one connection may take.
+    /// The part of the quota that one connection's messages may take.
     share: usize,
     waiting: Arc<Semaphore>,
-    /// How much of it messages may hold while they are compressed, and what is left of that. A larger
-    /// message takes all of it.
+    /// The part of the quota that messages may hold while they are compressed, and the pool that tracks
+    /// it. A larger message takes the whole pool.
     compressed_share: usize,
     compressed: AsyncQuota,
     decoded: DecodeQuota,
@@ -62,7 +63,7 @@ pub struct RequestQuota {
 pub(crate) struct RequestShare {
     quota: OnceLock<AsyncQuota>,
     waiting: Arc<Semaphore>,
-    /// For each message that holds a permit: when it must have released it.
+    /// The deadline by which each message must release its permit.
     open: Mutex<BTreeSet<(Instant, u64)>>,
 }
 
@@ -151,7 +152,7 @@ impl Drop for RequestPermit {
 }
 
 impl RequestQuota {
-    /// A quota of so many bytes, at least [`MIN_REQUEST_QUOTA_BYTES`].
+    /// A quota of `bytes`, but at least [`MIN_REQUEST_QUOTA_BYTES`].
     pub fn new(bytes: usize) -> Self {
         let bytes = bytes.clamp(MIN_REQUEST_QUOTA_BYTES, AsyncQuota::MAX_BYTES);
         RequestQuota {
@@ -164,17 +165,17 @@ impl RequestQuota {
         }
     }
 
-    /// Sets another quota for what the requests become when they are decoded.
+    /// Replaces the quota for decoded requests.
     pub fn with_decode_quota(self, decoded: DecodeQuota) -> Self {
         RequestQuota { decoded, ..self }
     }
 
-    /// The quota for what the requests become when they are decoded.
+    /// The quota for decoded requests.
     pub fn decode_quota(&self) -> &DecodeQuota {
         &self.decoded
     }
 
-    /// Acquires so many bytes, or begins to wait for them; `None` when too many messages wait already.
+    /// Acquires `bytes`, or begins to wait for them. Returns `None` if too many messages wait already.
     pub(super) fn acquire(
         &self,
         connection: &Arc<RequestShare>,
@@ -199,7 +200,7 @@ impl RequestQuota {
         }
         let of_connection = Arc::clone(&connection.waiting).try_acquire_owned().ok()?;
         let of_store = Arc::clone(&self.waiting).try_acquire_owned().ok()?;
-        // A task of its own: a waiter must take its turn, and time out, even where nobody polls the
+        // Wait in a separate task. A waiter must take its turn, and time out, even if nothing polls the
         // call because the client does not read.
         let waiting = tokio::spawn(async move {
             let _slots = (of_connection, of_store);

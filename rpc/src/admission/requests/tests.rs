@@ -247,7 +247,7 @@ async fn a_compressed_message_needs_a_permit_for_its_content_and_is_refused_with
         assert_eq!(call.passed().len(), HEAD_BYTES + CONTENT);
         assert_eq!(quota.bytes.available(), MIN_REQUEST_QUOTA_BYTES - CONTENT);
 
-        // What is left is enough for the message as it comes, but not for its content.
+        // The remaining quota covers the compressed message, but not its content.
         let remainder = MIN_REQUEST_QUOTA_BYTES - 2 * CONTENT + 1;
         let _held = quota.acquire(&Arc::default(), remainder, false, UNARY_ADMISSION_TIMEOUT);
         let mut refused = Client::call(&quota, false);
@@ -377,8 +377,8 @@ async fn one_permit_that_is_held_too_long_makes_its_connection_stuck() {
     assert!(!connection.is_stuck(later()));
 }
 
-/// Two messages come one after the other, and each gets no permit at first. How long the second is
-/// waited for, when the first has waited for three quarters of the timeout.
+/// Sends two messages in a row, neither of which gets a permit at first. Returns how long the second
+/// one waits, after the first has waited for three quarters of the timeout.
 async fn wait_of_second_message(between: usize) -> Duration {
     const PART: usize = 16 << 10;
     let quota = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);

@@ -1,9 +1,10 @@
-//! The watchdog of a `BatchCommands` stream, which ensures that its requests end although its client reads little.
+//! The watchdog of a `BatchCommands` stream, which ensures that its requests finish even if its client
+//! reads slowly.
 //!
-//! The connection does not poll a stream that has no flow-control window. A request that is not polled keeps what it
-//! holds or is granted: a snapshot, a share of a quota, a key that transactions wait for. So the requests of a stream
-//! that makes no progress for a [`WATCHDOG_INTERVAL`] get tasks of their own. Their responses still wait for the
-//! client, and keep their permits.
+//! The connection does not poll a stream that has no flow-control window. A request that is not polled
+//! keeps its resources: a snapshot, a share of a quota, a key that transactions wait for. So the
+//! requests of a stream that makes no progress for a [`WATCHDOG_INTERVAL`] get tasks of their own.
+//! Their responses still wait for the client, and keep their permits.
 
 use std::mem::replace;
 use std::pin::Pin;
@@ -19,7 +20,8 @@ use tonic::Status;
 use super::{Batch, Message, Responses, Work};
 use crate::service::StoreService;
 
-/// A woken request is polled or detached within three of these. Others wait a second for it before they are refused.
+/// A woken request is polled or detached within three of these intervals. That is less than the second
+/// for which other requests wait for its resources before they are refused.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A stream with a watchdog, which is a task only while the stream is active.
@@ -57,7 +59,7 @@ async fn watch<S, I>(stream: Weak<Mutex<State<S, I>>>) {
     loop {
         sleep(WATCHDOG_INTERVAL).await;
         let Some(stream) = stream.upgrade() else { return };
-        // One that is locked is being polled.
+        // A locked stream is being polled, so it needs no help.
         let Some(mut state) = stream.try_lock() else { continue };
         if !state.responses.in_flight.take_progress() {
             state.has_watchdog = false;

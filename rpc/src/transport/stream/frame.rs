@@ -60,7 +60,7 @@ impl Outgoing for RaftMessage {
     }
 }
 
-/// Why bytes are no frame. Nothing after them can be read.
+/// Why bytes are not a valid frame. Nothing after them can be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error("a frame's header has the wrong checksum")]
@@ -214,7 +214,7 @@ impl FrameReader {
     /// if [`FrameReader::next_frame`] has returned every complete frame.
     ///
     /// # Errors
-    /// That of `read`.
+    /// The error of `read`.
     pub fn fill<E>(
         &mut self,
         read: impl FnOnce(&mut [u8]) -> Result<usize, E>,
@@ -239,7 +239,7 @@ impl FrameReader {
     /// The next frame, if all of it has arrived.
     ///
     /// # Errors
-    /// Why the bytes are no frame.
+    /// Why the bytes are not a valid frame.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
         let arrived = &self.buffer[self.start..self.end];
         let Some(mut header) = arrived.get(..HEADER_BYTES) else { return Ok(None) };

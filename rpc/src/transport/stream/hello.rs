@@ -23,7 +23,7 @@ const FORMAT: u8 = 1;
 /// The magic, the format, three ids, the lane, the number of lanes, and the CRC32C of all that.
 const HELLO_BYTES: usize = MAGIC.len() + 1 + 3 * 8 + 2 + 4;
 
-/// The statuses of a response, which the length of a reason and the reason follow.
+/// The status of a response. It is followed by the length of a reason, and the reason.
 const ACCEPTED: u8 = 0;
 const REFUSED: u8 = 1;
 
@@ -31,7 +31,7 @@ const REFUSED: u8 = 1;
 const NOT_ACCEPTED: &str = "it has not accepted the peer stream; if it runs Esker 0.1.0, stop all \
                             nodes and upgrade them together";
 
-/// What a peer stream connects.
+/// The hello, which names the two ends of a peer stream and its lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
     pub cluster_id: u64,
@@ -55,7 +55,7 @@ impl Hello {
     }
 
     fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, String> {
-        let mut fields = bytes.strip_prefix(&MAGIC).ok_or("this is no hello of a peer stream")?;
+        let mut fields = bytes.strip_prefix(&MAGIC).ok_or("the connection is not a peer stream")?;
         if fields.get_u8() != FORMAT {
             return Err("the hello has an unknown format".into());
         }

@@ -16,7 +16,7 @@ pub struct InboundStream {
     frames: FrameReader,
     /// The socket may have bytes for which no further readiness event comes.
     is_readable: bool,
-    /// The end of the stream follows those bytes, and has had its event, too.
+    /// The stream ends after those bytes, and no further event will report that.
     is_closing: bool,
     confirmed_at: Instant,
 }
@@ -25,7 +25,7 @@ pub struct InboundStream {
 #[derive(Debug)]
 pub enum Received {
     Frame(Frame),
-    /// So many bytes were read. The next steps return the frames that they complete.
+    /// This many bytes were read. The next steps return the frames that they complete.
     Bytes(usize),
     /// Nothing, until [`InboundStream::on_readable`] is called.
     Nothing,
@@ -95,7 +95,8 @@ impl InboundStream {
         }
         self.confirmed_at = now;
         self.frames.trim();
-        // A full socket holds earlier confirmations, and a broken one fails a later read.
+        // Ignore errors: a full socket already holds earlier confirmations, and a broken one fails a
+        // later read.
         let _ = self.socket.write_all(&[0]).and_then(|()| self.socket.flush());
     }
 }

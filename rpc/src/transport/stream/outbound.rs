@@ -32,7 +32,7 @@ use crate::transport::queue::{Overflow, has_capacity};
 /// timed, so that a pause of this process is not held against the other store.
 const PING_AFTER_INTERVALS: u32 = 2;
 
-/// The same after which the connection counts as dead.
+/// Keepalive intervals without a confirmation after which the connection counts as dead.
 const DEAD_AFTER_INTERVALS: u32 = 5;
 
 /// How long a store may take to respond to a hello.
@@ -63,16 +63,17 @@ struct Lane {
     pending: Mutex<Pending>,
     /// Locked before `pending`.
     writer: Mutex<Writer>,
-    /// Passes the claim to the link's task.
+    /// Wakes the link's task, which takes over the right to write (`is_claimed`).
     backlogged: Notify,
 }
 
 #[derive(Default)]
 struct Pending {
     frames: VecDeque<FrameBuilder>,
-    /// A written frame, for its buffer.
+    /// A frame that was written, kept in order to reuse its buffer.
     spare: Option<FrameBuilder>,
-    /// A thread or the link's task writes until no frame is left.
+    /// Whether a thread or the link's task has claimed the right to write. It writes until no frame is
+    /// left.
     is_claimed: bool,
 }
 
@@ -114,8 +115,8 @@ impl AsFd for Plain {
 impl ByteStream for Plain {}
 
 impl Lane {
-    /// Connects to `target`, which stands for `address`, and sends the hello. Also returns the
-    /// address that it has reached.
+    /// Connects to `target`, which is `address` or one of its resolved addresses, and sends the hello.
+    /// Also returns the address that it has reached.
     async fn open(
         dialer: &Dialer,
         address: &str,
