@@ -1,5 +1,5 @@
-//! Helpers of the whole-system tests: nodes as processes of their own, an operator that inspects
-//! and changes a cluster, and a load that remembers what was acknowledged.
+//! Helpers of the system tests: nodes as child processes, an operator that inspects and changes a
+//! cluster, and a write load that records its acknowledged writes.
 
 pub mod certs;
 pub mod clock;
@@ -13,7 +13,7 @@ pub mod process;
 use std::fs::File;
 use std::time::{Duration, Instant};
 
-/// The time between two checks of something that is about to become true.
+/// The pause between two checks of an awaited condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The lock of [`alone`] or [`undisturbed`]. It holds across processes, until it is dropped.
@@ -89,7 +89,8 @@ pub async fn eventually<T>(
     }
 }
 
-/// What the files of a folder take of the disk. Those that vanish meanwhile take nothing.
+/// The disk space that the files of a folder occupy, in bytes. A file that is deleted during the
+/// count is ignored.
 pub fn taken(folder: &std::path::Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
 

@@ -1,8 +1,8 @@
-/* A wall clock that a test can set. A node is started with this library before the C library.
+/* A wall clock that a test can set. A node loads this library through LD_PRELOAD.
  *
  * FAKE_CLOCK_FILE names a file of two numbers of eight bytes, which the test and the node share. The
- * first is how many seconds the clock is ahead. The node copies it into the second whenever it looks
- * at the clock. Other clocks are left alone, as when an operator sets the time. */
+ * first is how many seconds the clock is ahead. The node copies it into the second whenever it reads
+ * the clock, so that the test can await that. Other clocks stay, as when an operator sets the time. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -28,7 +28,7 @@ __attribute__((constructor)) static void share(void) {
 }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
-    /* An allocator may ask before the library is set up. */
+    /* An allocator may read the clock before the constructor above has run. */
     int failed = right ? right(clock, time) : (int)syscall(SYS_clock_gettime, clock, time);
     if (failed || clock != CLOCK_REALTIME || !shared) return failed;
     int64_t ahead = shared[0];

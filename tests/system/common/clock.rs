@@ -1,4 +1,4 @@
-//! The wall clock of a node's process, which a small library lets a test set: see `clock.c`.
+//! Lets a test set the wall clock of a node's process, through the preloaded library `clock.c`.
 
 use std::fs;
 use std::io::Write as _;
@@ -22,11 +22,11 @@ pub async fn install(nodes: &mut Nodes, count: usize) -> Vec<Clock> {
     clocks
 }
 
-/// It shows the right time until it is set.
+/// The wall clock of one node. It shows the real time until it is set.
 pub struct Clock(PathBuf);
 
 impl Clock {
-    /// Sets it to so many seconds after the right time.
+    /// Sets the clock `seconds` ahead of the real time, or behind it if `seconds` is negative.
     pub fn set(&self, seconds: i64) {
         let mut file = fs::File::options().write(true).open(&self.0).expect("it is there");
         file.write_all(&seconds.to_ne_bytes()).expect("it is written");

@@ -170,7 +170,7 @@ impl Cluster {
         let addresses: Vec<String> =
             nodes.iter().filter(has_store).map(|node| node.address.clone()).collect();
         let mut cluster = Cluster { nodes, operator, stores: Vec::new() };
-        // A store that registers late has no replica.
+        // Three voters do not show that all stores have registered: a late one has no replica.
         cluster.knows(addresses.len()).await;
         for address in &addresses {
             cluster.stores.push(cluster.operator.store_at(address).await);
@@ -194,7 +194,7 @@ impl Cluster {
         self.nodes.iter().position(|node| address.ends_with(&node.address)).expect("a member leads")
     }
 
-    /// The region that has this key, and the store that leads it.
+    /// The region that contains `key`, and the store that leads it.
     pub async fn region_of(&self, key: &'static str) -> (Region, u64) {
         let found = self.operator.placement().region_by_key(key.into()).await;
         let found = found.expect("placement responds").expect("the cluster has regions");

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::process::MAX_WAIT;
 
-/// A response with its head, or the error if there is none.
+/// Sends a GET request, and returns the response with its status line and headers.
 pub async fn try_fetch(address: &str, path: &str) -> Result<String> {
     exchange(address, &format!("GET {path}"), "").await
 }
@@ -24,7 +24,7 @@ pub async fn set_keyspace_state(address: &str, name: &str, state: &str) {
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
-/// Sends a change that must succeed.
+/// Sends a POST request that must succeed.
 pub async fn post(address: &str, path: &str, body: &str) {
     let response = exchange(address, &format!("POST {path}"), body).await.expect("it responds");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
@@ -45,7 +45,7 @@ async fn exchange(address: &str, line: &str, body: &str) -> Result<String> {
     timeout(MAX_WAIT, asked).await?
 }
 
-/// The response of a node that must respond.
+/// Like [`try_fetch`], and fails the test if the node does not respond.
 pub async fn fetch(address: &str, path: &str) -> String {
     try_fetch(address, path).await.expect("the node responds")
 }

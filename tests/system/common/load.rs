@@ -1,4 +1,5 @@
-//! Writers that remember which of their writes were acknowledged.
+//! A write load that records which writes were acknowledged, so that a test can check that none was
+//! lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,24 +14,24 @@ use tokio::task::JoinHandle;
 use super::eventually;
 use super::process::MAX_WAIT;
 
-/// Keys of one writer: few, so that most writes replace a value.
+/// Each writer has few keys, so that most writes overwrite a value.
 const KEYS_PER_WRITER: u64 = 24;
 
 /// A writer that is not stopped ends after this many writes.
 const MAX_WRITES_PER_WRITER: u64 = 50_000;
 
-/// Text that makes a value larger than its number.
+/// Follows the version number in every value, so that a truncated value is noticed.
 const PADDING: &str = "abcdefghijklmnopqrstuvwxyzabcdefghijklmnopqrstuvwxyzabcdefghijklmn";
 
-/// The versions of a key: the last one that was acknowledged, and the last one that was
-/// sent and may have been written, too.
+/// The range of versions that a key may hold: from the last acknowledged one to the last one sent,
+/// whose outcome may be unknown.
 #[derive(Debug, Clone, Copy, Default)]
 struct Versions {
     acknowledged: u64,
     sent: u64,
 }
 
-/// What happened so far.
+/// The record that all writers of a load share.
 #[derive(Default)]
 struct Ledger {
     keys: BTreeMap<Bytes, Versions>,
@@ -45,12 +46,12 @@ pub struct Load {
     writers: Vec<JoinHandle<()>>,
 }
 
-/// The key of a writer; together they spread over the regions that [`split_keys`] makes.
+/// One key of a writer. Each writer's keys spread over all regions that [`split_keys`] makes.
 fn key(writer: u64, number: u64) -> Bytes {
     format!("load/{number:02}/{writer:02}").into()
 }
 
-/// Where to split so that the load has this many regions.
+/// The split keys that spread the load over `regions` regions.
 pub fn split_keys(regions: u64) -> Vec<Bytes> {
     (1..regions).map(|part| key(0, part * KEYS_PER_WRITER / regions)).collect()
 }
@@ -96,8 +97,8 @@ impl Load {
         self.outcome()
     }
 
-    /// Stops the writers in the middle of their writes, for a cluster that is no longer there to
-    /// response.
+    /// Aborts the writers in the middle of their writes. Use it when the cluster is gone and will
+    /// not respond.
     pub async fn abandon(mut self) -> Outcome {
         for writer in self.writers.drain(..) {
             writer.abort();
@@ -117,7 +118,7 @@ impl Load {
     }
 }
 
-/// The writes that were acknowledged, and how the load went.
+/// The result of a load: its acknowledged writes, its slowest write and its errors.
 pub struct Outcome {
     keys: BTreeMap<Bytes, Versions>,
     pub acknowledged: u64,

@@ -1,4 +1,4 @@
-//! Changes to the regions while clients work.
+//! Region splits and leader transfers that run beside a test's clients.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ const MOVE_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a transfer may take before another one is tried.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Splits regions and moves leaders between stores, until there have been `splits` of one and
-/// `transfers` of the other. `place` returns a key to split at, and a range in which to move a leader.
+/// Splits regions and transfers leaders until `splits` splits and `transfers` transfers have
+/// succeeded. `place` returns a key to split at, and a range in which to transfer a leader.
 pub async fn split_and_transfer(
     operator: &Operator,
     splits: usize,
@@ -44,14 +44,15 @@ pub async fn split_and_transfer(
         let others: Vec<_> =
             region.region.peers.iter().filter(|peer| peer.id != leader.id).collect();
         let to = others[random.random_range(0..others.len())].store.0;
-        // A region that has changed since is not moved, but there are others.
+        // The transfer is refused if the region has changed since the scan. The next round tries
+        // again.
         if operator.transfer_leader(region, to).await.is_ok() {
             moved += usize::from(leads(operator, region.region.id.0, to).await);
         }
     }
 }
 
-/// Waits until the replica on a store leads. Returns whether it does.
+/// Returns whether the replica on `store` becomes the leader within [`TRANSFER_TIMEOUT`].
 async fn leads(operator: &Operator, region: u64, store: u64) -> bool {
     use esker_rpc::proto::esker::Role;
     let moved = eventually("the leader moves", MAX_WAIT, async || {

@@ -29,7 +29,7 @@ impl Operator {
         Operator::connect_with(Dialer::default(), placement).await
     }
 
-    /// Like `connect`, with a certificate, for example.
+    /// Like `connect`, with a dialer that presents a certificate, for example.
     pub async fn connect_with(dialer: Dialer, placement: &[String]) -> Self {
         let placement =
             PlacementClient::connect_with_dialer(dialer, placement.to_vec(), None, MAX_WAIT)
@@ -109,8 +109,8 @@ impl Operator {
         }
     }
 
-    /// Asks a region's leader to transfer leadership to the replica on another store. Whether that happens
-    /// shows in the region's leader. A refusal is returned as an error.
+    /// Asks a region's leader to transfer leadership to the replica on store `to`. Success means
+    /// only that the request was accepted: the caller must watch for the new leader.
     pub async fn transfer_leader(&self, region: &RegionInfo, to: u64) -> Result<(), String> {
         let leader = region.leader.ok_or_else(|| "no leader is known".to_owned())?;
         let request = wire::TransferLeaderRequest {
@@ -152,8 +152,9 @@ impl Operator {
         .await
     }
 
-    /// Splits regions so that each key begins one, and waits until placement knows all of them, and
-    /// they are [whole](Self::whole). A store reports a split a moment after its client has heard of it.
+    /// Splits regions at `keys`, and waits until placement knows all new regions and they are
+    /// [whole](Self::whole). The wait is needed because a store responds to its client before it
+    /// reports the split to placement.
     pub async fn split(
         &self,
         keys: Vec<Bytes>,
@@ -173,9 +174,9 @@ impl Operator {
         .await
     }
 
-    /// Waits until all replicas of every region hold the same data: the same checksum at the same
-    /// applied index. To be called when there are no writes. Returns the number of pairs that one
-    /// replica of each region holds, all together.
+    /// Waits until all replicas of every region have the same checksum at the same applied index.
+    /// Call it only after writes have stopped. Returns the cluster's number of pairs, counting each
+    /// region once.
     pub async fn replicas_are_equal(&self, replicas: usize, within: Duration) -> u64 {
         let mut pairs = 0;
         for region in self.whole(replicas, within).await {

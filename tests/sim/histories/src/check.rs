@@ -1,13 +1,12 @@
-//! The checkers that decide whether snapshot isolation allows a history. Three checkers say so,
-//! each in its own way.
+//! Three independent checkers, each of which decides whether snapshot isolation allows a history.
 //!
-//! | checker | what it goes by |
+//! | checker | method |
 //! |---|---|
-//! | [`timestamps`] | the timestamps that the cluster gave: each read has the newest commit at its own |
-//! | [`cycles`] | the published crate `adya`, which sees no timestamp: dependencies must form no forbidden cycle |
-//! | [`invariants`] | what each workload means: a sum stays, a counter never goes back |
+//! | [`timestamps`] | uses the cluster's timestamps: each read must see the newest commit at or before its timestamp |
+//! | [`cycles`] | uses the published crate `adya`, without timestamps: dependencies must form no forbidden cycle |
+//! | [`invariants`] | checks each workload's own invariant, such as a constant sum or a counter that never decreases |
 //!
-//! `tests/anomalies.rs` shows them histories that are wrong.
+//! `tests/anomalies.rs` checks that they reject histories with known anomalies.
 
 pub mod cycles;
 pub mod invariants;
@@ -17,16 +16,16 @@ use crate::history::History;
 use crate::workload::Workload;
 use cycles::Level;
 
-/// Something that no client may see.
+/// An observation that snapshot isolation forbids.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{invariant}: {what}")]
 pub struct Violation {
-    /// Which invariant, in a few words that are the same whenever it is broken.
+    /// The name of the broken invariant. It is the same for every violation of that invariant.
     pub invariant: &'static str,
     pub what: String,
 }
 
-/// Asks all checkers. To be called when every client has ended.
+/// Runs all checkers. Call it after every client has finished.
 ///
 /// # Errors
 /// The first violation that is found.
@@ -38,7 +37,8 @@ pub fn all(history: &History) -> Result<(), Violation> {
     for workload in Workload::ALL {
         invariants::check(history, workload)?;
         match workload {
-            // A read that finds nothing does not say which delete it saw, and the method needs that.
+            // The cycle check must know which write each read saw, and a read that finds no value
+            // does not identify the delete.
             Workload::Insert => {}
             Workload::LockedSkew => cycles::check(history, workload, Level::Serializable)?,
             _ => cycles::check(history, workload, Level::SnapshotIsolation)?,

@@ -1,6 +1,6 @@
 //! The clients' history: a record for each transaction, and for each read of a snapshot.
 //!
-//! Every value names the transaction that wrote it. So a read says which write it saw.
+//! Every value names the transaction that wrote it, so each read identifies the write that it saw.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,15 +11,17 @@ use esker_model::Timestamp;
 
 use crate::workload::Workload;
 
-/// A place in the order in which clients began and ended things. It stands for real time.
+/// A logical time that orders the starts and ends of all clients' operations. It stands for real
+/// time.
 pub type Moment = u64;
 
-/// One of so many transactions writes long values.
+/// One transaction in this many writes long values.
 const LONG_OF: u64 = 8;
-/// A store keeps a value of more than 2 KiB apart from its version.
+/// The padding of a long value. A store keeps a value above 2 KiB apart from its version record,
+/// and that path must be tested too.
 const LONG_BYTES: usize = 2_100;
 
-/// What a key holds.
+/// The decoded value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
     /// The id of the transaction that wrote it.
@@ -29,7 +31,7 @@ pub struct Value {
 }
 
 impl Value {
-    /// The bytes that stand for it. Their length differs from writer to writer.
+    /// The stored form of the value. Its length depends on the writer.
     pub fn encode(&self) -> Vec<u8> {
         let padding = match self.writer % LONG_OF {
             0 => LONG_BYTES,
@@ -38,7 +40,7 @@ impl Value {
         format!("{self}:{}", "x".repeat(padding)).into()
     }
 
-    /// The value that bytes stand for, if they stand for one.
+    /// The inverse of `encode`. Returns `None` for any bytes that `encode` cannot produce.
     pub fn decode(bytes: &[u8]) -> Option<Value> {
         let (value, _) = std::str::from_utf8(bytes).ok()?.split_once(':')?;
         let (numbers, writer) = value.split_once(" by T")?;
@@ -59,33 +61,35 @@ impl fmt::Display for Value {
 /// Keys, each with its value or with none.
 pub type Values = BTreeMap<String, Option<Value>>;
 
-/// What became of a transaction.
+/// The outcome of a transaction, as its client knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was a read of a snapshot, and has its response.
+    /// The record is a snapshot read that completed.
     Read,
     Committed(Timestamp),
-    /// It has not committed, and never will.
+    /// The transaction has not committed, and never will.
     Failed,
-    /// It may have committed, or may commit yet.
+    /// The transaction may have committed, or may still commit.
     Unknown,
 }
 
 /// One transaction, or one read of a snapshot.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// No other record has it.
+    /// Unique within the history.
     pub id: u64,
     pub workload: Workload,
-    /// Before its timestamp was asked for. For a read of the past, that is long before the read.
+    /// A moment before `start_ts` was requested. For a read at an old timestamp, this is long
+    /// before the read.
     pub began: Moment,
     pub ended: Moment,
     pub start_ts: Timestamp,
-    /// It locks each key as it reads it. So it reads the newest values, and not those of `start_ts`.
+    /// A pessimistic transaction locks each key as it reads it, so it reads the newest values and
+    /// not those at `start_ts`.
     pub is_pessimistic: bool,
-    /// What it found, before it wrote anything.
+    /// The values that the transaction read before its first write.
     pub reads: Values,
-    /// No value is a delete.
+    /// The values that it wrote. `None` is a delete.
     pub writes: Values,
     /// Keys that it locked and did not write.
     pub locks: BTreeSet<String>,
@@ -93,7 +97,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// One that has done nothing yet.
+    /// The record of a transaction that has just begun.
     pub fn new(id: u64, workload: Workload, began: Moment, start_ts: Timestamp) -> Record {
         Record {
             id,
@@ -109,8 +113,9 @@ impl Record {
         }
     }
 
-    /// The timestamp of the snapshot that its reads must fit. The locks of a pessimistic transaction
-    /// keep what it read until it commits. If it does not, nobody knows for how long they did.
+    /// The timestamp of the snapshot that the record's reads must match. A pessimistic
+    /// transaction's locks keep its reads valid until it commits. If it does not commit, it is
+    /// unknown how long the locks held, and the result is `None`.
     pub fn read_ts(&self) -> Option<Timestamp> {
         match (self.is_pessimistic, self.outcome) {
             (false, _) => Some(self.start_ts),
@@ -142,47 +147,50 @@ impl fmt::Display for Record {
     }
 }
 
-/// All that the clients of one cluster saw.
+/// The observations of all clients of one cluster.
 #[derive(Default)]
 pub struct History {
-    /// In the order in which they ended.
+    /// The records, in the order in which they ended.
     pub records: Vec<Record>,
-    /// Responses that fit no history, whatever else happened.
+    /// Responses that are wrong in any history, such as a scan that is out of order.
     pub nonsense: Vec<String>,
-    /// How often things happened. A run in which they do not would find nothing wrong with them.
+    /// How often each kind of event occurred. Tests check these counts, because a run proves
+    /// nothing about an event that never occurred.
     pub counts: BTreeMap<String, u64>,
     /// The greatest timestamp that placement is known to have given out.
     pub(crate) newest: Timestamp,
-    /// The greatest safe point that anybody has asked for.
+    /// The greatest safe point that any client has requested.
     pub(crate) safe_point: Timestamp,
-    /// For how long the cluster keeps versions, if it collects by itself within the run.
+    /// How long the cluster keeps old versions, if automatic garbage collection can occur within
+    /// the run.
     pub gc_life_time: Option<Duration>,
-    /// Secondary keys that were left locked on purpose, with the commit of their primary.
+    /// Secondary keys that were left locked on purpose, each with the commit timestamp of its
+    /// primary.
     pub abandoned: Vec<(Bytes, Timestamp)>,
-    /// Transactions that set out to append.
+    /// The number of append transactions that have begun.
     pub(crate) appends: u64,
     now: Moment,
     ids: u64,
 }
 
 impl History {
-    /// To be called before a safe point is asked for.
+    /// Call this before requesting a safe point.
     pub fn record_safe_point(&mut self, point: Timestamp) {
         self.safe_point = self.safe_point.max(point);
     }
 
-    /// The greatest safe point that anybody has asked for.
+    /// The greatest safe point that any client has requested.
     pub fn requested_safe_point(&self) -> Timestamp {
         self.safe_point
     }
 
-    /// A moment after all that were returned before.
+    /// Returns a moment later than all earlier ones.
     pub fn now(&mut self) -> Moment {
         self.now += 1;
         self.now
     }
 
-    /// An id for a record.
+    /// Returns an unused id for a record.
     pub fn fresh_id(&mut self) -> u64 {
         self.ids += 1;
         self.ids

@@ -1,16 +1,17 @@
-//! Workloads of transactions, what their clients saw, and whether snapshot isolation allows it.
+//! Transactional workloads, the history of their clients' observations, and checkers of snapshot
+//! isolation.
 //!
-//! For tests alone. The simulator of whole clusters and `tests/system/histories.rs` bring a cluster and its
-//! faults. This crate brings the rest:
+//! This crate is for tests only. The cluster simulator and `tests/system/histories.rs` each supply
+//! a cluster and its faults, and use these modules:
 //!
-//! | module | what it is |
+//! | module | role |
 //! |---|---|
-//! | [`workload`] | which keys a transaction reads, and what it writes then |
-//! | [`session`] | one client, which runs such transactions in every way that there is |
-//! | [`history`] | what all clients saw |
-//! | [`check`] | three checkers that know nothing of each other |
+//! | [`workload`] | chooses the keys that a transaction reads, and the values that it writes |
+//! | [`session`] | one client, which runs these transactions in every supported mode |
+//! | [`history`] | the reads, writes and outcomes of all clients |
+//! | [`check`] | three independent checkers |
 //!
-//! Nothing here reads a clock or draws from the system. So a simulation replays.
+//! Nothing here reads a clock or the system's randomness, so a simulation can be replayed.
 
 pub mod check;
 pub mod history;

@@ -1,8 +1,9 @@
-//! One client, which runs transactions in every way that there is and writes down what it saw.
+//! One client, which runs transactions in every supported mode and records its observations.
 //!
-//! A transaction is optimistic or pessimistic, and commits in two phases, asynchronously, or in one.
-//! Now and then its coordinator is dropped. A snapshot is read by gets, a batch or a scan, now or in
-//! the past, at leaders, at followers, or stale.
+//! A transaction is optimistic or pessimistic, and commits in two phases, asynchronously, or in one
+//! phase. Some commits are dropped midway, as if their coordinator had crashed. A snapshot is read
+//! by gets, a batch get or a scan, at a new or an old timestamp, and from leaders, from followers
+//! or as a stale read.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -21,18 +22,20 @@ use rand_chacha::ChaCha8Rng;
 use crate::history::{History, Moment, Outcome, Record, Value, Values};
 use crate::workload::Workload;
 
-/// Short, so that the locks of a dropped coordinator soon go, and those of a slow one sometimes do.
+/// The TTL is short, so that the locks of a dropped coordinator expire soon, and those of a slow
+/// one sometimes expire too.
 const LOCK_TTL: Duration = Duration::from_millis(600);
 const LOCK_WAIT: Duration = Duration::from_millis(800);
-/// The share of turns that only read.
+/// The share of actions that only read a snapshot.
 const READS: f64 = 0.35;
-/// The share of coordinators that are dropped, and after how many steps of a commit at most.
+/// The share of commits that are dropped. Each is dropped after at most `MAX_STEPS` steps.
 const DROPPED: f64 = 0.12;
 const MAX_STEPS: u32 = 6;
-/// A read of the past goes back by so many records at most: mostly the first, sometimes the second.
+/// A read at an old timestamp usually goes back at most `RECENT` records, and sometimes up to
+/// `LONG_AGO`.
 const RECENT: usize = 12;
 const LONG_AGO: usize = 400;
-/// More pairs than a workload has.
+/// A scan limit above the size of any workload.
 const ALL_PAIRS: u32 = 1 << 20;
 
 /// How a snapshot is read.
@@ -48,17 +51,17 @@ pub struct Session {
     client: TxnClient,
     history: Arc<Mutex<History>>,
     rng: ChaCha8Rng,
-    /// The safe point of its next collection.
+    /// The safe point of the session's next garbage collection.
     safe_point: Option<Timestamp>,
 }
 
 impl Session {
-    /// The seed decides what it does.
+    /// The seed determines all of the session's random choices.
     pub fn new(client: TxnClient, history: Arc<Mutex<History>>, seed: u64) -> Session {
         Session { client, history, rng: ChaCha8Rng::seed_from_u64(seed), safe_point: None }
     }
 
-    /// Runs one transaction, or reads one snapshot. Returns a line that says what happened.
+    /// Runs one transaction, or reads one snapshot. Returns a line for the log.
     pub async fn act(&mut self, workload: Workload) -> String {
         let (done, failure) = if self.rng.random_bool(READS) {
             (self.read_snapshot(workload).await, "reads failed")
@@ -71,8 +74,8 @@ impl Session {
         })
     }
 
-    /// Collects garbage up to the end of its last collection. So the caller's pause between two of
-    /// them is how far the safe point is behind. Returns a line that says what happened.
+    /// Collects garbage up to the time at which the previous call ended, so the pause between two
+    /// calls sets the lag of the safe point. Returns a line for the log.
     pub async fn collect(&mut self) -> String {
         self.history.lock().record_safe_point(self.safe_point.unwrap_or_default());
         let line = match self.safe_point {
@@ -92,11 +95,11 @@ impl Session {
         line
     }
 
-    /// Resolves all locks, and reads every key that anybody tried to write. To be called when all
-    /// other sessions have ended.
+    /// Resolves all locks, and reads every key that any session tried to write. Call it after all
+    /// other sessions have finished.
     ///
     /// # Errors
-    /// When the cluster does not do it.
+    /// The first request that fails.
     pub async fn conclude(&mut self) -> Result<(), ClientError> {
         let (began, now) = self.now().await?;
         self.client.resolve_locks(now).await?;
@@ -136,7 +139,8 @@ impl Session {
         Ok((began, now))
     }
 
-    /// The same of the past: the start of a transaction, its commit, or just before its commit.
+    /// An old timestamp, and a moment before it was requested. It is an earlier transaction's
+    /// start, its commit, or the timestamp just before its commit.
     fn past(&mut self) -> Option<(Moment, Timestamp)> {
         let history = self.history.lock();
         let reach = if self.rng.random_bool(0.8) { RECENT } else { LONG_AGO };
@@ -147,7 +151,8 @@ impl Session {
             (Outcome::Committed(commit_ts), 1) => commit_ts.previous(),
             _ => record.start_ts,
         };
-        // A commit timestamp that a store has calculated may be one that placement has yet to give out.
+        // A store may calculate a commit timestamp that placement has not issued yet. Reading there
+        // is not allowed.
         (at <= history.newest).then_some((record.began, at))
     }
 
@@ -164,7 +169,8 @@ impl Session {
             "stale" => self.client.snapshot(at).stale(),
             _ => self.client.snapshot(at),
         };
-        // A scan of lists would have all that there ever were.
+        // The append workload is never scanned, because a scan would also return the lists of all
+        // earlier generations.
         let ways = if workload == Workload::Append { 2 } else { 3 };
         let way = [Way::Gets, Way::Batch, Way::Scan][self.rng.random_range(0..ways)];
         let keys = workload.keys_after(self.history.lock().appends);
@@ -219,7 +225,8 @@ impl Session {
         Ok(line)
     }
 
-    /// What a response says of the keys that were asked for.
+    /// Decodes a response into the values of the requested keys. An unexpected pair is recorded as
+    /// nonsense.
     fn values(&self, keys: &[String], pairs: Vec<(Bytes, Bytes)>) -> Values {
         let mut values: Values = keys.iter().map(|key| (key.clone(), None)).collect();
         for (key, bytes) in pairs {
@@ -256,7 +263,7 @@ impl Session {
         let ended = match self.work(&mut txn, &mut record).await {
             Ok(()) => within_steps(steps, txn.commit()).await,
             Err(error) => {
-                // What it cannot take back, others resolve.
+                // If the rollback fails, other transactions resolve the remaining locks.
                 let _ = txn.rollback().await;
                 Some(Err(error))
             }
@@ -287,7 +294,7 @@ impl Session {
         Ok(line)
     }
 
-    /// Reads, decides, and writes: all but the commit.
+    /// Runs a transaction's reads, writes and locks, but does not commit it.
     async fn work(
         &mut self,
         txn: &mut Transaction,
@@ -330,8 +337,8 @@ impl Session {
     }
 }
 
-/// Drops a future that is not ready after so many steps. A step lasts until it has to wait. So it is
-/// dropped at the same places of a protocol, however fast the cluster is.
+/// Drops a future that is not ready after `steps` polls. Counting polls instead of time drops it at
+/// the same points of the protocol, however fast the cluster is.
 async fn within_steps<F: Future>(mut steps: Option<u32>, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     poll_fn(|context| {

@@ -1,7 +1,7 @@
 //! The workloads, which choose the keys that a transaction reads and the values that it writes.
 //!
-//! Each workload has a few keys of its own, so that its transactions meet. None needs a first state:
-//! a key without a value stands for one.
+//! Each workload has only a few keys of its own, so that its transactions conflict. No workload
+//! needs a setup step: a key without a value stands for its initial number.
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
@@ -9,34 +9,39 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::history::{Value, Values};
 
-/// What all keys begin with.
+/// The prefix of all keys.
 pub const PREFIX: &str = "u/";
-/// What an account has at first.
+/// The initial balance of an account.
 pub const OPENING_BALANCE: i64 = 100;
-/// A doctor of [`Workload::WriteSkew`] is on call at first.
+/// The initial state of a doctor in [`Workload::WriteSkew`].
 pub const ON_CALL: i64 = 1;
 pub const OFF_CALL: i64 = 0;
-/// After so many transactions that append, the lists go on under other names. So they stay short.
+/// After this many append transactions, the workload moves to new keys, so that its lists stay
+/// short.
 const APPENDS_PER_GENERATION: u64 = 100;
 
-/// A kind of transactions.
+/// A family of transactions with an invariant of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Workload {
-    /// Moves money between two accounts. The sum stays.
+    /// Moves money between two accounts. The sum of all accounts is constant.
     Bank,
     /// Appends to some lists, and reads others. A list shows the order of all its writes.
     Append,
-    /// Raises one counter, and reads no other. No two readers see two of these in opposite orders.
+    /// Increments one counter, and reads no other. No two readers may see two increments in
+    /// opposite orders.
     LongFork,
-    /// Raises one counter above all. What begins after a commit has returned sees it.
+    /// Raises one counter above all others. A transaction that begins after a commit has returned
+    /// must see that commit.
     Monotonic,
     /// Writes some keys without reading them, and reads others.
     Register,
     /// Inserts keys that have no value, and deletes those that have one.
     Insert,
-    /// One of two doctors goes off call if the other one is on call. Both may go at once.
+    /// One of two doctors goes off call if the other is on call. Snapshot isolation allows both to
+    /// go at once.
     WriteSkew,
-    /// The same with a lock on the other doctor's key. One always stays.
+    /// Like `WriteSkew`, with a lock on the other doctor's key. One doctor must always stay on
+    /// call.
     LockedSkew,
 }
 
@@ -72,7 +77,7 @@ impl Workload {
         }
     }
 
-    /// How many keys it has at a time.
+    /// The number of keys that the workload uses at a time.
     pub fn width(self) -> usize {
         match self {
             Workload::Bank => 6,
@@ -81,17 +86,17 @@ impl Workload {
         }
     }
 
-    /// The first key of its range, and the first behind it.
+    /// The start and the exclusive end of the workload's key range.
     pub fn range(self) -> (String, String) {
         (format!("{PREFIX}{}/", self.name()), format!("{PREFIX}{}0", self.name()))
     }
 
-    /// Its keys at the beginning, in their order. A region may be split at each.
+    /// The workload's initial keys, in key order. A region may be split at each.
     pub fn keys(self) -> Vec<String> {
         self.keys_after(0)
     }
 
-    /// Its keys after so many transactions that append.
+    /// The workload's keys after `appends` append transactions.
     pub(crate) fn keys_after(self, appends: u64) -> Vec<String> {
         let (start, _) = self.range();
         let key = |place| match self {
@@ -101,7 +106,7 @@ impl Workload {
         (0..self.width()).map(key).collect()
     }
 
-    /// The number that a key stands for, with this value or without one.
+    /// The number in a key's value, or the workload's initial number if the key has none.
     pub fn number(self, value: Option<&Value>) -> i64 {
         let first = match self {
             Workload::Bank => OPENING_BALANCE,
@@ -111,7 +116,8 @@ impl Workload {
         value.and_then(|value| value.numbers.last().copied()).unwrap_or(first)
     }
 
-    /// Chooses among its keys. They come in any order, so that pessimistic transactions deadlock.
+    /// Chooses the keys of one transaction. Their order is random, so that pessimistic transactions
+    /// deadlock.
     pub(crate) fn intend(self, keys: &[String], rng: &mut ChaCha8Rng) -> Intent {
         let (written, more) = (rng.random_range(1..=3), rng.random_range(0..=1));
         let mut drawn: Vec<String> = keys.sample(rng, keys.len()).cloned().collect();
@@ -130,7 +136,7 @@ impl Workload {
         Intent { reads, writes, locks }
     }
 
-    /// What the transaction `id` writes, when it has found `found`.
+    /// The values that transaction `id` writes after it has read `found`.
     pub(crate) fn decide(self, id: u64, intent: &Intent, found: &Values) -> Values {
         let (own, amount) = (id.cast_signed(), 1 + id.cast_signed() % 9);
         let all = || found.values().map(|value| self.number(value.as_ref()));

@@ -1,4 +1,4 @@
-//! The checkers' own test: histories that are made by hand, each with one anomaly or with none.
+//! Tests the checkers on handwritten histories, each with one anomaly or with none.
 
 use esker_histories::check::cycles::{self, Level};
 use esker_histories::check::{self, invariants, timestamps};
@@ -6,14 +6,14 @@ use esker_histories::history::{Outcome, Record, Value};
 use esker_histories::{History, Workload};
 use esker_model::Timestamp;
 
-/// Keys by their place, each with its writer and its numbers. The writer 0 stands for no value.
+/// Triples of a key's index, its writer and its numbers. Writer 0 stands for a key without a value.
 type Pairs<'a> = &'a [(usize, u64, &'a [i64])];
 
 /// A history of one workload. Its records have the ids 1, 2, and so on.
 struct HistoryBuilder {
     workload: Workload,
     history: History,
-    /// When the next record began. All overlap unless told otherwise.
+    /// The start of the next record. Records overlap in time unless `then` separates them.
     began: u64,
 }
 
@@ -26,7 +26,7 @@ impl HistoryBuilder {
         HistoryBuilder { workload, history: History::default(), began: 0 }
     }
 
-    /// What follows begins when all before has ended.
+    /// Makes the following records begin after all earlier ones have ended.
     fn then(mut self) -> HistoryBuilder {
         self.began = self.history.now();
         self

@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 /// Milliseconds since the simulation began.
 pub type Millis = u64;
 
-/// Events by their time. Those of the same time come in the order in which they were added.
+/// Events ordered by time. Events of the same time are returned in the order in which they were
+/// added.
 ///
-/// A million regions have their reports due at some thousand times. So the times are sorted, and not the events.
+/// The heartbeats of a million regions fall on only some thousand distinct times, so the queue
+/// sorts the times and not the events.
 #[derive(Debug)]
 pub struct EventQueue<E> {
-    /// No list is empty.
+    /// Invariant: no list is empty.
     events: BTreeMap<Millis, VecDeque<E>>,
 }
 
@@ -25,7 +27,7 @@ impl<E> EventQueue<E> {
         self.events.entry(at).or_default().push_back(event);
     }
 
-    /// Takes out the next event; `None` if there is none before `end`.
+    /// Removes the next event. Returns `None` if there is none before `end`.
     pub fn next(&mut self, end: Millis) -> Option<(Millis, E)> {
         let mut first = self.events.first_entry().filter(|first| *first.key() < end)?;
         let next = (*first.key(), first.get_mut().pop_front()?);

@@ -1,6 +1,6 @@
-//! The timing of a simulated region's heartbeats. This follows `raftstore/src/peer/heartbeat.rs`: a
-//! region that is used is reported every ten seconds, and news at once. One that nobody uses is
-//! reported once more, and then every five minutes. Most regions of a large cluster are such.
+//! The timing of a simulated region's heartbeats, modelled on `raftstore/src/peer/heartbeat.rs`. An
+//! active region reports every ten seconds, and a change is reported at once. An idle region
+//! reports once more, and then every five minutes. Most regions of a large cluster are idle.
 
 use esker_model::{RegionId, mix};
 
@@ -10,12 +10,13 @@ const SECOND: Millis = 1_000;
 const INTERVAL: Millis = 10 * SECOND;
 const QUIESCENT_INTERVAL: Millis = 300 * SECOND;
 
-/// The first beginning of a second that is not before this time.
+/// Rounds a time up to a whole second.
 fn next_second(time: Millis) -> Millis {
     time.div_ceil(SECOND) * SECOND
 }
 
-/// The region's own second in a round of so many, not before this time.
+/// The region's next slot at or after `time`. Each region has a fixed second within every `round`,
+/// which spreads the heartbeats evenly.
 fn next_slot(time: Millis, region: RegionId, round: Millis) -> Millis {
     let own = (mix::fibonacci(region.0) >> 32) % (round / SECOND) * SECOND;
     let time = next_second(time);
@@ -30,7 +31,7 @@ pub struct HeartbeatTimer {
 }
 
 impl HeartbeatTimer {
-    /// The region is reported at this time.
+    /// A timer whose first heartbeat is due at `first`.
     pub fn at(first: Millis) -> Self {
         HeartbeatTimer { next: first, was_idle: false, is_quiescent: false }
     }
@@ -39,18 +40,19 @@ impl HeartbeatTimer {
         self.next
     }
 
-    /// There is news, or will be by then. It is said twice before the region is reported seldom.
+    /// Schedules a heartbeat by `time`, to report a change. The region reports twice before it
+    /// becomes quiescent again.
     pub fn report_change_by(&mut self, time: Millis) {
         self.next = self.next.min(time);
         self.was_idle = false;
     }
 
-    /// Clients use the region again.
+    /// Returns to the short interval, because clients use the region again.
     pub fn on_use(&mut self, now: Millis, region: RegionId) {
         self.next = self.next.min(next_slot(now, region, INTERVAL));
     }
 
-    /// The region is reported now.
+    /// Records a heartbeat at `now`, and schedules the next.
     pub fn report(&mut self, now: Millis, region: RegionId, is_idle: bool) {
         let was_idle = std::mem::replace(&mut self.was_idle, is_idle);
         self.is_quiescent = is_idle && was_idle;
@@ -62,7 +64,7 @@ impl HeartbeatTimer {
         };
     }
 
-    /// Whether the next report is a long time off.
+    /// Whether the region reports at the long interval.
     pub fn is_quiescent(&self) -> bool {
         self.is_quiescent
     }

@@ -1,10 +1,11 @@
 //! A simulator that runs placement's real code in virtual time, for clusters that no one machine
 //! could run.
 //!
-//! The cluster map and the schedulers of `esker-placement` get heartbeats of up to a thousand stores and a
-//! million regions, and their commands are carried out. There is no data, no disk and no network: [`World`] keeps
-//! what placement would hear of them. So an hour of a cluster takes seconds, and shows whether it comes to
-//! balance, how soon, what is copied for that, and whether it is left alone then.
+//! The cluster map and the schedulers of `esker-placement` receive heartbeats from up to a thousand
+//! stores and a million regions, and their commands are executed. There is no data, disk or
+//! network: [`World`] keeps only the state that heartbeats report. An hour of a cluster therefore
+//! takes seconds. A run shows whether and how soon the cluster becomes balanced, how much data is
+//! copied for that, and whether scheduling then stops.
 //!
 //! ```text
 //!   Scenario ──▶ World ──── reports ───▶ Cluster (the real one)
@@ -13,15 +14,16 @@
 //!                  └──▶ Record ──▶ Outcome ──▶ a table or JSON
 //! ```
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | [`scenario`] | the scenarios by name, and what each must end with |
-//! | [`traffic`] | what clients do |
+//! | [`scenario`] | the named scenarios and their goals |
+//! | [`traffic`] | the clients' requests |
 //! | [`world`], [`region`], [`store`], [`heartbeats`], [`event_queue`] | the cluster |
-//! | [`outcome`] | what came of it |
+//! | [`outcome`] | the figures of a run |
 //!
-//! A scenario and a seed give the same run every time, but for the time that placement's code takes. A new
-//! scheduler needs no change here: it runs with [`Cluster::tick`](esker_placement::cluster::Cluster::tick).
+//! A scenario and a seed give the same run every time, except for the measured processor time of
+//! placement's code. A new scheduler needs no change here, because
+//! [`Cluster::tick`](esker_placement::cluster::Cluster::tick) runs it.
 
 pub mod event_queue;
 pub mod heartbeats;

@@ -11,9 +11,9 @@ use esker_placement_simulator::{Outcome, Scenario, Size, World};
 /// Simulates whole clusters for the placement driver, in virtual time: up to a thousand stores and a
 /// million regions. The cluster map and the schedulers are the real ones.
 ///
-/// Prints for each scenario how evenly leaders, data and requests are spread after convergence, how long that took,
-/// what was copied for it, and what placement itself cost. The exit status is 1 if a scenario does not end
-/// as it must.
+/// For each scenario, prints how evenly leaders, data and requests are spread after convergence,
+/// how long convergence took, how much data was copied, and how much processor time placement used.
+/// The exit status is 1 if a scenario misses a goal.
 #[derive(Parser)]
 #[command(
     name = "esker-placement-simulator",
@@ -28,16 +28,16 @@ struct Arguments {
     /// Lists the scenarios
     #[arg(long)]
     list: bool,
-    /// How many stores there are at first: at least 6
+    /// The initial number of stores, at least 6
     #[arg(long, default_value_t = Size::SMALL.stores, value_parser = clap::value_parser!(u64).range(6..=100_000))]
     stores: u64,
-    /// How many regions there are at first
+    /// The initial number of regions
     #[arg(long, default_value_t = Size::SMALL.regions, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     regions: u64,
-    /// How long each scenario lasts [default: its own time]
+    /// The virtual minutes of each scenario [default: the scenario's own]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     minutes: Option<u64>,
-    /// Decides what is left to chance
+    /// The seed of all random choices
     #[arg(long, default_value_t = 0)]
     seed: u64,
     /// Prints JSON instead of a table
@@ -63,7 +63,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns whether every scenario ended as it must.
+/// Returns whether every scenario reached its goals.
 fn run(arguments: Arguments) -> io::Result<bool> {
     let mut out = io::stdout().lock();
     let Arguments { stores, regions, seed, .. } = arguments;
@@ -94,7 +94,7 @@ fn run(arguments: Arguments) -> io::Result<bool> {
     Ok(failures.is_empty())
 }
 
-/// One line for each scenario.
+/// Formats the outcomes as a table with one row for each scenario.
 fn table(outcomes: &[Outcome]) -> String {
     const GIB: f64 = (1u64 << 30) as f64;
     let headers = [

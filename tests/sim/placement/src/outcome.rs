@@ -7,12 +7,12 @@ use serde::Serialize;
 
 use crate::event_queue::Millis;
 
-/// How evenly something is spread over the stores, as parts of the mean.
+/// How evenly a quantity is spread over the stores, as ratios to the mean.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Spread {
-    /// Of the store that has most of it.
+    /// The ratio of the store that has the most.
     pub most: f64,
-    /// Of the store that has least.
+    /// The ratio of the store that has the least.
     pub least: f64,
 }
 
@@ -26,7 +26,8 @@ impl Spread {
         Spread { most, least: shares.fold(f64::MAX, f64::min) / mean }
     }
 
-    /// Like [`Spread::of`], where some stores are to have nothing and still have `misplaced`. All of that is too much.
+    /// Like [`Spread::of`], when other stores should hold nothing but still hold `misplaced` in
+    /// total. All of that amount counts as excess.
     pub fn with_misplaced(shares: impl Iterator<Item = f64> + Clone, misplaced: f64) -> Spread {
         let spread = Spread::of(shares.clone());
         if misplaced == 0.0 {
@@ -36,12 +37,12 @@ impl Spread {
         Spread { most: spread.most.max(1.0 + misplaced / mean), ..spread }
     }
 
-    /// How far the store that is worst off is from the mean.
+    /// The largest deviation of any store from the mean.
     fn distance(&self) -> f64 {
         self.excess().max(1.0 - self.least)
     }
 
-    /// By how much the store with most has too much.
+    /// How far the store with the most is above the mean.
     fn excess(&self) -> f64 {
         self.most - 1.0
     }
@@ -52,47 +53,50 @@ impl Spread {
 pub struct Sample {
     pub second: u64,
     pub leaders: Spread,
-    /// Of how full the disks are.
+    /// The spread of the disks' fill levels.
     pub data: Spread,
-    /// Of the number of replicas, with data or without.
+    /// The spread of the number of replicas, including empty ones.
     pub replicas: Spread,
-    /// Of requests.
+    /// The spread of requests.
     pub load: Spread,
-    /// Of the replicas of the table that is scattered. Even where there is none.
+    /// The spread of the scattered table's replicas. It is perfectly even in a scenario without a
+    /// table.
     pub table: Spread,
     /// Operators that have ended so far.
     pub operators: u64,
 }
 
-/// What was counted while a scenario ran.
+/// The counters of a running scenario.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
     pub samples: Vec<Sample>,
-    /// Operators that have ended, by what asked for them.
+    /// The number of finished operators of each kind.
     pub operators: BTreeMap<String, u64>,
-    /// Up to when they are counted.
+    /// The time up to which finished operators have been counted.
     pub counted: Millis,
-    /// When something was done to the cluster last.
+    /// The time of the scenario's latest step.
     pub disturbed: Millis,
-    /// Bytes of snapshots, and how many would have been enough since then.
+    /// The bytes of all snapshots, and the fewest bytes that the latest step made necessary.
     pub copied: u64,
     pub least_copied: u64,
-    /// Reports that placement took for impossible. All of them are true.
+    /// Heartbeats that placement rejected as impossible. Every simulated heartbeat is valid, so
+    /// each is a bug.
     pub rejected_reports: u64,
     pub heartbeats: u64,
     pub heartbeats_took: Duration,
-    /// What each scheduling round took, and when it was.
+    /// The duration and the virtual time of each scheduling round.
     pub rounds: Vec<(Duration, Millis)>,
 }
 
-/// How one thing was spread.
+/// How evenly one quantity was spread, and how soon.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Balance {
-    /// After convergence: the worst of the last part of the scenario.
+    /// The worst spread in the final part of the scenario, by which the cluster should have
+    /// converged.
     #[serde(rename = "at_rest")]
     pub converged: Spread,
-    /// Seconds from the last disturbance until it was as even as it is to be, and stayed so. `None` if it was
-    /// not all the time in which the cluster should have converged.
+    /// Seconds from the last disturbance until the spread was within its tolerance and stayed
+    /// there. `None` if it was outside the tolerance at any time in the final part.
     pub after_seconds: Option<u64>,
 }
 
@@ -116,10 +120,10 @@ pub struct Outcome {
     /// Regions that lack a leader or a replica at the end.
     #[serde(rename = "wounded")]
     pub unhealthy: usize,
-    /// Regions that are led at the end by stores that are to lead nothing.
+    /// The regions that evicted stores still lead at the end.
     #[serde(rename = "stray_leaders")]
     pub evicted_store_leaders: u64,
-    /// Stores that are written down as slow at the end.
+    /// The stores that placement has flagged as slow at the end.
     pub slow_stores: usize,
     #[serde(rename = "disbelieved")]
     pub rejected_reports: u64,
@@ -129,16 +133,17 @@ pub struct Outcome {
     pub samples: Vec<Sample>,
 }
 
-/// What it cost placement, in real time. This differs from one run to the next.
+/// Placement's processor time, which differs from one run to the next.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Effort {
     pub microseconds_for_each_heartbeat: f64,
     pub longest_round_ms: f64,
-    /// The second of the scenario in which that round was.
+    /// The second of the scenario in which the longest round ran.
     pub longest_round_at: u64,
-    /// What 99 of 100 rounds take at most. Whatever else the machine does may hold up a few.
+    /// The 99th percentile of the rounds' durations. Other work on the machine may delay a few
+    /// rounds.
     pub round_p99_ms: f64,
-    /// Of one core, all in all.
+    /// Placement's total processor time, as a share of the scenario's virtual duration.
     pub percent_of_a_core: f64,
 }
 
@@ -149,14 +154,14 @@ impl PartialEq for Effort {
     }
 }
 
-/// The parts of the mean by which leaders and data may be uneven, the number of replicas, and the load of the
-/// busiest store.
+/// The tolerated deviation from the mean: for leaders and data, for the number of replicas, and for
+/// the load of the busiest store.
 pub const EVEN: f64 = 0.05;
 pub const EVEN_REPLICAS: f64 = 0.1;
 pub const EVEN_LOAD: f64 = 0.15;
-/// The last part of the time after the last disturbance, in which the cluster should have converged.
+/// The cluster should have converged in the last 1/N of the time after the last disturbance.
 const CONVERGED_ONE_IN: u64 = 4;
-/// How much more than is needed may be copied.
+/// The bytes copied may exceed the necessary minimum by this factor.
 const MAX_COPY_FACTOR: f64 = 1.25;
 
 impl Record {
@@ -223,27 +228,27 @@ impl Record {
     }
 }
 
-/// Something that a scenario must end with.
+/// A condition that must hold at the end of a scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Goal {
     /// Every store leads its share of the regions.
     Leaders,
     /// Every disk is as full as the others.
     Data,
-    /// Every store has its share of the replicas, also of those without data.
+    /// Every store has its share of the replicas, including empty ones.
     Replicas,
     /// No store has many more requests than the others.
     Load,
-    /// Every store has its share of the replicas of the table that is scattered.
+    /// Every store has its share of the scattered table's replicas.
     Table,
     /// Less than one operator a minute.
     Convergence,
-    /// Hardly more was copied than had to be.
+    /// Little more data was copied than necessary.
     Copies,
 }
 
 impl Outcome {
-    /// What is not as it must be, in words.
+    /// Describes each missed goal, and each fault that no scenario may end with.
     pub fn failures(&self, goals: &[Goal]) -> Vec<String> {
         let uneven = |what: &str, balance: &Balance| {
             let Spread { most, least } = balance.converged;
@@ -307,7 +312,8 @@ mod tests {
                 operators: minute,
             }
         };
-        // Disturbed after two minutes, even for a moment, and again from the sixth minute on.
+        // The cluster is disturbed after two minutes. It is balanced briefly, and for good from the
+        // sixth minute on.
         let most = [1.0, 1.0, 1.3, 1.04, 1.2, 1.1, 1.02, 1.01, 1.0, 1.0];
         let samples = (0..).zip(most).map(|(minute, most)| sample(minute, most)).collect();
         let record = Record { samples, disturbed: 120_000, ..Record::default() };
@@ -318,7 +324,7 @@ mod tests {
         assert_eq!(outcome.leaders.converged, Spread { most: 1.0, least: 1.0 });
         assert_eq!(outcome.converged_operators_per_minute, 0.5);
         assert!(outcome.failures(&[Goal::Leaders, Goal::Data, Goal::Convergence]).is_empty());
-        // Even at the very end is too late.
+        // Balance that is reached only in the last sample is too late.
         let most = [1.0, 1.0, 1.3, 1.3, 1.3, 1.3, 1.3, 1.3, 1.3, 1.0];
         let samples = (0..).zip(most).map(|(minute, most)| sample(minute, most)).collect();
         let outcome = Record { samples, ..Record::default() }.outcome("a test", 10);
@@ -331,7 +337,8 @@ mod tests {
         let spread = Spread::of([2.0, 3.0, 4.0].into_iter());
         assert_eq!((spread.most, spread.least), (4.0 / 3.0, 2.0 / 3.0));
         assert_eq!(Spread::of([0.0, 0.0].into_iter()), Spread { most: 1.0, least: 1.0 });
-        // Each of the two is to have four, and a third store has two too many.
+        // Each of the two stores should have four, and a third store has two that it should not
+        // have.
         assert_eq!(Spread::with_misplaced([3.0, 3.0].into_iter(), 2.0).most, 1.5);
     }
 }

@@ -1,5 +1,4 @@
-//! A simulated region as its stores have it. Placement learns this state from heartbeats, a little
-//! later.
+//! The true state of a simulated region. Placement learns it from heartbeats, a little later.
 
 use esker_model::{
     DownPeer, Epoch, KeyRange, Peer, PeerChange, PeerId, PeerLocation, RegionId, RegionReport,
@@ -9,18 +8,18 @@ use esker_model::{
 use crate::event_queue::Millis;
 use crate::heartbeats::HeartbeatTimer;
 
-/// What each request reads or writes.
+/// The bytes that each request reads or writes.
 const REQUEST_BYTES: u64 = 1 << 10;
-/// How long a leader tells placement of a region that it took over.
+/// How long a leader's heartbeats name a region that was merged into its own.
 const MERGE_REPORT_MS: Millis = 960_000;
 
-/// What clients do with a region, in requests a second.
+/// The load on a region, in requests a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     pub reads: u64,
-    /// They replace values, and take no further space.
+    /// Writes that replace values, and so take no further space.
     pub writes: u64,
-    /// They add keys at the region's end.
+    /// Writes that add keys at the region's end.
     pub appends: u64,
 }
 
@@ -29,7 +28,8 @@ impl Load {
         self.reads + self.writes + self.appends
     }
 
-    /// The load of the first `part` of a region that has `whole` bytes. New keys come behind it.
+    /// The load on the first `part` bytes of a region of `whole` bytes. That part gets no appends,
+    /// because they go to the region's end.
     pub fn of_first(&self, part: u64, whole: u64) -> Load {
         let share = |requests: u64| requests * part / whole.max(1);
         Load { reads: share(self.reads), writes: share(self.writes), appends: 0 }
@@ -47,19 +47,19 @@ impl Load {
 #[derive(Clone, Debug)]
 pub struct Region {
     pub descriptor: esker_model::Region,
-    /// `None` while its replicas elect one, or cannot.
+    /// `None` during an election, or while the region has no quorum.
     pub leader: Option<Peer>,
     pub term: u64,
-    /// Replicas that are being filled.
+    /// The replicas that wait for their snapshot.
     pub filling: Vec<PeerId>,
     pub bytes: u64,
     pub load: Load,
     pub heartbeat_timer: HeartbeatTimer,
     /// When it was last split.
     pub split_at_ms: Millis,
-    /// Since the last report.
+    /// The traffic since the last heartbeat.
     used: Traffic,
-    /// Up to when that is counted.
+    /// The time up to which `used` has been counted.
     counted: Millis,
     /// Regions that were merged into it, and when.
     merged: Vec<(Millis, RegionId)>,
@@ -88,14 +88,14 @@ impl Region {
         }
     }
 
-    /// The region with its replicas on some stores, the first of which leads it.
+    /// An initial region, which the first of `peers` leads.
     pub fn bootstrap(id: RegionId, range: KeyRange, peers: Vec<Peer>, bytes: u64) -> Region {
         let leader = peers[0];
         let descriptor = esker_model::Region { id, range, epoch: Epoch::FIRST, peers };
         Region::new(descriptor, leader, bytes, Load::default(), 0)
     }
 
-    /// Counts what clients have done up to now.
+    /// Adds the traffic up to `now` to the counters.
     pub fn pass(&mut self, now: Millis) {
         let millis = now.saturating_sub(std::mem::replace(&mut self.counted, now));
         let count = |a_second: u64| a_second * millis / 1_000;
@@ -108,7 +108,7 @@ impl Region {
         self.bytes += appends * REQUEST_BYTES;
     }
 
-    /// What the leader reports now.
+    /// Builds the leader's heartbeat, and resets the traffic counters.
     pub fn report(&mut self, now: Millis, leader: Peer, down: Vec<DownPeer>) -> RegionReport {
         self.pass(now);
         let is_idle = self.load.requests() == 0 && self.filling.is_empty();
@@ -137,7 +137,8 @@ impl Region {
         self.term += 1;
     }
 
-    /// Changes the members as the region's group does. Returns the replicas that are to get its data.
+    /// Applies a membership change as the region's Raft group would. Returns the new replicas that
+    /// need a snapshot.
     pub fn change(&mut self, changes: &[PeerChange]) -> Vec<PeerLocation> {
         let peers = &mut self.descriptor.peers;
         let votes = |change: &&PeerChange| match change {
@@ -202,7 +203,7 @@ impl Region {
         self.filling.retain(|filling| region.peer(*filling).is_some());
     }
 
-    /// Takes over a neighbour.
+    /// Merges the neighbour `source` into this region.
     pub fn commit_merge(&mut self, source: Region, now: Millis) {
         self.pass(now);
         let (ours, theirs) = (&mut self.descriptor, &source.descriptor);

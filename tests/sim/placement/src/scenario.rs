@@ -13,30 +13,31 @@ pub struct Size {
 }
 
 impl Size {
-    /// A run of seconds.
+    /// A cluster whose simulation takes seconds.
     pub const SMALL: Size = Size { stores: 20, regions: 2_000 };
-    /// What placement has to manage.
+    /// The largest cluster that placement is designed for.
     pub const FULL: Size = Size { stores: 1_000, regions: 1_000_000 };
 }
 
-/// What happens to a cluster.
+/// An event that a scenario inflicts on its cluster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Step {
     /// A store dies.
     Lose,
     /// The stores that died come back.
     Return,
-    /// A store is to be emptied.
+    /// An operator drains a store.
     Drain,
-    /// As many stores are added as one for so many that there are.
+    /// One store is added for every `one_for` existing stores.
     Add { one_for: u64 },
-    /// An operator wants a store to lead nothing.
+    /// An operator evicts all leaders from a store.
     Evict,
     /// The disk of a store becomes slow.
     SlowDown,
-    /// The slow disks are well again.
+    /// The slow disks recover.
     Recover,
-    /// A client splits a region into a table with so many regions for each store, and has them scattered.
+    /// A client splits a region into a table of `for_each_store` regions per store, and asks
+    /// placement to scatter them.
     Scatter { for_each_store: u64 },
 }
 
@@ -47,18 +48,18 @@ pub struct Scenario {
     pub minutes: u64,
     /// Bytes of each region.
     pub region_bytes: u64,
-    /// One store in so many is twice as large as the others. 0: none is.
+    /// One store in this many is twice as large as the others. With 0, none is.
     pub large_one_in: u64,
-    /// One store in so many leads all regions at first.
+    /// At the start, the leaders are concentrated on one store in this many.
     pub led_by_one_in: u64,
     pub traffic: Traffic,
-    /// With the minutes at which they happen.
+    /// The steps, each with the minute at which it happens.
     pub steps: Vec<(u64, Step)>,
     /// The goals that the schedulers must reach.
     pub goals: &'static [Goal],
 }
 
-/// Some regions are used more than others, and most are not used.
+/// Moderately skewed traffic, which leaves most regions idle.
 const CALM: Traffic =
     Traffic { requests: 2_000, used_one_in: 4, skew: 0.6, moves_after: 0, appends: 0 };
 
@@ -77,7 +78,7 @@ impl Scenario {
         }
     }
 
-    /// All of them. A scheduler with further goals needs no change here but in `goals`.
+    /// All named scenarios. To test a new scheduler, add its goals to `goals`.
     pub fn all() -> Vec<Scenario> {
         use Goal::{Convergence, Data, Leaders, Load, Replicas, Table};
         vec![
@@ -166,9 +167,9 @@ impl Scenario {
         ]
     }
 
-    /// The scenario for [`Size::FULL`], which is over in some minutes there. Nearly all the time of a run goes into
-    /// reports, and a region that is used makes thirty times as many as another. So twenty regions of each store are
-    /// used here, and not a quarter of all.
+    /// The scenario for [`Size::FULL`], at which it runs for some minutes. Heartbeats take nearly
+    /// all of a run's time, and an active region sends thirty times as many as an idle one. So only
+    /// twenty regions of each store are active here, instead of a quarter.
     pub fn large() -> Scenario {
         use Goal::{Convergence, Data, Leaders, Load};
         Scenario {

@@ -1,23 +1,23 @@
-//! A store as far as placement is concerned: what it holds, and how fast it copies.
+//! A simulated store: its disk, its replicas, and its bandwidth for snapshots.
 
 use esker_placement::map::StoreStats;
 
 use crate::event_queue::Millis;
 
-/// Microseconds that a write of the log takes on a disk that is well, and on a slow one.
+/// The microseconds that a log write takes on a healthy disk, and on a slow one.
 const LOG_WRITE_US: u64 = 2_000;
 const SLOW_LOG_WRITE_US: u64 = 200_000;
 
-/// What a store holds of the regions, counted from time to time.
+/// A store's totals over its replicas, which are recounted periodically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub leaders: u64,
     pub replicas: u64,
-    /// Of the replicas that are filled.
+    /// The bytes of the replicas that have received their snapshot.
     pub bytes: u64,
-    /// A second, of the regions that it leads.
+    /// The requests a second to the regions that the store leads.
     pub requests: u64,
-    /// Replicas of the table that is scattered.
+    /// The store's replicas of the scattered table.
     pub of_table: u64,
 }
 
@@ -25,18 +25,18 @@ pub struct Tally {
 pub struct Store {
     /// Bytes of its disk.
     pub capacity: u64,
-    /// Bytes a second that it sends of snapshots, and that it receives.
+    /// The bandwidth for snapshots in each direction, in bytes a second.
     pub copies: u64,
     /// When it died.
     pub dead_since: Option<Millis>,
-    /// Whether it is being emptied.
+    /// Whether the store is being drained.
     pub drains: bool,
-    /// Whether an operator wants it to lead nothing.
+    /// Whether an operator has evicted the store's leaders.
     pub leads_nothing: bool,
-    /// Whether its disk is slow. Placement hears only how long its writes take.
+    /// Whether the store's disk is slow. Placement learns only the latency of its log writes.
     pub is_slow: bool,
     pub tally: Tally,
-    /// When it has sent, and received, all snapshots that have begun.
+    /// The times at which the store will have sent, and received, all snapshots in flight.
     pub sends_until: Millis,
     pub receives_until: Millis,
 }
@@ -60,17 +60,17 @@ impl Store {
         self.dead_since.is_none()
     }
 
-    /// Whether it is to have its share of everything.
+    /// Whether the store should get its share of replicas.
     pub fn takes_part(&self) -> bool {
         self.is_alive() && !self.drains
     }
 
-    /// Whether it is to have no leaders, and so no requests.
+    /// Whether the store should have no leaders, and therefore no requests.
     pub fn is_evicted(&self) -> bool {
         self.leads_nothing || self.is_slow
     }
 
-    /// What it tells placement of itself.
+    /// The statistics in the store's heartbeat.
     pub fn stats(&self) -> StoreStats {
         StoreStats {
             capacity: self.capacity,

@@ -9,22 +9,23 @@ use crate::region::Load;
 pub struct Traffic {
     /// Requests a second for each store, on average.
     pub requests: u64,
-    /// One region in so many is used at all.
+    /// One region in this many gets any requests.
     pub used_one_in: u64,
-    /// How unevenly: the exponent of Zipf's law. With 0 all regions that are used have as many requests, with
-    /// 1 the second has half as many as the first, the third a third, and so on.
+    /// The exponent of Zipf's law. With 0, all active regions get the same number of requests. With
+    /// 1, the second gets half as many as the first, the third a third, and so on.
     pub skew: f64,
-    /// After so many minutes others are the busy ones. 0: they stay.
+    /// The minutes after which the load shifts to other regions. With 0, it never shifts.
     pub moves_after: u64,
-    /// Requests a second that add keys at the end of all keys, as a log or a clock does.
+    /// Requests a second that add keys at the end of the key space, as a log or a time series does.
     pub appends: u64,
 }
 
-/// One request in so many writes.
+/// One request in this many is a write.
 const WRITE_ONE_IN: u64 = 4;
 
 impl Traffic {
-    /// What clients do with each of some regions, in key order. In another `phase` others are busy.
+    /// Distributes the traffic over `regions`, which are in key order. Each `phase` has other busy
+    /// regions.
     pub fn spread(&self, regions: &[RegionId], stores: u64, phase: u64) -> Vec<(RegionId, Load)> {
         let mut ranked: Vec<(u64, usize)> =
             regions.iter().enumerate().map(|(at, region)| (mixed(region.0, phase), at)).collect();
@@ -65,7 +66,7 @@ mod tests {
             assert_eq!(loads.last().expect("the last region").1.appends, 9);
             assert_eq!(loads.iter().filter(|(_, load)| load.reads > 0).count(), 100);
             let most = loads.into_iter().max_by_key(|(_, load)| load.reads).expect("a region");
-            // A hundred regions: the first has one part of 5.19.
+            // The weights of a hundred active regions add up to 5.19, and the first has weight 1.
             assert!((1_900..1_950).contains(&most.1.requests()), "{most:?}");
             most.0
         };

@@ -1,9 +1,9 @@
-//! A cluster without data: stores, regions and clients, as far as placement hears of them. Placement itself is
-//! the real one.
+//! A cluster without data. Stores, regions and clients are simulated as far as heartbeats show
+//! them, and placement is the real code.
 //!
-//! Regions do what their leaders are commanded to do, and their leaders report them as real ones do. To copy a
-//! replica takes as long as the stores at both ends need for its bytes. Elections, changes of members, splits
-//! and merges take moments. Messages are not lost: what becomes of lost commands is tested elsewhere.
+//! Leaders execute placement's commands and send heartbeats as real ones do. Copying a replica
+//! takes as long as the bandwidth of both stores requires. Elections, membership changes, splits
+//! and merges take a short time. No message is lost: other tests cover lost commands.
 
 mod commands;
 mod count;
@@ -35,46 +35,48 @@ use crate::store::Store;
 
 const MINUTE: Millis = 60_000;
 const REPLICAS: u64 = 3;
-/// What placement's clock shows when the simulation begins.
+/// The reading of placement's clock when the simulation begins.
 const BEGIN: Time = Time::from_millis(1_000_000);
 
-/// How often placement schedules, and stores report themselves.
+/// The intervals of scheduling rounds and of store heartbeats.
 const ROUND: Millis = 500;
 const STORE_HEARTBEAT_MS: Millis = 5_000;
-/// How often everything is counted.
+/// The interval between two samples.
 const SAMPLED_EVERY: Millis = 10_000;
-/// The same in clusters with so many regions that counting takes a while.
+/// Above this number of regions a sample is expensive, and this longer interval applies.
 const SAMPLED_SELDOM: (usize, Millis) = (100_000, MINUTE);
 
-/// Until a command takes effect, a joint configuration is left, a merge is done, a snapshot begins.
+/// The delays until a command takes effect, a joint configuration ends, a merge completes, and a
+/// snapshot starts.
 const COMMAND_MS: Millis = 10;
 const JOINT_MS: Millis = 20;
 const MERGE_MS: Millis = 200;
 const SNAPSHOT_START_MS: Millis = 50;
-/// An election takes one to one and a half of these.
+/// An election takes between 1 and 1.5 times this long.
 const ELECTION: Millis = 1_000;
-/// How soon a new leader of placement has heard of all regions.
+/// All regions send their first heartbeat within this time, as after a change of placement's
+/// leader.
 const FIRST_REPORT_WINDOW_MS: Millis = 2_000;
-/// When a leader tells placement that it does not hear of a replica.
+/// A leader reports a replica as down after this much silence.
 const DOWN_AFTER: Millis = 10_000;
-/// How soon something is checked again that waits for a store.
+/// The delay before an election or a snapshot that waits for a store is tried again.
 const RETRY_MS: Millis = 10_000;
 
-/// Bytes that a store sends and receives a second of snapshots.
+/// A store's bandwidth for snapshots in each direction, in bytes a second.
 const COPIED_A_SECOND: u64 = 100 << 20;
-/// Stores split a region that has so many bytes, into parts of so many.
+/// Stores split a region of `REGION_MAX` bytes into parts of `REGION_PART` bytes.
 const REGION_MAX: u64 = 144 << 20;
 const REGION_PART: u64 = 96 << 20;
-/// They split one in two with so many requests a second, and more than half of its store's, but not so soon after it
-/// was split.
+/// A store halves a region that has this many requests a second and more than half of the store's
+/// requests, once the cooldown after its last split has passed.
 const HOT_REQUESTS_PER_SECOND: u64 = 5_000;
 const SPLIT_COOLDOWN_MS: Millis = 20_000;
-/// How far a key that is appended is from the one before.
+/// The distance between split keys in the last region, which has no end to divide by.
 const APPENDED_KEY_STEP: u64 = 1 << 24;
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// The leader of a region may have a report to make.
+    /// A region's heartbeat may be due.
     Report(RegionId),
     StoreHeartbeat(StoreId),
     Round,
@@ -82,13 +84,13 @@ enum Event {
     SchedulingCommand,
     /// A region leaves its joint configuration.
     Settle(RegionId),
-    /// A replica has its data.
+    /// A new replica has received its snapshot.
     Filled(RegionId, PeerId),
     Elect(RegionId),
-    /// A region goes into its neighbour.
+    /// The first region is merged into the second, its neighbour.
     Merge(RegionId, RegionId),
     Sample,
-    /// Other regions are the busy ones.
+    /// The load shifts to other regions.
     Shift,
     /// A client asks to scatter its table.
     Scatter,
@@ -96,7 +98,7 @@ enum Event {
     Step(usize),
 }
 
-/// A key by its position among all, and back.
+/// The key at a position in the key space. `position` is the inverse.
 fn key(position: u64) -> Bytes {
     if position == 0 { Bytes::new() } else { Bytes::copy_from_slice(&position.to_be_bytes()) }
 }
@@ -105,7 +107,7 @@ fn position(key: &[u8]) -> u64 {
     key.try_into().map_or(0, u64::from_be_bytes)
 }
 
-/// The keys that split a range into so many parts.
+/// The keys that split a range into `parts` equal parts.
 fn split_keys(range: &KeyRange, parts: u64) -> Vec<Bytes> {
     let start = position(range.start());
     let step = range.end().map_or(APPENDED_KEY_STEP, |end| (position(end) - start) / parts);
@@ -119,11 +121,12 @@ pub struct World {
     stores: BTreeMap<StoreId, Store>,
     regions: Regions,
     events: EventQueue<Event>,
-    /// On their way to the regions' leaders. Each takes as long.
+    /// The commands in flight to the regions' leaders. All have the same delay, so they arrive in
+    /// order.
     commands: VecDeque<SchedulingCommand>,
-    /// The last id that was given.
+    /// The last id that was allocated.
     ids: u64,
-    /// How often other regions have become the busy ones.
+    /// How often the load has shifted to other regions.
     phase: u64,
     /// The regions that a client has scattered.
     table: Vec<RegionId>,
@@ -169,7 +172,8 @@ impl World {
         world
     }
 
-    /// Adds a store on which the data of the cluster would fill two fifths of the disk, if all were alike.
+    /// Adds a store with `times` the standard capacity. An even share of the cluster's data fills
+    /// two fifths of the standard capacity.
     fn add_store(&mut self, size: Size, times: u64) {
         let id = StoreId(next_id(&mut self.ids));
         let all = self.scenario.region_bytes.max(REGION_PART / 2) * size.regions * REPLICAS;
@@ -184,7 +188,8 @@ impl World {
         self.cluster.put_store(store, self.time());
     }
 
-    /// Spreads the regions evenly over the stores, and their leaders over those that lead at first.
+    /// Spreads the regions evenly over the stores, and their leaders over the stores that the
+    /// scenario names.
     fn add_regions(&mut self, size: Size) {
         let Size { stores, regions } = size;
         let others = stores - 1;
@@ -208,7 +213,7 @@ impl World {
         }
         for mut region in found {
             let id = region.descriptor.id;
-            // As to a new leader of placement.
+            // The first heartbeats are spread out, as after a change of placement's leader.
             let first = self.random.random_range(0..FIRST_REPORT_WINDOW_MS);
             region.heartbeat_timer = HeartbeatTimer::at(first);
             self.events.add(first, Event::Report(id));
@@ -254,7 +259,8 @@ impl World {
         self.stores.get(&store).is_some_and(Store::is_alive)
     }
 
-    /// Whether it lacks a leader or a replica. One on a store that is being emptied counts for nothing.
+    /// Whether a region lacks a leader or a replica. A replica on a dead or draining store does not
+    /// count.
     fn is_unhealthy(&self, region: &Region) -> bool {
         let stays = |store: &StoreId| self.stores.get(store).is_some_and(Store::takes_part);
         let is_well = |peer: &&Peer| {
@@ -264,7 +270,7 @@ impl World {
         region.leader.is_none() || (well as u64) < REPLICAS
     }
 
-    /// There is something to tell placement of a region.
+    /// Schedules a heartbeat of a region that has changed.
     fn report_change(&mut self, id: RegionId, at: Millis) {
         if let Some(region) = self.regions.get_mut(id) {
             region.heartbeat_timer.report_change_by(at);
@@ -297,7 +303,7 @@ impl World {
         self.record.heartbeats += 1;
         match response {
             Ok(command) => self.send(command),
-            // What was on its way when the region changed.
+            // The heartbeat was overtaken by a change of its region.
             Err(RefusedReport::Stale(_)) => {}
             Err(RefusedReport::Impossible { .. }) => self.record.rejected_reports += 1,
         }
@@ -314,7 +320,7 @@ impl World {
         }
     }
 
-    /// Splits a region at keys into parts of these sizes. The last one keeps its id.
+    /// Splits a region at `keys` into parts of these sizes. The last part keeps the region's id.
     fn split(&mut self, id: RegionId, keys: &[Bytes], sizes: &[u64]) {
         let now = self.now;
         let Some(region) = self.regions.get_mut(id) else { return };

@@ -1,7 +1,7 @@
 //! The cycle check, by the published checker `adya`, which follows Elle (Kingsbury and Alvaro, VLDB
 //! 2020).
 //!
-//! It is told what was read and written, and what ended before what began. It is told no timestamp.
+//! The checker gets the reads, the writes and their real-time order, but no timestamps.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::workload::Workload;
 
 /// How long the search for one cycle may take. A search that gives up is a violation.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// What `adya` says of a history in which no transaction depends on another.
+/// The anomaly type that `adya` reports for a history in which no transaction depends on another.
 const NO_DEPENDENCIES: &str = "empty-transaction-graph";
 
-/// What is demanded. Both include the order of real time.
+/// The isolation level to check. Both levels include real-time order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     SnapshotIsolation,
@@ -36,8 +36,8 @@ pub fn check(history: &History, workload: Workload, level: Level) -> Result<(), 
     let options = Opts {
         models: vec![model.to_owned()],
         timeout: SEARCH_TIMEOUT,
-        // The order of a key's versions follows from what their writers read. Where they read nothing,
-        // it follows from real time.
+        // A writer's version follows the version that it read. Blind writes are ordered by real
+        // time.
         wfr_keys: true,
         linearizable_keys: workload == Workload::Register,
         ..Opts::default()
@@ -56,7 +56,7 @@ pub fn check(history: &History, workload: Workload, level: Level) -> Result<(), 
     Err(Violation { invariant, what })
 }
 
-/// Each record is a process of its own, whose number is the record's id.
+/// Converts a history for `adya`. Each record becomes a process whose number is the record's id.
 fn translate(history: &History, workload: Workload) -> adya::History {
     let mut names = Interner::default();
     let mut events: Vec<(Moment, OpType, u64, Vec<Mop>)> = Vec::new();
@@ -100,7 +100,7 @@ fn reads(record: &Record, names: &mut Interner) -> Vec<Mop> {
     reads
 }
 
-/// What a transaction writes or appends is its id.
+/// A transaction's writes for `adya`. Each writes or appends the transaction's id.
 fn writes(record: &Record, names: &mut Interner) -> Vec<Mop> {
     let value = names.intern(Scalar::Int(record.id.cast_signed()));
     let keys = record.writes.keys().map(|key| names.intern(Scalar::Str(key.clone())));

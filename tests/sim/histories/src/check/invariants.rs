@@ -19,7 +19,7 @@ pub fn check(history: &History, workload: Workload) -> Result<(), Violation> {
         Workload::LockedSkew => {
             ("a lock prevents write skew", skews(history, workload).next().map(Record::to_string))
         }
-        // The other checkers know all that these promise.
+        // The other checkers cover all guarantees of these workloads.
         Workload::Append | Workload::Register | Workload::Insert | Workload::WriteSkew => {
             return Ok(());
         }
@@ -50,7 +50,7 @@ fn wrong_sum(history: &History) -> Option<String> {
     })
 }
 
-/// Two states of which each has a commit that the other lacks.
+/// Finds two snapshots of which each contains a commit that the other lacks.
 fn fork(history: &History) -> Option<String> {
     let mut states: Vec<_> = states(history, Workload::LongFork).collect();
     states.sort_by_key(|(_, counters)| counters.iter().sum::<i64>());
@@ -59,10 +59,11 @@ fn fork(history: &History) -> Option<String> {
     Some(format!("{}\n{}", pair[0].0, pair[1].0))
 }
 
-/// A read of less than somebody had read or committed before it began.
+/// Finds a read of a counter that is lower than a value read or committed before that read began.
 fn step_back(history: &History) -> Option<String> {
     let workload = Workload::Monotonic;
-    // For each key: from which moment on it is known to be how high, and by which record.
+    // For each key, its successive highest values: the moment from which each is known, the value,
+    // and the record that shows it.
     let mut peaks: BTreeMap<&str, Vec<(Moment, i64, &Record)>> = BTreeMap::new();
     for record in history.of(workload) {
         for (key, found) in &record.reads {

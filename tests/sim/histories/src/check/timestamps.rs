@@ -1,11 +1,12 @@
-//! Snapshot isolation as it is defined, by the timestamps that the cluster gave.
+//! Checks the definition of snapshot isolation against the timestamps that the cluster issued.
 //!
-//! - A read has the newest commit at or before its timestamp.
-//! - Nobody else commits a key between the snapshot and the commit of a transaction that writes or locks it.
+//! - A read sees the newest commit at or before its timestamp.
+//! - If a transaction writes or locks a key, no other transaction commits that key between its
+//!   snapshot and its commit.
 //! - A transaction that begins after a commit has returned has a timestamp that sees it.
 //!
-//! A transaction whose outcome is unknown has committed if anybody has read one of its values. Then
-//! it has committed as a whole, after its start and no later than the first such read.
+//! A transaction with an unknown outcome has committed if any client has read one of its values. It
+//! has then committed as a whole, after its start and no later than the first such read.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +48,7 @@ pub fn check(history: &History) -> Result<(), Violation> {
     follows_real_time(history)
 }
 
-/// By the ids of their transactions.
+/// The certain and the possible commits, by transaction id.
 fn commits(history: &History) -> BTreeMap<u64, Commit<'_>> {
     let mut commits = BTreeMap::new();
     for record in &history.records {
@@ -94,8 +95,8 @@ fn is_newest(
     let at_most = reader.read_ts().unwrap_or(Timestamp::MAX);
     let visible = others().filter(|commit| commit.latest <= at_least);
     let newest = visible.max_by_key(|commit| commit.earliest);
-    // One that has read the key can only follow what it has read. Without this, a delete whose outcome is
-    // unknown would explain every later read of nothing.
+    // A transaction that read the key must directly follow the version that it read. Without this
+    // rule, a delete with an unknown outcome would explain every later read that finds no value.
     let may_follow = |source: &Commit<'_>, newest: &Commit<'_>| {
         let read = source.record.reads.get(key).and_then(Option::as_ref);
         let read = read.and_then(|read| versions.iter().find(|it| it.record.id == read.writer));
@@ -116,7 +117,7 @@ fn is_newest(
     Err(Violation { invariant: "a read has the newest commit at its timestamp", what })
 }
 
-/// Whether nobody else has committed the key while this transaction had it.
+/// Checks that no other transaction committed the key between this one's snapshot and its commit.
 fn is_alone(record: &Record, key: &str, versions: &[Commit<'_>]) -> Result<(), Violation> {
     let (Outcome::Committed(commit_ts), Some(read_ts)) = (record.outcome, record.read_ts()) else {
         return Ok(());
@@ -140,7 +141,7 @@ fn is_alone(record: &Record, key: &str, versions: &[Commit<'_>]) -> Result<(), V
 }
 
 fn follows_real_time(history: &History) -> Result<(), Violation> {
-    // Each has a greater commit timestamp than all that ended before it.
+    // The records whose commit timestamp exceeds that of every record that ended earlier.
     let mut peaks: Vec<(&Record, Timestamp)> = Vec::new();
     for record in &history.records {
         let before = peaks.partition_point(|(peak, _)| peak.ended < record.began);

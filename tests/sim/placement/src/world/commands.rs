@@ -16,7 +16,8 @@ impl World {
         }
     }
 
-    /// A leader does what it was commanded to, unless its region has changed since.
+    /// Executes the oldest command, unless its region's epoch or leader has changed since it was
+    /// issued.
     pub(super) fn execute_command(&mut self) {
         let Some(SchedulingCommand { region: id, epoch, leader, action }) =
             self.commands.pop_front()
@@ -73,7 +74,7 @@ impl World {
         }
     }
 
-    /// A replica gets its data when both stores are done with the snapshots that came before.
+    /// Schedules a snapshot, which starts when both stores have finished their earlier snapshots.
     fn copy(&mut self, id: RegionId, from: StoreId, to: PeerLocation, bytes: u64) {
         let ends = [from, to.store];
         let known = ends.map(|store| self.stores.get(&store));
@@ -91,7 +92,7 @@ impl World {
 
     pub(super) fn filled(&mut self, id: RegionId, peer: PeerId) {
         let Some(region) = self.regions.get(id) else { return };
-        // It may have been removed meanwhile.
+        // The replica may have been removed meanwhile.
         let Some(replica) = region.descriptor.peer(peer).copied() else { return };
         if region.leader.is_none() || !self.is_alive(replica.store) {
             return self.events.add(self.now + RETRY_MS, Event::Filled(id, peer));

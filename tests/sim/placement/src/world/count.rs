@@ -12,7 +12,7 @@ impl World {
             if ended.at < since {
                 break;
             }
-            // Those of this very moment are counted next time.
+            // Operators that ended in this very millisecond are counted in the next round.
             if ended.at < now {
                 let kind = ended.operator.kind.to_string();
                 *self.record.operators.entry(kind).or_default() += 1;
@@ -21,7 +21,7 @@ impl World {
         self.record.counted = self.now;
     }
 
-    /// Counts what each store has of the regions.
+    /// Recounts each store's leaders, replicas, bytes and requests.
     pub(super) fn tally(&mut self) {
         for store in self.stores.values_mut() {
             store.tally = Tally::default();

@@ -4,11 +4,11 @@ use esker_model::RegionId;
 
 use crate::region::Region;
 
-/// Ids are given one after the other, so an id is an index into a list. To search a tree of a million regions for each
-/// report would take as long as placement takes for the report.
+/// Ids are allocated sequentially, so they index a list. A lookup in a tree of a million regions
+/// would cost as much as placement's own handling of the heartbeat.
 #[derive(Debug, Default)]
 pub struct Regions {
-    /// Most ids are those of replicas, and have no region.
+    /// Most ids belong to replicas, and their slots are empty.
     by_id: Vec<Option<Box<Region>>>,
     count: usize,
 }
@@ -38,12 +38,12 @@ impl Regions {
         self.count
     }
 
-    /// In the order of their ids.
+    /// The regions in the order of their ids.
     pub fn iter(&self) -> impl Iterator<Item = &Region> {
         self.by_id.iter().filter_map(Option::as_deref)
     }
 
-    /// In the order of their ids.
+    /// The regions in the order of their ids.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Region> {
         self.by_id.iter_mut().filter_map(Option::as_deref_mut)
     }

@@ -11,7 +11,7 @@ use crate::scenario::{Size, Step};
 use crate::store::Store;
 
 impl World {
-    /// Clients use other regions from now on.
+    /// Redistributes the clients' load over the regions.
     pub(super) fn shift(&mut self) {
         let traffic = self.scenario.traffic;
         let regions = self.regions.iter().map(|region| &region.descriptor);
@@ -34,7 +34,7 @@ impl World {
         }
     }
 
-    /// Does what the scenario says.
+    /// Executes step number `at` of the scenario.
     pub(super) fn step(&mut self, at: usize) {
         let (_, step) = self.scenario.steps[at];
         match step {
@@ -84,13 +84,14 @@ impl World {
         self.record.least_copied = self.to_copy() + self.to_scatter();
     }
 
-    /// The store to which the next thing happens.
+    /// The store that the next step affects: the last one that is alive and not draining.
     fn victim(&mut self) -> Option<(StoreId, &mut Store)> {
         let found = self.stores.iter_mut().rev().find(|(_, store)| store.takes_part());
         found.map(|(id, store)| (*id, store))
     }
 
-    /// Bytes that have to be copied at the least until the stores that live have all replicas, each its share.
+    /// The fewest bytes that must be copied until the live stores hold all replicas, in proportion
+    /// to their capacity.
     pub(super) fn to_copy(&self) -> u64 {
         let all: u64 = self.regions.iter().map(|region| region.bytes * REPLICAS).sum();
         let part = self.stores.values().filter(|store| store.takes_part());

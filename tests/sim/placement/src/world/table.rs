@@ -7,7 +7,7 @@ use esker_placement::operator::OperatorKind;
 use super::{BEGIN, Event, World, next_id, split_keys};
 use crate::event_queue::Millis;
 
-/// How soon the client asks again.
+/// The pause before the client repeats its request.
 const SCATTER_RETRY_MS: Millis = 1_000;
 
 fn is_scattering(cluster: &Cluster) -> bool {
@@ -15,7 +15,7 @@ fn is_scattering(cluster: &Cluster) -> bool {
 }
 
 impl World {
-    /// Splits the region that is used least into so many parts. All of them are on its stores.
+    /// Splits the least used region into `parts` regions, which all start on that region's stores.
     pub(super) fn split_table(&mut self, parts: u64) {
         let quiet = self.regions.iter().min_by_key(|region| region.load.requests());
         let Some(region) = quiet else { return };
@@ -29,8 +29,9 @@ impl World {
         self.events.add(self.now + SCATTER_RETRY_MS, Event::Scatter);
     }
 
-    /// Placement begins only as many moves as the stores' limits allow. So the client waits for those, and asks
-    /// again for the whole table, until nothing is begun and nothing is refused.
+    /// Placement starts only as many moves as the stores' limits allow. The client therefore waits
+    /// for those moves and repeats its request for the whole table, until no move is started or
+    /// refused.
     pub(super) fn scatter(&mut self) {
         if !is_scattering(&self.cluster) {
             let (ids, time) = (&mut self.ids, BEGIN.plus_millis(self.now));
@@ -44,7 +45,7 @@ impl World {
         self.events.add(self.now + SCATTER_RETRY_MS, Event::Scatter);
     }
 
-    /// Bytes that have to be copied at the least until each store has its share of the table.
+    /// The fewest bytes that must be copied until each store has its share of the table.
     pub(super) fn to_scatter(&self) -> u64 {
         let Some(region) = self.table.last().and_then(|id| self.regions.get(*id)) else {
             return 0;

@@ -18,10 +18,10 @@ use crate::testing::{constraints, labels, peer_id, rule};
 const SEEDS: u64 = 3_000;
 const ZONES: [&str; 5] = ["zone=a", "zone=a", "zone=b", "zone=b", "zone=c"];
 
-/// A store's labels, and the kind of replica that it is given. `None`: any.
+/// A store's labels, and the kind of replica that it holds. With `None`, it may hold any kind.
 type Offer<'a> = (&'a str, Option<ReplicaKind>);
 
-/// Whether each of the replicas gets a store of its own, by trying all ways.
+/// Whether each replica can get a store of its own. It tries every assignment.
 fn can_assign(replicas: &[&Part], stores: &[Offer<'_>]) -> bool {
     let Some((part, others)) = replicas.split_first() else { return true };
     stores.iter().enumerate().any(|(at, (text, kind))| {
@@ -205,7 +205,8 @@ fn run(seed: u64) -> Option<bool> {
     let history = world.history();
     assert_eq!(audit(&world) == RuleAudit::default(), met, "the check is wrong:{history}");
     if can_be_met && !met {
-        // The only excuse: a witness has to make way or to come in, and no store could vote meanwhile.
+        // A satisfiable rule may stay unmet only if a witness must be removed or added, and no
+        // spare store could vote meanwhile.
         let has_spare = |report: &RegionReport, may_be: fn(&Part) -> bool| {
             up().any(|(store, text)| {
                 report.region.peer_on(store).is_none_or(|peer| peer.role == Role::Learner)

@@ -14,13 +14,13 @@ use crate::testing::{ReportBuilder, execute_command, labelled, report};
 
 /// The time of one round.
 const ROUND_MS: u64 = 5_000;
-/// Far more orders in a row than any region needs.
+/// Far more consecutive commands than any region needs.
 const MAX_COMMANDS: usize = 200;
 
 pub struct InstantCluster {
     pub cluster: Cluster,
     pub regions: BTreeMap<RegionId, RegionReport>,
-    /// What the stores report, where it is not the default.
+    /// The statistics of the stores that do not report the defaults.
     pub stats: BTreeMap<StoreId, StoreStats>,
     pub now: Time,
     /// The fewest live voters that each region may have during its present operator.
@@ -28,14 +28,15 @@ pub struct InstantCluster {
     next_peer: u64,
 }
 
-/// Region `id` of `count` that hold all keys together.
+/// Region number `id` of `count` regions that together cover the key space.
 pub fn one_of(id: u64, count: u64) -> ReportBuilder {
     let key = |id: u64| if id == 1 || id > count { String::new() } else { format!("{id:05}") };
     report(id, &key(id), &key(id + 1))
 }
 
 impl InstantCluster {
-    /// Stores from 1 on with these labels, which have been there for long.
+    /// A cluster with one store for each entry of `labels`, numbered from 1. The stores' cooldown
+    /// has passed.
     pub fn new(labels: &[&str], regions: impl IntoIterator<Item = RegionReport>) -> Self {
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
         Self {
@@ -87,7 +88,8 @@ impl InstantCluster {
         self.cluster.heartbeat(report, self.now, &mut fresh).unwrap()
     }
 
-    /// Lets time pass, has all stores and regions report, and runs the schedulers. Returns the orders.
+    /// Advances time by one round, sends all heartbeats, and runs the schedulers. Returns their
+    /// commands.
     pub fn plan(&mut self) -> Vec<SchedulingCommand> {
         self.now = self.now.plus_millis(ROUND_MS);
         let stores: Vec<_> = self.cluster.stores.iter().map(|store| store.descriptor.id).collect();
@@ -106,8 +108,8 @@ impl InstantCluster {
         commands
     }
 
-    /// Carries out a command and all that follow from it. No operator may leave a region with fewer live voters than
-    /// it had before, unless as many remain as are wanted.
+    /// Executes a command and all that follow from it. Asserts that no operator reduces a region's
+    /// live voters, except down to the number that its rule wants.
     fn follow(&mut self, first: SchedulingCommand) {
         let (region, mut action) = (first.region, first.action);
         for _ in 0..MAX_COMMANDS {
@@ -127,7 +129,7 @@ impl InstantCluster {
         panic!("the orders never end:{}", self.history());
     }
 
-    /// Runs one round. Returns whether anything was ordered.
+    /// Runs one round. Returns whether any command was issued.
     pub fn round(&mut self) -> bool {
         let commands = self.plan();
         let has_commands = !commands.is_empty();
@@ -135,7 +137,8 @@ impl InstantCluster {
         has_commands
     }
 
-    /// Runs rounds until nothing has been ordered for longer than a new region keeps its surplus replicas.
+    /// Runs rounds until no command has been issued for longer than a new region keeps its surplus
+    /// replicas.
     pub fn settle(&mut self) {
         let mut quiet = 0;
         for _ in 0..400 {

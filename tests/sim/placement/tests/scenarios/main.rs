@@ -4,7 +4,8 @@
 //! cargo test --release -p esker-placement-simulator a_large -- --ignored --nocapture
 //! ```
 //!
-//! runs a quarter of an hour of a thousand stores and a million regions, and also checks what placement itself costs then.
+//! simulates a quarter of an hour of a thousand stores and a million regions, and also checks
+//! placement's processor time.
 
 mod assignment;
 mod instant_cluster;
@@ -22,7 +23,7 @@ fn scenario(name: &str) -> Scenario {
     Scenario::named(name).expect("there is such a scenario")
 }
 
-/// Runs a scenario, and expects what its goals.
+/// Runs a scenario, and asserts that it reaches its goals.
 fn run(name: &str) -> Outcome {
     let scenario = scenario(name);
     let goals = scenario.goals;

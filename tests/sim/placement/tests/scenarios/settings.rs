@@ -21,7 +21,7 @@ fn needing(kind: OperatorKind) -> InstantCluster {
     let mut world = world(|id, region| match kind {
         Region => region.size(100 << 20).build(),
         Replica => region.voters(&[1, 2]).build(),
-        // The leaders are even, and those on store 1 have all requests.
+        // Leaders are spread evenly, but those on store 1 get all requests.
         Hot => region.leader(id % 3 + 1).requests(if id % 3 == 0 { 1_000 } else { 0 }).build(),
         _ => region.build(),
     });
@@ -34,7 +34,7 @@ fn needing(kind: OperatorKind) -> InstantCluster {
     world
 }
 
-/// The most operators of a kind that run at once, while no order is carried out.
+/// The most operators of a kind that run at once, while no command is executed.
 fn most_running(world: &mut InstantCluster, kind: OperatorKind) -> usize {
     let running = |_| {
         world.plan();
