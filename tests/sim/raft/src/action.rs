@@ -14,19 +14,19 @@ pub fn padded(text: &str, size: usize) -> Bytes {
     Bytes::from(command)
 }
 
-/// One thing that happens. An action that no longer applies, because the peer is down or the
-/// message is gone, does nothing. So any part of a list is a list that can be run.
+/// One step of a run. An action that no longer applies, because its peer is down or its message is
+/// gone, does nothing. Any subset of a run can therefore be run, which shrinking relies on.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Action {
     /// This many nanoseconds pass in the world. Each peer's clock has its own rate.
     Pass(u64),
-    /// The peer gets the time.
+    /// The peer's core is ticked with the time on its own clock.
     Tick(PeerId),
     /// The message at this position in the queue between two peers arrives.
     Deliver { from: PeerId, to: PeerId, at: usize },
-    /// That message is lost.
+    /// The message at this position is lost.
     Drop { from: PeerId, to: PeerId, at: usize },
-    /// That message is doubled. The copy goes to the end of the queue.
+    /// The message at this position is duplicated. The copy goes to the end of the queue.
     Again { from: PeerId, to: PeerId, at: usize },
     /// The peer's disk finishes its oldest writes.
     Sync { peer: PeerId, count: usize },
@@ -34,13 +34,13 @@ pub enum Action {
     Apply { peer: PeerId, count: usize },
     /// The peer has installed a snapshot.
     Install(PeerId),
-    /// The peer's state machine reaches its disk.
+    /// The peer's state machine is synced to its disk.
     Save(PeerId),
     /// The peer drops its log up to this index.
     Compact { peer: PeerId, index: LogIndex },
     /// The peer's driver is busy, so the core's output waits.
     Hold(PeerId),
-    /// The peer's driver goes on.
+    /// The peer's driver resumes after a `Hold`.
     Release(PeerId),
     /// A client writes at this peer.
     Propose { peer: PeerId, command: Bytes },
@@ -48,7 +48,7 @@ pub enum Action {
     Read { peer: PeerId, id: u64 },
     /// A client reads at this peer, if it holds a lease.
     LeaseRead(PeerId),
-    /// The peer is asked to change the members.
+    /// The peer is asked for a membership change.
     Change { peer: PeerId, change: ConfChange },
     /// The peer is asked to transfer leadership.
     Transfer { peer: PeerId, to: Option<PeerId> },
@@ -65,7 +65,7 @@ pub enum Action {
     LivenessHeartbeat { from: PeerId, to: PeerId, step: LivenessStep },
 }
 
-/// How far a liveness heartbeat is. Of each pair of nodes only the newest counts.
+/// The stages of a liveness heartbeat. For each pair of nodes, only the newest heartbeat is kept.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LivenessStep {
     /// It was sent.

@@ -1,9 +1,9 @@
-//! The checks after every step, which must hold however the world treats the peers.
+//! The safety checks that run after every step, and must hold under any faults.
 //!
-//! The checks know everything that any peer ever did, and compare it with what Raft promises.
-//! `election` watches terms and votes, `log` watches entries and commits, `members` watches
-//! configurations, and `history` watches what clients saw. Each looks only at what changed, so that
-//! a step costs the same at the end of a run as at its beginning.
+//! The checks record everything that any peer has done, and compare it with Raft's guarantees.
+//! `election` covers terms and votes, `log` entries and commits, `members` configurations, and
+//! `history` the clients' observations. Each examines only what changed, so a step costs the same
+//! at the end of a run as at its beginning.
 
 mod election;
 mod history;
@@ -22,14 +22,13 @@ use super::driver::{Event, Node};
 use super::summary::Summary;
 use super::violation::{Checked, Property, ensure};
 
-/// The record of everything that was ever seen.
+/// The state of all checks, which is a record of the whole run.
 pub struct Checks {
     elections: election::Elections,
     logs: log::Logs,
     members: members::Members,
     history: history::History,
-    /// Whether a disk has lost what it had promised. Then no promise holds any more, and none is
-    /// checked.
+    /// Whether a disk has lost durable data. Raft then guarantees nothing, so nothing is checked.
     pub suspended: bool,
     pub summary: Summary,
 }
@@ -58,7 +57,7 @@ impl Checks {
         self.logs.agrees_up_to(node)
     }
 
-    /// Checks a message that enters the network. What it promises must be true.
+    /// Checks that the claims of a message are true when it enters the network.
     pub fn sent(&mut self, nodes: &[Node], at: usize, message: &Message) -> Checked {
         if self.suspended {
             return Ok(());
@@ -133,8 +132,8 @@ impl Checks {
         }
     }
 
-    /// Checks an entry that was added to a peer's log. Called before everything else that is seen
-    /// of the same step.
+    /// Checks an entry that was added to a peer's log. It is called before all other checks of the
+    /// same step.
     pub fn appended(&mut self, node: &Node, entry: &Entry) -> Checked {
         if self.suspended {
             return Ok(());
@@ -225,13 +224,13 @@ impl Checks {
         self.history.lease_read(&nodes[at], at, index, self.logs.max_committed(), &mut self.summary)
     }
 
-    /// Notes that a peer lost everything that was not on its disk.
+    /// Records that a peer lost everything that was not on its disk.
     pub fn crashed(&mut self, at: usize) {
         self.summary.crashes += 1;
         self.history.crashed(at);
     }
 
-    /// Checks a peer that came back. It must go on from the state on its disk.
+    /// Checks that a restarted peer continues from the state on its disk.
     pub fn restarted(&mut self, node: &Node, at: usize) -> Checked {
         if self.suspended {
             return Ok(());

@@ -4,13 +4,13 @@ use esker_raft::Time;
 
 use super::setup::{EPOCH, PeerSetup, TRUE_RATE};
 
-/// A clock that runs a little fast or slow and began at another time.
+/// A clock with its own offset, which runs a little fast or slow.
 struct Clock {
     start: u64,
     rate: u64,
 }
 
-/// The world's time, and how each node sees it.
+/// The world's true time, and each node's clock.
 pub struct Clocks {
     /// Nanoseconds since the beginning.
     pub now: u64,
@@ -23,13 +23,13 @@ impl Clocks {
         Clocks { now: 0, clocks: peers.iter().map(clock).collect() }
     }
 
-    /// What a node's clock shows.
+    /// The time on a node's clock.
     pub fn local(&self, at: usize) -> Time {
         let Clock { start, rate } = self.clocks[at];
         Time(start + self.now / TRUE_RATE * rate + self.now % TRUE_RATE * rate / TRUE_RATE)
     }
 
-    /// The first moment of the world at which a node's clock shows `local`.
+    /// The earliest true time at which a node's clock shows `local`.
     pub fn world_time(&self, at: usize, local: Time) -> u64 {
         let Clock { start, rate } = self.clocks[at];
         let passed = local.0.saturating_sub(start);

@@ -1,6 +1,5 @@
-//! A peer with everything that a driver has around it: a disk with writes in flight, a state
-//! machine, and the means to crash and come back. Traces and simulated worlds both use it. `node`
-//! is the only file here that calls the core.
+//! The driver around a peer's Raft core: a disk with writes in flight, a state machine, and crashes
+//! and restarts. Traces and simulated worlds both use it. Only `node` calls the core.
 
 mod disk;
 mod liveness;

@@ -1,9 +1,9 @@
 //! The generator, which chooses at random what happens next in a simulated world, from one seed.
 //!
-//! A [`Generator`] keeps an agenda of what is due when, in the world's time: each message's
-//! arrival, each disk's and each machine's progress, clients, and faults. It looks at the world and
-//! chooses the next [`Action`]. It changes nothing itself, so that the same actions make the same
-//! run without it.
+//! A [`Generator`] keeps an agenda of future events in the world's time: message arrivals, the
+//! progress of disks and state machines, client requests, and faults. It reads the world and
+//! chooses the next [`Action`]. It never changes the world itself, so the recorded actions replay
+//! the run without it.
 
 mod fault;
 mod profile;
@@ -49,9 +49,9 @@ enum Due {
     /// Proposals at the current leader.
     Write(u32),
     Read(usize),
-    /// The end of this partition.
+    /// The end of the partition with this number.
     Heal(u64),
-    /// A later act of a trap.
+    /// The later stages of the traps, which are faults in several steps.
     LeaseTrap(usize),
     StickinessTrap {
         leader: usize,
@@ -59,14 +59,14 @@ enum Due {
         act: u8,
     },
     DeposedTrap(Deposed, u8),
-    /// The end of this broken link.
+    /// The repair of the broken link with this number.
     Mend(u64),
     /// A node sends a liveness heartbeat to all others.
     LivenessRound(usize),
     LivenessHeartbeat(usize, usize, LivenessStep),
 }
 
-/// The peers in the scheme of [`fault::Fault::DeposedTrap`].
+/// The roles of the peers in [`fault::Fault::DeposedTrap`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Deposed {
     /// The peer that leads before, and again afterwards.
@@ -77,7 +77,7 @@ struct Deposed {
     follower: usize,
 }
 
-/// What becomes of a message.
+/// Whether a message arrives, and how.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Delivery {
     Arrives { twice: bool, from_leader: bool },
@@ -96,40 +96,41 @@ struct Work {
     tick_at: Option<u64>,
     /// When the node last heard from a leader.
     heard: u64,
-    /// Until then the node gets no ticks.
+    /// The node gets no ticks until this time.
     stalled: u64,
-    /// Until then the node's disk or its machine makes no progress.
+    /// The node's disk, and its state machine, make no progress until these times.
     disk_stalled: u64,
     machine_stalled: u64,
     led: bool,
 }
 
-/// Chooses what happens.
+/// Chooses the actions of one run.
 pub struct Generator {
     random: ChaCha8Rng,
     setup: Setup,
     profile: Profile,
     agenda: BinaryHeap<Reverse<(u64, u64, Due)>>,
     entered: u64,
-    /// What happens now, before anything else.
+    /// The actions that come before anything on the agenda.
     immediate: VecDeque<Action>,
     work: Vec<Work>,
-    /// Whether messages from each node to each are cut off.
+    /// Whether each directed link is cut, indexed by `from * nodes + to`.
     cut: Vec<bool>,
     /// The number of the current partition, and when it ends.
     partition: u64,
     heals_at: u64,
-    /// Messages that meet a partition wait for its end.
+    /// Whether the current partition delays messages until it ends, instead of dropping them.
     delays_across_partition: bool,
-    /// A link that is cut for long, beside any partition, and the number of such links so far.
+    /// A link that stays cut for a long time, independently of partitions, and the number of such
+    /// links so far.
     broken: Option<(usize, usize)>,
     broken_links: u64,
-    /// The earliest time at which appends from each node to each arrive.
+    /// For each directed link, the earliest time at which appends arrive.
     late_appends: Vec<u64>,
-    /// Until then no other fault disturbs a scheme.
+    /// No other fault is injected until this time, so that a trap can play out.
     scheming: u64,
     deposed: Option<Deposed>,
-    /// Clients are silent until then.
+    /// Clients send no requests until this time.
     silent: u64,
     /// The next vote makes its voter crash.
     crash_voter: bool,
@@ -137,7 +138,7 @@ pub struct Generator {
     crash_sender: Option<Kind>,
     /// The members that each peer knew at the last check.
     known: Vec<Configuration>,
-    /// Whether each peer was ever meant to be a witness, and so never has data again.
+    /// Whether each peer was ever proposed as a witness. Such a peer is never given data again.
     tainted: Vec<bool>,
     ids: u64,
 
@@ -250,7 +251,7 @@ impl Generator {
         }
     }
 
-    /// Carries out one step of a liveness heartbeat, and plans the next.
+    /// Executes one step of a liveness heartbeat, and schedules the next.
     fn exchange_liveness(&mut self, world: &World, from: usize, to: usize, step: LivenessStep) {
         let (by, after) = match step {
             LivenessStep::Sent => (None, Some(LivenessStep::Received)),
@@ -306,7 +307,7 @@ impl Generator {
         self.setup.peers[at].id
     }
 
-    /// Chooses what happens next.
+    /// Chooses the next action.
     pub fn next(&mut self, world: &World) -> Action {
         loop {
             if let Some(action) = self.immediate.pop_front() {
@@ -334,7 +335,7 @@ impl Generator {
         }
     }
 
-    /// Plans what follows from an action that was just executed.
+    /// Schedules the consequences of an action that was just executed.
     pub fn observe(&mut self, world: &mut World, action: &Action) {
         let mut posted = std::mem::take(&mut world.posted);
         for message in posted.drain(..) {
@@ -357,7 +358,7 @@ impl Generator {
         }
     }
 
-    /// Plans what may follow once something is applied: the driver drops the log, or crashes.
+    /// After a node has applied entries, sometimes compacts its log or restarts it.
     fn after_applying(&mut self, world: &World, at: usize) {
         if self.chance(self.profile.compacts) {
             let index = world.nodes[at].machine.index;
@@ -378,7 +379,7 @@ impl Generator {
         }
     }
 
-    /// Plans what a node has to do.
+    /// Schedules a node's pending disk writes, applies, snapshot installation and next tick.
     fn schedule_work(&mut self, world: &World, at: usize) {
         let node = &world.nodes[at];
         if !node.is_up() {
@@ -425,7 +426,7 @@ impl Generator {
         self.work[at].led = leads;
     }
 
-    /// Decides what becomes of a message that was just sent.
+    /// Decides whether and when a message that was just sent arrives.
     fn dispatch(&mut self, world: &World, posted: &Posted) {
         let (Some(from), Some(to)) = (world.at(posted.from), world.at(posted.to)) else { return };
         let is_reply = matches!(
@@ -607,7 +608,8 @@ impl Generator {
 
     fn clients(&mut self, world: &World) {
         let leaders: Vec<_> = (0..self.work.len()).filter(|at| world.nodes[*at].leads()).collect();
-        // Clients ask a peer that believes to lead, above all if it is deposed.
+        // Clients prefer peers that believe they lead, because a deposed one is the most likely to
+        // serve them wrongly.
         let at = match leaders.len() {
             0 => self.any(),
             count if self.random.random_bool(0.8) => leaders[self.random.random_range(0..count)],
@@ -631,14 +633,14 @@ impl Generator {
         }
     }
 
-    /// When a node's promise ends to the leader that it last heard from.
+    /// The time at which a node's promise to its last leader ends, so that it may vote again.
     fn in_lease_until(&self, at: usize) -> u64 {
         let timeout = self.setup.config.election_timeout.as_nanos() as u64;
         let rate = self.setup.peers[at].rate;
         (self.work[at].heard + timeout * TRUE_RATE / rate) / MICROSECOND * MICROSECOND + MICROSECOND
     }
 
-    /// An index some way behind what a node has applied.
+    /// A random index slightly behind a node's applied index.
     fn behind(&mut self, world: &World, at: usize) -> LogIndex {
         let applied = world.nodes[at].machine.index.0;
         LogIndex(applied.saturating_sub(self.random.random_range(0..10)))

@@ -18,18 +18,18 @@
 //! ```
 //!
 //! A [`Generator`] chooses the actions, from one seed and from the state of the world. It decides
-//! delays, losses, partitions, crashes, clients and changes of members. Now and then it follows a
-//! scheme that is aimed at one rule of the protocol. A seed's [`Theme`] decides which faults it
-//! has.
+//! delays, losses, partitions, crashes, client requests and membership changes. Now and then it
+//! sets a trap: a sequence of faults that targets one rule of the protocol. A seed's [`Theme`]
+//! decides which faults it has.
 //!
 //! # What it checks
 //!
-//! `checks` knows everything that any peer ever did: one leader in a term, elected by durable
-//! votes; one vote in a term; matching logs; acknowledgements of what is durable; commits of what a
-//! majority holds; one history of all state machines; configurations that overlap; leases that
-//! exclude others; and a history that is exactly linearizable for clients. When the faults end, the
-//! group must work again in bounded virtual time. The core checks its own invariants after every
-//! step, too. A panic of the core is a violation like any other.
+//! `checks` records everything that any peer has done, and verifies these properties: one leader in
+//! a term, elected by durable votes; one vote in a term; matching logs; only durable entries are
+//! acknowledged; only entries on a majority are committed; all state machines apply one history;
+//! consecutive configurations overlap; a lease excludes other leaders; and the clients' history is
+//! linearizable. When the faults end, the group must work again in bounded virtual time. The core
+//! also checks its own invariants after every step, and its panic counts as a violation.
 //!
 //! # What it guarantees
 //!

@@ -10,8 +10,8 @@ use esker_raft_simulator::{
     Run, SeedRunner, Theme, Trace, Violation, catching, format_action, shrink,
 };
 
-/// Simulates Raft groups under every fault that a seed can produce, and compares what they do with
-/// what Raft promises.
+/// Simulates Raft groups under every fault that a seed can produce, and checks Raft's guarantees
+/// after every step.
 ///
 /// Each seed is one cluster and one run. If a property is violated, the run is shrunk to a script
 /// that replays it, and the exit status is 1.
@@ -38,7 +38,7 @@ struct Arguments {
     /// How many steps each seed takes: actions other than the passing of time
     #[arg(long, default_value_t = 10_000)]
     steps: u64,
-    /// What all seeds stress, instead of what each seed decides
+    /// The mix of faults for all seeds [default: each seed chooses one]
     #[arg(long, value_name = "NAME", value_parser = theme)]
     profile: Option<Theme>,
     /// How many seeds run at once [default: one for each core]
@@ -102,7 +102,7 @@ fn run_many(arguments: &Arguments) -> io::Result<bool> {
     }
 }
 
-/// Prints what was broken, and how to see it again.
+/// Prints the violation, the command that replays it, and its shrunk script.
 fn report(arguments: &Arguments, run: Run, violation: &Violation) -> io::Result<()> {
     let mut out = io::stdout().lock();
     writeln!(out, "seed {} violated a property: {violation}", run.seed)?;
@@ -156,7 +156,7 @@ fn run_one(arguments: &Arguments, seed: u64) -> io::Result<bool> {
     }
 }
 
-/// Runs a script, and ignores what it records as the expected effects.
+/// Runs a script and prints its output. The expected output that the script contains is ignored.
 fn run_script(path: &Path) -> io::Result<bool> {
     let script = std::fs::read_to_string(path).map_err(|error| about(path, &error))?;
     let mut trace = Trace::default();
@@ -175,7 +175,7 @@ fn run_script(path: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The progress: a line that changes on a terminal, or now and then a new line in a pipe.
+/// The progress report: one line that updates on a terminal, or an occasional new line in a pipe.
 struct Progress {
     seeds: u64,
     terminal: bool,

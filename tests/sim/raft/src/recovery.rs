@@ -24,7 +24,7 @@ const CHECK_INTERVAL_NANOS: u64 = 2 * MILLISECOND;
 /// The first id of the reads that a recovery makes, above all other ids.
 const FIRST_READ_ID: u64 = 1 << 40;
 
-/// What the recovery has seen so far.
+/// The state of the write and the read that prove the recovery.
 #[derive(Default)]
 struct Progress {
     /// The proposer of a write, and the index and term of its entry.
@@ -36,7 +36,8 @@ struct Progress {
     around: bool,
 }
 
-/// Lets the world recover. Returns how much virtual time that took.
+/// Ends the faults, and runs the world until the group works. Returns the virtual time that this
+/// took.
 ///
 /// # Errors
 /// [`Property::Recovers`] if it took too long, or another property that was violated.
@@ -80,8 +81,9 @@ pub fn recover(
     Err(Violation { property: Property::Recovers, message })
 }
 
-/// A link that stays cut, or none. Without one of its ends, the others are still a majority and
-/// reach each other, and one of them has everything that is committed.
+/// Sometimes chooses a link that stays cut during the recovery. The group must be able to work
+/// without one end of the link: the other voters are a majority, and one of them has all committed
+/// entries.
 fn broken_link(world: &World, seed: u64) -> Option<(usize, usize)> {
     let mut random = ChaCha8Rng::seed_from_u64(!seed);
     let latest = world.nodes.iter().max_by_key(|node| node.machine.index)?;
@@ -105,8 +107,8 @@ fn broken_link(world: &World, seed: u64) -> Option<(usize, usize)> {
     let of = |wanted: &dyn Fn(usize) -> bool| -> Vec<usize> {
         voters.iter().copied().filter(|at| wanted(*at)).collect()
     };
-    // The link that is missed most: between a witness that may lead, and a peer that has
-    // everything.
+    // The hardest link to lose is between a witness that may lead and a peer with all committed
+    // entries.
     let one = any(&of(&|at| members.is_witness(nodes[at].id))).or_else(|| any(&voters))?;
     let other = any(&of(&|at| at != one && is_complete(at))).or_else(|| any(&voters))?;
     let goes_on_without = |end: usize| {
@@ -117,10 +119,10 @@ fn broken_link(world: &World, seed: u64) -> Option<(usize, usize)> {
     goes_on.then(|| (one.min(other), one.max(other)))
 }
 
-/// Whether no protocol can help this group. No voter with data has all that is committed, and a
-/// witness that has it has dropped the entries that they lack. So they need a snapshot, and only a
-/// peer that cannot lead, if any, could give one. That happens if the voter that had the data is
-/// removed before another has caught up.
+/// Whether no protocol could recover this group. No voter with data has all committed entries, and
+/// a witness has compacted the entries that they lack. They need a snapshot, which no possible
+/// leader can send. This happens when the voter that had the data is removed before another has
+/// caught up.
 pub fn is_unrecoverable(world: &World) -> bool {
     let Some(latest) = world.nodes.iter().max_by_key(|node| node.machine.index) else {
         return true;

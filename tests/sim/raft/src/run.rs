@@ -1,4 +1,4 @@
-//! One seed from its beginning to its end, and the same actions again.
+//! Runs one seed from start to end, and records or prints its actions.
 
 use super::action::Action;
 use super::generator::{self, MILLISECOND, Theme};
@@ -13,14 +13,15 @@ use super::world::World;
 #[derive(Clone, Copy, Debug)]
 pub struct Run {
     pub seed: u64,
-    /// Actions that are more than the passing of time.
+    /// The number of actions, not counting those that only advance time.
     pub steps: u64,
-    /// What the run stresses. The seed decides if there is no theme.
+    /// The mix of faults. With `None`, the seed chooses one.
     pub theme: Option<Theme>,
 }
 
-/// What happened in a run that violated a property: its cluster and all actions, up to the one that
-/// violated the property. If that was [`Property::Recovers`], the recovery follows.
+/// A run that violated a property: its cluster, and its actions up to the violation. For
+/// [`Property::Recovers`], the actions end with the faults, and a replay runs the recovery after
+/// them.
 #[derive(Clone, Debug)]
 pub struct Recording {
     pub setup: Setup,

@@ -29,9 +29,9 @@ impl SeedRunner {
         Run { seed, steps: self.steps, theme: self.theme }
     }
 
-    /// Runs all seeds, or until one violates a property. Seeds are begun in order and ended once
-    /// begun, so that the result is the same on any number of threads. `progress` gets the number
-    /// of seeds that are done. Every thread calls `prepare` first.
+    /// Runs all seeds, or stops at a violation. Seeds start in order and every started seed
+    /// finishes, so the result is the same on any number of threads. `progress` gets the number of
+    /// finished seeds. Every thread calls `prepare` first.
     ///
     /// # Errors
     /// The run that violated a property, and the property.

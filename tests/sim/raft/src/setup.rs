@@ -1,4 +1,4 @@
-//! A cluster before anything happens to it.
+//! The initial state and the settings of a simulated cluster.
 
 use std::time::Duration;
 
@@ -6,34 +6,34 @@ use esker_raft::{Config, Configuration, HardState, LogIndex, PeerId, PeerSet, Te
 
 use super::driver::{Disk, EntryLog, Machine, Settings};
 
-/// Local nanoseconds per thousand of the world's, for a clock that runs right.
+/// The rate of an accurate clock, in local nanoseconds per thousand true ones.
 pub const TRUE_RATE: u64 = 1000;
 
-/// What every peer's clock shows at the beginning, unless its setup adds to it.
+/// The initial reading of every peer's clock, before its own offset is added.
 pub const EPOCH: u64 = 1_000_000_000;
 
-/// One peer.
+/// The identity, priority, seed and clock of one peer.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PeerSetup {
     pub id: PeerId,
     pub priority: i32,
     pub seed: u64,
-    /// Local nanoseconds per thousand of the world's.
+    /// The rate of its clock, in local nanoseconds per thousand true ones.
     pub rate: u64,
     /// How far its clock is ahead of the epoch at the beginning, in nanoseconds.
     pub ahead: u64,
 }
 
 impl PeerSetup {
-    /// A peer with nothing special about it.
+    /// A peer with the default priority and an accurate clock.
     pub fn plain(id: PeerId) -> Self {
         PeerSetup { id, priority: 0, seed: id.0, rate: TRUE_RATE, ahead: 0 }
     }
 }
 
-/// A cluster that never ran, of initial members and empty peers. The initial members' logs begin
-/// after index 1 of term 1, so that a new peer gets the members only from a snapshot. With `fresh`,
-/// the initial members know their members and have nothing else.
+/// A new cluster of initial members and empty peers. The initial members' logs begin after index 1
+/// of term 1, so a new peer can learn the members only from a snapshot. With `fresh`, the initial
+/// members have their configuration and nothing else.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub members: Configuration,

@@ -1,9 +1,9 @@
 //! Shrinking of a failing run to a readable length (Zeller's delta debugging). Parts of the run are
 //! left out for as long as the rest still violates the same property.
 //!
-//! A message is identified by the step that sent it, or else by its content, not by its place in a
-//! queue. Places shift when anything before them is left out. At the end every message has a place
-//! again.
+//! A message is identified by the step that sent it, or else by its content. Its position in a
+//! queue would not do, because positions shift when earlier steps are left out. The result has
+//! positions again.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -46,7 +46,7 @@ struct Step {
     about: Option<About>,
 }
 
-/// Which step sent which message, by the message's serial, and the other way round.
+/// Maps between each message's serial and the step that sent it.
 #[derive(Default)]
 struct Origins {
     serials: HashMap<Origin, u64>,
@@ -54,7 +54,7 @@ struct Origins {
 }
 
 impl Origins {
-    /// Notes that this step sent everything that was sent since the last call.
+    /// Attributes all messages sent since the last call to step `number`.
     fn note(&mut self, world: &mut World, number: usize) {
         for (ordinal, posted) in (0..).zip(world.posted.drain(..)) {
             self.serials.insert((number, ordinal), posted.serial);
@@ -208,8 +208,8 @@ impl Shrinker<'_> {
         self.runs >= MAX_RUNS || Instant::now() >= self.until
     }
 
-    /// Goes on with these steps if they violate the same property. Steps after the violation are
-    /// left out, too.
+    /// Adopts these steps if they violate the same property, and drops the steps after the
+    /// violation.
     fn keep_if_broken(&mut self, mut steps: Vec<Step>) -> bool {
         if self.exhausted() {
             return false;
@@ -254,7 +254,8 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Leaves out ever smaller pieces, from the end, because the least depends on the last steps.
+    /// Leaves out ever smaller chunks. It starts at the end, because the fewest steps depend on the
+    /// last ones.
     fn drop_chunks(&mut self) {
         let mut size = self.steps.len().div_ceil(2);
         while size > 0 && !self.exhausted() {
@@ -286,7 +287,7 @@ impl Shrinker<'_> {
 }
 
 impl Recording {
-    /// The property that the actions violate, as they are.
+    /// Replays the actions exactly as recorded, and returns their violation.
     pub fn breaks(&self) -> Option<Violation> {
         let step = |(number, action): (usize, &Action)| {
             let action = action.clone();

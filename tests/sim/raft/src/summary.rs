@@ -34,8 +34,7 @@ pub struct Summary {
     pub recoveries: u64,
     /// Recoveries in spite of a link that stays cut.
     pub around: u64,
-    /// Runs with a group that no protocol could have helped: see
-    /// `recovery::is_unrecoverable`.
+    /// Runs whose group no protocol could have recovered: see `recovery::is_unrecoverable`.
     pub unrecoverable: u64,
     /// The longest recovery, in virtual milliseconds, and its seed.
     pub worst_recovery_ms: u64,

@@ -30,8 +30,8 @@ pub struct Trace {
     world: Option<World>,
     setup: Setup,
     cut: BTreeSet<(PeerId, PeerId)>,
-    /// Disks and state machines work only on command, time passes without ticks, and messages
-    /// outlive their sender.
+    /// In manual mode, disks and state machines work only on command, time passes without ticks,
+    /// and messages outlive their sender.
     manual: bool,
     /// Peers with a disk that finishes writes only on command.
     slow_disks: BTreeSet<PeerId>,
@@ -386,7 +386,7 @@ impl Trace {
         Ok(effect)
     }
 
-    /// Several words are proposed together, as by a driver that batches.
+    /// The `propose` command. Its words are proposed as one batch.
     fn propose(&mut self, command: &Command) -> Outcome {
         let mut arguments = command.consume_args();
         let peer = peer(arguments.next_pos().ok_or("whom?")?)?;
@@ -400,7 +400,7 @@ impl Trace {
         self.together(peer, words.into_iter().map(propose).collect())
     }
 
-    /// Several reads come together.
+    /// The `read` command. Its reads arrive as one batch.
     fn read(&mut self, command: &Command) -> Outcome {
         let mut arguments = command.consume_args();
         let peer = peer(arguments.next_pos().ok_or("whom?")?)?;
@@ -481,7 +481,7 @@ impl Trace {
         serials
     }
 
-    /// Where a message is.
+    /// The sender, the receiver and the queue position of a message in flight.
     fn locate(&self, serial: u64) -> Option<(PeerId, PeerId, usize)> {
         let world = self.world.as_ref()?;
         let count = world.nodes.len();

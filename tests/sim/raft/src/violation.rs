@@ -16,7 +16,7 @@ pub enum Property {
     OneVotePerTerm,
     /// A vote, or a candidacy, is durable before its message is sent.
     VotesAreDurable,
-    /// An index and a term stand for one entry, which follows one entry.
+    /// An index and a term identify one entry, and one predecessor.
     LogsMatch,
     /// An acknowledged entry is on the disk, and equals the leader's.
     AcknowledgedIsDurable,
@@ -34,7 +34,7 @@ pub enum Property {
     AppliedIsDurable,
     /// All state machines apply one history.
     OneHistory,
-    /// A write that was acknowledged stays.
+    /// An acknowledged write is never lost.
     AcknowledgedStays,
     /// No operation sees less than one that ended before it began.
     Linearizable,
@@ -45,11 +45,11 @@ pub enum Property {
     /// Majorities of neighbouring configurations share a voter, and all peers see the same
     /// configurations.
     ConfigurationsOverlap,
-    /// One change of members at a time.
+    /// At most one membership change is in flight.
     OneChangeAtATime,
     /// A peer that may win an election is at most one change behind.
     CandidatesKnowMembers,
-    /// A snapshot stands for committed state.
+    /// A snapshot contains only committed state.
     SnapshotsAreCommitted,
     /// A peer accepts every message of a correct peer.
     MessagesAreAccepted,
@@ -72,7 +72,7 @@ impl Property {
     }
 }
 
-/// A violated property, in a sentence.
+/// A violated property, with a description of the violation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
     pub property: Property,

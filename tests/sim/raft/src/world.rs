@@ -16,8 +16,8 @@ use super::driver::{Event, Node};
 use super::setup::{PeerSetup, Setup};
 use super::violation::{Checked, Property, Violation, ensure};
 
-/// One in this many messages is encoded and decoded on its way. That tests the codec as well as all
-/// messages would, and is cheaper.
+/// One in this many messages is encoded and decoded on its way. A sample covers the codec, and is
+/// cheaper than encoding every message.
 const ENCODE_ONE_IN: u64 = 16;
 
 /// A message in flight.
@@ -87,20 +87,20 @@ pub enum Effect {
     DoesNotStart(ConfigError),
 }
 
-/// A liveness heartbeat and its reply.
+/// The newest liveness heartbeat on one link, and the newest reply.
 #[derive(Clone, Copy, Default)]
 struct LivenessHeartbeat {
-    /// The start of the sender, and its time.
+    /// The heartbeat: the sender's incarnation, and the time on its clock.
     sent: Option<(u64, Time)>,
-    /// The same, and the support epoch.
+    /// The reply: the two values of the heartbeat that it acknowledges, and the support epoch.
     reply: Option<(u64, Time, u64)>,
 }
 
-/// A cluster.
+/// The peers, the network between them, the clocks and the checks.
 pub struct World {
     time: Clocks,
     pub nodes: Vec<Node>,
-    /// Peers with a busy driver, and the term that each led when that began.
+    /// For each peer whose driver is busy, the term that the peer led when the hold began, if any.
     held: Vec<Option<Option<Term>>>,
     /// The messages in flight from each peer to each, in the order of sending.
     queues: Vec<VecDeque<Packet>>,
@@ -189,8 +189,8 @@ impl World {
     }
 
     /// Whether the checks know the node's current state. They do not while its driver is busy,
-    /// except for a peer that leads the same term all the time: its log only grows, and not by
-    /// committed entries.
+    /// unless the peer has led the same term throughout: its log then only grows, and only by
+    /// uncommitted entries.
     fn is_known(&self, at: usize) -> bool {
         self.held[at].is_none_or(|led| led.is_some() && led == self.leads_term(at))
     }
@@ -252,7 +252,7 @@ impl World {
                 self.held[at].get_or_insert(led);
             }
             Action::Release(_) => {
-                // The events that are seen now may be long past.
+                // After a hold, the collected events may be long past.
                 self.collect(at, self.held[at].is_none())?;
                 self.held[at] = None;
             }
@@ -314,7 +314,8 @@ impl World {
         let Some(liveness) = &self.nodes[at].liveness else { return };
         let mut tracker = liveness.tracker();
         match step {
-            // One whose driver is busy does not live, as far as others can tell.
+            // A node whose driver is busy sends no liveness heartbeats, so the others take it for
+            // dead.
             LivenessStep::Sent if self.held[at].is_none() => {
                 tracker.add_recipient(to.0, now);
                 heartbeat.sent = Some((tracker.start(), now));
@@ -389,8 +390,8 @@ impl World {
         Ok(Effect::None)
     }
 
-    /// Makes the disk of a peer that is down break its promise: the durable entries after `index`
-    /// are gone. From here on nothing is checked.
+    /// Makes a stopped peer's disk lose its durable entries after `index`. Nothing is checked from
+    /// then on.
     pub fn lose_disk(&mut self, peer: PeerId, index: LogIndex) {
         if let Some(at) = self.at(peer) {
             self.nodes[at].disk.borrow_mut().lose(index);

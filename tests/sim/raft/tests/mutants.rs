@@ -1,5 +1,5 @@
-//! Mutation tests: each deliberate bug of the core is planted in turn. A few simulated groups must
-//! find it, or the table says why they cannot and what does.
+//! Mutation tests: each deliberate bug of the core is planted in turn. Simulated groups must find
+//! it, or the table names the trace or handwritten test that does.
 
 use esker_mutants::{Bug, plant};
 
@@ -14,21 +14,21 @@ use simulator::{Run, SeedRunner, Theme, Violation, shrink};
 /// As many steps as the simulator's program takes by default.
 const STEPS: u64 = 10_000;
 
-/// What finds a bug.
+/// The method that detects a bug.
 enum Found {
     /// At most this many seeds of this theme, from 0 on.
     By(Theme, u64),
-    /// Messages by hand, which no leader of ours would send. Returns whether a property was
-    /// violated.
+    /// Handwritten messages that Esker's own leader would never send. The function returns whether
+    /// a property was violated.
     Hand(fn() -> bool),
-    /// A trace whose effects differ from the record.
+    /// A trace whose output then differs from its recording.
     Trace(&'static str),
 }
 
 use Found::{By, Hand, Trace};
 
-/// What finds each bug, with at least twice the seeds that it took, and the violations that
-/// may be seen first.
+/// For each bug, the method that detects it and the violations that may be reported first. Each
+/// number of seeds is at least twice the number that was needed.
 fn table(bug: Bug) -> (Found, &'static [&'static str]) {
     match bug {
         Bug::VoteTwiceInTerm => (By(Theme::Elections, 4), &["OneVotePerTerm"]),
@@ -110,9 +110,9 @@ fn differs_from_recording(name: &str) -> bool {
     !matches!(output, Ok(Ok(output)) if output == recorded)
 }
 
-/// A follower has 2, 3 and 4 of a leader of term 2. Another, of term 3, shares 2 and 3 with it, has
-/// another entry at 4, and says that 4 is committed in a message that ends with 3. Returns whether
-/// the follower takes its own entry 4 for committed.
+/// A follower has entries 2, 3 and 4 from the leader of term 2. The leader of term 3 shares entries
+/// 2 and 3, has a different entry 4, and announces commit index 4 in an append that ends at 3.
+/// Returns whether the follower wrongly commits its own entry 4.
 fn a_follower_commits_what_was_not_verified() -> bool {
     let start = (LogIndex(1), Term(1));
     let configuration = Configuration::of_voters([1, 2, 3].map(PeerId));
@@ -199,8 +199,8 @@ fn every_bug_is_found() {
 
 #[test]
 fn a_failing_run_shrinks_to_a_script_that_replays_it() {
-    // Each run takes thousands of actions. How many are left depends on the run, too, so each bug
-    // has the first seed that is tried, and the most that the shortened run may have.
+    // Each run takes thousands of actions, and how far it shrinks depends on the run. So each case
+    // names the first seed to try, and the most actions that may remain.
     let cases = [
         (Bug::VoteForStaleLog, 0, 200),
         (Bug::CommitPastMatchIndex, 0, 200),

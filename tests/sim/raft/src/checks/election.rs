@@ -7,9 +7,9 @@ use super::super::violation::{Checked, Property, ensure};
 
 /// The leader, and every peer's vote, in every term.
 pub struct Elections {
-    /// By term.
+    /// The leader of each term, indexed by term.
     leaders: Vec<Option<PeerId>>,
-    /// By node, then by term.
+    /// Each node's vote, indexed by node and then by term.
     votes: Vec<Vec<Option<PeerId>>>,
 }
 
@@ -36,9 +36,9 @@ impl Elections {
         self.vote_is_durable(node, term, node.id)?;
         let disk = node.disk.borrow();
         let there = disk.log.term(last.0);
-        // A candidate that found a leader in the meantime has taken that leader's log. Replies then
-        // have no effect. With the term on its disk, the peer never asks for votes in that term
-        // again.
+        // A candidate that has found a leader meanwhile may have replaced its log. That is safe:
+        // replies to its request have no effect, and with the term on its disk it never campaigns
+        // in that term again.
         let stands = node.role() == Some(RoleKind::Candidate) && disk.hard_state.term == term;
         ensure(!stands || there == Some(last.1), Property::VotesAreDurable, || {
             format!("peer {} asks for votes with {}@{} not on its disk", node.id, last.0, last.1)
@@ -52,7 +52,8 @@ impl Elections {
         self.voted(node, at, term, to)
     }
 
-    /// A peer with a later term on its disk can no longer break its vote.
+    /// Checks that a vote is on the disk. A later term there suffices, because the peer can then no
+    /// longer vote in this one.
     fn vote_is_durable(&self, node: &Node, term: Term, to: PeerId) -> Checked {
         let durable = node.disk.borrow().hard_state;
         ensure(
@@ -74,7 +75,7 @@ impl Elections {
         })
     }
 
-    /// Checks the vote of a peer that comes back.
+    /// Checks that a restarted peer's vote agrees with any vote that it sent in that term.
     pub fn restarted(&mut self, node: &Node, at: usize) -> Checked {
         let Some(group) = &node.group else { return Ok(()) };
         let state = group.hard_state();

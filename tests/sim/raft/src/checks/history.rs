@@ -1,6 +1,6 @@
-//! The linearizability check of client histories. Every operation has a place in the log, so
-//! checking linearizability needs no search: an operation's place must not lie before the place of
-//! any operation that had ended when it began.
+//! The linearizability check of client histories. Every operation has a position in the log, so the
+//! check needs no search: an operation's position must not be before that of any operation that had
+//! ended when it began.
 
 use bytes::Bytes;
 use esker_raft::{Entry, LogIndex, Payload, Term};
@@ -14,7 +14,7 @@ struct Write {
     index: LogIndex,
     term: Term,
     command: Bytes,
-    /// The furthest place of any operation that had ended when this one began.
+    /// The highest log position of any operation that had ended when this one began.
     floor: LogIndex,
 }
 
@@ -31,7 +31,7 @@ struct Read {
 pub struct History {
     writes: Vec<Vec<Write>>,
     reads: Vec<Vec<Read>>,
-    /// The furthest place of any operation that has ended.
+    /// The highest log position of any operation that has ended.
     ended: LogIndex,
     /// The term of every acknowledged write, by index.
     acknowledged: Vec<Option<Term>>,
@@ -77,8 +77,7 @@ impl History {
         self.complete_reads(node, at, summary)
     }
 
-    /// Checks the index from which on a read may be served, as ReadIndex
-    /// returned it.
+    /// Checks the index that ReadIndex returned for a read.
     pub fn read_allowed(
         &mut self,
         node: &Node,
@@ -113,8 +112,8 @@ impl History {
         self.reads[at].clear();
     }
 
-    /// Ends the operations that waited for a node's machine, which has applied
-    /// this entry or a snapshot.
+    /// Completes the operations that waited for a node's state machine, which has just applied
+    /// `entry` or a snapshot.
     pub fn caught_up(
         &mut self,
         node: &Node,

@@ -32,7 +32,7 @@ pub struct Logs {
     max_committed: LogIndex,
     /// The state machine's digest at every applied index.
     digests: Vec<Option<u64>>,
-    /// The commit index that each node had last.
+    /// Each node's commit index at its last check.
     commits: Vec<LogIndex>,
 }
 
@@ -78,8 +78,8 @@ impl Logs {
         self.commit(index).map(|committed| committed.term)
     }
 
-    /// Log matching, by induction: an index and a term stand for one entry with
-    /// one entry before it.
+    /// Checks log matching by induction: an index and a term identify one entry, and one
+    /// predecessor.
     pub fn appended(&mut self, node: &Node, entry: &Entry) -> Checked {
         let before = node.mirror.term(entry.index.prev());
         let known = slot(&mut self.appended, entry.index);
@@ -155,8 +155,8 @@ impl Logs {
         )
     }
 
-    /// Leader completeness from the other side: a peer that leads a later term at the moment of the
-    /// commit has the entry.
+    /// Checks leader completeness at the time of a commit: any peer that already leads a later term
+    /// must have the entry.
     pub fn other_leaders_have_it(&self, nodes: &[Node], at: usize, commit: LogIndex) -> Checked {
         let others = nodes.iter().enumerate().filter(|(other, node)| *other != at && node.leads());
         for (_, node) in others {
@@ -168,9 +168,9 @@ impl Logs {
         Ok(())
     }
 
-    /// Leader completeness. By log matching it is enough to look at the last entry that was
-    /// committed in an earlier term. A leader may be elected by votes that were long in flight. It
-    /// need not have the entries that a later leader has committed.
+    /// Checks leader completeness. By log matching, it suffices to check the last entry that was
+    /// committed in an earlier term. Commits of later terms do not count, because a leader may be
+    /// elected by votes that were long in flight.
     pub fn leader_is_complete(&self, node: &Node, term: Term) -> Checked {
         let mut index = self.max_committed;
         let known = loop {
@@ -239,7 +239,7 @@ impl Logs {
         })
     }
 
-    /// Checks an entry that is handed out to be applied.
+    /// Checks an entry that the core hands to its driver to be applied.
     pub fn emitted(&self, node: &Node, index: LogIndex, term: Term) -> Checked {
         let durable = node.disk.borrow().log.term(index);
         // By now the entry may already be applied and dropped.
@@ -284,7 +284,7 @@ impl Logs {
     }
 }
 
-/// Whether a peer has the entry on its disk, or before the beginning of the log there.
+/// Whether a peer has the entry on its disk, or has already compacted its log beyond it.
 fn holds(node: &Node, index: LogIndex, term: Term) -> bool {
     let disk = node.disk.borrow();
     index < disk.log.compacted().0 || disk.log.term(index) == Some(term)

@@ -1,5 +1,5 @@
-//! Checks of configurations: majorities of neighbours always share a voter, all peers see the same
-//! ones, and a peer that may win an election knows enough of them.
+//! Checks of configurations: the majorities of consecutive configurations share a voter, all peers
+//! see the same configurations, and a peer that may win an election is at most one change behind.
 
 use esker_raft::{Configuration, Entry, LogIndex, Payload, PeerId, SnapshotMeta, Term};
 
@@ -108,7 +108,7 @@ impl Members {
         Ok(())
     }
 
-    /// The configuration as of this index.
+    /// The configuration in effect at this index.
     fn as_of(&self, index: LogIndex) -> &Configuration {
         let after = self.configurations.partition_point(|(since, _)| *since <= index);
         &self.configurations[after.saturating_sub(1)].1
@@ -156,8 +156,8 @@ impl Members {
         })
     }
 
-    /// Of all peers that lead or ask for votes and have all committed entries, no two can win by
-    /// majorities without a common voter.
+    /// Checks that no two leaders or candidates with all committed entries can win with disjoint
+    /// majorities.
     pub fn rivals(&self, nodes: &[Node], at: usize, logs: &Logs) -> Checked {
         let one = &nodes[at];
         if self.configurations.len() < 2 || !logs.is_complete(one) {

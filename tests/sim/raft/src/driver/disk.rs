@@ -10,7 +10,7 @@ use esker_raft::{
     Term,
 };
 
-/// Consecutive entries, after the point up to which the log was dropped.
+/// The consecutive entries that follow the log's compaction point.
 #[derive(Clone, Debug, Default)]
 pub struct EntryLog {
     compacted: (LogIndex, Term),
@@ -23,7 +23,7 @@ impl EntryLog {
         EntryLog { compacted, entries: VecDeque::new() }
     }
 
-    /// The last index that the log no longer has, and its term.
+    /// The index and term of the last compacted entry.
     pub fn compacted(&self) -> (LogIndex, Term) {
         self.compacted
     }
@@ -43,7 +43,7 @@ impl EntryLog {
         self.entries.get(self.position(index)?)
     }
 
-    /// The term at `index`, also at the point up to which entries were dropped.
+    /// The term at `index`, which may also be the compaction point.
     pub fn term(&self, index: LogIndex) -> Option<Term> {
         if index == self.compacted.0 {
             return Some(self.compacted.1);
@@ -92,14 +92,14 @@ impl EntryLog {
     }
 }
 
-/// A state machine that remembers only a digest of everything that it applied. Two machines that
+/// A state machine that keeps only a digest of everything that it applied. Two machines that
 /// applied different histories differ forever.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Machine {
     pub index: LogIndex,
     pub term: Term,
     pub digest: u64,
-    /// A witness has no data, and nor has a peer that was one.
+    /// False for a witness, and for a peer that once was one.
     pub has_data: bool,
     pub configuration: Configuration,
 }
@@ -160,10 +160,10 @@ pub struct Disk {
     pub reading: RefCell<Reading>,
 }
 
-/// Entries that come with the first one that is read.
+/// A delayed read fetches this many entries, beginning with the one that was requested.
 const READ_AHEAD_ENTRIES: u64 = 64;
 
-/// What the core reads back, by the first index of each read.
+/// The core's delayed log reads, each identified by its first index.
 #[derive(Clone, Debug, Default)]
 pub struct Reading {
     pub wanted: Vec<LogIndex>,
@@ -194,7 +194,7 @@ impl Disk {
         self.log.write(entries.iter().cloned());
     }
 
-    /// Breaks the disk's promise: the durable entries after `index` are gone.
+    /// Violates durability: the entries after `index` disappear from the disk.
     pub fn lose(&mut self, index: LogIndex) {
         self.log.truncate(index);
     }
@@ -210,8 +210,8 @@ impl Disk {
     }
 }
 
-/// The disk as the core borrows it. It has only durable entries, so that a core that reads back
-/// entries which it never saved is detected.
+/// The core's view of the disk. It returns only durable entries, which exposes a core that reads
+/// back entries that it never saved.
 #[derive(Clone, Debug)]
 pub struct Borrowed(pub Rc<RefCell<Disk>>);
 

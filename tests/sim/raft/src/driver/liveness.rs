@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use esker_raft::{Liveness, PeerId, Support, SupportStatus, SupportTracker, Time};
 
-/// One node's part.
+/// One node's liveness state.
 #[derive(Debug)]
 pub struct NodeLiveness {
     node: PeerId,
@@ -18,7 +18,7 @@ impl NodeLiveness {
     }
 
     pub fn tracker(&self) -> MutexGuard<'_, SupportTracker> {
-        // A violated invariant of the core panics, and is reported as such.
+        // The lock is poisoned only by a panic of the core, which is reported as a violation.
         self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,5 +1,5 @@
-//! One peer and its driver. Nothing else in this package calls [`Group`] to make it do something.
-//! Others only read its state from [`Node::group`].
+//! One peer and its driver. No other module of this package changes a [`Group`]. The others only
+//! read its state through [`Node::group`].
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,15 +16,15 @@ use esker_raft::{
 use super::disk::{Borrowed, Disk, EntryLog, Machine, Reading};
 use super::liveness::NodeLiveness;
 
-/// The group of every peer here.
+/// The id of the only group in a simulation.
 pub const GROUP: GroupId = GroupId(1);
 
-/// What a world decides for each of its peers.
+/// The settings of one peer.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The settings of the core; the driver fills in the seed.
     pub config: Config,
-    /// How willing the peer is to lead.
+    /// The peer's election priority.
     pub priority: i32,
     /// The randomness of all of the peer's incarnations follows from this seed.
     pub seed: u64,
@@ -42,7 +42,7 @@ pub enum Event {
     Role(RoleChange),
     /// An entry was added to the peer's log, and is on its way to the disk.
     Appended(Entry),
-    /// A committed entry was handed out to be applied.
+    /// The core handed a committed entry to the driver to be applied.
     Emitted(LogIndex, Term),
     /// The peer's state machine applied an entry.
     Applied(Entry),
@@ -65,7 +65,7 @@ struct Write {
     then_send: Vec<Message>,
 }
 
-/// A peer and its surroundings.
+/// A peer's Raft core, with its disk, its state machine and its pending work.
 pub struct Node {
     pub id: PeerId,
     settings: Settings,
@@ -162,15 +162,15 @@ impl Node {
         self.liveness = None;
     }
 
-    /// Starts the peer again.
+    /// Restarts the peer from its disk.
     ///
     /// # Panics
-    /// If the disk contradicts itself, which never happens with a disk that keeps its promises.
+    /// If the state on the disk is inconsistent, which only the loss of durable data can cause.
     pub fn restart(&mut self, now: Time) {
         self.try_restart(now).expect("what was written makes sense after a crash");
     }
 
-    /// Starts the peer again, unless the disk contradicts itself.
+    /// Restarts the peer from its disk, or fails if the state there is inconsistent.
     pub fn try_restart(&mut self, now: Time) -> Result<(), ConfigError> {
         self.incarnations += 1;
         self.machine = self.disk.borrow().machine.clone();
@@ -266,8 +266,8 @@ impl Node {
         }
     }
 
-    /// Takes every Ready. Its messages go out, its writes are begun, and its committed entries are
-    /// queued. Entries that the core asked for are there the next time.
+    /// Drains every Ready: queues its messages, starts its writes, and queues its committed
+    /// entries. Log reads that the core has requested complete on the next call.
     pub fn collect(&mut self) {
         let done = std::mem::take(&mut self.disk.borrow().reading.borrow_mut().wanted);
         if let (Some(group), false) = (&mut self.group, done.is_empty()) {
@@ -340,12 +340,12 @@ impl Node {
         self.group().persisted(now, number);
     }
 
-    /// Entries that were handed out and are not applied.
+    /// The number of committed entries that wait to be applied.
     pub fn applies_in_flight(&self) -> usize {
         self.to_apply.len()
     }
 
-    /// Applies the next entry that was handed out. Returns whether there was one.
+    /// Applies the next waiting entry. Returns whether there was one.
     pub fn apply(&mut self, now: Time) -> bool {
         let Some(entry) = self.to_apply.pop_front() else { return false };
         if let Payload::Change(change) = &entry.payload {
@@ -371,13 +371,12 @@ impl Node {
         self.to_install.is_some()
     }
 
-    /// Whether a snapshot can be installed, because everything before it is done.
+    /// Whether a snapshot waits, and all earlier writes and applies have finished.
     pub fn may_install(&self) -> bool {
         self.is_installing() && self.writes.is_empty() && self.to_apply.is_empty()
     }
 
-    /// Finishes the installation of a snapshot, if one is in progress and everything before it is
-    /// done.
+    /// Installs the waiting snapshot, if [`Node::may_install`] allows it.
     pub fn install(&mut self, now: Time) {
         if !self.may_install() {
             return;
@@ -398,7 +397,8 @@ impl Node {
         self.disk.borrow_mut().machine.clone_from(&self.machine);
     }
 
-    /// Syncs the machine and drops the log up to `index`, at most what is applied.
+    /// Syncs the state machine, and compacts the log up to `index` or the applied index, whichever
+    /// is lower.
     pub fn compact(&mut self, index: LogIndex) {
         self.sync_machine();
         let index = index.min(self.machine.index);

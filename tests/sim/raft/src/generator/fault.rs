@@ -1,4 +1,4 @@
-//! Faults, and schemes in several acts that are aimed at one particular rule.
+//! Random faults, and traps: sequences of faults that each target one rule of the protocol.
 
 use bytes::Bytes;
 use esker_raft::{ChangeStep, ConfChange, Configuration, LeaveJoint, Term};
@@ -9,13 +9,13 @@ use super::super::world::{Kind, World};
 use super::profile::{MICROSECOND, MILLISECOND, may_form, pick};
 use super::{Deposed, Due, Generator};
 
-/// The share of the changes with too many witnesses that are asked for.
+/// The probability that a change with too many witnesses is requested all the same.
 const ILL_FORMED: f64 = 0.0;
 
 /// A fault, or a request at the wrong moment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// The nodes are parted into two sides, perhaps only in one direction.
+    /// The nodes are partitioned into two sides, perhaps in one direction only.
     Partition,
     /// One link is cut.
     CutLink,
@@ -45,17 +45,17 @@ pub enum Fault {
     Hold,
     /// A peer gets no ticks.
     Stall,
-    /// A disk or a machine changes its speed.
+    /// A disk or a state machine changes its speed.
     Slow,
     Unreachable,
     /// Elects another leader at the first possible moment.
     LeaseTrap,
-    /// Makes voters restart while they are bound by a promise.
+    /// Restarts voters while they have promised a leader not to vote.
     StickinessTrap,
     /// The next peer that sends some kind of message crashes at once, before anything of the same
     /// step is on its disk.
     CrashSender,
-    /// A leader is to be removed, and is slow to apply that.
+    /// A leader proposes its own removal, and is slow to apply it.
     RemoveLeader,
     /// A link is cut for very long.
     LongLink,
@@ -189,7 +189,8 @@ impl Generator {
         }
     }
 
-    /// Parts `side` from all others: the messages that it sends, those that it receives, or both.
+    /// Cuts `side` off from all other nodes: the messages that it sends, those that it receives, or
+    /// both.
     fn cut_off(&mut self, side: &[usize], sends: bool, hears: bool) {
         let nodes = self.work.len();
         for from in 0..nodes {
@@ -275,7 +276,7 @@ impl Generator {
             }
             1 => self.change_at(world, at),
             2 => {
-                // The leader leads for a moment only.
+                // The new leader crashes almost at once.
                 self.write(at);
                 let within = pick(&mut self.random, &[0, MILLISECOND, 10 * MILLISECOND]);
                 self.crash_for_a_while(world, at, within);
@@ -312,7 +313,7 @@ impl Generator {
         self.enter(due, Due::LeaseTrap(leader));
     }
 
-    /// One of the followers campaigns each time that a promise has just ended.
+    /// Makes one follower campaign each time that a follower's promise has just ended.
     pub(super) fn spring_lease_trap(&mut self, world: &World, leader: usize) {
         let nodes = self.work.len();
         let others: Vec<_> = (0..nodes).filter(|at| *at != leader).collect();
@@ -438,8 +439,8 @@ impl Generator {
         }
     }
 
-    /// First act: the leader and one follower are parted from the rest. Only that follower gets
-    /// what is written.
+    /// The first stage: the leader and one follower are cut off from the rest, so only that
+    /// follower gets the leader's new entries.
     fn deposed_trap(&mut self, world: &World) {
         let Some(first) = world.leader() else { return };
         let members = &world.nodes[first].machine.configuration;
@@ -450,7 +451,8 @@ impl Generator {
                 cast.push(at);
             }
         }
-        // One more peer must be left, which goes between the sides.
+        // The trap needs a fourth voter, which later carries a commit index from one side to the
+        // other.
         let &[first, deposed, follower, _, ..] = cast.as_slice() else { return };
         if members.voters.len() < 5 {
             return;
@@ -467,7 +469,8 @@ impl Generator {
         self.enter(free.max(world.now()) + MILLISECOND, Due::DeposedTrap(scheme, 0));
     }
 
-    /// The rest elects another leader, and its appends are slow to reach the follower.
+    /// The middle stages: the other peers elect a second leader, whose appends reach the follower
+    /// late. Then one of them asks the follower for a vote.
     pub(super) fn deposed_trap_goes_on(&mut self, world: &World, scheme: Deposed, act: u8) {
         let Deposed { first, deposed, follower } = scheme;
         let nodes = self.work.len();
@@ -503,7 +506,8 @@ impl Generator {
         }
     }
 
-    /// As soon as the second peer leads, all but the follower are on the first one's side.
+    /// As soon as the second leader is elected, cuts it off from all peers but the follower, and
+    /// lets the first leader campaign again.
     pub(super) fn depose(&mut self, world: &World, scheme: Deposed) {
         let Deposed { first, deposed, follower } = scheme;
         let nodes = self.work.len();
@@ -524,8 +528,8 @@ impl Generator {
         self.enter(world.now() + next * MILLISECOND, Due::DeposedTrap(scheme, 1));
     }
 
-    /// Draws whether a change that leads to these members is requested. Of those that must be
-    /// refused, only the share [`ILL_FORMED`] is.
+    /// Decides whether to request a change that leads to these members. A change with too many
+    /// witnesses is requested only with probability [`ILL_FORMED`].
     fn choose_to_request(&mut self, next: &Configuration, left: &Configuration) -> bool {
         may_form(next) && may_form(left) || self.random.random_bool(ILL_FORMED)
     }
@@ -566,7 +570,8 @@ impl Generator {
         }
     }
 
-    /// Asks a leader, real or deposed, for a change that leaves enough data.
+    /// Asks a leader, current or deposed, for a membership change after which every majority still
+    /// has a peer with data.
     fn change_at(&mut self, world: &World, at: usize) {
         let members = &world.nodes[at].machine.configuration;
         let mut change = ConfChange { context: Bytes::new(), ..ConfChange::default() };

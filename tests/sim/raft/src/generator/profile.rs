@@ -22,7 +22,7 @@ pub const MICROSECOND: u64 = 1_000;
 /// One millisecond in nanoseconds.
 pub const MILLISECOND: u64 = 1_000_000;
 
-/// A mix of faults. Each stresses something else.
+/// A mix of faults that stresses one part of the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Theme {
     Calm,
@@ -94,9 +94,9 @@ pub struct Profile {
     pub faults: u64,
     /// The weights of the faults.
     pub weights: Vec<(Fault, u32)>,
-    /// How often a new leader gets a request or a fault at once, out of a hundred.
+    /// The percentage of new leaders that get a request or a fault at once.
     pub new_leader_faults: u32,
-    /// How often the log is compacted right after an application, out of a thousand.
+    /// How often the log is compacted right after entries are applied, out of a thousand.
     pub compacts: u32,
     /// How often a peer restarts right after it applied a change of members, out of a hundred.
     pub change_restarts: u32,
@@ -104,7 +104,7 @@ pub struct Profile {
     pub tick_lateness: u64,
 }
 
-/// One of the values.
+/// Picks one of the values at random.
 pub fn pick<T: Copy>(random: &mut ChaCha8Rng, values: &[T]) -> T {
     values[random.random_range(0..values.len())]
 }
@@ -121,7 +121,7 @@ pub fn may_form(members: &Configuration) -> bool {
         && few(members.voters_outgoing.len(), witnesses(false))
 }
 
-/// The cluster of a seed.
+/// Draws the cluster of a run.
 pub fn setup(random: &mut ChaCha8Rng, theme: Theme) -> Setup {
     let voters: u64 = match theme {
         Theme::Members => pick(random, &[1, 2, 3, 3, 3, 4, 5]),
@@ -174,22 +174,23 @@ pub fn setup(random: &mut ChaCha8Rng, theme: Theme) -> Setup {
                 _ => peer.rate,
             };
             peer.ahead = random.random_range(0..10_000) * MILLISECOND;
-            // Without pre-votes, if only a peer of low priority can win, it may forever be a term
-            // behind one of higher priority that cannot.
+            // Priorities need pre-votes. Without them, a low-priority peer that alone can win may
+            // stay one term behind a higher-priority peer forever.
             if random.random_bool(0.1) && config.pre_vote {
                 peer.priority = -random.random_range(1..=2);
             }
             peer
         })
         .collect();
-    // Drawn from what is drawn already, so that all else of a seed stays as it was.
+    // These are derived from a value that was already drawn. Another draw would change the run of
+    // every existing seed.
     setup.config.prompt_commits = setup.peers[0].seed.is_multiple_of(2);
     setup.slow_reads = (setup.peers[0].seed / 2).is_multiple_of(2);
     setup.quiesce = theme == Theme::Quiescence;
     setup
 }
 
-/// How fast a disk or a machine is, in microseconds.
+/// Draws the range of a disk's or a state machine's latency, in microseconds.
 fn speed(random: &mut ChaCha8Rng, slow: bool) -> (u64, u64) {
     if slow {
         pick(random, &[(50, 500), (1_000, 8_000), (5_000, 40_000), (20_000, 120_000)])
@@ -198,7 +199,7 @@ fn speed(random: &mut ChaCha8Rng, slow: bool) -> (u64, u64) {
     }
 }
 
-/// The faults of a seed.
+/// Draws the latencies and the fault rates of a run.
 pub fn profile(random: &mut ChaCha8Rng, theme: Theme, nodes: usize) -> Profile {
     use Fault::*;
     let fast = theme == Theme::Leases;

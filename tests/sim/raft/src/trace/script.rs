@@ -1,4 +1,4 @@
-//! Actions and setups as lines of a trace, and back.
+//! Parses and formats the lines of a trace that describe setups and actions.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -21,7 +21,7 @@ pub fn peers(text: &str) -> Parsed<Vec<PeerId>> {
     text.split('/').filter(|part| !part.is_empty()).map(peer).collect()
 }
 
-/// Nanoseconds: `20ms`, `1.25ms`, `3us` or `7ns`.
+/// Parses a duration such as `20ms`, `1.25ms`, `3us` or `7ns`.
 pub fn duration(text: &str) -> Parsed<Duration> {
     let unit = |suffix, nanos: u64| text.strip_suffix(suffix).map(|number| (number, nanos));
     let (number, nanos) = unit("ms", 1_000_000)
@@ -51,7 +51,7 @@ fn list<'a>(peers: impl IntoIterator<Item = &'a PeerId>) -> String {
     peers.join("/")
 }
 
-/// A peer's own value: `2/-1`.
+/// Parses a setting of one peer, written `PEER/VALUE`, such as `2/-1`.
 fn own<T>(text: &str) -> Parsed<(PeerId, T)>
 where
     T: std::str::FromStr,
