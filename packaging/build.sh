@@ -38,7 +38,7 @@ export SOURCE_DATE_EPOCH
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir "$work/packages"
-# What all packages contain, laid out as under /usr/local.
+# The files that all packages share, laid out as under /usr/local.
 prefix=$work/esker-$version-linux-$(uname -m)
 
 stage() {
@@ -74,7 +74,7 @@ build_deb() {
     install -D -m 644 packaging/debian/esker.service "$root/lib/systemd/system/esker.service"
     install -m 755 -t "$root/DEBIAN" packaging/debian/{postinst,prerm,postrm}
 
-    # Debian's names and compression.
+    # Follow Debian's conventions for file names and compression.
     mv "$share/zsh/site-functions" "$share/zsh/vendor-completions"
     rm "$share/doc/esker/LICENSE"
     install -m 644 packaging/debian/copyright "$share/doc/esker"
@@ -84,7 +84,7 @@ build_deb() {
 
     # dpkg-shlibdeps runs only beside a debian/control, which may be empty.
     touch "$work/debian/control"
-    # The system's libgcc comes first: that of a GCC from elsewhere belongs to no package.
+    # The system's libgcc must be found first, because that of another GCC belongs to no package.
     libraries=$(cd "$work" &&
         dpkg-shlibdeps "-l/lib/$(dpkg-architecture -qDEB_HOST_MULTIARCH)" -O "$root/usr/bin/esker")
     printf '%s\n' /etc/default/esker /etc/esker/esker.toml >"$root/DEBIAN/conffiles"

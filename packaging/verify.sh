@@ -45,7 +45,7 @@ verify_wheel() {
     [[ ! -e venv/bin/esker ]] || fail "pip uninstall left the binary"
 }
 
-# Bootstraps a minimal root of the release $1 at $2, whole or not at all.
+# Bootstraps a minimal root of the release $1 at $2. An interrupted run leaves nothing there.
 bootstrap() {
     local mirror
     command -v debootstrap >/dev/null || fail "debootstrap is missing: apt-get install debootstrap"
@@ -83,7 +83,7 @@ verify_deb() {
 
     # The minimal root lacks systemd's own units, which this unit refers to.
     cp -Rn /lib/systemd/system/*.target root/lib/systemd/system
-    # It exits with status 0 on an unknown or malformed setting, so any output is a failure.
+    # systemd-analyze exits with 0 on an unknown or malformed setting, so any output is a failure.
     if ! findings=$(systemd-analyze verify --man=no --root "$work/root" esker.service 2>&1) ||
         [[ -n $findings ]]; then
         fail "systemd-analyze verify: $findings"

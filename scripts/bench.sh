@@ -48,7 +48,7 @@ system_tests() {
 # Runs the part $1. tests/system/manual.rs checks that each part that the manual names is here.
 measure() {
     case $1 in
-    # It builds ESKER too. `cargo build` has other features, and would compile everything once more.
+    # This builds ESKER too. `cargo build` has other features, and would compile everything once more.
     build) "$CARGO" bench --bench cluster --no-run ;;
     cluster) cluster --esker "$ESKER" ;;
     write-tags)

@@ -54,13 +54,14 @@ if [[ $(uname -s) == Linux && -z ${ROCKSDB_LIB_DIR:-} &&
     $(LC_ALL=C "${compiler[@]}" -v 2>&1) == *"gcc version"* ]]; then
     # GCC finds a profile by the path of its object, so both builds use one folder.
     rocksdb=$profiles/rocksdb
-    # The library that writes GCC's profiles.
+    # The instrumented RocksDB needs GCC's library that writes profiles.
     rustc_generate+=" -Clink-arg=$("${compiler[@]}" -print-file-name=libgcov.a)"
 else
     echo "esker: RocksDB gets no profile: that needs Linux, GCC, and no ROCKSDB_LIB_DIR" >&2
 fi
 
-# Threads lose some counts. Code that the training misses, such as recovery, is optimised as usual.
+# The flags tolerate counts that racing threads have lost, and optimise code that the training
+# misses, such as recovery, as if there were no profile.
 gcc_use="-fprofile-use=$profiles/gcc -fprofile-correction -fprofile-partial-training"
 if [[ $host == x86_64-* ]]; then
     # With a profile, GCC would inline memcpy as `rep movs`, which slows down small writes.
@@ -87,7 +88,8 @@ if [[ -n $rocksdb ]] && ! compgen -G "$profiles/gcc/*.gcda" >/dev/null; then
     fail "the training left no profile of RocksDB"
 fi
 build "-Cprofile-use=$profiles/esker.profdata" "$gcc_use"
-# GCC's warnings are off. With a profile and -O2 or more, it puts functions in such sections.
+# GCC's warnings are off, so look for evidence that it used the profile: with one, and at -O2 or
+# more, it puts functions into the sections below.
 if [[ -n $rocksdb ]] && ! grep -qF .text.hot. "$rocksdb/librocksdb.a"; then
     echo "esker: RocksDB shows no sign of its profile: see that CXXFLAGS does not override it" >&2
 fi

@@ -22,7 +22,7 @@ build() {
     scripts/rocksdb.sh
     rm -rf "$sources"
     mkdir -p "$sources"
-    # With the time of extraction: cargo would take older files for ones it has compiled.
+    # The files get the time of extraction, because cargo would not recompile older ones.
     git archive "$commit" | tar -xm -C "$sources"
     cp -R .cargo "$sources"
     sed -i '/^\[profile\./,$d' "$sources/Cargo.toml"
@@ -30,8 +30,8 @@ build() {
     echo "esker: building release $1, once for this machine" >&2
     (
         cd "$sources"
-        # Cargo would store these crates under the names of the checkout's, if they have its version, and then
-        # take them for the checkout's. A wrapper gives them other names, and leaves dependencies shared.
+        # If the release has the checkout's version, cargo would give their crates the same file names,
+        # and later mistake one for the other. A wrapper changes the names, and dependencies stay shared.
         export RUSTC_WORKSPACE_WRAPPER=env
         CARGO_BUILD_BUILD_DIR=$build_dir CARGO_TARGET_DIR=$sources/target CARGO_INCREMENTAL=0 \
             "${CARGO:-cargo}" build --locked --package esker --bin esker >&2

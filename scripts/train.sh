@@ -66,11 +66,11 @@ for mode in raw txn; do
         run ycsb run --workload "$workload" --records 20000 --seconds "$seconds" --mode "$mode"
     done
 done
-# So many regions that most writes find theirs quiescent.
+# With this many regions, most writes go to a quiescent one.
 split_all 100
 run ycsb run --workload u --records 20000 --seconds $((2 * seconds))
 
-# A node writes its profile only when it exits in order.
+# A node writes its profile only when it shuts down cleanly.
 kill "${nodes[@]}"
 stopping=("${nodes[@]}")
 nodes=()
