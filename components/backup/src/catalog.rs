@@ -19,9 +19,9 @@ const MAX_CONCURRENT_READS: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum State {
-    /// It has its manifest, and so have all that it builds on.
+    /// It has its manifest, and so does every backup that it builds on.
     Complete,
-    /// It is being written or removed, or that was interrupted.
+    /// It is being written or removed, or its writing or removal was interrupted.
     Incomplete,
     /// It builds on a backup that is missing or unreadable.
     Broken,
@@ -47,12 +47,12 @@ pub struct Backup {
     state: State,
     problem: Option<(ErrorKind, String)>,
     pub(crate) header: Option<Header>,
-    /// Of its manifest.
+    /// The checksum of its manifest.
     pub(crate) sha256: String,
     totals: Option<Totals>,
     /// The files directly in its folder.
     pub(crate) listing: Listing,
-    /// What its plan says, if it is incomplete.
+    /// The time within which it can resume, from its plan. Only an incomplete backup has one.
     pub(crate) resume_within: Option<Duration>,
 }
 
@@ -72,8 +72,8 @@ impl Backup {
         self.problem.as_ref().map(|(kind, message)| Error::new(*kind, message))
     }
 
-    /// The timestamp of its transactional data. This and what follows are `None` if neither its
-    /// manifest nor its plan can be read.
+    /// The timestamp of its transactional data. This and the following properties are `None` if neither
+    /// its manifest nor its plan can be read.
     pub fn timestamp(&self) -> Option<Timestamp> {
         self.header.as_ref().map(|header| header.timestamp)
     }
@@ -83,7 +83,7 @@ impl Backup {
         Some(&self.header.as_ref()?.parent.as_ref()?.id)
     }
 
-    /// The cluster that it was taken of.
+    /// The id of the cluster that was backed up.
     pub fn cluster_id(&self) -> Option<u64> {
         self.header.as_ref().map(|header| header.cluster_id)
     }
@@ -93,12 +93,12 @@ impl Backup {
         self.header.as_ref().map(|header| &header.scope)
     }
 
-    /// Whether its raw keys are of one moment across all regions.
+    /// Whether its raw keys show one moment across all regions.
     pub fn is_raw_consistent(&self) -> bool {
         self.header.as_ref().is_some_and(|header| header.raw_consistent)
     }
 
-    /// What it holds, without the backups that it builds on. `None` without a manifest.
+    /// The amount of data in it, without the backups that it builds on. `None` without a manifest.
     pub fn totals(&self) -> Option<Totals> {
         self.totals
     }
@@ -136,7 +136,7 @@ pub async fn list(location: &Location) -> Result<Vec<Backup>> {
     let task = |number: usize| inspect(location.clone(), ids[number].clone());
     let found = run_all(MAX_CONCURRENT_READS, ids.len(), task).await?;
     let mut backups: Vec<Backup> = found.into_iter().flatten().collect();
-    // A parent sorts before its increments, so its state is final when they ask.
+    // A parent sorts before its increments, so its state is final when they are checked.
     for number in 0..backups.len() {
         if let Some(error) = chain_fault(location, &backups[..number], &backups[number]) {
             backups[number].fail(State::Broken, &error);
@@ -160,7 +160,7 @@ fn chain_fault(location: &Location, earlier: &[Backup], backup: &Backup) -> Opti
     Some(broken(&backup.id, cause.kind(), cause))
 }
 
-/// `None` if the folder holds no file.
+/// Reads the state of one backup. Returns `None` if its folder holds no file.
 async fn inspect(location: Location, id: String) -> Result<Option<Backup>> {
     let mut backup = Backup {
         id: id.clone(),
@@ -184,7 +184,8 @@ async fn inspect(location: Location, id: String) -> Result<Option<Backup>> {
                 return Ok(Some(backup));
             }
             Err(error) if error.kind() == ErrorKind::Corruption => return Ok(Some(backup)),
-            // It has finished meanwhile, or is a later release's.
+            // The plan is gone because the backup has finished meanwhile, or is unreadable because a
+            // later release wrote it.
             Err(error) if error.is_about_a_file() => {}
             Err(error) => return Err(error),
         }
@@ -223,7 +224,7 @@ pub(crate) fn none_complete(location: &Location, backups: &[Backup]) -> Error {
     }
 }
 
-/// What [`show`] returns.
+/// The description of a backup that [`show`] returns.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Details {

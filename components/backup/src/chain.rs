@@ -1,8 +1,9 @@
-//! A chain: one full backup and the increments on it, and what they say of the keys at a timestamp.
+//! A chain: one full backup and its increments, which together give the value of every key at a
+//! timestamp.
 //!
-//! A key's value is its newest record that is not after the timestamp, looking from the newest
-//! backup to the oldest. A range that was destroyed leaves no versions. So the next increment
-//! *rebases* it: it copies what the range has left, and that hides all earlier backups there.
+//! A key's value is its newest record that is not after the timestamp, searching from the newest backup
+//! to the oldest. A destroyed range leaves no versions to copy. So the next increment *rebases* it: it
+//! copies all that the range now holds, and that copy hides all earlier backups within the range.
 
 mod merge;
 
@@ -32,7 +33,7 @@ pub(crate) async fn read_manifest(location: &Location, id: &str) -> Result<(Mani
     }
     // This also rules out a cycle.
     if header.parent.as_ref().is_some_and(|parent| !is_id(&parent.id) || parent.id.as_str() >= id) {
-        return Err(location.corrupt(&path, "names a parent that is no earlier backup"));
+        return Err(location.corrupt(&path, "names a parent that is not an earlier backup"));
     }
     Ok((manifest, sha256))
 }
@@ -42,7 +43,7 @@ pub(crate) fn broken(id: &str, kind: ErrorKind, cause: impl std::fmt::Display) -
     Error::new(kind, format!("the chain of backup {id} is broken: {cause}"))
 }
 
-/// What is wrong with a manifest that is not the one that an increment was built on.
+/// The fault of a manifest that has been replaced since an increment was built on it.
 pub(crate) const REPLACED: &str = "is not the manifest that the next increment was built on";
 
 /// The manifests of a chain, oldest first. The empty chain holds no keys.
@@ -81,7 +82,7 @@ impl Chain {
         (MAX_CHAIN_LENGTH / 2 / self.layers.len().max(1)).clamp(1, WORKERS)
     }
 
-    /// The destroyed ranges within `ranges` whose keys at `at` the chain may not have.
+    /// The destroyed ranges within `ranges` for which the chain may lack the keys at `at`.
     pub fn gaps(&self, ranges: &[KeyRange], at: Timestamp) -> Vec<&Destroyed> {
         let gaps = self.layers.iter().flat_map(|layer| layer.gaps(at));
         gaps.filter(|gap| ranges.iter().any(|range| gap.range().overlaps(range))).collect()
@@ -111,7 +112,8 @@ impl Chain {
 }
 
 impl Manifest {
-    /// The ranges in which this backup's base holds at `at`: not where the deletion came later.
+    /// The ranges in which this backup's base replaces earlier backups at `at`. That excludes ranges
+    /// that were deleted only after `at`.
     fn replaced(&self, at: Timestamp) -> Vec<KeyRange> {
         let rebased = self.header.rebased.iter().map(|span| span.0.clone()).collect();
         // A full backup has nothing earlier to fall back on.
@@ -122,10 +124,12 @@ impl Manifest {
         later.fold(rebased, |rebased: Vec<KeyRange>, later| subtract(&rebased, later.range()))
     }
 
-    /// The deletions after `at` that may have taken data of `at` before this backup copied it.
+    /// The range deletions after `at` that may have removed data of that moment before this backup
+    /// copied it.
     pub fn gaps(&self, at: Timestamp) -> Vec<&Destroyed> {
         let is_harmless = |later: &Destroyed| {
-            // The earlier backups hold all that it removed, and nothing else hides them.
+            // A deletion is harmless if the earlier backups hold all that it removed, and no other
+            // deletion hides them.
             at < later.began
                 && self.header.since().is_some_and(|since| later.newest_lost <= since)
                 && !self
@@ -149,7 +153,8 @@ impl Manifest {
         self.restores.iter().map(line)
     }
 
-    /// Checks that the backup holds all of the cluster's data. The next increment makes up for what it lacks.
+    /// Checks that the backup holds all of the cluster's data. The next increment adds whatever it
+    /// lacks.
     pub fn check_whole(&self) -> Result<()> {
         let Some(why) = self.lost_ranges().chain(self.unfinished_restores()).next() else {
             return Ok(());

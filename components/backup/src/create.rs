@@ -1,11 +1,12 @@
-//! Takes a backup: plans it or finds the interrupted one, copies its slices, checks the chain that it
+//! Takes a backup: plans it or finds the interrupted one, copies it in slices, checks the chain that it
 //! builds on, and writes the manifest.
 //!
-//! A GC barrier with the backup's name keeps its versions while it runs, and the stores keep its cut of
-//! the raw keys. Both expire if it dies, and until then the next run resumes. Runs of the same backup
-//! write to folders of their own and only one manifest is accepted, so two at once do no harm.
+//! A GC barrier with the backup's name keeps its versions while it runs, and the stores keep its *cut*:
+//! a view of all raw keys at one moment. Both expire if the run dies, and until then the next run
+//! resumes the backup. Each run writes to its own folders, and only one manifest is accepted, so two
+//! concurrent runs do no harm.
 //!
-//! A backup that can no longer hold the state at its timestamp is removed, and begins again.
+//! A backup that can no longer capture the state at its timestamp is removed, and begins again.
 
 mod commit;
 mod copy;
@@ -30,7 +31,8 @@ use crate::scan::Session;
 use crate::verify::{Depth, check_files};
 use crate::{Backup, Error, Location, Progress, RateLimit, Result, Scope, Selection, Totals};
 
-/// The default rate limit of a backup. Store and command together take about an eighth of a core for it.
+/// The default rate limit of a backup. At this rate, the store and the command together use about an
+/// eighth of a core.
 pub const DEFAULT_BYTES_PER_SECOND: u64 = 10 << 20;
 /// How long an incremental backup keeps versions for the next one by default: enough for a daily schedule.
 pub const DEFAULT_HOLD: Duration = Duration::from_secs(25 * 3_600);
@@ -49,19 +51,19 @@ pub struct CreateOptions {
     pub incremental: bool,
     /// An increment checks only the sizes of its chain's files, and does not read them.
     pub skip_verify: bool,
-    /// Copies the raw keys as of the backup's timestamp, which is the default. Raw writes pause for under
-    /// a second. Otherwise each region's raw keys are of a moment of its own.
+    /// Copies the raw keys as of the backup's timestamp, which is the default. Raw writes pause for
+    /// under a second. Otherwise each region's raw keys are read at a different moment.
     pub consistent: bool,
     /// How long versions are kept from now on for the next increment. Zero keeps none. The default is
-    /// [`DEFAULT_HOLD`] with `incremental`, and otherwise what is left of the previous backup's.
+    /// [`DEFAULT_HOLD`] with `incremental`, and otherwise the remainder of the previous backup's hold.
     pub hold: Option<Duration>,
     /// How long after an interruption the backup can resume, and holds garbage collection back.
     pub resume_within: Duration,
     /// Takes a new timestamp even if an interrupted backup could resume.
     pub restart: bool,
-    /// The limit on what is read from the cluster: [`DEFAULT_BYTES_PER_SECOND`].
+    /// The rate limit for reading from the cluster. The default is [`DEFAULT_BYTES_PER_SECOND`].
     pub rate: RateLimit,
-    /// Where the backup counts its work.
+    /// The handle through which the backup reports its progress.
     pub progress: Progress,
 }
 
@@ -93,13 +95,13 @@ pub struct Created {
     pub parent: Option<String>,
     /// The keys that it covers.
     pub scope: Scope,
-    /// What it holds.
+    /// The amount of data in it.
     pub totals: Totals,
     /// Whether it continues an interrupted run, and has that run's timestamp.
     pub is_resumed: bool,
     /// How long the cluster keeps versions for the next increment.
     pub hold: Option<Duration>,
-    /// What the user should know, a line each.
+    /// Notes for the user, one line each.
     pub notes: Vec<String>,
 }
 
@@ -107,8 +109,8 @@ pub struct Created {
 /// future interrupts it.
 ///
 /// # Errors
-/// After any error the backup is incomplete, and calling again resumes it. Nothing remains of a
-/// backup that range deletions keep overtaking, which is an error of kind
+/// After any error the backup is incomplete, and calling again resumes it. If range deletions keep
+/// removing data before it is copied, the backup is removed, with an error of kind
 /// [`DataLoss`](crate::ErrorKind::DataLoss). While a restore is unfinished, the kind is
 /// [`InUse`](crate::ErrorKind::InUse).
 pub async fn create(
@@ -176,7 +178,8 @@ pub async fn create(
     }
 }
 
-/// Writes everything but the manifest, and returns that if the backup and its chain are whole.
+/// Writes everything but the manifest. Returns the manifest if neither the backup nor its chain lacks
+/// anything.
 async fn run(
     session: &Session,
     location: &Location,
@@ -191,7 +194,7 @@ async fn run(
     };
     let parts = copy::copy(session, &chain, prepared).await.map_err(stop)?;
     session.progress.begin("finishing", None);
-    // After the copy, so that every key's keyspace is among them.
+    // Read the metadata after the copy, so that it includes the keyspace of every copied key.
     let mut metadata = session.client.metadata().await.map_err(Error::from)?;
     metadata.retain_keyspaces(|keyspace| header.scope.overlaps_keyspace(keyspace.id()));
     let metadata = MetadataFile::write(location, &header, metadata.encode()).await?;
@@ -201,7 +204,8 @@ async fn run(
     if let Some(gap) = manifest.lost_ranges().next() {
         return Err(Stop::Gap(gap));
     }
-    // Last, so that the stores do not keep the cut meanwhile, and a file that was lost during the copy is found.
+    // Check the files last, so that the stores do not keep the cut meanwhile, and so that a file lost
+    // during the copy is noticed.
     let depth = if options.skip_verify { Depth::Sizes } else { Depth::Content };
     check_files(location, &chain.layers, depth, &session.progress).await.map_err(stop)?;
     Ok(manifest)

@@ -58,7 +58,7 @@ impl Error {
         Error::new(ErrorKind::InvalidInput, message)
     }
 
-    /// Whether the cluster may do better at another attempt, such as after a store has failed.
+    /// Whether another attempt may succeed, as after the failure of a store.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(
             self.kind(),
@@ -66,7 +66,7 @@ impl Error {
         )
     }
 
-    /// Whether one file is at fault, and not the way to it.
+    /// Whether a file itself is at fault, and not the connection or the storage service.
     pub(crate) fn is_about_a_file(&self) -> bool {
         matches!(self.kind(), ErrorKind::NotFound | ErrorKind::Corruption | ErrorKind::NewerFormat)
     }

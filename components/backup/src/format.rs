@@ -29,7 +29,7 @@ pub(crate) const MANIFEST: &str = "manifest.json";
 pub(crate) const PLAN: &str = "plan.json";
 /// Written before a backup's files are removed, and removed last.
 pub(crate) const PRUNED: &str = "pruned";
-/// Begins the name of a file by which a restore keeps `prune` away.
+/// The name prefix of the marker with which a restore protects a backup from `prune`.
 pub(crate) const RESTORING: &str = "restoring-";
 /// The folder with one folder for each part.
 pub(crate) const DATA: &str = "data";
@@ -54,7 +54,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> String {
     hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
-/// What a backup's plan and its manifest both say.
+/// The fields that a backup's plan and its manifest share.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub id: String,
@@ -65,14 +65,15 @@ pub(crate) struct Header {
     pub timestamp: Timestamp,
     pub parent: Option<Parent>,
     pub scope: Scope,
-    /// Whether the raw keys of all regions are of one moment. Since release 0.3.0 that is `timestamp`.
+    /// Whether the raw keys of all regions show one moment. Since release 0.3.0, that moment is
+    /// `timestamp`.
     pub raw_consistent: bool,
     /// The ranges in which the section `base` replaces all earlier backups: sorted and disjoint.
     pub rebased: Vec<Span>,
 }
 
 impl Header {
-    /// Whether two backups are of the same keys of the same cluster.
+    /// Whether two backups cover the same keys of the same cluster.
     pub fn is_same_series(&self, other: &Header) -> bool {
         (self.cluster_id, &self.scope) == (other.cluster_id, &other.scope)
     }
@@ -94,11 +95,11 @@ pub(crate) struct Parent {
     pub id: String,
     #[serde(with = "timestamp")]
     pub timestamp: Timestamp,
-    /// Of its manifest.
+    /// The checksum of its manifest.
     pub sha256: String,
 }
 
-/// What a running backup is to copy.
+/// The plan of a running backup, which lists the slices to copy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Plan {
     #[serde(flatten)]
@@ -131,7 +132,7 @@ pub(crate) struct Manifest {
     pub restores: BTreeSet<String>,
     /// The keyspaces, rules and settings.
     pub metadata: MetadataFile,
-    /// The slices that have records. Those of one kind ascend.
+    /// The parts: one for each slice that has records. The parts of one kind are in key order.
     pub parts: Vec<Part>,
 }
 
@@ -187,11 +188,11 @@ impl MetadataFile {
     }
 }
 
-/// The files that one slice gave.
+/// The files that were written for one slice.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Part {
     pub folder: String,
-    /// Of its index.
+    /// The checksum of its index.
     pub sha256: String,
     pub range: Span,
     pub sections: Vec<Section>,
@@ -245,7 +246,7 @@ pub(crate) struct Index {
     /// The slice's position in the plan.
     pub slice: usize,
     pub range: Span,
-    /// Those of one section ascend.
+    /// The data files. Those of one section are in key order.
     pub files: Vec<DataFile>,
 }
 
@@ -261,7 +262,7 @@ pub(crate) struct DataFile {
     #[serde(with = "key")]
     pub last_key: Bytes,
     pub records: u64,
-    /// Of the keys and values.
+    /// The size of the keys and values.
     pub bytes: u64,
 }
 
@@ -357,7 +358,7 @@ impl std::iter::Sum for Totals {
     }
 }
 
-/// A range of keys in JSON: two keys in hexadecimal, of which an empty end is none.
+/// A range of keys in JSON: two keys in hexadecimal. An empty end means no end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Bounds", into = "Bounds")]
 pub(crate) struct Span(pub KeyRange);

@@ -32,7 +32,7 @@
 //! - a backup is listed as complete only when all its files are durable;
 //! - a backup that succeeds holds one state of the cluster, and the chain that it builds on was verified;
 //! - pruning removes nothing before it has verified what remains;
-//! - no byte of a backup is used before its checksum is;
+//! - no byte of a backup is used before its checksum is verified;
 //! - a restore overwrites nothing, and the cluster is marked until all of it is verified;
 //! - dropping a future interrupts its work, and the same call resumes it.
 //!

@@ -33,7 +33,7 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 pub struct Location {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    /// As messages show it. It holds no credentials.
+    /// The location's name in messages. It holds no credentials.
     name: Arc<str>,
     folder: Option<PathBuf>,
     lacks_conditional_writes: Arc<AtomicBool>,
@@ -50,7 +50,7 @@ pub(crate) struct Listing {
 pub(crate) struct ListedFile {
     pub name: String,
     pub size: u64,
-    /// Since 1970.
+    /// When the file was written, in milliseconds since 1970.
     pub written_ms: u64,
 }
 
@@ -193,7 +193,7 @@ impl Location {
     pub(crate) async fn write_new(&self, file: &str, content: Bytes) -> Result<()> {
         if !self.lacks_conditional_writes() {
             match self.put(file, content.clone(), PutMode::Create).await {
-                // It may be this very write, whose response was lost and which was then repeated.
+                // The file may come from this very write, if its response was lost and it was repeated.
                 Err(object_store::Error::AlreadyExists { .. }) => {}
                 Err(error) if s3::is_unimplemented(&error) => {
                     self.lacks_conditional_writes.store(true, Relaxed);
@@ -231,7 +231,7 @@ impl Location {
         }
     }
 
-    /// What lies directly under a folder. One that does not exist is empty.
+    /// Lists the entries directly under a folder. A folder that does not exist is empty.
     pub(crate) async fn list(&self, folder: &str) -> Result<Listing> {
         let found = self.store.list_with_delimiter(Some(&self.path(folder))).await;
         let found = found.map_err(|error| self.failure("list", folder, error))?;
@@ -265,7 +265,8 @@ impl Location {
 
     /// Removes everything under a folder.
     pub(crate) async fn remove_folder(&self, folder: &str) -> Result<()> {
-        // The store shows neither empty folders nor the temporary files of a killed write.
+        // Remove a local folder directly: the object store lists neither empty folders nor the
+        // temporary files of a killed write.
         if let Some(path) = self.folder.as_ref().map(|root| root.join(folder)) {
             let removed = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(path)).await;
             return match removed.unwrap_or_else(|error| Err(error.into())) {

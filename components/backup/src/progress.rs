@@ -1,4 +1,5 @@
-//! The progress of long work. The work counts, and its caller reads the counts whenever it likes.
+//! The progress of long operations. An operation updates the counts, and its caller reads them at any
+//! time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,8 +89,8 @@ impl Status {
         (self.bytes as f64 / self.elapsed.as_secs_f64().max(0.001)) as u64
     }
 
-    /// How long the step will take from now, at its average rate. `None` until a thousandth of it
-    /// has shown that rate.
+    /// How long the step will take from now, at its average rate. `None` until about a thousandth of it
+    /// is done.
     pub fn time_left(&self) -> Option<Duration> {
         let (done, left) = (self.done - self.skipped, self.total?.checked_sub(self.done)?);
         if done < left / 1_000 {

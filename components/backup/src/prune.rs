@@ -1,10 +1,10 @@
 //! Removes backups: never one that is in use or that a remaining backup builds on, and only after it has
 //! verified what will remain.
 //!
-//! It first marks all that are to go, and then looks at the location once more. A backup or a restore
-//! writes its own file and then looks for such a marker, so one of the two sees the other. Increments go
-//! before their parents. So an interrupted prune leaves every chain whole, and no half-removed backup
-//! that looks complete.
+//! It first marks all backups that it will remove, and then lists the location again. A backup or a
+//! restore writes its own file and then looks for such a marker, so one of the two sees the other.
+//! Increments are removed before their parents. So an interrupted prune leaves every chain whole, and
+//! no half-removed backup that looks complete.
 
 mod in_use;
 mod successors;
@@ -20,17 +20,18 @@ use crate::catalog::{find, list};
 use crate::format::{DATA, Header, MANIFEST, PLAN, PRUNED};
 use crate::{Backup, DEFAULT_RESUME_WITHIN, Error, Location, Progress, Result, State};
 
-/// An incomplete backup or a restore that has written nothing for so long is dead.
+/// An incomplete backup or a restore that has written nothing for this long counts as dead.
 const MAX_IDLE: Duration = Duration::from_secs(24 * 3_600);
 
-/// What [`prune`] removes. Dead incomplete backups go in any case, unless ids are given.
+/// The choice of backups that [`prune`] removes. Dead incomplete backups are always removed, unless ids
+/// are given.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct PruneOptions {
-    /// Keeps so many of the newest complete backups, of each cluster and selection of keys.
+    /// Keeps this many of the newest complete backups, for each cluster and selection of keys.
     pub keep: Option<usize>,
-    /// Keeps the complete backups of this recent time, and always the newest. With `keep`, a backup
-    /// stays if either wants it. With neither, all complete backups stay.
+    /// Keeps the complete backups that are younger than this, and always the newest. Together with
+    /// `keep`, a backup stays if either option keeps it. With neither, all complete backups stay.
     pub keep_for: Option<Duration>,
     /// Removes exactly these backups, in any state, and ignores the other options.
     pub ids: Vec<String>,
@@ -38,7 +39,7 @@ pub struct PruneOptions {
     pub incomplete: bool,
     /// Only reports what would be removed.
     pub dry_run: bool,
-    /// Where the verification counts its work.
+    /// The handle through which the verification reports its progress.
     pub progress: Progress,
 }
 
@@ -50,18 +51,18 @@ pub struct Pruned {
     pub removed: Vec<Backup>,
     /// The ids of the backups that stay.
     pub kept: Vec<String>,
-    /// Those of them that stay only because a later increment builds on them.
+    /// The ids of the backups that stay only because a later increment builds on them.
     pub needed: Vec<String>,
-    /// Why others of them stay although the options select them, a line each.
+    /// Why other backups stay although the options select them, one line each.
     pub notes: Vec<String>,
 }
 
 /// Removes old backups from a location.
 ///
 /// # Errors
-/// Nothing is removed if a backup named by its id is needed, or if one that stays is unreadable and
-/// so may need any earlier one. Nor if the backups that would take the place of those that go have a
-/// faulty file, or lack a part of the cluster's data.
+/// Nothing is removed if a backup named by its id is needed, or if a remaining backup is unreadable and
+/// so may need any earlier one. Nothing is removed either if the backups that would replace the removed
+/// ones have a faulty file, or lack a part of the cluster's data.
 pub async fn prune(location: &Location, options: &PruneOptions) -> Result<Pruned> {
     let (backups, now, are_named) = (list(location).await?, now(), !options.ids.is_empty());
     let (mut unwanted, mut notes) = (BTreeSet::new(), Vec::new());
@@ -115,9 +116,10 @@ fn refused(reason: impl std::fmt::Display) -> Error {
     Error::new(ErrorKind::Refused, format!("nothing was removed, because {reason}"))
 }
 
-/// Marks the backups that go, unless the location has changed so that one of them must stay.
+/// Marks the backups for removal, unless the location has changed so that one of them must stay.
 async fn mark_all(location: &Location, removed: &[Backup], kept: &[Backup]) -> Result<()> {
-    // The verification took long, and an interruption cannot take a marker back.
+    // Check once before marking, because the verification took long, and an interrupted prune cannot
+    // take its markers back.
     if let Some(reason) = conflict(location, removed, kept).await? {
         return Err(refused(reason));
     }
@@ -133,7 +135,7 @@ async fn mark_all(location: &Location, removed: &[Backup], kept: &[Backup]) -> R
     Err(refused(reason))
 }
 
-/// What has happened since the backups were listed, and forbids their removal.
+/// The change since the backups were listed that forbids their removal, if there is one.
 async fn conflict(
     location: &Location,
     removed: &[Backup],
@@ -249,15 +251,15 @@ pub(crate) async fn remove(location: &Location, id: &str) -> Result<()> {
 }
 
 async fn mark(location: &Location, id: &str) -> Result<()> {
-    // A full disk takes no marker, and is a reason to prune. An interruption then leaves the backup
-    // unreadable, which is not complete either.
+    // Go on without a marker on a full disk, which is a reason to prune. An interruption then leaves
+    // the backup unreadable, so it does not look complete either.
     match location.write(&format!("{id}/{PRUNED}"), Bytes::new()).await {
         Err(error) if error.kind() == ErrorKind::NoSpace => Ok(()),
         written => written,
     }
 }
 
-/// The plan goes first, so that a backup that is still running notices.
+/// Removes a marked backup. The plan is removed first, so that a backup that is still running notices.
 async fn remove_marked(location: &Location, id: &str) -> Result<()> {
     location.remove(&format!("{id}/{PLAN}")).await?;
     location.remove(&format!("{id}/{MANIFEST}")).await?;

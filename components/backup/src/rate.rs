@@ -7,19 +7,19 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// How much unused time is made up for, so that a timer's lateness does not lower the rate.
+/// The most unused time that is credited later, so that a late timer does not lower the rate.
 const MAX_BURST: Duration = Duration::from_millis(100);
 
 /// A limit on the bytes of keys and values a second. Clones share one budget. The default is no limit.
 #[derive(Clone, Debug, Default)]
 pub struct RateLimit {
     bytes_per_second: Option<NonZeroU64>,
-    /// When the bytes that were acquired so far are paid for.
+    /// The time at which the rate has covered all bytes acquired so far.
     paid_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl RateLimit {
-    /// A limit of so many bytes a second. Zero means none.
+    /// A limit of `bytes_per_second`. Zero means no limit.
     pub fn new(bytes_per_second: u64) -> Self {
         RateLimit { bytes_per_second: NonZeroU64::new(bytes_per_second), ..Self::default() }
     }

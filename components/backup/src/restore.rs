@@ -1,9 +1,10 @@
 //! Restores a backup: checks the files and the target, marks the cluster and fences its keys, splits and scatters,
 //! writes, verifies, and removes the mark with the fence.
 //!
-//! The chain is merged here, so the cluster gets one value for each key, at a fresh timestamp. The location
-//! gets only a marker against `prune`. The mark is the only state: a run that finds its own compares each piece
-//! with the cluster, and writes those that lack something. It never overwrites a value that differs.
+//! The chain is merged here, so the cluster gets one value for each key, at a fresh timestamp. The
+//! location gets only a marker against `prune`. The mark is the only state: a run that finds its own
+//! mark compares each piece with the cluster, and writes those that lack something. It never overwrites
+//! a value that differs.
 
 mod choose;
 mod etcd;
@@ -29,8 +30,8 @@ use crate::{
     Error, KeyKind, Location, Progress, RateLimit, Result, Scope, Selection, Totals, scope,
 };
 
-/// Pieces are written at once only if they may go to different stores. A store that gets one piece after
-/// another has nothing to compact.
+/// Pieces are written concurrently only as far as they can go to different stores. A store that gets
+/// one piece after another has nothing to compact.
 const STORES_PER_WRITER: usize = 3;
 
 /// What [`restore`] restores, and how. The default is all of the newest backup, without a rate limit.
@@ -44,13 +45,15 @@ pub struct RestoreOptions {
     pub at: Option<Timestamp>,
     /// The keys to restore, as far as the backup has them.
     pub selection: Selection,
-    /// Leaves the cluster's rules and settings as they are. So does a restore of only some keys.
+    /// Leaves the cluster's rules and settings as they are. A restore of only some keys always leaves
+    /// them.
     pub skip_settings: bool,
-    /// Goes on although a deletion of a range took versions of this timestamp before a backup had them.
+    /// Continues even if a range deletion removed versions of this timestamp before a backup had copied
+    /// them.
     pub allow_gaps: bool,
     /// The limit on what is written to the cluster, and read back.
     pub rate: RateLimit,
-    /// Where the restore counts its work.
+    /// The handle through which the restore reports its progress.
     pub progress: Progress,
 }
 
@@ -68,7 +71,7 @@ pub struct Restored {
     pub totals: Totals,
     /// Whether it continues an interrupted run.
     pub is_resumed: bool,
-    /// What the user should know, a line each.
+    /// Notes for the user, one line each.
     pub notes: Vec<String>,
 }
 
@@ -77,8 +80,9 @@ fn session(client: &TxnClient, options: &RestoreOptions) -> Session {
     Session { client: BulkClient::new(client.clone()).for_restore(), rate, progress }
 }
 
-/// Restores a backup into a cluster of any shape, or resumes that. Dropping the future interrupts it.
-/// Stores refuse other clients the restored keys until it has succeeded, or is given up.
+/// Restores a backup into a cluster of any shape, or resumes an interrupted restore. Dropping the
+/// future interrupts it. Other clients cannot use the restored keys until it has succeeded or is
+/// aborted.
 ///
 /// # Errors
 /// [`ErrorKind::AlreadyExists`] if the target holds a key, [`ErrorKind::InUse`] if another restore is
@@ -100,11 +104,11 @@ pub async fn restore(
     let mut metadata = target.newest().read_metadata(location).await?;
     metadata.retain_keyspaces(|keyspace| target.scope.overlaps_keyspace(keyspace.id()));
 
-    // After the slow reads, during which another restore may have run.
+    // Look for the mark only after the slow reads, during which another restore may have run.
     let (client, mark, source) = (&session.client, target.mark(), location.to_string());
     let own_mark = find_mark(&session, &target).await?;
     if own_mark.is_none() {
-        // Also before the fence, so that a mistaken restore keeps no client out.
+        // Check before the fence too, so that a mistaken restore locks no client out.
         check_first(&session, &mark).await?;
         check_empty(&session, &target.scope).await?;
         Box::pin(fence::check_owners(&session, &target, &metadata)).await?;
@@ -177,8 +181,8 @@ async fn write_and_verify(
     Ok(digests.iter().map(|digest| digest.totals).sum())
 }
 
-/// Gives an unfinished restore up: deletes the keys that it has written, and
-/// removes its mark and its fence. Keyspaces and settings stay. Returns what was deleted.
+/// Aborts an unfinished restore: deletes the keys that it has written, and removes its mark and its
+/// fence. Keyspaces and settings stay. Returns what was deleted.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`] unless a restore with these options is unfinished, and [`ErrorKind::Refused`] if
@@ -203,7 +207,8 @@ pub async fn abort_restore(
     let in_use = InUse::new(location, &target.newest().header.id, cluster_id);
     let mut totals = Totals::default();
     if !mark.has_written {
-        // Any keys in its ranges are those of clients, from before the fence.
+        // The restore has written nothing, so any keys in its ranges were written by clients before the
+        // fence.
         session.client.withdraw_restore(&mark.id).await?;
         in_use.end().await;
         return Ok(totals);
@@ -211,7 +216,8 @@ pub async fn abort_restore(
     // A mark of release 0.2.0 has no fence yet, and a restore writes only behind one.
     session.client.begin_restore(&mark.id, &mark.source, &fence::fenced_ranges(&target)).await?;
     session.progress.begin("deleting", None);
-    // First, because it is refused if the restore has got so far that etcd's keys are served.
+    // Delete etcd's keys first, because that is refused if the restore has progressed so far that they
+    // are served.
     totals = totals + Box::pin(etcd::delete(&session, mark.began)).await?;
     for (kind, range) in target.scope.ranges() {
         totals = totals + Box::pin(Piece { kind, range, bytes: 0 }.delete(&session)).await?;

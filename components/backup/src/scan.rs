@@ -16,8 +16,8 @@ use crate::chain::{Chain, Merged};
 use crate::format::data::size_of;
 use crate::{Error, KeyKind, Progress, RateLimit, Result};
 
-/// What a response counts for in the rate limit at least. The store may have read much, and found
-/// nothing new.
+/// The least that a response counts for in the rate limit, because the store may have read much and
+/// found nothing new.
 const MIN_CHUNK_BYTES: u64 = 16 << 10;
 
 /// A client of the cluster, with the limit and the counts of one operation.
@@ -50,14 +50,15 @@ impl Session {
         Scan { session: self.clone(), cursor: Cursor::Txn(Box::new(export)) }
     }
 
-    /// Each region's keys are of one moment. With a cut, all regions' are of the same.
+    /// Scans raw keys. Each region's keys are from one moment. With a cut, that moment is the same for
+    /// all regions.
     pub fn scan_raw(&self, range: &KeyRange, cut: Option<Arc<RawCut>>) -> Scan {
         let cursor = Cursor::Raw { cut, view: None, remainder: Some(range.clone()) };
         Scan { session: self.clone(), cursor }
     }
 }
 
-/// etcd's rows in the cluster. The snapshot keeps garbage collection behind their scans.
+/// etcd's rows in the cluster. The snapshot holds garbage collection back while they are scanned.
 pub(crate) struct LiveRows<'a> {
     session: &'a Session,
     snapshot: Snapshot,
@@ -79,7 +80,7 @@ pub(crate) fn bytes_of(entries: &[Entry]) -> u64 {
     entries.iter().map(size_of).sum::<usize>() as u64
 }
 
-/// The records of a range. Those of each space ascend.
+/// A scan of the records of a range. The records of each space come in key order.
 pub(crate) struct Scan {
     session: Session,
     cursor: Cursor,
@@ -124,7 +125,7 @@ pub(crate) enum Difference {
     Live(Entry),
 }
 
-/// The differences between a scan and a chain. Those of each space ascend.
+/// The differences between a scan and a chain. The differences of each space come in key order.
 pub(crate) struct Comparison {
     /// `None` after its end.
     scan: Option<Scan>,

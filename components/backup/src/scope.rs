@@ -36,7 +36,7 @@ impl KeyKind {
         }
     }
 
-    /// A space whose keys lie in the regions as all keys of this kind do.
+    /// A representative space of this kind, whose keys map to regions as all keys of the kind do.
     pub(crate) fn space(self) -> Space {
         self.spaces()[0]
     }
@@ -125,8 +125,9 @@ pub struct Scope {
     keyspace: Option<String>,
     txn: Option<Span>,
     raw: Option<Span>,
-    /// Absent where `txn` implies it, as in every backup of release 0.2.0: a range around etcd's rows has all of
-    /// etcd's keys, and any other has none.
+    /// The covered keys of etcd's API. It is absent where `txn` implies them, as in every backup of
+    /// release 0.2.0: a range that contains etcd's rows covers all of etcd's keys, and any other range
+    /// covers none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     etcd: Option<Span>,
 }
@@ -204,7 +205,8 @@ impl Scope {
         txn.into_iter().map(|range| (KeyKind::Txn, range)).chain(raw).collect()
     }
 
-    /// An entry of the stored transactional ranges, without what it holds of other etcd keys.
+    /// Removes from an entry of the stored transactional ranges whatever it holds about etcd keys
+    /// outside the scope.
     pub(crate) fn narrow(&self, entry: Entry) -> Result<Entry> {
         match &self.etcd {
             Some(Span(keys)) => Ok(etcd::narrow(keys, entry)?),
@@ -272,7 +274,7 @@ pub(crate) fn describe(range: &KeyRange) -> String {
     }
 }
 
-/// The same keys, as sorted ranges that neither overlap nor touch.
+/// Merges ranges into sorted ones that cover the same keys, and neither overlap nor touch.
 pub(crate) fn coalesce(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     ranges.sort_by(|one, other| one.start().cmp(other.start()));
     let mut merged: Vec<KeyRange> = Vec::new();

@@ -100,7 +100,7 @@ fn joined<T>(ended: Result<crate::Result<T>, tokio::task::JoinError>) -> crate::
     })
 }
 
-/// The same error, followed by what became of the data.
+/// Extends an error's message with the outcome for the data.
 fn with_outcome(error: &crate::Error, outcome: impl std::fmt::Display) -> crate::Error {
     crate::Error::new(error.kind(), format!("{error}; {outcome}"))
 }

@@ -10,16 +10,16 @@ use crate::scan::bytes_of;
 use crate::tasks::{WORKERS, run_all};
 use crate::{Backup, Error, Location, Progress, Result, State, Totals};
 
-/// The faults that an error names. It counts the others.
+/// The most faults that an error names. It only counts the others.
 const MAX_NAMED_FAULTS: usize = 10;
 
-/// What [`verify`] found sound.
+/// The backups that [`verify`] found intact.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Verified {
     /// The ids of the backups that were read.
     pub backups: Vec<String>,
-    /// The ids of incomplete backups, which were not.
+    /// The ids of the incomplete backups, which were not read.
     pub incomplete: Vec<String>,
     /// What the backups hold together.
     pub totals: Totals,
@@ -76,7 +76,7 @@ impl Faults {
 /// Verifies one backup with all that it builds on, or without an id all that are not incomplete.
 ///
 /// # Errors
-/// One that names the missing, truncated and altered files, or says that there is no backup.
+/// The error names the missing, truncated and altered files, or says that there is no backup.
 pub async fn verify(
     location: &Location,
     id: Option<&str>,

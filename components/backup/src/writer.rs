@@ -12,7 +12,8 @@ use crate::format::data::FileBuilder;
 use crate::format::{Header, INDEX, Index, Part, Section, Span, encode_document, sha256};
 use crate::{Location, Result};
 
-/// A file ends at this weight. It is built in memory, and written by one request.
+/// A file ends once its records take this much memory when decoded. It is built in memory, and written
+/// by one request.
 const FILE_BYTES: usize = 8 << 20;
 
 pub(crate) struct PartWriter<'a> {

@@ -15,25 +15,26 @@ use crate::format::data::{Block, RECORD_OVERHEAD_BYTES, read_blocks, size_of};
 use crate::format::{DataFile, Manifest, Section};
 use crate::{Location, Result};
 
-/// The stored bytes that one request fetches, and that all sources of a merge hold together.
+/// The most stored bytes that one request fetches, and that all sources of a merge hold together.
 const MAX_FETCH_BYTES: u64 = 4 << 20;
 const READ_AHEAD_BYTES: u64 = 8 << 20;
-/// A batch ends when so much was decoded for it. Its records keep their whole blocks in memory.
+/// A batch ends once this many bytes have been decoded for it, because its records keep their whole
+/// blocks in memory.
 const BATCH_BYTES: usize = 2 << 20;
 
 /// The records of one section of one backup, within some ranges.
 pub(super) struct Source {
     layer: Arc<Manifest>,
     section: Section,
-    /// Sorted and disjoint.
+    /// The ranges to read, sorted and disjoint.
     visible: Vec<KeyRange>,
     hull: KeyRange,
-    /// What is still to read, at each level. Parts are positions in the manifest.
+    /// What remains to be read at each level. Parts are positions in the manifest.
     parts: VecDeque<usize>,
     files: VecDeque<DataFile>,
     blocks: VecDeque<Block>,
     records: VecDeque<Entry>,
-    /// The part of `files`, and the path of the file of `blocks`.
+    /// The part that `files` belong to, and the path of the file that `blocks` belong to.
     part: usize,
     path: String,
     /// The stored bytes of the first few of `blocks`.
@@ -64,7 +65,7 @@ impl Source {
         })
     }
 
-    /// A key that is not above the next record's. `None` at the end.
+    /// A lower bound of the next record's key. `None` at the end.
     fn floor(&self) -> Option<&Bytes> {
         (self.records.front().map(|record| &record.key))
             .or_else(|| self.blocks.front().map(|block| &block.first_key))
@@ -109,7 +110,7 @@ impl Source {
     }
 }
 
-/// Where one request ends that fetches `first`, and as many of the following blocks as fit.
+/// The end offset of one request that fetches `first`, and as many of the following blocks as fit.
 fn fetch_end(first: &Block, following: &VecDeque<Block>, fetch_bytes: u64) -> u64 {
     let ends = following.iter().map(|block| block.offset + block.size);
     let fitting = ends.take_while(|end| end - first.offset <= fetch_bytes);
@@ -124,7 +125,8 @@ fn contains(sorted: &[KeyRange], key: &[u8]) -> bool {
 /// The values of a range at one timestamp, in ascending order.
 pub(crate) struct Merged {
     location: Location,
-    /// Newest first: of two records of a key, the one of the earlier source counts.
+    /// The sources, newest first. If two have a record of the same key, the one earlier in this list
+    /// wins.
     sources: Vec<Source>,
     /// Each unfinished source's floor.
     floors: BinaryHeap<Reverse<(Bytes, usize)>>,

@@ -26,13 +26,15 @@ fn pruned(id: &str) -> Error {
 /// Writes the manifest, unless another run of this backup was first.
 pub(super) async fn write(location: &Location, manifest: &Manifest) -> Result<()> {
     let id = &manifest.header.id;
-    // In this order, because a run writes the manifest before it removes the plan.
+    // Look for the plan before the manifest, because a run writes the manifest before it removes the
+    // plan.
     let has_plan = location.list(id).await?.size_of(PLAN).is_some();
     if has_manifest(location, id).await? {
         return Ok(());
     }
     if !has_plan {
-        // What was written since would be an unreadable backup, which blocks restores and pruning.
+        // The backup was pruned. Remove the files written since, or they would form an unreadable
+        // backup that blocks restores and pruning.
         remove(location, id).await?;
         return Err(pruned(id));
     }
@@ -44,7 +46,7 @@ pub(super) async fn write(location: &Location, manifest: &Manifest) -> Result<()
 
 /// Returns the stored manifest if the backup has all its files. A backup that lacks one is removed.
 pub(super) async fn confirm(location: &Location, id: &str) -> Result<Arc<Manifest>> {
-    // Before the files are checked, because the marker is the last file that `prune` removes.
+    // Look for the marker before checking the files, because it is the last file that `prune` removes.
     if is_pruned(location, id).await? {
         return Err(pruned(id));
     }
@@ -70,11 +72,12 @@ async fn check_stored(location: &Location, id: &str) -> Result<Arc<Manifest>> {
     Ok(manifest)
 }
 
-/// Removes the plan, and what failed attempts have left.
+/// Removes the plan, and the files that failed attempts have left.
 pub(super) async fn clean_up(location: &Location, manifest: &Manifest) -> Result<()> {
     let id = &manifest.header.id;
     location.remove(&format!("{id}/{PLAN}")).await?;
-    // Another run may yet replace the manifest there, by one that names other folders.
+    // Without conditional writes, another run may still replace the manifest by one that names other
+    // folders.
     if location.lacks_conditional_writes() {
         return Ok(());
     }

@@ -1,7 +1,8 @@
 //! Copies the slices of a plan from the cluster into parts.
 //!
-//! A slice is copied whole or again, so a region's raw keys always come from one view. A part's index
-//! is its checkpoint. The slices of a cut come first, so a lost cut wastes no transactional slice.
+//! An interrupted slice is copied again from its start, so a region's raw keys always come from one
+//! view. A part's index is its checkpoint. The slices of a cut come first, so a lost cut wastes no
+//! transactional slice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use crate::verify::is_sound;
 use crate::writer::PartWriter;
 use crate::{Error, KeyKind, Location, Result};
 
-/// The document that says that a cut is copied, under [`DATA`]. It lists the cut's slices without records.
+/// The document under [`DATA`] that marks a cut as completely copied. It lists the cut's slices without
+/// records.
 const CUT_FOLDER: &str = "cut";
 const EMPTY_SLICES: &str = "empty.json";
 
@@ -36,7 +38,7 @@ type Parts = BTreeMap<usize, Option<Part>>;
 struct Copier {
     session: Session,
     plan: Arc<Plan>,
-    /// What the backup builds on.
+    /// The chain that the backup builds on.
     parent: Chain,
     cut: Option<Arc<RawCut>>,
     /// Set by the first slice that fails.
@@ -140,8 +142,8 @@ impl Copier {
         self.parent.location.write(&plan.header.path(CUT_FOLDER, EMPTY_SLICES), document).await
     }
 
-    /// After an error it waits for the writes in flight. One that arrived after the backup's removal would
-    /// leave a folder that is listed as unreadable.
+    /// Copies slices in parallel. After an error it waits for the writes in flight, because one that
+    /// arrived after the backup's removal would leave a folder that is listed as unreadable.
     async fn copy_all(&self, slices: &[usize]) -> Result<Parts> {
         let copier = Copier { has_failed: Arc::default(), ..self.clone() };
         let task = |at: usize| {
@@ -162,7 +164,7 @@ impl Copier {
         let mut attempts = Attempts::default();
         while !self.has_failed.initialized() {
             let copied = self.copy_slice(slice).await;
-            // A lost view of a cut cannot be had again.
+            // Do not retry a slice of a cut: once lost, its view cannot be recreated.
             if self.cut.is_some() && is_raw(&self.plan, slice) && copied.is_err() {
                 return copied;
             }

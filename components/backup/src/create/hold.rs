@@ -10,7 +10,8 @@ use crate::scan::Session;
 use crate::{KeyKind, Result};
 
 const NAME_PREFIX: &str = "backup-";
-/// Renewals in one lifetime, so that a failover of placement loses none that matters.
+/// The renewals within one lifetime. There are enough that a failover of placement cannot let the
+/// barrier expire.
 const RENEWALS: u32 = 10;
 const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
@@ -46,7 +47,8 @@ impl<'a> Hold<'a> {
     /// Sets the barrier. Returns whether that was in time: the safe point has not passed it.
     pub async fn take(&self) -> Result<bool> {
         let placement = self.session.client.placement();
-        // Raw keys need no versions. Their barrier follows the present, and only shows the backup alive.
+        // Raw keys need no versions. Their barrier follows the current time, and only shows that the
+        // backup is alive.
         let at = if self.has_versions() {
             self.header.since().unwrap_or(self.header.timestamp)
         } else {
@@ -83,8 +85,8 @@ impl<'a> Hold<'a> {
         Ok(self.session.client.placement().delete_gc_barrier(&name(&self.header.id)).await?)
     }
 
-    /// Leaves the barrier to the next increment for `wanted`, or else for what the `earlier` backups'
-    /// had left, and removes theirs. Returns the time for which it stays.
+    /// Keeps the barrier for the next increment, and removes the barriers of the `earlier` backups. It
+    /// lasts for `wanted`, or else for the time that theirs had left. Returns that time.
     pub async fn pass_on(
         &self,
         earlier: &[String],

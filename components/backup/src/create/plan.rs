@@ -1,5 +1,5 @@
-//! Decides what a backup is: the interrupted one, an increment or a full one. Then takes its cut and
-//! its barrier, and divides its keys into slices.
+//! Decides whether to resume an interrupted backup, or to take an increment or a full one. Then takes
+//! its cut and its barrier, and divides its keys into slices.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ const REGIONS_PER_REQUEST: u32 = 1_024;
 /// A plan that is stored, and whose barrier is set.
 pub(super) struct Prepared {
     pub plan: Arc<Plan>,
-    /// What the stores have of the plan's cut.
+    /// The plan's cut, as far as the stores still keep it.
     pub cut: Option<RawCut>,
     pub is_resumed: bool,
     /// Why an increment became a full backup.
@@ -42,7 +42,8 @@ pub(super) async fn prepare(
     chain_fault: Option<&str>,
 ) -> Result<Prepared> {
     let (scope, timestamp) = (resolve(session, options).await?, session.now().await?);
-    // Before the backup's own timestamp and again after it, so that no restore ends or begins unseen.
+    // Check both before and after the backup's timestamp is taken, so that no restore ends or begins
+    // unseen.
     check_no_restore(session, &scope).await?;
     let mut header = Header {
         id: id_of(timestamp),
@@ -112,7 +113,7 @@ pub(super) async fn prepare(
     match hold.during(Box::pin(store_plan)).await {
         Ok(plan) => Ok(Prepared { plan, cut, is_resumed: false, note: note.map(full_because) }),
         Err(error) => {
-            // Nothing can resume. What cannot be released now expires.
+            // Nothing can resume, so release the cut and the barrier. They expire if that fails.
             if let Some(cut) = &cut {
                 cut.release().await;
             }
@@ -122,14 +123,14 @@ pub(super) async fn prepare(
     }
 }
 
-/// Refuses keys that are partly restored: that is no state which clients have written.
+/// Refuses keys that are partly restored, because they are in a state that no client has written.
 async fn check_no_restore(session: &Session, scope: &Scope) -> Result<()> {
     let (restores, ranges) = (session.client.status().await?.restores, scope.ranges());
     let overlaps = |restore: &&UnfinishedRestore| {
         ranges.iter().any(|(kind, range)| restore.overlaps(kind.space(), range))
     };
     let mut found = restores.iter().find(overlaps);
-    // A mark does not name etcd's keys. The sequencer fences those.
+    // A restore's mark does not list etcd's keys, so ask the sequencer, which fences them.
     if let (None, Some(first), Some(keys)) = (found, restores.first(), scope.etcd_range()) {
         let rows = session.live_rows().await?;
         found = Box::pin(esker_etcd::backup::is_fenced(&rows, &keys)).await?.then_some(first);
@@ -164,7 +165,8 @@ fn is_in_series(backup: &Backup, header: &Header) -> bool {
 }
 
 async fn resolve(session: &Session, options: &CreateOptions) -> Result<Scope> {
-    // In any case, so that a client without the admin role is refused before it sets a barrier.
+    // Read the metadata in any case, so that a client without the admin role is refused before it sets
+    // a barrier.
     let metadata = session.client.metadata().await?;
     let Some(name) = &options.selection.keyspace else { return options.selection.resolve(None) };
     match metadata.keyspaces().iter().find(|keyspace| keyspace.name == *name) {
@@ -192,7 +194,7 @@ fn parent(backups: &[Backup], previous: Option<&Backup>, now: Timestamp) -> Resu
     Ok(Parent { id: previous.id().to_owned(), timestamp, sha256: previous.sha256.clone() })
 }
 
-/// The plan of an interrupted backup that can stand for `wanted`, and whose barrier still lives.
+/// The plan of an interrupted backup that can serve as `wanted`, and whose barrier still lives.
 async fn resume(
     session: &Session,
     location: &Location,
@@ -217,7 +219,7 @@ async fn resume(
         Err(error) if error.is_about_a_file() => return Ok(None),
         Err(error) => return Err(error),
     };
-    // The plan is of release 0.2.0, which kept no cut, and may have begun during a restore.
+    // The plan comes from release 0.2.0, which kept no cut, and may have begun during a restore.
     if plan.resume_within_s.is_none() {
         return Ok(None);
     }
@@ -264,7 +266,8 @@ async fn slice(session: &Session, kind: KeyKind, range: &KeyRange) -> Result<Vec
     Ok(divide(range, bounds.keys))
 }
 
-/// Evenly spaced ones of any number of keys: every one, or every second, or every fourth, and so on.
+/// An evenly spaced sample of any number of keys: every key, or every second, or every fourth, and so
+/// on.
 #[derive(Default)]
 struct Bounds {
     keys: Vec<Bytes>,

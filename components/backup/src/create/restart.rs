@@ -10,7 +10,8 @@ use crate::{Error, Result};
 
 /// How often a backup begins again because a range was deleted under it.
 const MAX_GAPS: usize = 2;
-/// How often it does so because a store has lost its part of the cut. A rolling restart loses one for each store.
+/// How often a backup begins again because a store has lost its part of the cut. A rolling restart
+/// loses one cut for each store.
 const MAX_LOST_CUTS: usize = 32;
 /// Lets a deletion that spans many regions end before the next timestamp is taken.
 const GAP_PAUSE: Duration = Duration::from_secs(1);
@@ -28,7 +29,8 @@ pub(super) enum Stop {
 }
 
 impl Stop {
-    /// Classifies an error of the copy or of the chain. Only the chain's files are read in either.
+    /// Classifies an error from copying, or from checking the chain. Both read only the chain's files,
+    /// so a faulty file belongs to the chain.
     pub fn of(error: Error, plan: &Plan) -> Stop {
         if plan.cut.is_some() && matches!(error, Error::Bulk(BulkError::ViewLost { .. })) {
             Stop::LostCut(error)

@@ -12,11 +12,12 @@ use super::{ALTERED, DataFile, Section, sha256};
 use crate::{Error, Location, Result};
 
 const MAGIC: &[u8] = b"ESKERBK\x01";
-/// A block ends at this weight. A larger record is alone in its block.
+/// A block ends at this weight, which is the memory that its records take when decoded. A larger record
+/// is alone in its block.
 const BLOCK_BYTES: usize = 128 << 10;
-/// What a decoded record takes in memory beside its key and value.
+/// The memory that a decoded record takes besides its key and value.
 pub(crate) const RECORD_OVERHEAD_BYTES: usize = 96;
-/// Above the largest record. A reader allocates no more for a block.
+/// The most that a reader allocates for a block. It is above the largest record.
 const MAX_BLOCK_BYTES: u64 = 32 << 20;
 const COMPRESSION_LEVEL: i32 = 1;
 
@@ -79,7 +80,7 @@ impl FileBuilder {
         })
     }
 
-    /// What the open file's records take in memory when they are decoded.
+    /// The memory that the open file's records take when they are decoded.
     pub fn weight(&self) -> usize {
         self.file.weight
     }

@@ -35,7 +35,7 @@ fn write(root: &Path, path: &Path, content: &[u8], is_new: bool) -> io::Result<(
     staged.as_file_mut().write_all(content)?;
     staged.as_file().sync_all()?;
     if is_new { staged.persist_noclobber(path) } else { staged.persist(path) }?;
-    // Any of the folders may be new.
+    // Sync every folder up to the root, because any of them may be new.
     let mut folders = folder.ancestors().take_while(|folder| folder.starts_with(root));
     folders.try_for_each(|folder| File::open(folder)?.sync_all())
 }

@@ -26,9 +26,9 @@ use super::{Location, causes, decode};
 use crate::{Error, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// For one request, which carries 16 MiB at most.
+/// The timeout of one request, which carries at most 16 MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// A throttled or failed request is repeated for so long, which outlasts a restart of the server.
+/// A throttled or failed request is repeated for this long, which outlasts a restart of the server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The pauses between the attempts. The library's base of 2 hardly lets them grow.
 const BACKOFF: BackoffConfig = BackoffConfig {
@@ -36,7 +36,8 @@ const BACKOFF: BackoffConfig = BackoffConfig {
     max_backoff: Duration::from_secs(10),
     base: 3.0,
 };
-/// A server that has never responded gets only so many retries, because its address is probably wrong.
+/// A server that has never responded gets only this many retries, because its address is probably
+/// wrong.
 const MAX_FIRST_RETRIES: usize = 6;
 
 /// Where Debian, Red Hat, SUSE, and Alpine or macOS keep the authorities that they trust.
@@ -47,7 +48,7 @@ const SYSTEM_AUTHORITIES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// How to reach an S3 bucket. The default has no credentials, and so opens none.
+/// How to reach an S3 bucket. The default has no credentials, and so cannot open a bucket.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct S3Options {
@@ -218,7 +219,8 @@ struct Client {
     contact: Mutex<Contact>,
 }
 
-/// The status 501, which the library would retry for minutes as it does other failures of a server.
+/// The error for status 501, which the library would otherwise retry for minutes like other server
+/// failures.
 #[derive(Debug, thiserror::Error)]
 #[error("the server does not implement this request (501 Not Implemented)")]
 struct Unimplemented;
@@ -226,7 +228,8 @@ struct Unimplemented;
 #[derive(Debug, Default)]
 struct Contact {
     has_responded: bool,
-    /// Before the first response, since a request was last given up.
+    /// The retries so far without any response from the server, counted since a request was last given
+    /// up.
     retries: usize,
 }
 
@@ -257,7 +260,8 @@ impl Connector {
 }
 
 impl HttpConnector for Connector {
-    /// The library varies the options by server. For one, it sends a web identity token only over HTTPS.
+    /// The library varies the options by server. For example, it sends a web identity token only over
+    /// HTTPS.
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let value = |key| options.get_config_value(&key).unwrap_or_default();
         let time = |key, default| humantime::parse_duration(&value(key)).unwrap_or(default);
@@ -268,7 +272,7 @@ impl HttpConnector for Connector {
             .https_only(value(ClientConfigKey::AllowHttp) != "true")
             .connect_timeout(time(ClientConfigKey::ConnectTimeout, CONNECT_TIMEOUT))
             .timeout(time(ClientConfigKey::Timeout, REQUEST_TIMEOUT));
-        // A proxy would reach its own machine.
+        // Through a proxy, a loopback address would reach the proxy's machine.
         if self.is_loopback {
             builder = builder.no_proxy();
         }
@@ -289,8 +293,8 @@ impl HttpService for Client {
             Ok(response) if response.status() == StatusCode::NOT_IMPLEMENTED => {
                 return Err(HttpError::new(HttpErrorKind::Unknown, Unimplemented));
             }
-            // The library repeats no conditional write that may have arrived. `Location::write_new`
-            // recognises its own content, so that is safe here.
+            // The library never retries a conditional write that may have arrived. Here a retry is
+            // safe, because `Location::write_new` recognises its own content.
             Err(error)
                 if is_put
                     && matches!(
@@ -312,7 +316,7 @@ impl HttpService for Client {
             return response;
         }
         contact.retries = 0;
-        // This kind is not retried.
+        // The library does not retry errors of this kind.
         response.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))
     }
 }

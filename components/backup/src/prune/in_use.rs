@@ -1,4 +1,4 @@
-//! The marker by which a restore keeps `prune` from the backup that it reads, and so from its chain.
+//! The marker with which a restore protects the backup that it reads, and so its chain, from `prune`.
 //!
 //! The marker outlives an interrupted restore by a day, so that the restore can resume. A location that
 //! the restore may only read gets none: the restore then fails if its backup is removed.
@@ -15,10 +15,12 @@ use crate::format::{MANIFEST, PRUNED, RESTORING};
 use crate::{Backup, Error, Location, Result};
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(15 * 60);
-/// A server that fails writes is retried for minutes, and a restore does not wait for that.
+/// The time allowed for writing the marker. Failed writes are retried for minutes, and a restore does
+/// not wait that long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The marker of one restore. A cluster has one restore at a time, so the target names it.
+/// The marker of one restore. A cluster has one restore at a time, so the marker is named after the
+/// target cluster.
 pub(crate) struct InUse {
     location: Location,
     file: String,

@@ -47,8 +47,8 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// The first backup of a series that has a faulty file, or its newest if that lacks data. The series
-/// includes all that its backups build on.
+/// Finds the first backup of a series that has a faulty file, or else its newest if that lacks data.
+/// The series includes every backup that its members build on.
 async fn first_fault<'a>(
     location: &Location,
     series: &[&'a Header],

@@ -1,7 +1,7 @@
 //! Finds the chain, the timestamp and the keys that a restore's options stand for.
 //!
-//! It never guesses: backups of several clusters or of different keys are an error, and so is an
-//! unreadable newer one. An incomplete newer one is a note.
+//! It never guesses: backups from several clusters or of different keys are an error, and so is an
+//! unreadable newer backup. An incomplete newer backup only causes a note.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::scan::Session;
 use crate::time::describe;
 use crate::{Backup, Error, KeyKind, Location, Result, Scope, Selection, State};
 
-/// What a restore writes.
+/// The data that a restore writes: a chain, a timestamp and a scope.
 pub(super) struct Target {
     pub chain: Chain,
     pub at: Timestamp,
@@ -28,8 +28,8 @@ impl Target {
         self.chain.layers.last().expect("a loaded chain has a backup")
     }
 
-    /// The id of the restore's mark. Two runs have the same if they write the same data. A
-    /// timestamp that is not the backup's own ends it, so that an operator can name it again.
+    /// The id of the restore's mark. Two runs have the same id if they write the same data. A timestamp
+    /// other than the backup's own is appended, so that an operator can give it again.
     pub fn mark(&self) -> String {
         let header = &self.newest().header;
         let digest = sha256(&encode_document(&(header.cluster_id, self.at.0, &self.scope)));
@@ -120,7 +120,7 @@ pub(super) async fn choose(
     Ok((target, notes))
 }
 
-/// Says so if the raw keys are not of the restore's timestamp.
+/// A note for the user if the raw keys are not from the restore's timestamp.
 fn raw_note(target: &Target) -> Option<String> {
     target.scope.range(KeyKind::Raw)?;
     let layers = &target.chain.layers;
@@ -197,7 +197,8 @@ fn fitting<'a>(
     let spans = restorable(&fitting);
     fitting.retain(|(header, _)| reaches(header, at));
     if fitting.is_empty() {
-        // Times are shown in whole seconds, so the one of a backup is a little before it.
+        // Times are shown in whole seconds, so a backup's displayed time is slightly before its
+        // timestamp.
         let is_same_second =
             |it: &&Header| it.timestamp.physical() / 1_000 == at.physical() / 1_000;
         let hint = if headers.iter().any(is_same_second) {

@@ -45,7 +45,8 @@ impl<'a> EtcdPart<'a> {
             weight += pieces.iter().map(Piece::weight).sum::<u64>();
         }
         let was_used = Pages::open(target, &keys).await?.has_head;
-        // Another cluster may have issued its first revisions after the backup, so the revision is raised even then.
+        // Raise the revision even if the backup has no etcd keys, because the source cluster may have
+        // issued its first revisions after the backup.
         if !was_used && target.newest().header.cluster_id == session.client.placement().cluster_id()
         {
             return Ok(None);
@@ -59,8 +60,8 @@ impl<'a> EtcdPart<'a> {
         }
     }
 
-    /// Restores the keys, and has them served when the `others` are restored too. The cluster must be marked, and
-    /// its clock must be past the backup's.
+    /// Restores the keys, and lets them be served once the `others` are restored too. The cluster must
+    /// be marked, and its clock must be past the backup's.
     pub async fn restore_with(
         &self,
         others: impl Future<Output = Result<Totals>>,
@@ -124,7 +125,7 @@ impl<'a> EtcdPart<'a> {
     }
 }
 
-/// Says so if the backup lacks the etcd keys that its selection names.
+/// A note for the user if the backup lacks the etcd keys that its selection names.
 pub(super) fn omission(target: &Target) -> Option<String> {
     let header = &target.newest().header;
     let names_keys =
@@ -150,7 +151,7 @@ pub(super) async fn delete(session: &Session, id: Timestamp) -> Result<Totals> {
     }
 }
 
-/// Lifts the fence of a restore that is given up, if it has one.
+/// Lifts the fence of a restore that is aborted, if it has one.
 pub(super) async fn release(placement: &PlacementClient, id: Timestamp) -> Result<()> {
     match RestoreClient::new(placement.clone()).give_up(id).await {
         Err(error) if error.kind() != ErrorKind::IncompatibleVersion => Err(error.into()),

@@ -1,6 +1,8 @@
-//! The fence of a restore: stores serve its keys to nobody else, from before it finds them empty until it ends.
+//! The fence of a restore. Stores serve the restore's keys to no other client, from before it checks
+//! that they are empty until it ends.
 //!
-//! So no client sees a part of the backup, and giving the restore up deletes nothing that a client has written.
+//! So no client sees a part of the backup, and aborting the restore deletes nothing that a client has
+//! written.
 
 use esker_client::ErrorKind;
 use esker_client::bulk::{Metadata, Space, keyspace_range};
@@ -20,8 +22,8 @@ pub(super) fn fenced_ranges(target: &Target) -> Vec<(Space, KeyRange)> {
     target.scope.ranges().into_iter().map(|(kind, range)| (kind.space(), range)).collect()
 }
 
-/// Fences the keys of a restore that has written nothing yet, and checks behind the fence that they are empty.
-/// After an error the cluster is as it was, as far as placement can still be told.
+/// Fences the keys of a restore that has written nothing yet, and checks behind the fence that they are
+/// empty. After an error the fence is withdrawn, if placement can still be reached.
 pub(super) async fn raise(session: &Session, target: &Target, source: &str) -> Result<()> {
     let (client, mark) = (&session.client, target.mark());
     let checked = async {
@@ -38,7 +40,8 @@ pub(super) async fn raise(session: &Session, target: &Target, source: &str) -> R
     Ok(client.confirm_restore(&mark).await?)
 }
 
-/// A transaction that has locked a key before the fence may still commit it.
+/// Checks that the keys have no live locks. A transaction that locked a key before the fence may still
+/// commit it.
 async fn check_unlocked(session: &Session, target: &Target) -> Result<()> {
     for (_, range) in fenced_ranges(target).into_iter().filter(|(space, _)| *space == Space::Txn) {
         let locks = session.client.txn().resolve_abandoned(range.start().clone(), end_key(&range));
@@ -51,8 +54,8 @@ async fn check_unlocked(session: &Session, target: &Target) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a restore that would turn plain keys into those of a keyspace: the target's by a keyspace of the backup,
-/// or the backup's by one of the target.
+/// Refuses a restore that would turn plain keys into a keyspace's keys: the target's plain keys through
+/// a keyspace of the backup, or the backup's through a keyspace of the target.
 pub(super) async fn check_owners(
     session: &Session,
     target: &Target,
@@ -93,7 +96,7 @@ pub(super) async fn check_owners(
         }
         for kind in KeyKind::ALL {
             let whole = keyspace_range(keyspace.id(), kind.space());
-            // The restore checks its own keys.
+            // A range that is restored whole is checked for emptiness anyway.
             if ranges.iter().any(|(of, range)| *of == kind && range.contains_range(&whole)) {
                 continue;
             }

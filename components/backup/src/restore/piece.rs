@@ -1,7 +1,8 @@
-//! One piece of a restore: writes it, and proves that the cluster holds exactly it.
+//! One piece of a restore, which is written and then verified against the cluster.
 //!
-//! The proof is a checksum of what was written, against one of what the cluster returns. If they
-//! differ, the two are compared key by key: raw pairs may just have expired, and an error names the key.
+//! The verification compares a checksum of what was written with one of what the cluster returns. If
+//! they differ, the two are compared key by key, because raw pairs may simply have expired, and so that
+//! an error can name the key.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ const MAX_CLOCK_SKEW_SECONDS: u64 = 30;
 pub(super) struct Piece {
     pub kind: KeyKind,
     pub range: KeyRange,
-    /// An estimate.
+    /// The estimated size of its keys and values.
     pub bytes: u64,
 }
 
@@ -156,7 +157,7 @@ impl Piece {
         ))
     }
 
-    /// The cluster's present keys. The snapshot keeps garbage collection behind the scan.
+    /// Scans the cluster's current keys. The snapshot holds garbage collection back during the scan.
     async fn scan(&self, session: &Session) -> Result<(Scan, Option<Snapshot>)> {
         if self.kind == KeyKind::Raw {
             return Ok((session.scan_raw(&self.range, None), None));
@@ -166,8 +167,8 @@ impl Piece {
         Ok((session.scan_txn(&self.range, Versions::At(now)), Some(snapshot)))
     }
 
-    /// Of the records that the cluster lacks, the one that expires last. A record that the backup does
-    /// not have is an error.
+    /// Compares the cluster with the backup. Among the records that the cluster lacks, returns the one
+    /// that expires last. A record that the backup does not have is an error.
     async fn compare(&self, session: &Session, target: &Target) -> Result<Option<Entry>> {
         let (scan, _snapshot) = self.scan(session).await?;
         let mut differences =

@@ -19,9 +19,9 @@ const PIECE_BYTES: u64 = 64 << 20;
 /// A small restore has smaller pieces, so that all workers and several stores take part.
 const MIN_PIECE_BYTES: u64 = 4 << 20;
 const MIN_PIECES: u64 = 8;
-/// A huge one has larger pieces, which the stores split further.
+/// A huge restore has larger pieces, which the stores split further.
 const MAX_PIECES: u64 = 16_384;
-/// Sizes that are noted for each piece.
+/// The size samples that are taken for each piece.
 const SAMPLES_PER_PIECE: u64 = 4;
 
 /// A key, and the bytes of the files that begin with it.

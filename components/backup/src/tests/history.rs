@@ -15,7 +15,8 @@ fn snapshot(versions: &Versions, at: u64) -> Vec<Entry> {
     values.collect()
 }
 
-/// What an increment, or without `since` a full backup, copies from a store with these versions.
+/// The records that an increment copies from a store with these versions, or without `since` a full
+/// backup.
 fn export(
     versions: &Versions,
     since: Option<u64>,

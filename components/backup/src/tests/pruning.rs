@@ -76,7 +76,7 @@ async fn a_running_increment_keeps_its_parent() {
     let pruned = prune(&bucket.location, &options).await.expect("it prunes");
     assert!(pruned.removed.is_empty() && pruned.notes[0].contains(&running), "{pruned:?}");
 
-    // The same backup, when it can no longer resume.
+    // Write that backup again, as one that can no longer resume.
     bucket.begin(2, Some(&parent), 0).await;
     assert!(removed(&bucket, keep(1)).await.expect("it prunes").is_empty());
     assert_eq!(removed(&bucket, options).await.expect("it prunes"), [parent, running]);

@@ -42,14 +42,14 @@ pub struct ExportOptions {
     pub format: Format,
     /// What separates the cells of CSV in place of a comma: `;`, `|` or a tab.
     pub delimiter: Option<u8>,
-    /// The encoding of keys. Text is escaped in CSV, and in JSON gives way to base64 where it is
-    /// not UTF-8.
+    /// The encoding of keys. Text is escaped in CSV, and in JSON it is replaced by base64 if it is not
+    /// UTF-8.
     pub key_encoding: Encoding,
-    /// The same for values.
+    /// The encoding of values, which is applied as that of keys is.
     pub value_encoding: Encoding,
     /// The limit on reading.
     pub rate_limit: RateLimit,
-    /// Where the export counts its work.
+    /// The handle through which the export reports its progress.
     pub progress: Progress,
 }
 
@@ -75,7 +75,7 @@ pub struct Exported {
 /// Writes the pairs of a range to `output` in the order of their keys, on a thread that may block.
 ///
 /// Transactional keys are one snapshot. Raw keys keep their expiry, and each region is read at a
-/// moment of its own.
+/// different moment.
 ///
 /// # Errors
 /// After an error `output` holds only a part of the range.
@@ -108,7 +108,7 @@ pub async fn export(
         if options.txn { reader.read_txn(range).await } else { reader.read_raw(range).await };
     let Reader { counts, sender, .. } = reader;
     drop(sender);
-    // A writer that has failed is the reason why the reader stopped.
+    // Report the writer's error first, because it is the reason why the reader stopped.
     joined(writer.await).and(read).map(|()| counts)
 }
 
@@ -118,7 +118,8 @@ fn write_chunks(
     mut chunks: mpsc::Receiver<Vec<Row>>,
 ) -> Result<()> {
     let failed = |error: std::io::Error| Error::io("write the export", &error);
-    // An export that fails at once leaves no header, which would look like an empty range.
+    // Write the header only with the first rows. A header alone, left by an export that fails at once,
+    // would look like an empty range.
     let mut header = style.header()?;
     while let Some(rows) = chunks.blocking_recv() {
         output.write_all(&std::mem::take(&mut header)).map_err(failed)?;
@@ -145,7 +146,7 @@ impl Reader<'_> {
             return Err(Error::invalid(format!("the timestamp {} is in the future", at.0)));
         }
         self.counts.at = Some(at);
-        // It keeps garbage collection behind the timestamp.
+        // The snapshot holds garbage collection back, so that the timestamp stays readable.
         let _hold = self.bulk.txn().snapshot(at);
         let mut chunks = self.bulk.export_txn(range, Versions::At(at));
         while let Some(entries) = chunks.next().await? {

@@ -15,8 +15,8 @@ const MAX_TTL_S: u64 = 36_500 * 86_400;
 /// The last second that RFC 3339 can write.
 const MAX_EXPIRY_S: u64 = 253_402_300_799;
 
-/// The numbers that are taken for seconds since 1970. A smaller one is a spreadsheet's count of
-/// days or a time to live, and a larger one is in milliseconds.
+/// The numbers that are accepted as seconds since 1970. A smaller one is probably a spreadsheet's count
+/// of days or a time to live, and a larger one is probably in milliseconds.
 const UNIX_SECONDS: std::ops::Range<u64> = 1_000_000_000..10_000_000_000;
 
 /// The bytes of a field that a message quotes.
@@ -147,7 +147,8 @@ fn split_encoding(name: &str) -> (&str, Option<Encoding>) {
     named.into_iter().find_map(split).unwrap_or((name, None))
 }
 
-/// A name without what people and programs vary: case, padding and punctuation between words.
+/// Normalizes a name, by removing what users and programs vary: case, padding and the punctuation
+/// between words.
 pub(super) fn normal(name: &str) -> Cow<'_, str> {
     let is_plain = |word: &str| {
         !word.is_empty() && word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'))
@@ -167,13 +168,14 @@ pub(super) fn quoted(text: impl AsRef<[u8]>) -> String {
     format!("`{}{more}`", Printable(&text[..text.len().min(MAX_QUOTED_BYTES)]))
 }
 
-/// The seconds of a time to live. Nothing and zero mean none.
+/// Parses a time to live into seconds. An empty text and zero mean none.
 pub(super) fn parse_ttl(text: &str) -> Result<Option<u64>, String> {
     let text = text.trim().trim_start_matches('\'');
     if text.is_empty() {
         return Ok(None);
     }
-    // A column with gaps is saved as floating point. `3.000` and `3,600` depend on the locale.
+    // Tools save a column with gaps as floating point, so accept a zero fraction. Refuse `3.000` and
+    // `3,600`, whose meaning depends on the locale.
     let whole = [".0", ",0", ".00", ",00"].iter().find_map(|zero| text.strip_suffix(zero));
     let whole = whole.unwrap_or(text);
     let seconds = Unit::Seconds.parse(whole).filter(|_| !whole.contains([',', '.']));
@@ -193,7 +195,7 @@ fn parse_scientific(text: &str) -> Option<u64> {
     (number >= 0.0 && number.fract() == 0.0).then_some(number as u64)
 }
 
-/// A moment, in whole seconds since 1970. Nothing and zero mean never.
+/// Parses a time into whole seconds since 1970. An empty text and zero mean never.
 pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
     let text = text.trim().trim_start_matches('\'');
     let seconds = match parse_number(text) {

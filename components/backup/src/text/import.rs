@@ -35,7 +35,7 @@ pub struct ImportOptions {
     pub temp_dir: Option<PathBuf>,
     /// The limit on writing.
     pub rate_limit: RateLimit,
-    /// Where the import counts its work.
+    /// The handle through which the import reports its progress.
     pub progress: Progress,
 }
 
@@ -54,7 +54,7 @@ pub struct Imported {
     /// The timestamp at which the transactional keys of another cluster were read.
     #[serde(skip)]
     pub source_ts: Option<Timestamp>,
-    /// What was assumed about the inputs, or left out of them.
+    /// Notes about what was assumed about the inputs, or left out of them.
     pub notes: Vec<String>,
 }
 
@@ -75,7 +75,7 @@ pub async fn import(
     let Staged { sorted, split_keys, rows, bytes, notes } =
         stage(inputs, options, ownership, clock).await?;
     let mut ingester = Ingester::new(client, scope, clock, &options.rate_limit, &options.progress);
-    // Without it the new regions, which are empty, could be merged again.
+    // Hold merges back, or the new regions, which are still empty, could be merged again.
     let mut hold = None;
     if let (Some(first), Some(last)) = (split_keys.first(), split_keys.last()) {
         options.progress.begin("splitting", None);

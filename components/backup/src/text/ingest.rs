@@ -18,7 +18,7 @@ use crate::{Error, Progress, RateLimit, Result};
 pub(super) const BATCH_BYTES: u64 = 2 << 20;
 pub(super) const ROW_OVERHEAD_BYTES: u64 = 64;
 
-/// The data for which a region is made in advance: two thirds of the default size of a region.
+/// The amount of data for which a region is created in advance: two thirds of the default region size.
 pub(super) const REGION_BYTES: u64 = 64 << 20;
 
 struct Batch {
@@ -40,7 +40,7 @@ pub(super) struct Ingester {
     clock: ClusterClock,
     rate_limit: RateLimit,
     progress: Progress,
-    /// Only one, so that the stores apply the rows in order.
+    /// The one batch in flight. There is only one, so that the stores apply the rows in order.
     in_flight: Option<Batch>,
     has_sent: bool,
     /// Every row up to this key is written.
@@ -83,7 +83,8 @@ impl Ingester {
     pub async fn push(&mut self, mut rows: Vec<Row>) -> Result<()> {
         let Some(last_key) = rows.last().map(|row| row.key.clone()) else { return Ok(()) };
         let scope = self.scope;
-        // A cluster of release 0.2.0 shows etcd's rows to a copy. Every table has them for etcd's.
+        // A source of release 0.2.0 returns etcd's rows to a copy, so drop them. Even an empty
+        // ownership table assigns them to etcd.
         let no_keyspaces = Ownership::default();
         if rows.extract_if(.., |row| scope.other_owner(&no_keyspaces, &row.key).is_some()).count()
             > 0
@@ -120,8 +121,8 @@ impl Ingester {
         Ok(())
     }
 
-    /// Waits for the last batch. An error says what was written, and ends with `advice`, which is
-    /// given the last key before the first that may be missing.
+    /// Waits for the last batch. An error says what was written, and ends with `advice`, which receives
+    /// the key up to which everything was written.
     pub async fn finish(
         mut self,
         pushed: Result<()>,

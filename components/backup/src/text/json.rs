@@ -30,7 +30,8 @@ pub(super) fn read(
             return Err(refused("the line is longer than any pair".into()));
         }
         let text = super::read::text(&line).map_err(|why| refused(format!("the line {why}")))?;
-        // Files that were joined have a byte order mark each, and DOS's mark of the end.
+        // Concatenated files may each begin with a byte order mark, and end with DOS's end-of-file
+        // character.
         let text = text.trim_matches(|c: char| c.is_whitespace() || "\u{FEFF}\x1A".contains(c));
         if !text.is_empty() {
             emit(number, fields(text, options, notes).map_err(refused)?)?;
@@ -113,7 +114,7 @@ fn reason(error: &serde_json::Error) -> String {
     text.rsplit_once(" at line ").map_or(&text[..], |(reason, _)| reason).to_owned()
 }
 
-/// The members of an object, in order and with those of the same name.
+/// The members of an object in their order, including those with duplicate names.
 struct Members<'a>(Vec<(String, &'a RawValue)>);
 
 impl<'a> Deserialize<'a> for Members<'a> {

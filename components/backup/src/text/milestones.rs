@@ -15,7 +15,7 @@ const MAX_REGIONS_PER_CALL: u32 = 1_024;
 /// A scan of more regions shows no time left.
 const MAX_REGIONS: usize = 131_072;
 
-/// The beginning of a boundary is exact enough.
+/// The bytes that are kept of a region boundary. Its beginning is exact enough for progress.
 const MAX_BOUNDARY_BYTES: usize = 64;
 
 pub(super) struct Milestones {

@@ -7,16 +7,16 @@ use esker_model::limits::MAX_COMMAND_BYTES;
 use super::read::Rules;
 use super::scope::KEYSPACE_PREFIX_BYTES;
 
-/// What a mutation counts for beside its key and value.
+/// The bytes that a mutation counts for besides its key and value.
 const MUTATION_BYTES: usize = 32;
-/// Of a timestamp or an expiry.
+/// The size of a timestamp or an expiry.
 const TIME_BYTES: usize = 8;
 /// The flags in front of a raw value.
 const RAW_FLAGS_BYTES: usize = 1;
 /// The commit record of a long value.
 const COMMIT_RECORD_BYTES: usize = 11;
 
-/// For a key of this length, which is within the limit of keys.
+/// The largest value for a key of this length, which must be within the limit of keys.
 pub(super) fn max_value_bytes(key_bytes: usize, has_expiry: bool, rules: Rules<'_>) -> usize {
     let prefixed = key_bytes + if rules.has_keyspace { KEYSPACE_PREFIX_BYTES } else { 0 };
     let memcomparable = (prefixed / 8 + 1) * 9;

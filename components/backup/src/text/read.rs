@@ -23,10 +23,10 @@ use crate::{Error, Progress, Result};
 /// The longest row. JSON spends up to six characters on a byte.
 pub(super) const MAX_LINE_BYTES: usize = 6 * MAX_COMMAND_BYTES + 1024;
 
-/// The beginning of an input, from which its format and layout are found.
+/// The size of an input's head, from which its format and layout are detected.
 pub(super) const HEAD_BYTES: usize = 256 << 10;
 
-/// The notes about one input.
+/// The most notes about one input.
 const MAX_NOTES: usize = 8;
 
 /// A file or a stream of rows.
@@ -56,7 +56,7 @@ pub enum Column {
     Position(NonZeroUsize),
 }
 
-/// How inputs are read. What is `None` is found from each input.
+/// How inputs are read. An option that is `None` is detected for each input.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ReadOptions {
@@ -78,7 +78,7 @@ pub struct ReadOptions {
     pub key_encoding: Encoding,
     /// The encoding of values, unless their column's name has one.
     pub value_encoding: Encoding,
-    /// What a file's name suggests, where its rows allow several delimiters.
+    /// The delimiter that a file's name suggests. It decides if the rows allow several.
     pub(super) preferred_delimiter: Option<u8>,
 }
 
@@ -87,7 +87,7 @@ impl ReadOptions {
         [&self.key_column, &self.value_column, &self.ttl_column].get(role as usize)?.as_ref()
     }
 
-    /// What the column with this [`normal`] name is for, and the encoding that the name says.
+    /// The role of the column with this [`normal`] name, and the encoding that the name states.
     pub(super) fn role(&self, name: &str) -> Option<(Role, Option<Encoding>)> {
         let standard = Role::of(name);
         let is_chosen = |role: &Role| match self.column(*role) {
@@ -134,7 +134,7 @@ impl From<io::Error> for Problem {
     }
 }
 
-/// What was assumed or left out in one input, each said once.
+/// The notes about what was assumed or left out in one input, without duplicates.
 #[derive(Default)]
 pub(super) struct Notes(Vec<String>);
 
@@ -146,7 +146,7 @@ impl Notes {
     }
 }
 
-/// What the target asks of rows.
+/// The rules that the target cluster imposes on rows.
 #[derive(Clone, Copy)]
 pub(super) struct Rules<'a> {
     /// Who owns which keys in the target.
@@ -259,7 +259,8 @@ fn parse(
     }
 }
 
-/// A key of CSV may begin with a brace, as `{user}:1` does, but hardly with a brace and a quote.
+/// Detects the format. A CSV key may begin with a brace, as `{user}:1` does, but hardly with a brace
+/// and a quote.
 fn format_of(head: &[u8]) -> Format {
     let visible: Vec<u8> =
         head.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).take(3).collect();

@@ -130,7 +130,7 @@ impl<R: Read> Records<R> {
     }
 }
 
-/// Skips a cell and its closing quote in `text`, which begins behind the opening quote.
+/// Skips a cell and its closing quote in `text`, which begins after the opening quote.
 fn skip_quoted<'a>(mut text: &'a [u8], cell: &[u8]) -> Result<&'a [u8], &'static str> {
     const TRAILING_TEXT: &str = "text or a space follows a closing quote: close each quoted cell, \
                                  and write a quote within it twice";

@@ -1,5 +1,5 @@
-//! Which keys an import or export is about, and the translation between the keys of their clients
-//! and those of bulk requests.
+//! The keys that an import or export covers, and the translation between the keys of their clients and
+//! those of bulk requests.
 
 use bytes::Bytes;
 use esker_client::bulk::{BulkClient, Family, Space};
@@ -12,7 +12,8 @@ use esker_rpc::proto::pdpb::ErrorType;
 
 use crate::{Error, ErrorKind, Result};
 
-/// A byte for raw or transactional, and three of the keyspace's id.
+/// The length of a keyspace's prefix: one byte for raw or transactional, and three for the keyspace's
+/// id.
 pub(super) const KEYSPACE_PREFIX_BYTES: usize = 4;
 
 #[derive(Clone, Copy, Debug)]
@@ -22,7 +23,8 @@ pub(super) struct Scope {
 }
 
 impl Scope {
-    /// The keys of Esker's own cluster, and who owns which of them. A keyspace must be one that is served.
+    /// The scope in an Esker cluster, and the owners of its keys. A keyspace must be one that is
+    /// served.
     pub async fn open(
         client: &KvClient,
         is_txn: bool,
@@ -46,7 +48,7 @@ impl Scope {
         Ok((scope, ownership))
     }
 
-    /// The keys of any cluster that speaks TiKV's protocol.
+    /// The scope in any cluster that speaks TiKV's protocol.
     pub async fn find(
         placement: &PlacementClient,
         is_txn: bool,
@@ -54,7 +56,7 @@ impl Scope {
     ) -> Result<Self> {
         let keyspace = match keyspace {
             None => None,
-            // TiKV has this one in releases that cannot look a keyspace up.
+            // `DEFAULT` has id 0, also in TiKV releases that cannot look a keyspace up.
             Some("DEFAULT") => Some(0),
             Some(name) => match placement.load_keyspace(name).await {
                 Ok(Some(KeyspaceMeta { id: Some(id), .. })) => Some(id),

@@ -13,10 +13,11 @@ use tempfile::{SpooledTempFile, spooled_tempfile_in};
 
 use super::Row;
 
-/// The rows in memory, with their index.
+/// The most memory for buffered rows, including their index.
 pub(super) const MAX_BUFFER_BYTES: usize = 64 << 20;
 
-/// The runs of one size that are merged into one of the next. It bounds open files and buffers.
+/// The number of runs of one level that are merged into one run of the next. It bounds open files and
+/// buffers.
 const MAX_RUNS_PER_LEVEL: usize = 128;
 
 /// A run up to this size needs no file.
@@ -29,7 +30,7 @@ const HEADER_BYTES: usize = 16;
 
 fn header(row: &Row) -> [u8; HEADER_BYTES] {
     let lengths = row.key.len() as u128 | (row.value.len() as u128) << 32;
-    // Zero would mean never.
+    // Store at least 1, because zero means never.
     let expiry = row.expires_at_s.map_or(0, |seconds| seconds.max(1));
     (lengths | u128::from(expiry) << 64).to_le_bytes()
 }
@@ -198,14 +199,14 @@ impl Sorted {
 /// Keys that divide the input into parts of about equal size, from a sample of bounded size.
 pub(super) struct Sample {
     keys: Vec<Bytes>,
-    /// The bytes of input that one key stands for, and those since the last key.
+    /// The bytes of input that one sampled key represents, and the bytes seen since the last one.
     stride: u64,
     passed: u64,
 }
 
 impl Sample {
     const MAX_KEYS: usize = 32_768;
-    /// The beginning of a key divides as well as the key.
+    /// The bytes that are kept of a key. Its beginning divides the input as well as the whole key.
     const MAX_KEY_BYTES: usize = 256;
 
     pub fn new() -> Self {

@@ -1,7 +1,7 @@
 //! The layout of a CSV file: its delimiter, header and columns. They are found from the first rows,
 //! and then every row flows out as its fields.
 //!
-//! A layout that the first rows leave open is an error that names the option which settles it.
+//! If the first rows leave the layout ambiguous, the error names the option that settles it.
 
 use std::io::BufRead;
 
@@ -17,7 +17,7 @@ const DELIMITERS: [u8; 4] = *b",;\t|";
 /// The rows from which the layout is found.
 const MAX_SAMPLE_ROWS: usize = 32;
 
-/// A first row with one of these may be a header, and is not taken for a pair without being told.
+/// A first row with one of these words may be a header. It is not read as a pair without `--no-header`.
 const HEADER_WORDS: [&str; 9] =
     ["id", "name", "keys", "values", "val", "data", "content", "column1", "field1"];
 
@@ -119,7 +119,7 @@ fn find_layout(
         let headers = samples.iter().filter_map(|(delimiter, rows)| {
             Some((*delimiter, rows, rows.iter().position(|row| is_header(row, options))?))
         });
-        // The earliest, because a later cell may look like a header with another delimiter.
+        // Take the earliest header, because a later cell may look like a header with another delimiter.
         if let Some((delimiter, rows, at)) = headers.min_by_key(|(_, rows, at)| rows[*at].line) {
             skip_titles(&rows[..at], &rows[at], options, notes)?;
             return with_header(delimiter, &rows[at], options, notes).map(Some);

@@ -1,5 +1,5 @@
-//! The import from a cluster that speaks TiKV's protocol. Its pairs flow in by ordinary scans, and
-//! are written as they come. It is asked nothing that only Esker serves.
+//! The import from a cluster that speaks TiKV's protocol. Its pairs flow in by ordinary scans, and are
+//! written as they come. The source gets no request that only Esker serves.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -30,8 +30,8 @@ const MAX_SCAN_PAIRS: u32 = 1_024;
 /// The protocol has no request for the expiry of several keys.
 const MAX_TTL_REQUESTS_IN_FLIGHT: usize = 64;
 
-/// How long the source's garbage collection waits for a copy that has died, and so how long there
-/// is to continue one.
+/// How long the source's garbage collection waits for a copy that has died. That is the time within
+/// which a copy can be continued.
 const SAFE_POINT_LIFETIME: Duration = Duration::from_secs(600);
 const SAFE_POINT_RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 const SAFE_POINT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +56,7 @@ pub struct TikvOptions {
     pub ignore_ttl: bool,
     /// The limit on copying.
     pub rate_limit: RateLimit,
-    /// Where the import counts its work.
+    /// The handle through which the import reports its progress.
     pub progress: Progress,
 }
 
@@ -82,7 +82,8 @@ pub async fn import_from_tikv(
         Ingester::new(client, target, source.clock, &options.rate_limit, &options.progress);
     let mut left_out = BTreeMap::new();
     let (copied, held) = tokio::select! {
-        // TiKV serves reads below its safe point, and leaves out what it has collected.
+        // Check the hold after the copy too: TiKV serves reads below its safe point, and silently omits
+        // what it has collected.
         copied = source.copy(&mut ingester, &mut left_out, options) => (copied, source.hold().await),
         lost = source.renew_until_lost() => (Ok(()), Err(lost)),
     };
@@ -115,7 +116,7 @@ pub async fn import_from_tikv(
         // Programs keep timestamps in their values, and expect later ones to be greater.
         let advanced = bulk.advance_clock(at).await;
         advanced.map_err(|error| with_outcome(&error.into(), "all pairs were written"))?;
-        // It also ends by itself.
+        // Ignore a failure, because the safe point also expires by itself.
         let _ = source.set_safe_point(at, Duration::ZERO).await;
     }
     Ok(Imported { source_ts: source.at, ..imported })
@@ -134,7 +135,8 @@ struct Source {
     /// The names of the keyspaces whose pairs are left out. Their ids would be those of other
     /// keyspaces in the target.
     other_keyspaces: HashMap<u32, String>,
-    /// The source is Esker, whose stores pass over its keyspaces, so their pairs cannot be counted.
+    /// Whether the source is Esker, whose stores skip the keys of keyspaces, so that their pairs cannot
+    /// be counted.
     hides_keyspaces: bool,
     /// The name of the service safe point.
     service: String,
@@ -227,7 +229,7 @@ impl Source {
         }
     }
 
-    /// Counts the pairs that it passes over in `left_out`, by their keyspaces.
+    /// Copies the range. Counts the pairs that it skips in `left_out`, by their keyspaces.
     async fn copy<'a>(
         &'a self,
         ingester: &mut Ingester,

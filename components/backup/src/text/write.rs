@@ -2,8 +2,8 @@
 //! encodings, so it is imported without options.
 //!
 //! Text in CSV is [escaped](Encoding::Escaped). That keeps binary data and ends of lines out of the
-//! file, and lets a character that would begin a formula be written as `\xNN`. The usual apostrophe
-//! could not be told from one that is data.
+//! file, and lets a character that would begin a formula be written as `\xNN`. The usual leading
+//! apostrophe could not be distinguished from one in the data.
 
 use std::fmt::Write as _;
 
@@ -11,7 +11,7 @@ use super::field::{Encoding, Role, format_expiry, quoted};
 use super::{Format, Row};
 use crate::{Error, Result};
 
-/// What begins a formula. Spreadsheets for East Asia also take the full-width forms.
+/// The characters that begin a formula. Spreadsheets for East Asia also accept the full-width forms.
 const FORMULA_STARTS: &str = "=+-@＝＋－＠";
 
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +72,7 @@ impl Style {
         let text = encoding.encode(bytes).expect("only plain text can fail");
         match encoding {
             Encoding::Escaped => defuse(&text, self.delimiter),
-            // Base64 has no apostrophe of its own.
+            // An apostrophe is safe here, because base64 never contains one.
             _ if text.starts_with('+') => format!("'{text}"),
             _ => text,
         }
@@ -127,7 +127,7 @@ fn defuse(text: &str, delimiter: u8) -> String {
     cell
 }
 
-/// Appends the member whose name `opening` begins. Bytes that are no text become base64.
+/// Appends a JSON member whose name begins with `opening`. Bytes that are not text become base64.
 fn member(line: &mut Vec<u8>, opening: &str, encoding: Encoding, bytes: &[u8]) {
     let Some(text) = encoding.encode(bytes) else {
         return member(line, opening, Encoding::Base64, bytes);
