@@ -141,7 +141,8 @@ struct LogShared {
     range_deletion_bytes: usize,
     /// No WAL with a lower number waits to be recycled. `None` in memory, where the path is only a name.
     spare_below: Option<AtomicU64>,
-    /// `None` unless WALs are recycled.
+    /// A torn write to a recycled WAL may uncover a stale user value that looks like records. So recovery
+    /// accepts only batches with the salt of the file's first record. `None` unless WALs are recycled.
     salt: Option<Salt>,
     /// See [`EngineOptions::compacts`].
     compacts: bool,

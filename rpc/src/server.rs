@@ -108,14 +108,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long open calls may take to end after the shutdown signal.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
-/// Why a server stopped without its shutdown signal. No longer returned.
-#[derive(Debug, thiserror::Error)]
-#[error("serving on {address} failed: {source}")]
-pub struct ServeError {
-    pub address: String,
-    pub source: tonic::transport::Error,
-}
-
 /// How a port is served, apart from its routes.
 #[derive(Clone, Default)]
 pub struct PortOptions {
@@ -145,9 +137,15 @@ pub async fn serve(
     services: Routes,
     http: axum::Router,
     shutdown: impl Future<Output = ()> + Send,
-) -> Result<(), ServeError> {
-    serve_port(listener, PortOptions { limits, ..PortOptions::default() }, services, http, shutdown)
-        .await
+) {
+    serve_port(
+        listener,
+        PortOptions { limits, ..PortOptions::default() },
+        services,
+        http,
+        shutdown,
+    )
+    .await;
 }
 
 /// As [`serve`], with TLS or peer streams.
@@ -157,7 +155,7 @@ pub async fn serve_port(
     services: Routes,
     http: axum::Router,
     shutdown: impl Future<Output = ()> + Send,
-) -> Result<(), ServeError> {
+) {
     let opener = Arc::new(Opener::new(&options));
     let PortOptions { names, limits, tls, guard, decoded, inline, .. } = options;
     let origin = OriginPolicy::new(&names);
@@ -194,8 +192,8 @@ pub async fn serve_port(
         }
     };
     tokio::select! {
-        () = serving => Ok(()),
-        () = sweeping => Ok(()),
+        () = serving => {}
+        () = sweeping => {}
     }
 }
 

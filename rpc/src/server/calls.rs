@@ -58,7 +58,7 @@ impl Calls {
             (connection.scope, connection.identity(), connection.remote());
         request.extensions_mut().insert(Arc::clone(&connection));
         let call = connection.begin_call(request.version() == Version::HTTP_2, Instant::now());
-        // The router drops the body of a response to `HEAD`, but other responses need that done here.
+        // A response to `HEAD` has no body. The router sees to that, but a refusal bypasses the router.
         let has_body = request.method() != Method::HEAD;
         let relay = self.relay.as_ref().filter(|_| request.uri().path() == BATCH_COMMANDS_PATH);
         let waker = relay.map(WakeRelay::waker);

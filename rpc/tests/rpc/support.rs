@@ -8,9 +8,7 @@ use std::time::Duration;
 use esker_model::StoreId;
 use esker_rpc::proto::errorpb::{self, EpochNotMatch};
 use esker_rpc::proto::kvrpcpb::RawGetResponse;
-use esker_rpc::server::{
-    ConnectionLimits, PortOptions, ServeError, TikvService, serve, serve_port,
-};
+use esker_rpc::server::{ConnectionLimits, PortOptions, TikvService, serve, serve_port};
 use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, StoreService, unimplemented};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -34,7 +32,7 @@ pub async fn soon<T>(what: &str, event: impl Future<Output = T>) -> T {
 pub struct Server {
     pub address: SocketAddr,
     stop: oneshot::Sender<()>,
-    running: JoinHandle<Result<(), ServeError>>,
+    running: JoinHandle<()>,
 }
 
 impl Server {
@@ -88,7 +86,7 @@ impl Server {
     pub async fn stop(self) -> SocketAddr {
         self.stop.send(()).expect("the server is running");
         let ended = soon("the server stops", self.running).await;
-        ended.expect("no panic").expect("no error");
+        ended.expect("no panic");
         self.address
     }
 }

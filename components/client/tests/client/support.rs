@@ -4,7 +4,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use esker_rpc::server::{ConnectionLimits, ServeError, serve};
+use esker_rpc::server::{ConnectionLimits, serve};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -25,7 +25,7 @@ pub async fn soon<T>(what: &str, event: impl Future<Output = T>) -> T {
 pub struct Server {
     pub address: SocketAddr,
     stop: oneshot::Sender<()>,
-    running: JoinHandle<Result<(), ServeError>>,
+    running: JoinHandle<()>,
 }
 
 impl Server {
@@ -50,7 +50,7 @@ impl Server {
     pub async fn stop(self) -> SocketAddr {
         self.stop.send(()).expect("the server is running");
         let ended = soon("the server stops", self.running).await;
-        ended.expect("no panic").expect("no error");
+        ended.expect("no panic");
         self.address
     }
 }

@@ -100,10 +100,7 @@ pub(super) fn serve(
         let shutdown = async move {
             let _ = stopped.wait_for(|stop| *stop).await;
         };
-        if let Err(error) = server::serve_port(listener, port, routes, http, shutdown).await {
-            // It is better to start a node again when it cannot be reached.
-            critical_task::fail("the server of this node", error);
-        }
+        server::serve_port(listener, port, routes, http, shutdown).await;
     }));
 }
 
