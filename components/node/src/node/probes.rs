@@ -55,11 +55,7 @@ impl ProbePort {
         };
         let router: Router = http::probes(monitor).fallback(not_found);
         let port = PortOptions { names: self.names, limits, ..Default::default() };
-        if let Err(error) =
-            server::serve_port(self.listener, port, Routes::default(), router, shutdown).await
-        {
-            tracing::error!("the probe port is closed: {error}");
-        }
+        server::serve_port(self.listener, port, Routes::default(), router, shutdown).await;
     }
 }
 
