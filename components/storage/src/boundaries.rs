@@ -1,6 +1,6 @@
-//! Boundary rounding for requests and responses. Every request passes here, so that its client gets
-//! boundaries that it can decode, and a response for the boundaries that it knows. The rules are in
-//! `esker_rpc::boundaries`.
+//! Boundary rounding for requests and responses. Every request passes through here, so that its
+//! client receives region boundaries that it can decode, and a response that matches the boundaries
+//! it knows. The rules are in `esker_rpc::boundaries`.
 
 use std::future::ready;
 
@@ -14,7 +14,8 @@ use crate::error::apply_scan_quirk;
 use crate::keys::KeyLayout;
 use crate::relay::{Relay, depends_on_boundaries};
 
-/// Whether the sender of a request decodes boundaries. All do but raw clients without a keyspace.
+/// Whether the request's client decodes region boundaries. All clients do, except raw clients
+/// without a keyspace.
 fn decodes_boundaries(request: &Request) -> bool {
     let is_raw = match request {
         Request::SplitRegion(split) => split.is_raw_kv,
@@ -32,12 +33,14 @@ impl Storage {
         {
             let replica = self.store().delegates().get(RegionId(context.region_id));
             let region = replica.map(|replica| replica.descriptor());
-            // A replica that waits for its data may still name its leader.
+            // A replica that is still waiting for its data has no descriptor, but may know its
+            // leader.
             route = region.as_ref().map_or(Route::Unknown, |region| Route::of(context, region));
             if let Some(region) = region.filter(|_| !decodes && depends_on_boundaries(&request)) {
                 match (route, boundaries::rounded(&region, None)) {
                     (Route::Stored, _) => {}
-                    // Only client-java sends these to a learner, and its learners are marked.
+                    // Only client-java sends replica reads to a learner, and its learners are
+                    // marked.
                     (Route::Unmarked, _) if context.replica_read => {}
                     (Route::Unmarked, _) => {
                         let error = RequestError::NotLeader { region: region.id, leader: None };
@@ -47,7 +50,7 @@ impl Storage {
                         let (stored, rounded) = (Region::clone(&region), rounded.range.clone());
                         let relay = Relay::new(self.clone(), stored, rounded, caller.clone());
                         if relay.is_needed(&request) {
-                            // Only the region itself can recognize a repeated write.
+                            // Do not relay a tagged write: only its own region can deduplicate it.
                             if context.write_tag.is_some() {
                                 return epoch_not_match(&request, &region, &caller);
                             }
@@ -78,7 +81,7 @@ impl Storage {
     }
 }
 
-/// Returns to a raw client the region as it is stored.
+/// Refuses a raw client's request, and tells the client the region's stored boundaries.
 fn epoch_not_match(request: &Request, region: &Region, caller: &Caller) -> ResponseFuture {
     let error = RequestError::EpochNotMatch { region: region.id, current: vec![region.clone()] };
     refuse(request, &error, caller)

@@ -1,8 +1,9 @@
-//! What exports share: their chunks, their threads, and the views that raw exports pin.
+//! The parts that all exports share: chunks, export threads, and the views that raw exports pin.
 //!
-//! An export is a series of requests, each of which returns one chunk. A chunk is bounded in bytes and in the
-//! records that it passes over. It is read past the block cache, and does not count as load of its region. The
-//! requests are in `txn/reads/export.rs` and `raw/export.rs`; `docs/design/bulk.md` explains the whole.
+//! An export is a series of requests, each of which returns one chunk. A chunk is bounded in bytes
+//! and in the number of records scanned. It bypasses the block cache, and does not count towards
+//! its region's load. The requests are in `txn/reads/export.rs` and `raw/export.rs`, and
+//! `docs/design/bulk.md` has the design.
 
 pub(crate) mod pause;
 pub(crate) mod pins;
@@ -22,19 +23,20 @@ use tokio::time::timeout;
 use crate::reads::check_response_size;
 use crate::{Storage, StorageError};
 
-/// Chunks that a store reads at the same time. Clients' long reads have threads of their own.
+/// The maximum number of chunks that a store reads at once. Clients' long reads have separate
+/// threads.
 const MAX_CONCURRENT_CHUNKS: usize = 2;
 
-/// The largest size that a request may ask for. The last entry may reach beyond it.
+/// The maximum chunk size that a request may ask for. The last entry may exceed it.
 const MAX_CHUNK_BYTES: usize = 4 << 20;
 
-/// Records that one chunk passes over, whether it returns them or not.
+/// The maximum number of records that one chunk scans, whether or not it returns them.
 const MAX_CHUNK_RECORDS: usize = 1 << 15;
 
-/// Keys and values are copied into blocks of this size, so that they need no allocation each.
+/// Keys and values are copied into blocks of this size, which avoids an allocation for each.
 const BLOCK_BYTES: usize = 64 << 10;
 
-/// What the exports of a store share. None of it is durable.
+/// The state that a store's exports share. None of it is durable.
 pub(crate) struct Bulk {
     threads: Arc<Semaphore>,
     pub pins: Arc<pins::Pins>,
@@ -49,8 +51,8 @@ impl Default for Bulk {
 }
 
 impl Storage {
-    /// Has placement record that an unsafe recovery may undo any earlier write. Call it before the recovery: the
-    /// next incremental backup then copies all keys anew.
+    /// Records in placement that an unsafe recovery may undo any earlier write. Call it before the
+    /// recovery, so that the next incremental backup copies all keys again.
     pub async fn record_recovery(&self) -> Result<(), String> {
         let recorded = self.shared.cluster.record_bypass(Bypass::of_recovery()).await;
         recorded.map_err(|error| format!("placement did not record the recovery: {error}"))
@@ -67,7 +69,7 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// Counts a record that was looked at.
+    /// Counts a scanned record.
     pub fn pass_record(&mut self) {
         self.records += 1;
     }
@@ -97,8 +99,8 @@ impl Chunk {
 }
 
 impl Storage {
-    /// Has `read` fill a chunk on a thread that may be blocked. Returns the entries, what `read` returns, and the
-    /// permit of the response.
+    /// Runs `read` on a blocking thread to fill a chunk. Returns the entries, the result of `read`,
+    /// and the response's memory permit.
     pub(crate) async fn read_chunk<T: Send + 'static>(
         &self,
         region: RegionId,

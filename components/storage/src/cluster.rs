@@ -7,8 +7,8 @@ use esker_rpc::proto::ownershippb::GetOwnershipResponse;
 use esker_rpc::service::{Reply, Request};
 use futures_util::future::BoxFuture;
 
-/// The response of placement or of another store, or why there is none. It may take any time: the
-/// caller sets the limit.
+/// The response of placement or another store, or an error message. It has no timeout: the caller
+/// must set one.
 pub type ClusterFuture<'a, T> = BoxFuture<'a, Result<T, String>>;
 
 /// The placement driver and the other stores.
@@ -19,12 +19,12 @@ pub trait Cluster: Send + Sync + 'static {
     /// The region that holds `key`, or the keys just `below` it, and the store that leads that region.
     fn locate(&self, key: bytes::Bytes, below: bool) -> ClusterFuture<'_, (Region, StoreId)>;
 
-    /// A timestamp after all that were handed out before this call.
+    /// A timestamp greater than all that were issued before this call.
     fn timestamp(&self) -> ClusterFuture<'_, Timestamp> {
         self.timestamps(1)
     }
 
-    /// The last of `count` consecutive such timestamps.
+    /// Allocates `count` consecutive new timestamps, and returns the last.
     fn timestamps(&self, count: u32) -> ClusterFuture<'_, Timestamp>;
 
     /// Sends a status check to the leader of its primary key, as a client would.
@@ -33,10 +33,10 @@ pub trait Cluster: Send + Sync + 'static {
         request: CheckTxnStatusRequest,
     ) -> ClusterFuture<'_, CheckTxnStatusResponse>;
 
-    /// The safe point of garbage collection, no older than it was at this call.
+    /// The safe point of garbage collection, at least as recent as when this call began.
     fn safe_point(&self) -> ClusterFuture<'_, Timestamp>;
 
-    /// Asks placement to move the safe point forward to this one.
+    /// Asks placement to advance the safe point to `safe_point`.
     fn request_safe_point(&self, safe_point: Timestamp) -> ClusterFuture<'_, ()>;
 
     /// The stores that have not left the cluster.
@@ -45,16 +45,17 @@ pub trait Cluster: Send + Sync + 'static {
     /// Commits or rolls back the async commit of this lock, on all its keys, as a client would.
     fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()>;
 
-    /// Ends the lock on this key if its transaction is over or has expired, as a client would.
+    /// Resolves the lock on `key` if its transaction has finished or expired, as a client would.
     fn resolve_abandoned(&self, key: bytes::Bytes) -> ClusterFuture<'_, ()>;
 
-    /// Who owns which keys. With `claims_default`, the keyspace `DEFAULT` is to own its keys first.
+    /// Fetches the ownership table. With `claims_default`, placement first gives the keyspace
+    /// `DEFAULT` its range.
     fn ownership(&self, claims_default: bool) -> ClusterFuture<'_, GetOwnershipResponse>;
 
-    /// Makes it durable that versions of a range are about to be deleted, or have been.
+    /// Durably records that the versions in a range are about to be deleted, or have been.
     fn record_bypass(&self, bypass: Bypass) -> ClusterFuture<'_, ()>;
 
-    /// The records of versions that may have been deleted after a timestamp.
+    /// The recorded ranges whose versions may have been deleted after `since`.
     fn bypasses(&self, since: Timestamp) -> ClusterFuture<'_, Vec<Bypass>>;
 
     /// Sends a request to another store, once.

@@ -4,7 +4,7 @@
 //! concerns the region becomes a region error, which clients act on. A fault of the request itself
 //! becomes a message for the user.
 //!
-//! An error goes where every client looks for one:
+//! Each error goes into a field that every client checks:
 //!
 //! | response | who ignores its `error` | so a failure is |
 //! |---|---|---|
@@ -14,8 +14,8 @@
 //! | raw scans and `RawBatchGet` | it has none, and clients take a pair with an error for data | a status |
 //! | `KVPessimisticRollback`, `KvResolveLock` | client-go, where it cleans up in the background | in `error`: the locks stay, and nothing is concluded |
 //!
-//! A store that cannot read its data never says so in a key error. Clients take one for the verdict on a
-//! transaction, although an earlier attempt of the request may have committed it.
+//! A store that cannot read its data never reports that as a key error. Clients treat a key error
+//! as the transaction's outcome, but an earlier attempt of the request may have committed it.
 
 use esker_engine::EngineError;
 use esker_model::RegionId;
@@ -34,31 +34,32 @@ use tonic::Status;
 
 use crate::Storage;
 
-/// Why a request was not carried out.
+/// Why a request failed.
 #[derive(Debug)]
 pub enum StorageError {
-    /// For the part of the client that finds regions.
+    /// A region error, which the client's routing handles.
     Region(RequestError),
-    /// For the part of the client that carries out a transaction.
+    /// A key error, which the client's transaction handles.
     Key(Box<KeyError>),
-    /// For the user: what is wrong with the request. A repeated request would be refused again.
+    /// The request is invalid, and a retry would be refused too. The message is for the user.
     Refused(String),
-    /// The request is for another cluster, which perhaps had this address before.
+    /// The request is for another cluster, which may have used this address before.
     OtherCluster { asked: u64, here: u64 },
     /// The response quota is exhausted, because clients do not read their responses.
     QuotaExceeded,
-    /// The response depends on the cluster's time, which placement has not told this store yet.
+    /// The response depends on the cluster's time, which this store has not received from placement
+    /// yet.
     TimeUnknown,
     /// The engine cannot read data that it should hold.
     Engine(EngineError),
-    /// Stored data makes no sense.
+    /// Stored data is corrupt.
     Corrupt(String),
 }
 
 impl From<RequestError> for StorageError {
     fn from(error: RequestError) -> Self {
         match error {
-            // Nothing about the region is wrong, so asking elsewhere would not help.
+            // The request is at fault and not the region, so another store would refuse it too.
             RequestError::EmptyKey | RequestError::KeyTooLarge { .. } => {
                 StorageError::Refused(error.to_string())
             }
@@ -103,22 +104,23 @@ impl From<EngineError> for StorageError {
     }
 }
 
-/// The transaction cannot go on.
+/// A key error that aborts the transaction.
 pub(crate) fn abort(why: String) -> KeyError {
     KeyError { abort: why, ..KeyError::default() }
 }
 
-/// What a client gets instead of a response.
+/// The form in which an error reaches the client.
 enum Refusal {
     /// Inside the response, where the client's region logic acts on it.
     Region(Box<errorpb::Error>),
     /// Inside the response, where the client's transaction acts on it.
     Key(Box<KeyError>),
-    /// For the user: in the response if it has a place for a text, otherwise a status.
+    /// A message for the user: in the response if it has a field for text, and otherwise a status.
     Message(Status),
     /// For the user: the store cannot read its data. This says nothing about a transaction.
     Fault(Status),
-    /// For the user, always a status, because the client must not interpret a response.
+    /// A message for the user that is always a status, because the client must not interpret any
+    /// response.
     Status(Status),
 }
 
@@ -134,19 +136,20 @@ impl Refusal {
                      {OTHER_CLUSTER_ADVICE}"
                 )))
             }
-            // Clients repeat the request a little later.
+            // Clients retry a busy store after a short wait.
             StorageError::QuotaExceeded => {
                 let reason = QuotaExhausted.to_string();
                 Refusal::Region(Box::new(RequestError::ServerIsBusy { reason }.to_proto()))
             }
-            // All clients repeat a request after this kind, also those for which a busy store is final.
+            // All clients retry after this kind of error, even those that treat a busy store as
+            // final.
             StorageError::TimeUnknown => Refusal::Region(Box::new(errorpb::Error {
                 message: "the store has not learnt the time from placement yet".to_owned(),
                 read_index_not_ready: Some(errorpb::ReadIndexNotReady::default()),
                 ..Default::default()
             })),
-            // The store has begun to shed its leaders, and another replica has the data. So the
-            // client is sent there, as when a store stops.
+            // The store has begun to shed its leaders, and another replica has the data. Redirect
+            // the client, as a stopping store does.
             StorageError::Engine(error) if error.is_corruption() => {
                 let (store, region) = (storage.shared.store.store_id(), RegionId(0));
                 Refusal::Region(Box::new(RequestError::Stopped { store, region }.to_proto()))
@@ -157,15 +160,15 @@ impl Refusal {
     }
 }
 
-/// A response that has a place for a region error, and perhaps one for a text.
+/// A response that has a field for a region error, and possibly one for an error message.
 pub(crate) trait Refusable: Default {
     fn set_region_error(&mut self, error: errorpb::Error);
 
     /// Puts a text for the user into the response.
     ///
     /// # Errors
-    /// The text's status, where the response has no place for a text. Responses to reads of several
-    /// keys have a place for an error in each pair, but published clients take that error for data.
+    /// Returns the status if the response has no field for a message. Responses to multi-key reads
+    /// have an error field in each pair, but published clients mistake such a pair for data.
     fn set_text(&mut self, status: Status) -> Result<(), Status> {
         Err(status)
     }
@@ -173,15 +176,15 @@ pub(crate) trait Refusable: Default {
     /// Puts a failure of the store into the response.
     ///
     /// # Errors
-    /// As above.
+    /// Returns the status if the response has no field for it.
     fn set_fault(&mut self, fault: Status) -> Result<(), Status> {
         self.set_text(fault)
     }
 
-    /// Puts the error of a transaction into the response, or else its text.
+    /// Puts a key error into the response, or its message if there is no field for a key error.
     ///
     /// # Errors
-    /// As above.
+    /// Returns a status if the response has neither field.
     fn set_key_error(&mut self, error: Box<KeyError>) -> Result<(), Status> {
         self.set_text(Status::invalid_argument(error.abort))
     }
@@ -275,7 +278,8 @@ refusable! {
         PrewriteResponse => |response, error| response.errors.push(*error),
         PessimisticLockResponse => |response, error| response.errors.push(*error),
         PessimisticRollbackResponse => |response, error| response.errors.push(*error),
-        // Some clients look at the pairs alone, and would take none for an empty range (tikv#9069).
+        // Some clients look only at the pairs, and would mistake an empty list for an empty range
+        // (tikv#9069).
         BatchGetResponse => |response, error| (response.pairs, response.error) = both(error),
         ScanResponse => |response, error| (response.pairs, response.error) = both(error),
     }
@@ -304,8 +308,8 @@ impl Refusable for RawChecksumResponse {
     }
 }
 
-/// A region error that clients show to their callers and do not repeat. `RaftEntryTooLarge` is the only kind that
-/// all of them treat so.
+/// A region error that clients report to their callers without retrying. `RaftEntryTooLarge` is the
+/// only kind that all clients treat as final.
 fn final_region_error(status: &Status) -> errorpb::Error {
     errorpb::Error {
         message: status.message().to_owned(),
@@ -314,13 +318,15 @@ fn final_region_error(status: &Status) -> errorpb::Error {
     }
 }
 
-/// The error of a whole read, as a pair and by itself.
+/// The error of a whole read, in both forms that clients check: in a pair, and as the response's
+/// error.
 fn both(error: Box<KeyError>) -> (Vec<KvPair>, Option<Box<KeyError>>) {
     let key = error.locked.as_ref().map(|lock| lock.key.clone()).unwrap_or_default();
     (vec![KvPair { key, error: Some(error.clone()), ..KvPair::default() }], Some(error))
 }
 
-/// The response. A failure is put into the response where the response has a place for it.
+/// Converts a result to a response. An error goes into the response if it has a field for it, and
+/// otherwise becomes a status.
 pub(crate) fn into_response<R: Refusable>(
     storage: &Storage,
     result: Result<R, StorageError>,
@@ -340,8 +346,7 @@ pub(crate) fn into_response<R: Refusable>(
     Ok(response)
 }
 
-/// The response to a scan for a client that ignores region errors. The client gets a status in
-/// their place.
+/// Turns a scan's region error into a status, for a client that ignores region errors.
 pub(crate) fn apply_scan_quirk(
     result: Result<RawScanResponse, Status>,
     quirk: ScanQuirk,
@@ -357,7 +362,7 @@ pub(crate) fn apply_scan_quirk(
 }
 
 impl Storage {
-    /// The failure, for a response that has a place for nothing but a region error.
+    /// Converts any error to a region error, for a response that has no other error field.
     pub fn region_error(&self, error: StorageError) -> errorpb::Error {
         match Refusal::of(self, error) {
             Refusal::Region(error) => *error,

@@ -31,7 +31,7 @@ impl KeyLayout {
     /// The key to store for a client's key.
     ///
     /// # Errors
-    /// When the client's key is empty or too long.
+    /// If the client's key is empty or too long.
     pub fn stored(self, key: &Bytes) -> Result<Bytes, RequestError> {
         if key.is_empty() {
             return Err(RequestError::EmptyKey);
@@ -42,7 +42,7 @@ impl KeyLayout {
         Ok(self.bound(key))
     }
 
-    /// The stored form of a bound of a range, where an empty key means that there is no bound.
+    /// The stored form of a range bound. An empty key means unbounded.
     pub fn bound(self, key: &Bytes) -> Bytes {
         match self {
             KeyLayout::Memcomparable if !key.is_empty() => memcomparable::encode(key),
@@ -50,8 +50,8 @@ impl KeyLayout {
         }
     }
 
-    /// A client's range, clipped at the stored end of its region if it goes no further than the
-    /// rounded end. No key of this layout lies between the two.
+    /// Clips a client's range to the stored end of its region, if the range does not extend past
+    /// the rounded end. No key of this layout lies between those two ends.
     pub fn clip(self, range: KeyRange, region: &Region) -> KeyRange {
         match (self, range.end(), region.range.end()) {
             (KeyLayout::Memcomparable, Some(asked), Some(end))
@@ -63,8 +63,7 @@ impl KeyLayout {
         }
     }
 
-    /// Returns the client's key for a stored one, or `None` where no key of a client is stored like
-    /// that.
+    /// The client's key for a stored key, or `None` if no client key has this stored form.
     pub fn of_client(self, stored: &[u8]) -> Option<Cow<'_, [u8]>> {
         match self {
             KeyLayout::Plain => Some(Cow::Borrowed(stored)),

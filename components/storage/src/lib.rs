@@ -1,8 +1,9 @@
 //! The request layer of a store: raw and transactional requests, carried out on its regions.
 //!
-//! A request flows in as a wire type, through the one entrance, [`StoreService`]. It becomes reads
-//! of one view of a region, or one atomic write to it. The reply flows out. Nothing here knows a
-//! socket or a schedule. Placement and other stores are behind the trait [`Cluster`].
+//! A request flows in as a wire type, through the single entry point [`StoreService`]. It becomes
+//! reads of one view of a region, or one atomic write to it, and the reply flows out. This crate
+//! knows nothing of sockets or scheduling. It reaches placement and other stores through the trait
+//! [`Cluster`].
 //!
 //! | module | what it owns |
 //! |---|---|
@@ -10,16 +11,16 @@
 //! | `txn` | requests of transactions: locks, versions, waits, closed timestamps, garbage collection |
 //! | `bulk` | the chunks of exports, pinned views, and the pause of raw writes |
 //! | `time` | the cluster's time, by which raw values expire |
-//! | `sweep` | background scans that remove what nobody can read |
-//! | [`cluster`] | what a store needs of placement and of other stores |
-//! | [`reads`] | time slices, threads and response quota for reads that take long or return much |
+//! | `sweep` | background scans that remove unreadable data |
+//! | [`cluster`] | the interface to placement and to other stores |
+//! | [`reads`] | time slices, threads and response quota for long or large reads |
 //! | [`split`] | the request to split a region |
 //! | `boundaries`, `relay` | requests and replies of clients that know a region by rounded boundaries |
 //! | `ownership` | which keys a request may use: placement's table of keyspaces and fences |
 //! | `restricted` | requests of tenants and read-only clients |
-//! | [`keys`] | under which key a client's key is stored |
-//! | [`target`] | which region a request is for, and what its client knows of that region |
-//! | [`error`] | why a request was not carried out, and how its client learns of that |
+//! | [`keys`] | the stored form of a client's key |
+//! | [`target`] | the region that a request addresses, and its client's view of that region |
+//! | [`error`] | request errors, and how they reach the client |
 //!
 //! A new request is a function in [`raw`], `txn` or [`split`], and a line in `Storage::dispatch`.
 
@@ -66,11 +67,12 @@ use raw::ttl::ExpiryTracker;
 use reads::Reads;
 use txn::{Transactions, commands};
 
-/// Serves the requests to a store from its regions. Cheap to clone, which every request does.
+/// Serves a store's requests from its regions. It is cheap to clone, and every request clones it.
 #[derive(Clone)]
 pub struct Storage {
     shared: Arc<Shared>,
-    /// Set in the clones that serve one request with keys.
+    /// The request's admission by the ownership table. It is set only in a clone that serves a
+    /// request with keys.
     admission: Option<ownership::Admission>,
 }
 
@@ -89,8 +91,8 @@ struct Shared {
 }
 
 impl Storage {
-    /// Serves the requests to `store`, which belongs to this cluster. The caller runs its
-    /// [`run_background_tasks`](Self::run_background_tasks).
+    /// Creates the request layer of `store`, which belongs to the cluster `cluster_id`. The caller
+    /// must run [`run_background_tasks`](Self::run_background_tasks).
     pub fn new(
         store: StoreHandle,
         cluster_id: u64,
@@ -114,9 +116,10 @@ impl Storage {
         Storage { shared: Arc::new(shared), admission: None }
     }
 
-    /// What a store does for its data without being asked: it ends deadlocks, closes timestamps, and removes old
-    /// versions and expired values. It never completes, and is to be dropped before the store stops. Without it,
-    /// each command of a transaction is a task of its caller's runtime, which must outlive the command's write.
+    /// Runs the store's maintenance: it breaks deadlocks, closes timestamps, and removes old
+    /// versions and expired values. It never completes, and must be dropped before the store stops.
+    /// If it is not running, each transaction command is spawned on its caller's runtime, which
+    /// must outlive the command's write.
     pub async fn run_background_tasks(self) {
         join3(self.maintain_data(), self.run_feeds(), self.watch_inline_commands()).await;
     }
@@ -148,7 +151,7 @@ impl Storage {
         P::response(reply).ok_or_else(|| format!("store {store} responded to another request"))
     }
 
-    /// The same on no other thread than that of its caller, whatever a request reads.
+    /// Makes every request run on its caller's thread, however much it reads.
     pub fn on_one_thread(mut self) -> Self {
         Arc::make_mut(&mut self.shared).has_other_threads = false;
         self
@@ -162,7 +165,7 @@ impl Storage {
         self.shared.cluster_id
     }
 
-    /// Dispatches a request that is served here; `None` for any other.
+    /// Dispatches a request to its handler. Returns `None` if this crate does not serve it.
     fn dispatch(self, request: Request, caller: Caller) -> Option<ResponseFuture> {
         macro_rules! reply {
             ($variant:ident, $result:expr) => {{
@@ -173,7 +176,7 @@ impl Storage {
                 })
             }};
         }
-        // For what may return much: the response comes with its memory permit.
+        // For requests whose response may be large, and so comes with a memory permit.
         macro_rules! large_reply {
             ($variant:ident, $result:expr) => {{
                 Box::pin(async move {

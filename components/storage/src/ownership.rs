@@ -1,8 +1,9 @@
-//! The enforcement of placement's ownership table. `docs/design/ownership.md` explains the whole.
+//! The enforcement of placement's ownership table. `docs/design/ownership.md` has the design.
 //!
-//! Tables flow in from placement, or from a store that relays one. Each request is admitted by the table of its
-//! arrival, and holds that table until it ends. So the store can tell placement when no request runs any more that
-//! a new table would refuse. A store without a table serves no keys.
+//! Tables flow in from placement, or from a store that relays one. Each request is admitted by the
+//! table that is current when it arrives, and holds that table until it ends. So the store can tell
+//! placement when all requests that a new table would refuse have finished. A store without a table
+//! serves no keys.
 //!
 //! | module | what it owns |
 //! |---|---|
@@ -35,30 +36,34 @@ use self::check::{Obstacle, Reach};
 use crate::boundaries::refuse;
 use crate::{Storage, StorageError};
 
-/// How long a response to placement waits for the requests of older tables, and how often it looks.
+/// How long the response to placement waits for requests that older tables admitted, and how often
+/// it checks.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How long another store may take to accept a table, and the pause before it is offered one again.
+/// How long another store may take to accept a relayed table, and the pause before the next
+/// attempt.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 const RELAY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The stores to which one table is relayed. No cluster has so many that are unreachable and still works.
+/// The maximum number of stores to which a table is relayed. A cluster with more unreachable stores
+/// would not work anyway.
 const MAX_RELAYED_STORES: usize = 1024;
 
-/// The new tables that one request waits for: the first, the start of a claim, and its end.
+/// The maximum number of new tables that one request waits for: the store's first table, and those
+/// that start and end a keyspace's claim.
 const MAX_AWAITED_TABLES: usize = 3;
 
-/// The tables of one store. None is durable: a store that starts asks placement.
+/// The ownership tables of one store. None is durable: a starting store asks placement.
 pub(crate) struct Tables {
     current: watch::Sender<Option<Arc<Ownership>>>,
     /// Replaced tables that requests may still hold.
     replaced: Mutex<Vec<Weak<Ownership>>>,
-    /// The stores that neither placement nor this store could give the table.
+    /// The stores that neither placement nor this store could reach with the table.
     unreached: watch::Sender<Vec<StoreId>>,
     /// Held while placement is asked, so that waiting requests share one call.
     fetching: tokio::sync::Mutex<()>,
-    /// Its one permit is for resolving the locks that hold watches back.
+    /// Has one permit, for the task that resolves locks which hold back watches.
     resolving: Arc<Semaphore>,
 }
 
@@ -69,22 +74,23 @@ impl Default for Tables {
     }
 }
 
-/// The table that admitted a request, and the keys that the request reaches by it.
+/// The table that admitted a request, and the keys that it lets the request use.
 #[derive(Clone)]
 pub(crate) struct Admission {
     table: Arc<Ownership>,
     reach: Reach,
 }
 
-/// A range in which a request must pass over the keys of another owner.
+/// A range in which a request must skip the keys of another owner.
 pub(crate) struct ForeignRange {
     pub range: KeyRange,
-    /// Only the keys in memcomparable form are the other owner's.
+    /// Whether the other owner has only the keys in memcomparable form, and the rest are plain
+    /// keys.
     pub is_shared: bool,
 }
 
 impl Tables {
-    /// Replaces the table, unless this one is no newer.
+    /// Replaces the current table, if `table` is newer.
     fn install(&self, table: Table) {
         let table = Arc::new(Ownership::from(table));
         self.current.send_if_modified(|current| {
@@ -99,7 +105,7 @@ impl Tables {
         });
     }
 
-    /// Whether every request has ended that an older table admitted.
+    /// Whether all requests that older tables admitted have ended.
     fn is_drained(&self) -> bool {
         self.replaced.lock().iter().all(|old| old.strong_count() == 0)
     }
@@ -115,13 +121,14 @@ impl Tables {
 }
 
 impl Storage {
-    /// Asks placement for the ownership table, unless the store has one. Call it *after* the store has begun to take
-    /// requests, so that placement's later tables reach it. If it fails, the first request asks again.
+    /// Fetches the ownership table from placement, unless the store has one. Call it *after* the
+    /// store has begun to accept requests, so that placement's later tables reach it. If it fails,
+    /// the first request tries again.
     pub async fn load_ownership(&self) {
         let _ = timeout(RETRY_TIMEOUT, self.fetch_table(false)).await;
     }
 
-    /// Serves a request if its caller owns its keys. Every request passes here.
+    /// Serves a request if its caller owns its keys. Every request passes through here.
     pub(crate) fn serve(&self, request: Request, caller: Caller) -> ResponseFuture {
         if !requests::has_keys(&request) {
             return self.with_admission(None).serve_admitted(request, caller);
@@ -148,7 +155,7 @@ impl Storage {
         Storage { shared: Arc::clone(&self.shared), admission }
     }
 
-    /// Admits a request, after a short wait if a newer table may remove its obstacle.
+    /// Admits a request. If a newer table may remove its obstacle, waits briefly for one.
     async fn await_admission(
         &self,
         check: impl Fn(&Ownership) -> Result<Reach, Obstacle>,
@@ -177,7 +184,7 @@ impl Storage {
         tables.admit(check)
     }
 
-    /// Gets a table from placement: the first, or one in which `DEFAULT` owns its keys.
+    /// Fetches a table from placement: the store's first, or one in which `DEFAULT` owns its keys.
     async fn fetch_table(&self, claims_default: bool) -> Result<(), Obstacle> {
         let tables = &self.shared.ownership;
         let _alone = tables.fetching.lock().await;
@@ -196,7 +203,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Offers the current table to other stores, once. Returns their responses, and notes those that gave none.
+    /// Sends the current table to other stores, once. Returns their responses, and remembers the
+    /// stores that did not respond.
     async fn relay_table(&self, stores: Vec<StoreId>) -> Vec<SetOwnershipResponse> {
         let tables = &self.shared.ownership;
         let table = tables.current.borrow().as_ref().map(|known| known.table().clone());
@@ -222,12 +230,12 @@ impl Storage {
         responses
     }
 
-    /// Keeps offering the table to the stores that lack it, for ever. One that returns to its regions then learns
-    /// the table although placement is down, or still cannot reach it.
+    /// Keeps sending the table to the stores that lack it, and never completes. A store that comes
+    /// back then receives the table even if placement is down or cannot reach it.
     pub(crate) async fn relay_ownership(&self) {
         let unreached = &self.shared.ownership.unreached;
         loop {
-            // The sender is a field of the store, so the wait ends only with a value.
+            // The sender is a field of the store, so the wait cannot fail.
             let _ = unreached.subscribe().wait_for(|stores| !stores.is_empty()).await.map(drop);
             sleep(RELAY_INTERVAL).await;
             // A store that has left the cluster shares no region with this one.
@@ -240,7 +248,8 @@ impl Storage {
         }
     }
 
-    /// The parts of a range of stored keys that the request may use, in order. Outside a request, all of it.
+    /// The parts of a range of stored keys that the request may use, in order. Outside a request,
+    /// this is the whole range.
     pub(crate) fn own_parts(&self, keys: Keys, range: &KeyRange) -> Vec<KeyRange> {
         let foreign = self.admission.as_ref().map(|it| it.foreign_ranges(keys, range));
         parts_outside(range, &foreign.unwrap_or_default())
@@ -261,7 +270,8 @@ impl Storage {
         range.map(|range| self.own_parts(Keys::Transactional, range)).unwrap_or_default()
     }
 
-    /// Whether the request may be one for plain keys: it is neither a keyspace's nor the etcd sequencer's.
+    /// Whether the request may be for plain keys, because it belongs neither to a keyspace nor to
+    /// etcd's sequencer.
     pub(crate) fn uses_plain_keys(&self) -> bool {
         self.admission
             .as_ref()
@@ -280,7 +290,8 @@ impl Admission {
         foreign_ranges(&self.table, self.reach, keys, range)
     }
 
-    /// For a transactional key as its client writes it, or a stored raw key.
+    /// Whether the request may use `key`, which is a transactional key in its client's form or a
+    /// raw key in stored form.
     fn owns(&self, keys: Keys, key: &[u8]) -> bool {
         self.table.owner_of(keys, key).is_none_or(|owner| self.reach.includes(owner))
     }
@@ -294,7 +305,7 @@ fn foreign_ranges(
 ) -> Vec<ForeignRange> {
     let others = table.owners_in(keys, range).filter(|owner| !reach.includes(*owner));
     let others: Vec<Owner<'_>> = others.collect();
-    // Keyspaces have consecutive ids as a rule, so thousands of them make one range.
+    // Keyspaces usually have consecutive ids, so thousands of them merge into one range.
     let are_adjacent = |one: &Owner<'_>, next: &Owner<'_>| {
         one.id() + 1 == next.id() && one.shares_range(keys) == next.shares_range(keys)
     };
@@ -305,7 +316,7 @@ fn foreign_ranges(
     others.chunk_by(are_adjacent).map(joined).collect()
 }
 
-/// The parts of a range around these sorted ranges, which all overlap it.
+/// The parts of `range` outside the `foreign` ranges, which must be sorted and must all overlap it.
 fn parts_outside(range: &KeyRange, foreign: &[ForeignRange]) -> Vec<KeyRange> {
     let (mut parts, mut start) = (Vec::new(), range.start().clone());
     for ForeignRange { range: other, .. } in foreign {
@@ -317,7 +328,7 @@ fn parts_outside(range: &KeyRange, foreign: &[ForeignRange]) -> Vec<KeyRange> {
 }
 
 impl Obstacle {
-    /// The error after which a client tries again, or else the refusal.
+    /// Converts the obstacle to a region error that the client retries, or to a final refusal.
     fn into_error(self) -> Result<RequestError, Status> {
         let reason = match self {
             Obstacle::Refused(why) => return Err(Status::permission_denied(why)),
@@ -329,7 +340,7 @@ impl Obstacle {
     }
 }
 
-/// `SetOwnership`: takes a table from placement or from another store.
+/// `SetOwnership`: installs a table from placement or from another store.
 pub(crate) async fn set_ownership(
     storage: &Storage,
     request: SetOwnershipRequest,

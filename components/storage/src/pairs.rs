@@ -7,26 +7,25 @@ use prost::Message;
 use crate::StorageError;
 use crate::reads::TimeSlice;
 
-/// The first block has this size, and each further one twice that of the one before.
+/// The size of the first block. Each further block is twice as large as the previous one.
 const FIRST_BLOCK_BYTES: usize = 4 << 10;
 
-/// All blocks after one of this size are large.
+/// Doubling stops at this size, and all later blocks have `LARGE_BLOCK_BYTES`.
 const LAST_DOUBLED_BYTES: usize = 1 << 20;
 const LARGE_BLOCK_BYTES: usize = 48 << 20;
 
-/// Pairs whose keys and values lie together in a few blocks of memory.
+/// Pairs whose keys and values are stored together in a few blocks of memory.
 ///
-/// An allocation for each key and value would cost more time than to read the pair. The memory of
-/// many small allocations would also stay with the process when they are free again. A large block
-/// is so large that every allocator gets it from the system and gives it back. Of such a block, only
-/// what is written takes memory.
+/// An allocation for each key and value would cost more than reading the pair, and the allocator
+/// would keep that memory after it is freed. A large block is big enough that every allocator maps
+/// it from the system and returns it. Only the written part of such a block uses memory.
 #[derive(Debug, Default)]
 pub(crate) struct Pairs {
     pairs: Vec<KvPair>,
     block: BytesMut,
-    /// Of the present block, as it was made.
+    /// The initial capacity of the current block.
     block_bytes: usize,
-    /// Of the keys and values that were pushed since the last [`take`](Self::take).
+    /// The size of the keys and values pushed since the last [`take`](Self::take).
     bytes: usize,
 }
 
@@ -45,7 +44,8 @@ impl Pairs {
         self.pairs.push_mut(KvPair { key, value, ..KvPair::default() })
     }
 
-    /// Adds a key that cannot be read, if the response quota has bytes for the reason.
+    /// Adds a key that cannot be read, with its error. Fails if the response quota cannot cover the
+    /// error.
     pub fn push_error(
         &mut self,
         slice: &mut TimeSlice,
@@ -57,12 +57,12 @@ impl Pairs {
         Ok(())
     }
 
-    /// Adds pairs that have their memory already.
+    /// Adds pairs without copying them.
     pub fn extend(&mut self, pairs: impl Iterator<Item = KvPair>) {
         self.pairs.extend(pairs);
     }
 
-    /// The pairs so far. Further ones lie behind them in the same block.
+    /// Takes the pairs so far. Later pairs continue in the same block.
     pub fn take(&mut self) -> Vec<KvPair> {
         self.bytes = 0;
         std::mem::take(&mut self.pairs)

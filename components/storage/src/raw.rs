@@ -1,6 +1,6 @@
 //! Requests on raw keys: a user's keys and values against one region.
 //!
-//! What reads or writes few keys is here, and what reads many has a module of its own.
+//! Requests for a few keys are here. Each request for many keys has its own module.
 
 pub mod batch_get;
 pub mod checksum;
@@ -31,8 +31,8 @@ use crate::target::Target;
 use crate::txn::raw_writes::RawWrite;
 use crate::{Storage, StorageError, time};
 
-/// The column family that a request names. An empty name stands for the default family. `lock` and
-/// `write` are key spaces of their own, and not the families of transactions.
+/// The column family that a request names. An empty name means the default family. `lock` and
+/// `write` are separate raw key spaces, not the families that transactions use.
 fn family(name: &str) -> Result<Cf, StorageError> {
     match name {
         "" | "default" => Ok(Cf::Default),
@@ -62,7 +62,8 @@ async fn found(
         return storage.check_raw_keys(cf, target.layout, [key].into_iter()).map(|()| None);
     };
     let value = RawValue::decode(found.into()).map_err(|error| malformed(error, &stored))?;
-    // After the read: what was dead before a write that was seen is not alive beside it.
+    // Read the time after the value. Otherwise a client could see a write, and then a value that
+    // had expired before that write.
     let is_live = time::is_live(value.expires_at, value.expires_at.and_then(|_| storage.time_s()))?;
     bug!(ReadExpiredValue, is_live = true);
     Ok(is_live.then_some(value))
@@ -83,8 +84,8 @@ async fn write(
     Ok(result?)
 }
 
-/// As [`write`], but returns the index at which the log decided the write, for a client that sent a
-/// tag; otherwise 0.
+/// Like [`write`], but returns the log index that decided the write if the client sent a tag, and 0
+/// otherwise.
 async fn write_tagged(
     storage: &Storage,
     target: &Target,
@@ -96,14 +97,14 @@ async fn write_tagged(
     Ok(target.context.tag.map_or(0, |_| result.index.0))
 }
 
-/// When a value that is written now expires: at the first whole second after its time to live. A time to live of zero
-/// seconds means never.
+/// The expiry time of a value written now: the first whole second after its time to live. A time to
+/// live of zero means that it never expires.
 fn expires_at(storage: &Storage, ttl: u64) -> Result<Option<u64>, StorageError> {
     bug!(DropTtl, ttl = 0);
     (ttl != 0).then(|| Ok(storage.next_second()?.saturating_add(ttl))).transpose()
 }
 
-/// The bytes of response quota that a response with this value alone takes.
+/// The response quota that a response with only this value needs.
 fn quota_bytes(value: &Bytes) -> usize {
     Some(value.len()).filter(|size| *size > SMALL_VALUE_BYTES).unwrap_or(0)
 }
@@ -131,7 +132,7 @@ pub(crate) async fn get(
         if larger.try_reserve(size) {
             return Ok((response, larger.finish(size)));
         }
-        // The value holds no quota while its request waits for some.
+        // Drop the value while waiting, because no quota covers it yet.
         drop(response);
         Box::pin(larger.wait_for(size, size)).await?;
         reservation = Some(larger);
@@ -146,7 +147,8 @@ pub(crate) async fn key_ttl(
     Ok(match found(storage, context.as_ref(), &cf, &key).await? {
         Some(found) if found.expires_at.is_none() => RawGetKeyTtlResponse::default(),
         Some(found) => {
-            // Never more than the time to live that was given, and never 0, which means no expiry.
+            // The result is never more than the original time to live, and never 0, which would
+            // mean no expiry.
             let ttl = found.ttl(storage.next_second()?).max(1);
             RawGetKeyTtlResponse { ttl, ..Default::default() }
         }
@@ -189,8 +191,8 @@ pub(crate) async fn batch_delete(
     Ok(RawBatchDeleteResponse { applied_index, ..Default::default() })
 }
 
-/// Writes the value, or removes the key, if the key's current value is the expected one, or if no
-/// value was expected and there is none.
+/// Writes the value, or deletes the key, if the current value is the expected one. A request may
+/// also expect the key to be absent.
 pub(crate) async fn compare_and_swap(
     storage: &Storage,
     request: RawCasRequest,
@@ -199,8 +201,8 @@ pub(crate) async fn compare_and_swap(
     let target = storage.target(request.context.as_ref())?;
     let cf = family(&request.cf)?;
     let expected = (!request.previous_not_exist).then_some(request.previous_value);
-    // The response to a swap that takes place has the expected value. A write cannot be taken back,
-    // so its quota is reserved before.
+    // A successful swap returns the expected value. The write cannot be undone, so reserve the
+    // response's quota before it.
     let mut reservation = storage.reserve_response(caller.connection);
     let size = expected.as_ref().map_or(0, quota_bytes);
     if !reservation.try_reserve(size) {
@@ -228,7 +230,8 @@ pub(crate) async fn compare_and_swap(
     let previous = swap.previous.map(|previous| previous.value);
     let size = previous.as_ref().map_or(0, quota_bytes);
     if !reservation.try_reserve(size) {
-        // The value is another one, so nothing has changed.
+        // The current value differs from the expected one, so nothing was written and failing is
+        // safe.
         return Err(StorageError::QuotaExceeded);
     }
     let response = RawCasResponse {

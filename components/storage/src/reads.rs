@@ -1,15 +1,14 @@
-//! The executor of reads that may take long or return much: scans, gets of many keys, checksums.
+//! The executor of reads that may be long or large: scans, batch gets and checksums.
 //!
-//! Such a read is a `Read`, which goes on in time slices. The first time slice is a short one on
-//! the thread of the caller, and most reads need no other. The thread serves other clients, too,
-//! and heartbeats. So what is not done then goes on in time slices of [`TIME_SLICE`] on threads for
-//! blocking work, of which the reads share a few. Between two time slices it waits in line behind
-//! the others. Reads that have just come there have threads of their own, so that a scan of some
-//! thousand pairs is not held up by those of whole regions.
+//! Such a read implements `Read`, and runs in time slices. The first slice is short and runs on the
+//! caller's thread, and most reads need no other. That thread also serves other clients and
+//! heartbeats, so the rest of a read runs in slices of [`TIME_SLICE`] on a few shared blocking
+//! threads. Between two slices, a read queues behind the others. Newly arrived reads have separate
+//! threads, so that scans of whole regions do not delay a scan of a few thousand pairs.
 //!
-//! Each time slice watches two things: the time, and the memory quota that the response takes (see
-//! [`esker_rpc::admission::responses`]). A read that exhausts the quota is dropped, with its view
-//! of the data, and begins again when there is quota for a response that is several times as large.
+//! Each time slice tracks the time, and the memory quota of the response (see
+//! [`esker_rpc::admission::responses`]). A read that exhausts the quota is dropped with its view.
+//! It restarts once there is quota for a response several times as large.
 
 #[cfg(test)]
 mod tests;
@@ -33,51 +32,54 @@ use tokio::time::timeout;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// A response of many small pairs is mostly this.
+/// This struct dominates the size of a response with many small pairs.
 const _: () = assert!(size_of::<KvPair>() <= 96);
 
-/// How long a read may keep the thread on which it begins.
+/// How long a read may run on its caller's thread.
 const FIRST_TIME_SLICE: Duration = Duration::from_millis(1);
 
-/// How long a read that takes long goes on before others get its thread.
+/// How long a long read runs before it yields its thread to others.
 pub const TIME_SLICE: Duration = Duration::from_millis(10);
 
-/// A time slice that is not over after this long stands before very many deleted pairs, which is
-/// one step of the engine. Others get another thread then.
+/// A time slice that runs for this long is stuck in one engine step, which skips very many deleted
+/// pairs. Other reads then get a replacement thread.
 const STUCK_AFTER: Duration = Duration::from_millis(50);
 
-/// Time slices that may be stuck so at the same time. Further ones hold up the reads behind them.
+/// The maximum number of stuck time slices that get a replacement thread. Further ones delay the
+/// reads behind them.
 pub const MAX_STUCK_READS: usize = 16;
 
-/// Reads that take long and are in flight at the same time. Each keeps a view of the engine.
+/// The maximum number of long reads in flight. Each holds an engine snapshot.
 pub const MAX_LONG_READS: usize = 256;
 
-/// Reads that wait to be among them, without a view. A further one is refused at once.
+/// The maximum number of reads that wait, without a view, to become long reads. Further ones are
+/// refused at once.
 pub const MAX_WAITING_READS: usize = 1 << 10;
 
-/// Scans of whole regions, for operators, at the same time. Others wait.
+/// The maximum number of concurrent scans of whole regions, which operators request. Further ones
+/// wait.
 pub const MAX_REGION_SCANS: usize = 2;
 
-/// A response that has outgrown its reservation waits for quota for one that is so many times as
-/// large. Were it less, many large responses at once would outgrow their reservations again and
-/// again, and none would be finished. Were it always quota for the largest response, those of a few
-/// megabytes would wait for each other.
+/// A response that has outgrown its reservation waits for this many times as much quota. With a
+/// smaller factor, many concurrent large responses would outgrow their reservations repeatedly, and
+/// none would finish. If each waited for the maximum response size, responses of a few megabytes
+/// would wait for each other.
 const RESPONSE_GROWTH_FACTOR: usize = 16;
 
-/// Bytes that are read between two checks of the clock. A pair counts as a kilobyte more.
+/// The number of bytes read between two checks of the clock. Each pair counts as an extra kilobyte.
 const CLOCK_CHECK_BYTES: usize = 64 << 10;
 
-/// What an operator may set.
+/// The limits that an operator can configure.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits {
-    /// Threads for reads that take long. As many again are for those that have just come there.
+    /// The number of threads for long reads. Newly arrived long reads have as many again.
     pub threads: usize,
-    /// Bytes of responses that clients have not taken. One response may have about two thirds of
-    /// them.
+    /// The quota for responses that clients have not read yet. One response may use about two
+    /// thirds of it.
     pub response_bytes: usize,
-    /// Bytes of transactions' commands that are in flight, and of their locks that are kept in memory.
+    /// The quota for transaction commands in flight, and for their in-memory locks.
     pub transaction_bytes: usize,
-    /// Bytes of watches, and of the changes that wait for their clients.
+    /// The quota for watches, and for the changes that wait for their clients.
     pub watch_bytes: usize,
 }
 
@@ -92,12 +94,12 @@ impl Default for ReadLimits {
     }
 }
 
-/// What the reads of a store share.
+/// The quotas and threads that a store's reads share.
 pub(crate) struct Reads {
     quota: Arc<ResponseQuota>,
     in_flight: Arc<Semaphore>,
     waiting: Semaphore,
-    /// Threads for the first time slice on such a thread, and for all later ones.
+    /// The threads for a long read's first time slice. `later` has those for all other slices.
     first: Semaphore,
     later: Semaphore,
     stuck: Semaphore,
@@ -117,10 +119,10 @@ impl Reads {
         })
     }
 
-    /// A permit for one of the reads that take long.
+    /// Waits for a permit to run a long read.
     ///
     /// # Errors
-    /// When there is none within the time that a client is let wait.
+    /// If no permit becomes free within the time for which a request may be held.
     async fn admit_long_read(&self) -> Result<OwnedSemaphorePermit, StorageError> {
         let permit = async {
             let _waiting = self.waiting.try_acquire().ok()?;
@@ -135,28 +137,28 @@ impl Reads {
     }
 }
 
-/// A read that can stop after any step, and go on later on another thread.
+/// A read that can pause after any step, and continue later on another thread.
 pub(crate) trait Read: Send + 'static {
     type Output: Send + 'static;
 
-    /// Whether the read begins on the thread of its caller, because it may well be short.
+    /// Whether the read is often short, and so begins on its caller's thread.
     const MAY_BE_SHORT: bool = true;
 
-    /// Goes on until the read is done, or until its time slice is over: then this returns `None`.
+    /// Continues the read. Returns `None` if the time slice ends before the read is done.
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Self::Output>, StorageError>;
 }
 
-/// What a read may do before others have theirs.
+/// A read's budget of time and response memory.
 pub(crate) struct TimeSlice {
     reservation: Reservation,
     /// Bytes of the response so far.
     response_bytes: usize,
-    /// The end of the time slice; `None` for a read that nobody has to wait for.
+    /// The end of the time slice, or `None` if the read may run without a limit.
     until: Option<Instant>,
     /// Bytes since the last check of the clock.
     unchecked_bytes: usize,
     mode: ScanMode,
-    /// Pairs that were passed over because their time to live was over.
+    /// The number of expired pairs that were skipped.
     expired: u64,
 }
 
@@ -172,13 +174,13 @@ impl TimeSlice {
         self.mode = mode;
     }
 
-    /// How ranges are to be read in this time slice.
+    /// The scan mode for this time slice.
     pub fn mode(&self) -> ScanMode {
         self.mode
     }
 
-    /// Counts the `bytes` of a step, and returns whether the time slice is used up. To be called
-    /// between two steps.
+    /// Counts the `bytes` of a step, and returns whether the time slice is used up. Call it between
+    /// two steps.
     pub fn charge(&mut self, bytes: usize) -> bool {
         const PAIR_OVERHEAD_BYTES: usize = 1 << 10;
         self.unchecked_bytes += PAIR_OVERHEAD_BYTES + bytes;
@@ -189,7 +191,7 @@ impl TimeSlice {
         self.until.is_some_and(|until| until <= Instant::now())
     }
 
-    /// Counts in metrics what the time slice passed over without a use for its client.
+    /// Adds the pairs that this time slice skipped to the metrics.
     fn count(&mut self, deleted: u64) {
         for (reason, pairs) in
             [("expired", std::mem::take(&mut self.expired)), ("deleted", deleted)]
@@ -201,21 +203,21 @@ impl TimeSlice {
         }
     }
 
-    /// Counts a pair that was passed over because its time to live was over.
+    /// Counts an expired pair that was skipped.
     pub fn pass_expired(&mut self) {
         self.expired += 1;
     }
 
-    /// A pair that was added is not in the response after all.
+    /// Undoes `add_pair`, for a pair that is left out of the response after all.
     pub fn remove_pair(&mut self, key: usize, value: usize) {
         self.response_bytes -= size_of::<KvPair>() + key + value;
     }
 
-    /// Reserves quota for one more pair of these sizes in the response. A key of one byte without a
-    /// value is no small thing.
+    /// Reserves response quota for one more pair of these sizes. It includes the pair's fixed
+    /// overhead, which far exceeds a short key without a value.
     ///
     /// # Errors
-    /// When the response would be too large, or the quota is exhausted now.
+    /// If the response would be too large, or the quota is currently exhausted.
     pub fn add_pair(&mut self, key: usize, value: usize) -> Result<(), StorageError> {
         self.response_bytes += size_of::<KvPair>() + key + value;
         check_response_size(&self.reservation, self.response_bytes)?;
@@ -227,10 +229,10 @@ impl TimeSlice {
     }
 }
 
-/// Checks that the store's memory quota can hold a response of so many bytes at all.
+/// Checks that the store's memory quota could ever hold a response of this size.
 ///
-/// A larger one is refused as a whole. A client would take fewer pairs than it asked for to mean that there are
-/// no more.
+/// A larger response is refused and not truncated, because a client that gets fewer pairs than it
+/// asked for concludes that there are no more.
 pub(crate) fn check_response_size(
     reservation: &Reservation,
     bytes: usize,
@@ -255,18 +257,18 @@ pub(crate) fn reserve_now(reservation: &mut Reservation, bytes: usize) -> Result
     }
 }
 
-/// What comes of a time slice: the response, or nothing yet.
+/// The result of a time slice: the response, or `None` if the read is not done.
 type Outcome<A> = Result<Option<A>, StorageError>;
 
 impl Storage {
-    /// A reservation for one response that leaves by this connection.
+    /// A reservation for one response on this connection.
     pub(crate) fn reserve_response(&self, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
         self.shared.reads.quota.reserve(connection)
     }
 
-    /// Carries out a read of one view of a region, and returns its response with its memory permit.
-    /// `begin` gets the view, and the cluster's time in seconds from after it was taken: what was dead
-    /// before a write that the view shows is not alive beside it.
+    /// Runs a read on one view of a region, and returns the response with its memory permit.
+    /// `begin` gets the view, and the cluster's time in seconds. The time is read after the view is
+    /// taken, so that the read cannot show a write together with a value that expired before it.
     pub(crate) async fn read<R: Read>(
         &self,
         target: Target,
@@ -286,8 +288,8 @@ impl Storage {
             let read = begin(view, self.time_s());
             let outcome;
             (slice, outcome) = self.attempt(target.region, read, slice, permit.take()).await?;
-            // What was read is dropped, with its view. Whoever waits holds nothing that others wait
-            // for.
+            // The read and its view have been dropped, so a read that waits below holds nothing
+            // that others need.
             match outcome {
                 Ok(Some(output)) => {
                     confirmation.wait(self.store()).await?;
@@ -309,8 +311,8 @@ impl Storage {
         }
     }
 
-    /// Reads until there is a response or an error. Without either, and where it would pass over
-    /// too much that is deleted, the read must begin again with a permit for those that take long.
+    /// Runs a read until it has a response or an error. If it returns neither, or would skip too
+    /// many deleted pairs, the caller must restart the read with a long-read permit.
     async fn attempt<R: Read>(
         &self,
         region: RegionId,
@@ -335,15 +337,15 @@ impl Storage {
                 }
             }
         };
-        // A time slice does not end when its client cancels. So it belongs to a task of its own,
-        // which holds its permit, its thread and its reservation until then.
+        // A running time slice cannot be cancelled. So a separate task owns the read, and keeps its
+        // permit, thread and reservation until the slice ends.
         let (done, ended) = oneshot::channel();
         tokio::spawn(metrics::scoped(self.clone().run_long_read(read, slice, permit, done)));
         let stopped = RequestError::Stopped { store: self.shared.store.store_id(), region };
         ended.await.map_err(|_| stopped.into())
     }
 
-    /// Goes on with a read on threads for such reads, for as long as somebody waits for it.
+    /// Continues a read on the long-read threads, for as long as its caller is waiting.
     async fn run_long_read<R: Read>(
         self,
         mut read: R,
@@ -375,7 +377,7 @@ impl Storage {
                     running.await
                 }
             };
-            // Otherwise it panicked, or the process ends.
+            // An error means that the read panicked, or that the runtime is shutting down.
             let Ok(ended) = ended else { return };
             let outcome;
             (read, slice, outcome) = ended;
@@ -388,7 +390,7 @@ impl Storage {
         }
     }
 
-    /// Scans a whole region on a thread that may be blocked.
+    /// Scans a whole region on a blocking thread.
     pub async fn scan_region<T: Send + 'static>(
         &self,
         region: RegionId,
@@ -402,7 +404,7 @@ impl Storage {
         self.read_long(region, scan).await
     }
 
-    /// Reads a bounded part of a region on such a thread.
+    /// Reads a bounded part of a region on a blocking thread.
     pub(crate) async fn read_long<T: Send + 'static>(
         &self,
         region: RegionId,
@@ -412,10 +414,10 @@ impl Storage {
         self.read_disk(read).await.unwrap_or_else(|_| Err(stopped.into()))
     }
 
-    /// Reads the disk on a thread that may be blocked.
+    /// Reads from the disk on a blocking thread.
     ///
     /// # Errors
-    /// When the read panics, or the process ends.
+    /// If the read panics, or the runtime is shutting down.
     pub async fn read_disk<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,

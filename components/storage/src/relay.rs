@@ -1,9 +1,10 @@
 //! The relay for raw requests that were routed by rounded boundaries (`esker_rpc::boundaries`).
 //!
-//! Such a client takes the raw keys between a region's stored end and its rounded end for keys of
-//! the region. It would skip them in a scan, and placement would give it the same route again after
-//! an error. So the store sends each part of the request to the region that holds it, and responds
-//! for the rounded range as a whole. Requests that the stored range serves alike are not relayed.
+//! Such a client believes that the raw keys between a region's stored end and its rounded end
+//! belong to the region. A scan would skip them, and after an error placement would give the client
+//! the same route again. So the store sends each part of the request to the region that holds it,
+//! and responds for the whole rounded range. A request is not relayed if the stored range gives the
+//! same result.
 
 use std::time::Duration;
 
@@ -50,11 +51,11 @@ pub(crate) struct Relay {
     region: Region,
     rounded: KeyRange,
     caller: Caller,
-    /// Some part of a write has been sent.
+    /// Whether some part of a write has been sent.
     has_written: bool,
 }
 
-/// The pairs of all parts so far, and their share of the memory for responses.
+/// The pairs gathered from all parts so far, and their response quota.
 struct Gathered {
     pairs: Vec<KvPair>,
     bytes: usize,
@@ -77,7 +78,7 @@ impl Gathered {
     }
 }
 
-/// The keys of a scan; `None` if there are none.
+/// The range of a scan, or `None` if it is empty.
 fn scanned(start: &Bytes, end: &Bytes, reverse: bool) -> Option<KeyRange> {
     let (lower, upper) = if reverse { (end, start) } else { (start, end) };
     KeyRange::new(lower.clone(), bound(upper.clone())).ok()
@@ -92,8 +93,8 @@ impl Relay {
         Relay { storage, region, rounded, caller, has_written: false }
     }
 
-    /// Whether the request is valid for the rounded range, and the stored range would serve it
-    /// otherwise.
+    /// Whether the request is valid for the rounded range, and the stored range would give a
+    /// different result.
     pub fn is_needed(&self, request: &Request) -> bool {
         let any_range = |ranges: &[kvrpcpb::KeyRange], reverse| {
             let ranges =
@@ -104,8 +105,8 @@ impl Relay {
         match request {
             Request::RawScan(scan) => {
                 scanned(&scan.start_key, &scan.end_key, scan.reverse).is_some_and(|range| {
-                    // This client asks no second region. The region refuses what it cannot serve
-                    // alone.
+                    // This client never asks a second region, so let the region refuse a scan that
+                    // it cannot serve alone.
                     let stops = self.caller.scans == ScanQuirk::StopsOrWraps
                         && range.end().is_none()
                         && !self.holds_last_key();
@@ -147,7 +148,7 @@ impl Relay {
             && keys.any(|key| !self.region.contains(key))
     }
 
-    /// Serves a request for which [`Relay::is_needed`].
+    /// Serves a request for which [`Relay::is_needed`] is true.
     pub async fn run(mut self, request: Request) -> Result<StoreResponse, Status> {
         let (reply, permit) = match request {
             Request::RawScan(scan) => {
@@ -201,7 +202,8 @@ impl Relay {
         into_response(&self.storage, response)
     }
 
-    /// The response to a write. Any other region error would promise that no part was applied.
+    /// The response to a write. Once a part has been sent, a region error becomes "undetermined",
+    /// because any other would promise that nothing was applied.
     fn respond_to_write<R: Refusable>(&self, done: Result<(), StorageError>) -> Result<R, Status> {
         self.respond(match done {
             Err(StorageError::Region(_)) if self.has_written => {
@@ -230,7 +232,7 @@ impl Relay {
                 let (lower, upper) = (part.start().clone(), end_key(&part));
                 let (start_key, end_key) =
                     if scan.reverse { (upper, lower) } else { (lower, upper) };
-                // A part that ended at its size would leave a gap before the next.
+                // Do not limit a part's size: a truncated part would leave a gap before the next.
                 let max_bytes = 0;
                 let part = kvrpcpb::RawScanRequest {
                     start_key,
@@ -331,7 +333,8 @@ impl Relay {
         scanned(&range.start_key, &range.end_key, reverse)?.intersection(&self.rounded)
     }
 
-    /// Takes the keys of one region off the start of a range, or off its end.
+    /// Removes the part that lies in one region from the start of `remaining`, or from its end if
+    /// `reverse` is set.
     async fn next_part(
         &self,
         remaining: &mut Option<KeyRange>,
@@ -351,7 +354,7 @@ impl Relay {
         Ok(Some((range.intersection(held).ok_or_else(|| self.retry())?, leader)))
     }
 
-    /// Takes the items of one region out of a batch.
+    /// Removes the items that belong to one region from a batch, and returns them.
     async fn next_group<T>(
         &self,
         remaining: &mut Vec<T>,

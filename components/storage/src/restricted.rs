@@ -1,16 +1,17 @@
-//! Requests of tenants and of read-only clients, as far as their rights depend on the store's state.
+//! The checks of tenants' and read-only clients' requests that depend on the store's state.
 //!
-//! The keys that a request names are checked earlier, in `esker_rpc::auth`. Here it becomes ordinary
-//! requests that stay within its caller's rights, so relaying those needs no further check:
+//! The keys that a request names are checked earlier, in `esker_rpc::auth`. This module turns the
+//! request into ordinary requests that stay within the caller's rights, so those can be relayed
+//! without a further check:
 //!
 //! | caller | request | becomes |
 //! |---|---|---|
-//! | tenant | a scan with an open end | one that ends with the tenant's keys |
-//! | tenant | the release of a transaction's locks in a whole region | that of its locks on the tenant's keys |
-//! | tenant | a pessimistic lock | the same, in no deadlock with another tenant's waits, and with no foreign key in the report of one |
-//! | read-only | a status check or cleanup | a status check of a primary, by placement's clock. It never bars a primary that is not locked |
-//! | read-only | a read that meets expired locks | the same, after which the store ends those locks |
-//! | read-only | lock resolution | the same, with the outcomes that the primaries have |
+//! | tenant | a scan with an open end | a scan that ends with the tenant's keys |
+//! | tenant | the release of a transaction's locks in a whole region | the release of its locks on the tenant's keys |
+//! | tenant | a pessimistic lock | a lock whose deadlock detection ignores other tenants' waits, and reports none of their keys |
+//! | read-only | a status check or cleanup | a status check of a primary, by placement's clock, that never rolls back an unlocked primary |
+//! | read-only | a read that meets expired locks | the read, after which the store resolves those locks |
+//! | read-only | lock resolution | a resolution with the outcomes that the primaries report |
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -31,10 +32,11 @@ use tonic::Status;
 use crate::Storage;
 use crate::keys::KeyLayout;
 
-/// Locks that are found, and then released, in one step.
+/// The maximum number of locks that one step finds and releases.
 const LOCKS_PER_STEP: u32 = 256;
 
-/// The expired transactions that the store ends for one read of a read-only client. Its next read meets the others.
+/// The maximum number of expired transactions that the store resolves for one read of a read-only
+/// client. The client's next read meets the others.
 const MAX_ENDED_TXNS: usize = 16;
 
 /// How long a read-only client is told to wait before it reads again, in milliseconds.
@@ -149,8 +151,9 @@ impl Restricted {
         Ok(response)
     }
 
-    /// Ends the transactions of the expired ones among these locks, for a read-only client that has met them. The
-    /// client cannot be trusted to name their primaries: one that is not locked yet may be any live transaction's.
+    /// Resolves the transactions of the expired locks that a read-only client has met. The client
+    /// cannot be trusted to name their primaries, because a key that is not locked yet may be the
+    /// primary of any live transaction.
     async fn end_expired(&self, locks: &[&LockInfo]) {
         if locks.is_empty() {
             return;
@@ -165,13 +168,14 @@ impl Restricted {
         }
         let cluster = &self.storage.shared.cluster;
         let ending: Vec<_> = keys.into_values().map(|key| cluster.resolve_abandoned(key)).collect();
-        // A lock that stays is met again.
+        // Ignore failures: the next read meets any lock that remains.
         let _ = timeout(RETRY_TIMEOUT, join_all(ending)).await;
     }
 
-    /// Confines a tenant's scan from `from` towards `to`. It must begin among the tenant's keys, and end
-    /// there or be open. Clients send an open scan to one region after another, some with the region's
-    /// boundary for its end. So that counts as open, and the regions behind a prefix are empty.
+    /// Confines a tenant's scan from `from` towards `to`. The scan must begin among the tenant's
+    /// keys, and either end among them or be open. Clients send an open scan to one region after
+    /// another, and some set its end to the region's boundary. So such an end counts as open, and
+    /// the regions after the tenant's prefix appear empty.
     fn confine(
         &self,
         context: &Context,
@@ -238,7 +242,8 @@ impl Restricted {
         {
             return Ok(Reply::CheckTxnStatus(response).into());
         }
-        // After a pessimistic lock, the store writes no rollback where it finds nothing.
+        // When it resolves a pessimistic lock, the store writes no rollback record for a missing
+        // primary.
         let bars_primary = asked.rollback_if_not_exist && !asked.resolving_pessimistic_lock;
         let (key, lock_version) = (asked.primary_key.clone(), asked.lock_ts);
         let check = CheckTxnStatusRequest {
@@ -248,15 +253,17 @@ impl Restricted {
             force_sync_commit: false,
             ..asked
         };
-        // For such a client the store decides an expired async commit itself.
+        // With this quirk, the store decides an expired async commit itself, in place of the
+        // client.
         let caller = Caller { scans: ScanQuirk::StopsOrWraps, ..self.caller.clone() };
         let mut response = self.storage.serve(check.into(), caller).await?;
         if let Reply::CheckTxnStatus(status) = &mut response.reply
             && bars_primary
             && status.error.take_if(|error| error.txn_not_found.is_some()).is_some()
         {
-            // client-go would repeat this check until it gives up. A live lock makes it read again, and then the
-            // store ends the transaction by the lock that the read meets.
+            // client-go would repeat this check until it gives up. Reporting a live lock makes it
+            // read again, and the store then resolves the transaction from the lock that the read
+            // meets.
             let age_ms = now.physical().saturating_sub(Timestamp(lock_version).physical());
             let (primary_lock, lock_ttl) = (key.clone(), age_ms + REREAD_DELAY_MS);
             let lock = LockInfo { primary_lock, key, lock_version, lock_ttl, ..Default::default() };
@@ -265,8 +272,9 @@ impl Restricted {
         Ok(response)
     }
 
-    /// A status check removes a pessimistic lock that names another primary, however young. Returns the
-    /// response to give in its place, if the key has such a lock and its transaction is alive.
+    /// An ordinary status check removes a pessimistic lock that names another primary, however
+    /// young the lock is. If the key has such a lock and its transaction is alive, this returns the
+    /// response to send instead.
     async fn spare_live_secondary(
         &self,
         asked: &CheckTxnStatusRequest,
@@ -299,7 +307,8 @@ impl Restricted {
         Ok(Some(CheckTxnStatusResponse { lock_ttl, lock_info: Some(lock), ..Default::default() }))
     }
 
-    /// What a primary says of its transaction. Without a present time, the check changes nothing.
+    /// The transaction's status at its primary. The check has no current timestamp, so it changes
+    /// nothing.
     async fn primary_status(
         &self,
         primary_key: Bytes,
@@ -358,7 +367,7 @@ impl Restricted {
         Ok(done.into())
     }
 
-    /// Requests that end these locks as their primaries have ended.
+    /// Builds requests that resolve these locks with the outcomes that their primaries report.
     async fn verified_resolutions(
         &self,
         context: Option<Context>,
@@ -405,7 +414,7 @@ impl Restricted {
         Ok(done.into())
     }
 
-    /// The next locks of a search, at least one; `None` at its end.
+    /// The next batch of a search's locks, which is never empty. Returns `None` at the end.
     async fn next_locks(&self, search: &mut LockSearch) -> Result<Option<Vec<LockInfo>>, Stop> {
         while let Some(start_key) = search.next.take() {
             let scan = ScanLockRequest {
@@ -441,13 +450,14 @@ impl Restricted {
 struct LockSearch {
     context: Context,
     txns: HashSet<u64>,
-    /// Where it goes on; `None` at its end.
+    /// The key at which the search continues, or `None` at its end.
     next: Option<Bytes>,
     end: Bytes,
 }
 
 impl LockSearch {
-    /// From the first to the last of `keys`. Without keys, among all that the caller may use.
+    /// Searches from the first to the last of `keys`. Without keys, it searches all keys that the
+    /// caller may use.
     fn new(
         context: Context,
         txns: impl IntoIterator<Item = u64>,
@@ -490,7 +500,7 @@ fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
-/// A cycle of waits may pass through other tenants' keys.
+/// Removes other tenants' keys from a deadlock report, because a cycle of waits may include them.
 fn hide_foreign_keys(deadlock: &mut Deadlock, own: &KeyScope) {
     let waits = deadlock.wait_chain.iter_mut().map(|wait| (&mut wait.key, &mut wait.key_hash));
     for (key, hash) in waits.chain([(&mut deadlock.deadlock_key, &mut deadlock.deadlock_key_hash)])

@@ -1,4 +1,4 @@
-//! The request to split a region at keys, and where a region may be split.
+//! The request to split a region at given keys, and the rules for where a region may be split.
 //!
 //! Any byte string can be a boundary, because clients that decode boundaries get them rounded
 //! (`esker_rpc::boundaries`). The exception is one that extends an encoded key, since it could separate that key's
@@ -24,15 +24,15 @@ use crate::target::{check_key, context_of};
 use crate::txn::holds_records;
 use crate::{Storage, StorageError};
 
-/// How long a request with many keys tries each further split, and the pauses between its attempts.
+/// How long a request with many keys retries each further split, and the backoff between attempts.
 const NEXT_SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 const NEXT_SPLIT_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(1), Duration::from_millis(200));
 
-/// The bytes of a key in one group of its encoded form.
+/// The number of key bytes in each group of the memcomparable encoding.
 const GROUP_BYTES: usize = 8;
 
-/// The encoded key that a stored key extends, as the key of a version does.
+/// The encoded key that is a proper prefix of `key`, as it is for the key of a version.
 fn extended_key(key: &Bytes) -> Option<Bytes> {
     let length = memcomparable::length(key).filter(|length| *length < key.len())?;
     Some(key.slice(..length))
@@ -47,7 +47,7 @@ fn holds_raw_keys(view: &KvSnapshot, range: &KeyRange) -> bool {
     })
 }
 
-/// Whether the stored keys that begin with an encoded key are raw keys, and none is a record of a transaction.
+/// Whether raw keys begin with `encoded`, and no transactional record does.
 fn is_raw_prefix(view: &KvSnapshot, encoded: &Bytes) -> bool {
     let mut end = encoded.to_vec();
     *end.last_mut().expect("an encoded key ends with a marker below 255") += 1;
@@ -56,8 +56,8 @@ fn is_raw_prefix(view: &KvSnapshot, encoded: &Bytes) -> bool {
     holds_raw_keys(view, &range) && !holds_records(view, &range)
 }
 
-/// Where to split a region that is to be split at about these stored keys, which come from its data. A key among
-/// the versions of a transactional key moves down to that key.
+/// Turns approximate split keys, taken from a region's data, into valid boundaries. A key among the
+/// versions of a transactional key moves down to that key.
 pub fn split_keys(store: &StoreHandle, region: &Region, keys: Vec<Bytes>) -> Vec<Bytes> {
     let view = store.engine().snapshot();
     let boundary = |key: Bytes| {
@@ -76,9 +76,9 @@ fn check_split_keys(store: &StoreHandle, keys: &[Bytes]) -> Result<(), String> {
     })
 }
 
-/// The first of these keys that is named as a raw key, although only transactional keys begin like it. A raw key of
-/// more than one group is stored apart from the transactional key with its name, so a split there would not divide
-/// those keys as its caller means.
+/// The first of `keys` that is given as a raw key although only transactional keys share its
+/// prefix. A raw key longer than one group sorts apart from the transactional key of the same name,
+/// so a split there would not divide those keys as the caller intends.
 fn mistaken_key<'a>(view: &KvSnapshot, keys: &'a [Bytes]) -> Option<&'a Bytes> {
     let mut raw =
         keys.iter().filter(|key| key.len() > GROUP_BYTES && memcomparable::length(key).is_none());
@@ -89,11 +89,11 @@ fn mistaken_key<'a>(view: &KvSnapshot, keys: &'a [Bytes]) -> Option<&'a Bytes> {
     })
 }
 
-/// Checks that an operator has not named raw keys to split a region that holds only those of
-/// transactions.
+/// Checks that an operator has not given raw keys to split a region that holds only transactional
+/// keys.
 ///
 /// # Errors
-/// When that is so. A raw key need not divide the keys of transactions where the operator means it to.
+/// If the operator has. A raw key may not divide transactional keys where the operator intends.
 pub fn check_key_mode(
     store: &StoreHandle,
     region: &Region,
@@ -118,10 +118,11 @@ pub fn check_key_mode(
 }
 
 impl Storage {
-    /// Splits a region that this store leads at keys that lie inside it, as they are stored.
+    /// Splits a region that this store leads. `keys` are in stored form, and must lie inside the
+    /// region.
     ///
     /// # Errors
-    /// When the region is not led here, has changed, or cannot be split there.
+    /// If this store does not lead the region, or the region has changed or cannot be split there.
     pub async fn split_at(
         &self,
         region: RegionId,
@@ -132,10 +133,12 @@ impl Storage {
         self.split_with(region, epoch, keys, ids).await
     }
 
-    /// The same with ids for the new regions from `ids`. Every split of a region with data goes through here.
+    /// Splits a region like `split_at`, and takes the new regions' ids from `ids`. Every split of a
+    /// region with data goes through here.
     ///
     /// # Errors
-    /// As above, and [`RequestError::Undetermined`] when only some of many keys have become boundaries.
+    /// Those of `split_at`, and [`RequestError::Undetermined`] if only some of many keys have
+    /// become boundaries.
     pub async fn split_with<'a>(
         &self,
         region: RegionId,
@@ -152,7 +155,8 @@ impl Storage {
             )));
         }
         if keys.len() > MAX_SPLIT_KEYS {
-            // No command is proposed if a later one would be refused.
+            // The request takes several commands. Check all keys first, so that none is proposed if
+            // a later one would be refused.
             let view = self.view(self.target(Some(&context_of(region, epoch)))?).await?;
             keys.iter().try_for_each(|key| check_key(view.descriptor(), key))?;
             check_split_keys(self.store(), &keys)
@@ -169,8 +173,9 @@ impl Storage {
         Ok(regions)
     }
 
-    /// Splits a region that has just been split. Its leader learns of that a moment after the
-    /// caller, and placement may be changing its members or its leader by then.
+    /// Splits a region that has just been split. It retries, because the leader learns of the first
+    /// split a moment after the caller, and placement may already be changing the region's members
+    /// or leader.
     async fn split_again<'a>(
         &self,
         region: &Region,
@@ -210,7 +215,7 @@ impl Storage {
         None
     }
 
-    /// Has the store that leads a region split it at stored keys. Returns the parts, if it has.
+    /// Asks the region's leader to split it at stored keys. Returns the parts if it succeeds.
     async fn forward_split(
         &self,
         leader: StoreId,
@@ -236,12 +241,13 @@ impl Storage {
         ids: &(impl Fn(Region, u32) -> ClusterFuture<'a, Vec<NewRegion>> + Sync),
     ) -> Result<Vec<Region>, StorageError> {
         let extended: Vec<_> = keys.iter().filter_map(extended_key).collect();
-        // No transaction gives one of these keys its first record between the check and the split.
+        // The latches keep transactions from writing a first record of these keys between the check
+        // and the split.
         let _latches = self.hold_latches(&extended).await;
         let target = self.target(Some(&context_of(region, epoch)))?;
         let checked = keys.clone();
         let ids = async |region: &Region, count| {
-            // A split that will be refused uses up no ids.
+            // Check first, so that a refused split uses up no ids.
             check_split_keys(self.store(), &checked)?;
             let ids = ids(region.clone(), count).await?;
             if !extended.is_empty() {

@@ -1,8 +1,8 @@
-//! Sweeps: background scans of the regions that a store leads, which remove what nobody can read
-//! any more.
+//! Sweeps: background scans of the regions that a store leads, which remove data that can no longer
+//! be read.
 //!
-//! A sweep reads a bounded part of a region in one view, has the region's log remove what it found, and goes on. It
-//! may end anywhere, and the next leader begins anew.
+//! A sweep reads a bounded part of a region in one view, removes what it found through the region's
+//! log, and continues. It may stop at any point, and the next leader starts over.
 
 use std::time::Duration;
 
@@ -14,24 +14,25 @@ use crate::keys::KeyLayout;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// The pause between two checks of what is due.
+/// The pause between two checks for regions that are due.
 pub(crate) const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After a read a sweep pauses so many times as long as the read took: where something is known to be there, and
-/// where that is only to be found out.
+/// A sweep's pause after a read, as a multiple of the read's duration. The first factor applies
+/// where garbage is known to exist, and the second to a search for it.
 pub(crate) const BUSY_PAUSE_FACTOR: u32 = 1;
 pub(crate) const SEARCH_PAUSE_FACTOR: u32 = 20;
 
-/// A region that is led here.
+/// A region that this store leads.
 #[derive(Clone, Copy)]
 pub(crate) struct LedRegion {
     pub target: Target,
     pub term: Term,
-    /// How far its log is committed.
+    /// The region's commit index.
     pub index: LogIndex,
 }
 
-/// The outcome of a sweep's write, if it is known soon. A region without a majority holds up no others for longer.
+/// Waits a limited time for a sweep's write, so that a region without a majority does not hold up
+/// the others.
 pub(crate) async fn with_write_timeout<T>(
     target: Target,
     write: impl Future<Output = Result<T, StorageError>>,
@@ -43,7 +44,7 @@ pub(crate) async fn with_write_timeout<T>(
 }
 
 impl Storage {
-    /// The regions that are led here, in the order of their ids.
+    /// The regions that this store leads, sorted by id.
     pub(crate) fn led_regions(&self) -> Vec<LedRegion> {
         let mut led = Vec::new();
         self.store().delegates().for_each(|replica| {
@@ -81,7 +82,7 @@ impl Storage {
             read(&view).map(|found| (found, began.elapsed()))
         };
         let (found, took) = self.read_long(target.region, timed).await?;
-        // A timer takes a millisecond at least, and most regions are done sooner.
+        // Skip short pauses: a timer takes at least a millisecond, and most regions need less.
         if took * pause > Duration::from_millis(1) {
             sleep(took * pause).await;
         }

@@ -1,5 +1,5 @@
-//! The target of a request: its region, and what its client knows of that region. A wire context
-//! flows in and is checked; views of the region flow out.
+//! The target of a request: its region, and the client's view of that region. A wire context flows
+//! in and is checked, and views of the region flow out.
 
 use bytes::Bytes;
 use esker_model::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId, Term};
@@ -16,28 +16,30 @@ pub struct Target {
     pub context: RequestContext,
     /// How the keys of the request are stored.
     pub layout: KeyLayout,
-    /// For a read that asks no leader: the entry that the replica's data must have.
+    /// For a stale read, which asks no leader: the log index that the replica must have applied.
     pub stale: Option<LogIndex>,
-    /// For a read at a timestamp: the moment after which a confirmation of the leader serves it.
+    /// For a read at a timestamp: a point in time such that any later confirmation of the leader is
+    /// valid for the read.
     pub start: Option<ReadStart>,
 }
 
-/// The context of a request of this store to a region's leader.
+/// The context of a request from this store to a region's leader.
 pub(crate) fn context_of(region: RegionId, epoch: Epoch) -> Context {
     Context { region_id: region.0, region_epoch: Some(epoch.into()), ..Context::default() }
 }
 
-/// The same for a request that the store has checked, or makes for itself. It reaches the locks of every owner.
+/// The context of a request that the store has already checked, or makes for itself. It may use the
+/// locks of every owner.
 pub(crate) fn maintenance_context(region: RegionId, epoch: Epoch) -> Context {
     Context { requester: Requester::Maintenance.into(), ..context_of(region, epoch) }
 }
 
 impl Storage {
-    /// Where a request goes, after a check that it is meant for this store. Every request begins
+    /// Checks that a request is meant for this store, and returns its target. Every request begins
     /// with this.
     ///
     /// # Errors
-    /// When the request is for another cluster or store, or has no valid epoch.
+    /// If the request is for another cluster or store, or has no valid epoch.
     pub fn target(&self, context: Option<&Context>) -> Result<Target, StorageError> {
         let layout = KeyLayout::of(context);
         let Some(context) = context else {

@@ -1,30 +1,30 @@
-//! Transactions: Percolator (Peng and Dabek, OSDI 2010) on many versions of each key, with TiKV's
-//! pessimistic locks, async commit and one-phase commit. `docs/design/mvcc.md` explains the whole.
+//! Transactions: Percolator (Peng and Dabek, OSDI 2010) on multi-version keys, with TiKV's
+//! pessimistic locks, async commit and one-phase commit. `docs/design/mvcc.md` has the design.
 //!
-//! A store is no coordinator. It decides each request on one view of one region, and writes one atomic
-//! command.
+//! A store is not a coordinator. It decides each request on one view of one region, and writes one
+//! atomic command.
 //!
 //! | module | what it owns |
 //! |---|---|
 //! | `key`, `record` | how locks, versions and values are stored |
-//! | `reader`, `changes` | the records of one key in a view, and what a command changes of them |
+//! | `reader`, `changes` | the records of one key in a view, and a command's changes to them |
 //! | `latches`, `scheduler` | the order of commands on the same key, from their view until they are applied |
 //! | `inline` | short commands that run in their callers' tasks, and their watchdog |
-//! | `recent_writes` | which keys were written lately, so that commands on others search for no conflict |
-//! | `commands` | requests that write: a file each, which opens with its cases |
+//! | `recent_writes` | recently written keys, so that commands on other keys can skip the conflict search |
+//! | `commands` | requests that write: one file each, which opens with a table of cases |
 //! | `reads` | requests that read |
 //! | `lock_table` | the largest timestamp that was read, and locks that are not applied yet |
 //! | `volatile_locks` | pessimistic locks that are only in their leader's memory |
-//! | `clock` | what is known of placement's time, and the commit wait |
-//! | `oracle` | what is known of other stores' reads and of the safe point |
+//! | `clock` | the store's view of placement's time, and the commit wait |
+//! | `oracle` | the store's view of earlier leaders' reads and of the safe point |
 //! | `lock_wait`, `deadlock` | requests that wait for a lock, and cycles among them |
-//! | `closed_ts` | up to which timestamp a replica can be read without its leader |
+//! | `closed_ts` | the timestamp up to which a replica can be read without its leader |
 //! | `feed` | the change feed of watches, for raw keys too |
-//! | `gc` | the removal of versions that nobody can read |
-//! | `key_mode` | that no key is both raw and transactional |
+//! | `gc` | the removal of versions that can no longer be read |
+//! | `key_mode` | the check that no key is both raw and transactional |
 //! | `raw_writes` | raw writes in flight, which commands on the same key wait for |
 //! | `straddling` | rollbacks on a key whose versions straddle a region boundary |
-//! | `key_error` | why a request was not carried out for a key |
+//! | `key_error` | the errors of single keys |
 
 mod changes;
 mod clock;
@@ -61,7 +61,7 @@ use esker_raftstore::state::bounds;
 
 use crate::{ReadLimits, Storage};
 
-/// What the transactions of a store share. None of it is durable.
+/// The state that a store's transactions share. None of it is durable.
 pub(crate) struct Transactions {
     scheduler: scheduler::Scheduler,
     lock_table: Arc<lock_table::LockTable>,
@@ -73,7 +73,7 @@ pub(crate) struct Transactions {
     waits: Arc<lock_wait::WaitQueues>,
     closed: closed_ts::ClosedTsTracker,
     feeds: Arc<feed::Feeds>,
-    /// Until a store has met a transaction, it does nothing for them in the background.
+    /// Whether the store has seen a transaction. Until then, it runs no background work for them.
     is_used: AtomicBool,
 }
 
@@ -111,8 +111,8 @@ impl Storage {
         &self.shared.transactions
     }
 
-    /// Checks the engine for records of transactions until it finds one, and remembers that.
-    /// Returns whether this store has met a transaction, be it only as a follower.
+    /// Returns whether this store has seen a transaction, even if only as a follower. Until it has,
+    /// each call checks the engine for transactional records.
     fn detect_transactions(&self) -> bool {
         if !self.txn().is_used()
             && holds_records(&self.store().engine().snapshot(), &KeyRange::all())
@@ -123,7 +123,8 @@ impl Storage {
     }
 }
 
-/// Whether a range has locks or versions, or had very many.
+/// Whether a range has locks or versions. Also true if it has too many deleted ones to tell
+/// quickly.
 pub(crate) fn holds_records(view: &KvSnapshot, range: &KeyRange) -> bool {
     let (start, end) = bounds(range);
     [Cf::Write, Cf::Lock].into_iter().any(|cf| {

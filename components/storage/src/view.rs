@@ -25,7 +25,7 @@ impl Storage {
             self.begin_confirmation(&target, Some(holder)).wait(self.store()).await?;
             return Ok(found?);
         }
-        // Rare, and large: it would make the future of every get as large.
+        // Box this rare, large future. Otherwise it would enlarge the future of every get.
         let view = Box::pin(self.view(target)).await?;
         check_key(view.descriptor(), key)?;
         Ok(view.get(cf, key)?)

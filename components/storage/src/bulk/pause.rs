@@ -1,10 +1,11 @@
 //! The write pause, which holds back new raw writes while the stores of a cluster take views together.
 //!
-//! A client pauses all stores, and then has each take its views, which ends its pause. A write that begins after
-//! the last store was paused is in no view. One that was acknowledged before is in its region's view.
+//! A client pauses all stores, and then tells each to take its views, which ends that store's
+//! pause. A write that begins after the last store was paused is in no view. A write that was
+//! acknowledged before then is in its region's view.
 //!
-//! A pause ends by itself, so a client that dies holds nothing up. A write waits for one pause at most. Outside
-//! of a pause it costs one atomic load.
+//! A pause times out, so a client that dies blocks nothing. A write waits for at most one pause.
+//! Outside a pause, the check costs one atomic load.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// The longest that a write is held back.
+/// The maximum time for which a write is held back.
 pub const MAX_PAUSE: Duration = Duration::from_millis(800);
 
 /// The regions that a store led when its pause began.
@@ -32,12 +33,12 @@ struct Pause {
     id: u64,
     until: Instant,
     regions: Arc<Led>,
-    /// Writes wait until it is dropped.
+    /// Writes wait until this sender is dropped.
     ended: watch::Sender<()>,
 }
 
 impl WritePause {
-    /// Returns false while another pause lasts.
+    /// Begins a pause. Returns false if another one is in effect.
     pub fn begin(&self, id: u64, regions: Led) -> bool {
         let (mut current, now) = (self.current.lock(), Instant::now());
         if current.as_ref().is_some_and(|pause| now < pause.until) {
@@ -49,14 +50,14 @@ impl WritePause {
         true
     }
 
-    /// The regions of a pause and the time at which it ends, unless it was ended.
+    /// The regions and the deadline of a pause, or `None` if it has been ended.
     pub fn get(&self, id: u64) -> Option<(Arc<Led>, Instant)> {
         let current = self.current.lock();
         let pause = current.as_ref().filter(|pause| pause.id == id)?;
         Some((Arc::clone(&pause.regions), pause.until))
     }
 
-    /// Ends a pause. Returns whether it has held writes back until now.
+    /// Ends a pause. Returns whether it was still in effect.
     pub fn end(&self, id: u64) -> bool {
         let mut current = self.current.lock();
         let Some(pause) = current.take_if(|pause| pause.id == id) else { return false };
@@ -64,10 +65,10 @@ impl WritePause {
         Instant::now() < pause.until
     }
 
-    /// Returns when a raw write to the region may be proposed.
+    /// Waits until a raw write to the region may be proposed.
     pub async fn admit(&self, region: RegionId) {
         if self.is_set.load(SeqCst) {
-            // Rare, and large: it would make the future of every write as large.
+            // Box this rare, large future. Otherwise it would enlarge the future of every write.
             Box::pin(self.wait(region)).await;
         }
     }

@@ -1,9 +1,9 @@
-//! Pins: views of regions that a store keeps between the requests of a raw export, and `RawPin`, which makes,
-//! renews and releases them.
+//! Pins: the region views that a store keeps between the requests of a raw export. The `RawPin`
+//! request creates, renews and releases them.
 //!
-//! Raw keys have no versions, so only an engine snapshot keeps a region as it was. A pinned view stays readable
-//! when its region splits, merges or leaves the store. It keeps overwritten data on the disk, so a pin that its
-//! client does not renew expires.
+//! Raw keys have no versions, so only an engine snapshot preserves a region's earlier state. A
+//! pinned view stays readable when its region splits, merges or leaves the store. It keeps
+//! overwritten data on disk, so a pin expires unless its client renews it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -25,11 +25,12 @@ use super::pause::Led;
 use crate::target::context_of;
 use crate::{Storage, StorageError};
 
-/// How long a pin lasts after its last use, and the most that a backup may ask for so that it can resume.
+/// How long a pin lasts after its last use: the default, and the maximum that a resumable backup
+/// may ask for.
 const PIN_TTL: Duration = Duration::from_secs(30);
 const MAX_PIN_TTL: Duration = Duration::from_secs(24 * 3_600);
 
-/// Pins of one store. One may have a view of each of its regions.
+/// The maximum number of pins on a store. A pin may hold a view of every region.
 const MAX_PINS: usize = 256;
 
 /// How long leaders may take to confirm their leadership before a pause.
@@ -39,13 +40,13 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Pins(Mutex<BTreeMap<u64, Pin>>);
 
 struct Pin {
-    /// In the order of their keys.
+    /// Sorted by start key.
     views: Vec<RegionSnapshot>,
-    /// The one reading of the clock by which all chunks judge expiries.
+    /// The time by which all chunks of the export decide whether a value has expired.
     now_s: u64,
     ttl: Duration,
     expires_at: Instant,
-    /// Its drop ends the task that waits for the expiry.
+    /// Dropping it ends the task that waits for the pin to expire.
     _released: oneshot::Sender<()>,
 }
 
@@ -58,7 +59,7 @@ impl Pins {
     ) -> Result<(), StorageError> {
         views.sort_by(|a, b| a.descriptor().range.start().cmp(b.descriptor().range.start()));
         let mut pins = self.0.lock();
-        // Another view under the same id would mix two moments in one export.
+        // Refuse a second set of views under one id: the export would mix two points in time.
         if pins.len() >= MAX_PINS || pins.contains_key(&id) {
             let reason = format!("the store keeps up to {MAX_PINS} views for raw exports");
             return Err(RequestError::ServerIsBusy { reason }.into());
@@ -69,7 +70,7 @@ impl Pins {
         Ok(())
     }
 
-    /// Renews a pin, whose time to live is at least `ttl` from now on. Returns whether there is such a pin.
+    /// Renews a pin for at least `ttl` from now. Returns whether the pin exists.
     fn renew(&self, id: u64, ttl: Duration) -> bool {
         let mut pins = self.0.lock();
         let Some(pin) = pins.get_mut(&id) else { return false };
@@ -78,7 +79,7 @@ impl Pins {
         true
     }
 
-    /// The view of a pin that holds a key, and the pin's reading of the clock.
+    /// The pin's view that contains `key`, and the pin's time for expiry checks.
     pub fn view(&self, id: u64, key: &Bytes) -> Option<(RegionSnapshot, u64)> {
         self.renew(id, PIN_TTL);
         let pins = self.0.lock();
@@ -89,7 +90,7 @@ impl Pins {
     }
 
     fn release(&self, id: u64) {
-        // The views are dropped outside of the lock.
+        // Drop the views after the lock is released.
         let _released = self.0.lock().remove(&id);
     }
 
@@ -175,9 +176,10 @@ fn led(storage: &Storage, range: &KeyRange) -> Led {
     regions
 }
 
-/// Views of the regions of a pause, which ends. `None` if it had ended before.
+/// Takes views of the paused regions, and ends the pause. Returns `None` if it had already ended.
 ///
-/// A region that has another range or term by now is left out: it may have taken a write that was not held back.
+/// A region whose range or term has changed is left out, because it may have accepted a write that
+/// the pause did not hold back.
 async fn paused_views(storage: &Storage, id: u64) -> Option<Vec<RegionSnapshot>> {
     let pause = &storage.shared.bulk.pause;
     let (led, until) = pause.get(id)?;
@@ -190,7 +192,7 @@ async fn paused_views(storage: &Storage, id: u64) -> Option<Vec<RegionSnapshot>>
     pause.end(id).then_some(views)
 }
 
-/// Linearizable views of those regions that give one in time.
+/// Linearizable views of the regions. A region that cannot provide one in time is left out.
 async fn views(storage: &Storage, regions: &Led, until: Instant) -> Vec<RegionSnapshot> {
     let mut pending = Vec::with_capacity(regions.len());
     for (&region, &(epoch, _)) in regions {

@@ -21,25 +21,27 @@ use super::{foreign_ranges, parts_outside};
 
 /// Why a request is not admitted.
 pub(super) enum Obstacle {
-    /// For the user. A repeated request would be refused again.
+    /// A final refusal, with a message for the user.
     Refused(String),
     Region(Box<RequestError>),
     NoTable,
-    /// Placement is giving the range of one of its keys to a keyspace.
+    /// Placement is assigning the range of one of the request's keys to a keyspace.
     Claiming,
-    /// It is the first request to the keyspace `DEFAULT`, as far as this store knows.
+    /// This is the first request to the keyspace `DEFAULT`, as far as this store knows.
     UnusedDefault,
 }
 
-/// The owned keys that a request may use. Plain keys are everybody's.
+/// The owned keys that a request may use. Every request may use plain keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reach {
     Plain,
     Keyspace(u32),
-    /// For a request of API version 2 to all locks of a region, which does not say whose they are.
+    /// The keys of all enabled keyspaces. It is for an API version 2 request that covers all locks
+    /// of a region, and names no keyspace.
     EnabledKeyspaces,
     Etcd,
-    /// What a restore writes: all keys but etcd's rows, which only the sequencer can keep consistent.
+    /// The reach of a restore: all keys except etcd's rows, which only the sequencer can keep
+    /// consistent.
     AllKeyspaces,
     All,
 }
@@ -55,7 +57,7 @@ impl Reach {
         }
     }
 
-    /// The reach of a client of the keyspace with this id, if that is served.
+    /// The reach of a client of the keyspace `id`. Fails unless the keyspace is enabled.
     pub fn of_keyspace(table: &Ownership, id: u32) -> Result<Reach, Obstacle> {
         let why = match table.keyspace(id) {
             Some(keyspace) => match keyspace.state() {
@@ -79,14 +81,15 @@ impl Reach {
 /// What a request does to its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// With the timestamp of its snapshot, if it has one.
+    /// A read, with the timestamp of its snapshot if it has one.
     Read(Option<Timestamp>),
     Write,
-    /// It lists, extends or ends locks. A fence lets it pass, so that transactions from before the fence can end.
+    /// The request lists, extends or resolves locks. Fences let it pass, so that transactions that
+    /// began before a fence can finish.
     Locks,
 }
 
-/// How a request writes its keys.
+/// The form of the keys in a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     Transactional,
@@ -101,7 +104,7 @@ impl Form {
         if self == Form::Transactional { Keys::Transactional } else { Keys::Raw }
     }
 
-    /// The id in whose range a key lies.
+    /// The id of the keyspace whose range contains `key`.
     #[inline]
     pub fn id_of(self, key: &[u8]) -> Option<u32> {
         match self {
@@ -117,7 +120,8 @@ impl Form {
         memcomparable::encode(key)
     }
 
-    /// The stored keys between two bounds; `None` if there are none. An empty upper bound is none.
+    /// The stored range between two bounds, or `None` if it is empty. An empty upper bound means
+    /// unbounded.
     pub fn stored_range(self, lower: &Bytes, upper: &Bytes) -> Option<KeyRange> {
         key_range(self.stored(lower), self.stored(upper)).ok()
     }
@@ -151,7 +155,8 @@ impl Check<'_> {
                 _ => {}
             }
         }
-        // Such a raw key sorts among the versions of a transactional key, and a split at it would block that key.
+        // A raw key of this shape sorts among the versions of a transactional key, and a split at
+        // it would block that key.
         if (self.form, self.effect, self.reach) == (Form::StoredRaw, Effect::Write, Reach::Plain)
             && let Some(id) = id_of_stored(Keys::Transactional, key)
             && let Some(owner) = self.table.owner_of_id(Keys::Transactional, id)
@@ -159,7 +164,8 @@ impl Check<'_> {
         {
             return Err(foreign(&format!("the key {}", display_key(key)), owner));
         }
-        // Otherwise a transaction could leave a lock whose primary its readers cannot ask.
+        // A keyspace's client must write inside its keyspace. Otherwise a transaction could leave a
+        // lock whose primary key its readers may not check.
         if let Reach::Keyspace(own) = self.reach
             && id != Some(own)
             && self.effect == Effect::Write
@@ -180,8 +186,8 @@ impl Check<'_> {
         fence.map_or(Ok(()), |fence| Err(fenced(fence)))
     }
 
-    /// Checks a range whose request passes over the keys of other owners. `within` returns the part of all keys
-    /// that the request can touch, and is called only near a fence.
+    /// Checks a range in which the request skips the keys of other owners. `within` returns the
+    /// keys that the request can touch at all. It is called only if the range overlaps a fence.
     pub fn range(
         &self,
         (lower, upper): (&Bytes, &Bytes),
@@ -207,7 +213,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Checks a range whose request needs all of its keys.
+    /// Checks a range in which the request needs every key.
     pub fn whole_range(&self, (lower, upper): (&Bytes, &Bytes)) -> Result<(), Obstacle> {
         if let Some(range) = self.form.stored_range(lower, upper)
             && let Some(owner) =
@@ -225,7 +231,7 @@ impl Check<'_> {
         parts_outside(range, &foreign_ranges(self.table, self.reach, self.form.keys(), range))
     }
 
-    /// The fences that keep this request out.
+    /// The fences that block this request.
     fn fences(&self) -> impl Iterator<Item = &Fence> {
         self.table.fences().iter().filter(|fence| {
             fence.keys == self.form.keys()
@@ -238,7 +244,8 @@ impl Check<'_> {
         })
     }
 
-    /// A restore writes only inside its fence. So a late request cannot undo what a client has written since.
+    /// Checks that a restore writes only inside its fence, so that a delayed request cannot
+    /// overwrite what a client wrote after the restore.
     fn check_restore(&self, holds: impl Fn(&KeyRange) -> bool) -> Result<(), Obstacle> {
         if self.effect != Effect::Write || self.fences().any(|fence| holds(&fence.range)) {
             return Ok(());
@@ -248,7 +255,7 @@ impl Check<'_> {
     }
 }
 
-/// The refusal of `what`, which names keys.
+/// The refusal for keys of another owner. `what` describes the keys.
 pub(super) fn foreign(what: &str, owner: Owner<'_>) -> Obstacle {
     let advice = match owner {
         Owner::Etcd => "an etcd client",

@@ -1,5 +1,5 @@
-//! What a watch may see. Each poll's response is checked against the table of its departure, so a session needs no
-//! table of its own, and a poll that waits holds none.
+//! The ownership filter for watches. Each poll's response is checked against the table that is
+//! current when it is sent. So a session needs no table of its own, and a waiting poll holds none.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::check::{Check, Effect, Form, Obstacle, Reach, foreign};
 use super::{Admission, Tables, parts_outside};
 use crate::{Cluster, Storage};
 
-/// The keys of one watch, and whose watch it is.
+/// The range of one watch, and the keyspace that it belongs to.
 pub(crate) struct FeedFilter {
     tables: Arc<Tables>,
     cluster: Arc<dyn Cluster>,
@@ -53,7 +53,8 @@ impl FeedFilter {
         let form = if self.keys == Keys::Raw { Form::StoredRaw } else { Form::Transactional };
         let check = Check { table, form, effect: Effect::Read(None), reach, is_restore: false };
         let (start, end) = &self.bounds;
-        // Such a watch would be silent for ever.
+        // Refuse a range that belongs entirely to another owner, because the watch would never
+        // deliver anything.
         if let Some(range) = form.stored_range(start, end)
             && check.own_parts(&range).is_empty()
             && let Some(owner) = table.owners_in(self.keys, &range).next()
@@ -64,7 +65,7 @@ impl FeedFilter {
         check.range((start, end), || Ok(KeyRange::all())).map(|()| reach)
     }
 
-    /// Removes from a poll's response what belongs to other owners.
+    /// Removes the changes and locks of other owners from a poll's response.
     ///
     /// # Errors
     /// If the range has been fenced, or the keyspace disabled, since the watch began.
@@ -106,9 +107,9 @@ impl FeedFilter {
         parts_outside(&stored, &foreign).into_iter().filter_map(part).collect()
     }
 
-    /// An abandoned lock holds a watch's resolved timestamp back. Its client may not end the lock if that is another
-    /// owner's, or if the client is read-only. So the store does, in the background. Locks that it skips are
-    /// reported again.
+    /// Resolves abandoned locks in the background, because they hold back the watch's resolved
+    /// timestamp. The client cannot do so if a lock belongs to another owner, or if the client is
+    /// read-only. Locks that are skipped here are reported again by a later poll.
     fn resolve_locks(&self, keys: Vec<Bytes>) {
         if !keys.is_empty()
             && let Ok(permit) = Arc::clone(&self.tables.resolving).try_acquire_owned()

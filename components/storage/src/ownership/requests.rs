@@ -13,19 +13,20 @@ use esker_rpc::service::Request;
 use super::check::{Check, Effect, Form, Obstacle, Reach};
 use crate::Storage;
 
-/// What a request names. The bounds of a range are in ascending order.
+/// A key or range in a request. The bounds of a range are in ascending order.
 #[derive(Clone, Copy)]
 enum Named<'a> {
     Key(&'a Bytes),
-    /// The request takes the part in its region, and passes over the keys of other owners.
+    /// A range of which the request uses the part in its region, skipping the keys of other owners.
     Scanned(&'a Bytes, &'a Bytes),
-    /// The request passes over the keys of other owners, and does nothing if any key is fenced.
+    /// A range in which the request skips the keys of other owners. It does nothing if any key is
+    /// fenced.
     Deleted(&'a Bytes, &'a Bytes),
-    /// The request needs all keys.
+    /// A range in which the request needs every key.
     Whole(&'a Bytes, &'a Bytes),
 }
 
-/// Whether a request reads or changes keys. Others need no table, and hold none.
+/// Whether a request reads or changes keys. Other requests neither need nor hold a table.
 pub(super) fn has_keys(request: &Request) -> bool {
     !matches!(
         request,
@@ -91,7 +92,8 @@ fn keyspace_reach(
     let named = context(request).and_then(|it| it.keyspace_id).filter(|id| *id <= ETCD_KEYSPACE_ID);
     let of_key = first.and_then(|first| match first {
         Named::Key(key) | Named::Deleted(key, _) | Named::Whole(key, _) => form.id_of(key),
-        // A scan without an end goes on behind its keyspace, where no keyspace need be.
+        // A scan without an end key continues past its keyspace, into ranges that may belong to
+        // none.
         Named::Scanned(key, _) => {
             form.id_of(key).filter(|id| *id == DEFAULT_KEYSPACE_ID || table.keyspace(*id).is_some())
         }
@@ -117,7 +119,8 @@ fn keyspace_reach(
     }
 }
 
-/// The range of the request's region, if the store knows it as the client does.
+/// The range of the request's region, if the store has the same version of the region as the
+/// client.
 fn region_range(storage: &Storage, context: Option<&Context>) -> Result<KeyRange, Obstacle> {
     let id = RegionId(context.map_or(0, |context| context.region_id));
     let version = context.and_then(|context| context.region_epoch).map(|epoch| epoch.version);
@@ -127,7 +130,8 @@ fn region_range(storage: &Storage, context: Option<&Context>) -> Result<KeyRange
     range.ok_or_else(|| Obstacle::Region(Box::new(RequestError::RegionNotFound(id))))
 }
 
-/// Shows `each` all that a request names. `raw` is the form of its raw keys. Returns its effect.
+/// Calls `each` with every key and range of a request, and returns the request's effect. `raw` is
+/// the form of its raw keys.
 fn visit<'a>(
     request: &'a Request,
     raw: Form,
@@ -159,7 +163,8 @@ fn visit<'a>(
             named!(txn, read_at(it.until_ts), [Whole(&it.start_key, &it.end_key)])
         }
         Request::MvccGetByKey(it) => named!(txn, read, [Key(&it.key)]),
-        // Whoever resolves a lock acts on its primary and its secondaries, with rights of its own.
+        // Check the primary and the secondaries too: whoever resolves the lock will act on those
+        // keys with its own rights.
         Request::Prewrite(it) => {
             let others = [Key(&it.primary_lock)].into_iter().chain(keys(&it.secondaries));
             named!(txn, Write, mutated(&it.mutations).chain(others))
@@ -175,7 +180,8 @@ fn visit<'a>(
         Request::Commit(it) => named!(txn, Locks, keys(&it.keys)),
         Request::BatchRollback(it) => named!(txn, Locks, keys(&it.keys)),
         Request::CheckSecondaryLocks(it) => named!(txn, Locks, keys(&it.keys)),
-        // Without keys these two are for all locks of a region that the request may use.
+        // Without keys, these two requests apply to all locks in the region that the caller may
+        // use.
         Request::ResolveLock(it) => named!(txn, Locks, keys(&it.keys)),
         Request::PessimisticRollback(it) => named!(txn, Locks, keys(&it.keys)),
         Request::Cleanup(it) => named!(txn, Locks, [Key(&it.key)]),
@@ -185,7 +191,7 @@ fn visit<'a>(
         Request::ReadIndex(it) => {
             named!(txn, Locks, it.ranges.iter().map(|of| Whole(&of.start_key, &of.end_key)))
         }
-        // They name no keys, and leave those of other owners out of their responses.
+        // These requests name no keys, and omit those of other owners from their responses.
         Request::GetLockWaitInfo(_) | Request::MvccGetByStartTs(_) => Locks,
         Request::RawGet(it) => named!(raw, read, [Key(&it.key)]),
         Request::RawGetKeyTtl(it) => named!(raw, read, [Key(&it.key)]),

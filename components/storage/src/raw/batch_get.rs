@@ -19,15 +19,16 @@ use crate::reads::{Read, TimeSlice};
 use crate::target::check_key;
 use crate::{Storage, StorageError, time};
 
-/// Gets that are in flight.
+/// A batch get in progress.
 struct Gets {
     view: RegionSnapshot,
     now_s: Option<u64>,
     cf: Cf,
     layout: KeyLayout,
-    /// As their client knows them. A request may have millions, so each is encoded only when it is read.
+    /// The keys in the client's form. A request may have millions, so each is encoded only when it
+    /// is read.
     keys: Arc<Vec<Bytes>>,
-    /// The key that is next.
+    /// The index of the next key to read.
     next: usize,
     found: Pairs,
     /// The size at which the [page](esker_rpc::page) ends.
@@ -64,7 +65,7 @@ impl Read for Gets {
     }
 }
 
-/// The pairs that were found, in the order in which they were asked for.
+/// Returns the pairs that exist, in the order of the request's keys.
 pub(crate) async fn batch_get(
     storage: &Storage,
     request: RawBatchGetRequest,

@@ -18,9 +18,9 @@ struct Sum {
     now_s: Option<u64>,
     layout: KeyLayout,
     ranges: Arc<[KeyRange]>,
-    /// The range that is next.
+    /// The index of the next range.
     next: usize,
-    /// In the range before.
+    /// The position in the current range, which is the one before `next`.
     cursor: Option<Cursor>,
     sum: RawChecksumResponse,
     admission: Option<Admission>,
@@ -29,7 +29,7 @@ struct Sum {
 impl Read for Sum {
     type Output = RawChecksumResponse;
 
-    /// It reads everything there is.
+    /// A checksum reads whole ranges, so it is never expected to be short.
     const MAY_BE_SHORT: bool = false;
 
     fn run_slice(

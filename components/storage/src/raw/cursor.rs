@@ -1,8 +1,8 @@
 //! A cursor over the raw pairs of a range in one region, which can resume in another time slice.
 //!
-//! A range may reach beyond the region. The cursor covers the part inside, and the client goes on
-//! with the next region. That is safe where the cursor *begins* inside. Where it would begin
-//! elsewhere, the region's keys are not the first keys of the range, so the cursor is refused.
+//! A range may extend beyond the region. The cursor covers the part inside, and the client
+//! continues with the next region. That is safe only if the scan *begins* inside the region.
+//! Otherwise the region's keys are not the first keys of the range, so the scan is refused.
 
 use bytes::Bytes;
 use esker_common::text::display_key;
@@ -21,7 +21,7 @@ use crate::ownership::{Admission, ForeignRange};
 use crate::reads::TimeSlice;
 use crate::time::is_live;
 
-/// The range that was asked for, in the stored form of keys; `None` for a range without a key.
+/// The requested range in stored form, or `None` if it is empty.
 pub(super) fn requested_range(layout: KeyLayout, lower: &Bytes, upper: &Bytes) -> Option<KeyRange> {
     KeyRange::new(layout.bound(lower), bound(layout.bound(upper))).ok()
 }
@@ -39,16 +39,16 @@ pub(super) struct Cursor {
     direction: Direction,
     mode: ScanMode,
     iter: RegionIter,
-    /// The ranges of other owners that it passes over, in order.
+    /// The ranges of other owners, which the cursor skips, in order.
     foreign: Vec<ForeignRange>,
 }
 
 impl Cursor {
-    /// Begins at the first pair, or at the last one for a reverse scan; `None` where no part of the
-    /// range lies in the region.
+    /// Positions a cursor at the first pair, or at the last one for a reverse scan. Returns `None`
+    /// if no part of the range lies in the region.
     ///
     /// # Errors
-    /// When the cursor does not begin in the region.
+    /// If the scan does not begin in the region.
     pub fn begin(
         view: &RegionSnapshot,
         cf: Cf,
@@ -84,8 +84,8 @@ impl Cursor {
         Ok(())
     }
 
-    /// Shows the pairs that are alive to `visit`, which returns whether it wants more. Returns
-    /// whether the cursor is done: if not, it goes on in the next time slice.
+    /// Calls `visit` with each live pair, until it returns false. Returns whether the cursor is
+    /// done. If not, it continues in the next time slice.
     pub fn run_slice(
         &mut self,
         slice: &mut TimeSlice,
@@ -106,7 +106,8 @@ impl Cursor {
                 match (self.direction, other.range.end().filter(|_| !other.is_shared)) {
                     (Direction::Forward, Some(end)) => self.iter.seek(end),
                     (Direction::Forward, None) => self.iter.next(),
-                    // At the range's first key, the step back leaves the range.
+                    // Jump to the start of the foreign range. From its first key, one step back
+                    // leaves it.
                     (Direction::Backward, Some(_)) if *key != other.range.start()[..] => {
                         self.iter.seek_for_prev(other.range.start());
                     }
@@ -146,8 +147,8 @@ fn ends_in(range: &KeyRange, region: &Region) -> Result<(), StorageError> {
         (Some(upper), Some(end)) => upper > end,
     };
     if ends_above {
-        // Not a region error, because the client's view of the region is right, and the client
-        // would only repeat the request.
+        // This is not a region error: the client's view of the region is correct, so it would only
+        // repeat the request.
         return Err(StorageError::Refused(format!(
             "a reverse scan from above region {}, which ends at {}: such a scan begins in the \
              region that holds its upper bound; where the client cannot do that, keep to \

@@ -1,7 +1,8 @@
-//! `RawDeleteRange`: the raw keys of a range within one region go, in one write.
+//! `RawDeleteRange`: deletes the raw keys of a range within one region, in one write.
 //!
-//! It is refused where success would mislead its caller: if keys of transactions lie in the range and would stay,
-//! if plain keys lie among those of a keyspace, or if the client may have sent another range than its caller named.
+//! It is refused where success would mislead the caller: if the range has transactional keys, which
+//! would remain; if plain keys lie among a keyspace's keys; or if the client library may have sent
+//! a different range than its caller asked for.
 
 use bytes::Bytes;
 use esker_common::text::display_key;
@@ -45,7 +46,8 @@ pub(crate) async fn delete_range(
             let current = vec![Region::clone(&region)];
             return Err(RequestError::EpochNotMatch { region: region.id, current }.into());
         }
-        // The client takes the start of its keyspace for that of a region which begins earlier.
+        // The client mistakes the start of its keyspace for the start of a region that begins
+        // earlier.
         let begins_keyspace =
             target.layout == KeyLayout::Memcomparable && start_key.len() <= KEYSPACE_PREFIX_BYTES;
         if begins_keyspace || reaches_boundary(&range, &region.range) {
@@ -73,8 +75,9 @@ pub(crate) async fn delete_range(
     Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
 }
 
-/// Checks that no plain key lies in these parts of keyspaces from release 0.2.0. One range cannot separate the two
-/// kinds of keys: a plain client's deletion would leave such a key, and the keyspace's would remove it.
+/// Checks that no plain key lies in these parts of keyspaces that release 0.2.0 created. A range
+/// cannot separate the two kinds of key there: a plain client's deletion would miss such a key, and
+/// the keyspace's deletion would remove it.
 async fn check_no_plain_key(
     storage: &Storage,
     target: Target,
@@ -116,9 +119,10 @@ async fn check_no_plain_key(
 
 /// Whether a range begins or ends at a boundary of its region, stored or rounded.
 ///
-/// client-java begins each part but the first at the start of its region, which after a merge lies before the range.
-/// Only such parts are dangerous. The first part, which ends with its region, is refused too, so that a deletion that
-/// fails has deleted nothing.
+/// client-java splits a range by region, and begins each part except the first at the start of its
+/// region. After a merge, that start lies before the range, so those parts are dangerous. The first
+/// part, which ends at its region's end, is refused too, so that a failed deletion has deleted
+/// nothing.
 fn reaches_boundary(range: &KeyRange, region: &KeyRange) -> bool {
     let is_at = |key: &Bytes, boundary: &Bytes| key == boundary || *key == ceiling(boundary);
     let reaches_end = match (range.end(), region.end()) {

@@ -1,7 +1,8 @@
 //! `RawExport`: a chunk of the live raw pairs of one region, with their stored keys and absolute expiries.
 //!
-//! The first request takes a view at the leader. If one chunk is not enough, the store pins the view, and later
-//! requests read it whatever has become of the region. The column families follow each other.
+//! The first request takes a view at the leader. If one chunk is not enough, the store pins the
+//! view, and later requests read it even if the region has changed or moved. The column families
+//! are exported one after another.
 
 use bytes::Bytes;
 use esker_engine::{Cf, KvSnapshot};

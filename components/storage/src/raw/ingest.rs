@@ -1,7 +1,8 @@
 //! `RawIngest`: many raw writes in one log entry, with stored keys and absolute expiries.
 //!
-//! It is applied as any other raw write, and its tag makes it repeatable. A pair that has expired by now is
-//! written as a deletion. Unlike a batch put, it checks all of its keys against those of transactions.
+//! It is applied like any other raw write, and its tag makes it safe to retry. A pair that has
+//! already expired is written as a deletion. Unlike a batch put, it checks all of its keys against
+//! transactional keys.
 
 use bytes::Bytes;
 use esker_engine::Cf;
@@ -55,14 +56,16 @@ pub(crate) async fn ingest(
     Ok(RawIngestResponse { applied_index, ..Default::default() })
 }
 
-/// The limit is on a client's key, and the stored form of one in a keyspace is longer.
+/// Checks the key's size in the client's form, because the stored form of a keyspace's key is
+/// longer.
 fn check_key_size(stored: &Bytes) -> Result<(), StorageError> {
     let decoded = (stored.len() > MAX_KEY_BYTES).then(|| memcomparable::decode(stored)).flatten();
     KeyLayout::Plain.stored(&decoded.map_or_else(|| stored.clone(), Bytes::from))?;
     Ok(())
 }
 
-/// Checks that no transaction has any of these keys. As a rule there is none near them, and nothing to look up.
+/// Checks that none of these keys is a transactional key. Usually their whole span has no
+/// transactional records, so no key needs a lookup.
 async fn check_key_modes(
     storage: &Storage,
     target: Target,

@@ -1,6 +1,7 @@
-//! Raw puts. A request is checked and encoded before its future is made, because a future would hold
-//! three copies of it for as long as the write is in flight. With thousands in flight, a future has left the
-//! processor's caches when its response comes, so its size is a cost of every put.
+//! Raw puts. A request is validated and encoded before its future is created, because the future
+//! would otherwise hold three copies of it while the write is in flight. With thousands of puts in
+//! flight, a future has left the processor's caches by the time its response arrives, so its size
+//! adds to the cost of every put.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::{Storage, StorageError};
 pub(crate) struct Put {
     target: Target,
     cf: Cf,
-    /// As the client knows them.
+    /// The keys in the client's form.
     keys: Vec<Bytes>,
     mutations: Vec<Mutation>,
     first_expiry: Option<u64>,
@@ -75,8 +76,8 @@ impl Put {
         Ok(put)
     }
 
-    /// Takes the steps of [`write_tagged`](super::write_tagged), and must change with it. A call would keep
-    /// further copies of its arguments in the future.
+    /// Repeats the steps of [`write_tagged`](super::write_tagged), and must be kept in step with
+    /// it. Calling that function would keep further copies of its arguments in the future.
     pub async fn write(mut self: Box<Self>, storage: &Storage) -> Result<u64, StorageError> {
         let registration = storage.begin_raw_write(self.cf, &self.target, &self.keys).await?;
         if self.is_repeat {
@@ -93,8 +94,9 @@ impl Put {
         Ok(if is_tagged { index.0 } else { 0 })
     }
 
-    /// The box is freed while it is in the processor's cache. The request has copies of the keys, and the
-    /// message that they came in need not wait with it.
+    /// Consumes the put, so that its box is freed while still in the processor's cache. The write
+    /// request has its own copies of the keys, so the incoming message need not stay in memory
+    /// while the write is in flight.
     #[allow(clippy::boxed_local, reason = "the caller's future would keep a copy of the content")]
     fn into_request(
         self: Box<Self>,

@@ -1,7 +1,8 @@
-//! Raw writes that their client has sent before, without a tag.
+//! Retries of raw writes that have no write tag.
 //!
-//! client-go marks every attempt but the first, also after a refusal. So the mark alone does not say that the write
-//! has taken effect. That is possible only if the store has lately applied an equal write:
+//! client-go marks every attempt except the first as a retry, even after a refusal. So the mark
+//! alone does not mean that the write has taken effect. That is possible only if the store has
+//! recently applied an equal write:
 //!
 //! | an equal write | the key now | the request |
 //! |---|---|---|
@@ -22,10 +23,11 @@ use super::{malformed, write};
 use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 
-/// A write is remembered for one to two of these. client-go retries after 30 s of silence, for up to 20 s.
+/// An untagged write is remembered for one to two generations. client-go retries after 30 s of
+/// silence, for up to 20 s.
 const GENERATION: Duration = Duration::from_secs(60);
 
-/// Whether a request is marked as a repeat, and has no tag by which the log would recognise it.
+/// Whether a request is marked as a retry, and has no tag by which the log could deduplicate it.
 pub(super) fn is_repeat(context: Option<&Context>) -> bool {
     context.is_some_and(|context| context.is_retry_request && context.write_tag.is_none())
 }
@@ -38,14 +40,14 @@ fn outcome_unknown(key: &[u8]) -> StorageError {
     ))
 }
 
-/// The mutations of a write that are still to be applied.
+/// Removes from a retried write the mutations that an earlier attempt has applied.
 pub(super) async fn without_repeats(
     storage: &Storage,
     target: &Target,
     mutations: Vec<Mutation>,
     is_repeat: bool,
 ) -> Result<Vec<Mutation>, StorageError> {
-    // Boxed, because repeats are rare, and would make the future of every write as large.
+    // Box this rare future. Otherwise it would enlarge the future of every write.
     if is_repeat { Box::pin(remaining(storage, target, mutations)).await } else { Ok(mutations) }
 }
 
@@ -54,7 +56,7 @@ async fn remaining(
     target: &Target,
     mutations: Vec<Mutation>,
 ) -> Result<Vec<Mutation>, StorageError> {
-    // An earlier attempt may be in the log and not be applied yet. It is applied before this empty write.
+    // An earlier attempt may be in the log but not applied yet. This empty write waits until it is.
     write(storage, target, Vec::new(), None, None).await?;
     let recent = storage.store().delegates().untagged_writes();
     let (known, mut new): (Vec<_>, _) = mutations.into_iter().partition(|it| recent.contains(it));
@@ -71,7 +73,8 @@ async fn remaining(
                 let (RawValue { value, expires_at }, now_s) = (decode(value)?, storage.now_s());
                 let found = found.filter(|found| found.value == value && found.is_live(now_s));
                 if found.ok_or_else(|| outcome_unknown(&key))?.expires_at != expires_at {
-                    // As a swap, it cannot overwrite what another client writes meanwhile.
+                    // Renew the expiry with a swap, which cannot overwrite another client's
+                    // concurrent write.
                     let (expected, then) = (Some(value.clone()), Swap::Put { value, expires_at });
                     renewals.push((CompareAndSwap { cf, key, expected, then, now_s }, expires_at));
                 }
@@ -95,7 +98,7 @@ async fn remaining(
                 }
             }
             Mutation::CompareAndSwap(swap) => match &swap.then {
-                // A swap of a value for itself renews a lease, and may do so twice.
+                // Swapping a value for itself renews a lease, which is safe to do twice.
                 Swap::Put { value, .. } if swap.expected.as_ref() == Some(value) => {
                     new.push(Mutation::CompareAndSwap(swap));
                 }
@@ -112,7 +115,7 @@ async fn remaining(
 }
 
 impl Storage {
-    /// Forgets untagged writes when no client repeats them any more, for ever.
+    /// Periodically forgets untagged writes that are too old to be retried. Never completes.
     pub(crate) async fn forget_untagged_writes(&self) {
         loop {
             sleep(GENERATION).await;

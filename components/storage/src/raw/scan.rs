@@ -23,15 +23,16 @@ use crate::reads::{Read, TimeSlice};
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// The most pairs that one scan of a region returns. A client that wants more asks again.
+/// The maximum number of pairs that one scan of a region returns. A client that wants more sends
+/// another request.
 pub const MAX_SCAN_LIMIT: u32 = 100_000;
 
-/// What a scan of one region returns.
+/// The options of a scan of one region.
 #[derive(Clone, Copy, Debug)]
 struct ScanOptions {
     cf: Cf,
     layout: KeyLayout,
-    /// Of pairs in each range.
+    /// The maximum number of pairs from each range.
     limit: u32,
     /// The size at which the [page](esker_rpc::page) ends.
     max_bytes: usize,
@@ -40,8 +41,8 @@ struct ScanOptions {
 }
 
 impl ScanOptions {
-    /// The part of the key space from `start` to `end`: up from `start` to `end` (exclusive), or down
-    /// from `start` (exclusive) to `end` (inclusive). `None` for a part that has no pairs.
+    /// The stored range that a scan covers: up from `start` to `end` (exclusive), or down from
+    /// `start` (exclusive) to `end` (inclusive). Returns `None` if the scan can have no pairs.
     fn range(
         &self,
         start: &Bytes,
@@ -65,21 +66,22 @@ impl ScanOptions {
     }
 }
 
-/// A scan that is in flight.
+/// A scan in progress.
 struct Scan {
     view: RegionSnapshot,
     now_s: Option<u64>,
     options: ScanOptions,
     ranges: Arc<Vec<KeyRange>>,
-    /// The range that is next.
+    /// The index of the next range.
     next: usize,
-    /// In the range before, with the number of pairs that the scan had found when it came there.
+    /// The position in the current range, and the number of pairs that the scan had found before
+    /// that range.
     cursor: Option<(Cursor, usize)>,
     found: Pairs,
     admission: Option<Admission>,
 }
 
-/// What a scan found, and the region as it was then.
+/// The result of a scan, and the region's descriptor at the time of the scan.
 struct Found {
     pairs: Vec<KvPair>,
     region: Arc<Region>,
@@ -200,8 +202,8 @@ pub(crate) async fn batch_scan(
     Ok((RawBatchScanResponse { kvs: found.pairs, ..Default::default() }, permit))
 }
 
-/// Checks that a client with this quirk comes to the right result with a response of so many pairs.
-/// Where it would not ask for the remaining pairs although it should, it gets an error instead.
+/// Checks that a client with this quirk will reach the correct result from a response with `found`
+/// pairs. If it would fail to ask for the remaining pairs, it gets an error instead.
 fn check_scan_quirk(
     quirk: ScanQuirk,
     region: &Region,
@@ -209,7 +211,7 @@ fn check_scan_quirk(
     options: ScanOptions,
     found: usize,
 ) -> Result<(), StorageError> {
-    // A client that has as many pairs as it wants does not go on.
+    // A client that has reached its limit needs no further pairs.
     if quirk != ScanQuirk::StopsOrWraps || found >= options.limit as usize {
         return Ok(());
     }

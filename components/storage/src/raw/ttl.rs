@@ -1,11 +1,12 @@
-//! The removal of raw values whose time to live is over.
+//! The removal of expired raw values.
 //!
-//! The leader removes each by a compare-and-swap that expects no live value. So every replica decides alike, and a
-//! value that was written meanwhile stays. Nothing is removed until placement has told the store the time.
+//! The leader removes each one with a compare-and-swap that expects no live value. So every replica
+//! makes the same decision, and a value that was written in the meantime stays. Nothing is removed
+//! until the store has received the time from placement.
 //!
-//! A leader knows when the first of the values expires that it has written itself. For those of other leaders it
-//! reads the region once, slowly: at once on a store that has met such values, and otherwise when it has led for
-//! ten minutes.
+//! A leader knows the earliest expiry among the values that it wrote itself. To find those of
+//! earlier leaders, it scans the region once, slowly. It does so at once if the store has seen
+//! expiring values, and otherwise after leading for ten minutes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,29 +29,29 @@ use crate::sweep::{self, ROUND_INTERVAL};
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// Values that are removed at the same time, and bytes that are read in one view.
+/// The maximum number of values that one step removes, and of bytes that it reads from one view.
 const MAX_KEYS_PER_STEP: usize = 256;
 const MAX_READ_BYTES: usize = 4 << 20;
 
-/// How long a region is led before it is searched, on a store that has met no value that expires.
+/// How long a store leads a region before searching it, if the store has seen no expiring value.
 const SEARCH_AFTER: Duration = Duration::from_secs(600);
 
-/// Every so many rounds a store checks which regions it has begun to lead.
+/// The number of rounds between two checks for regions that the store has begun to lead.
 const ROUNDS_BETWEEN_CHECKS: u64 = 30;
 
-/// A region's cooldown is so many times as long as its sweep took, in which it was read as a whole.
+/// A region's cooldown, as a multiple of the time that its last sweep spent reading it.
 const COOLDOWN_FACTOR: u32 = 4;
 
-/// What a store knows of values that expire.
+/// A store's knowledge of expiring values.
 #[derive(Default)]
 pub(crate) struct ExpiryTracker {
-    /// When the first one of a region does, in seconds since 1970.
+    /// The earliest expiry in each region, in seconds since 1970.
     first: Mutex<HashMap<RegionId, u64>>,
     are_used: AtomicBool,
 }
 
 impl ExpiryTracker {
-    /// The region has a value that expires then.
+    /// Records that `region` has a value that expires at `at_s`.
     pub(crate) fn record(&self, region: RegionId, at_s: u64) {
         self.are_used.store(true, Relaxed);
         self.first
@@ -61,8 +62,9 @@ impl ExpiryTracker {
     }
 }
 
-/// The first expiry among the values of a write, which is recorded when this is dropped. It travels with the
-/// proposal, because the caller may be gone when the write is applied, and an earlier sweep would miss the value.
+/// The earliest expiry among the values of a write. It is recorded when this is dropped. It travels
+/// with the proposal, because the caller may be gone by the time the write is applied, and a sweep
+/// before that time would miss the value.
 pub(super) struct PendingExpiry {
     tracker: Arc<ExpiryTracker>,
     region: RegionId,
@@ -71,14 +73,15 @@ pub(super) struct PendingExpiry {
 }
 
 impl PendingExpiry {
-    /// `None` also for a region that is not here, or requests could fill the tracker with such.
+    /// Returns `None` if no value expires. It also does so if the region is not on this store, so
+    /// that misrouted requests cannot fill the tracker.
     pub fn new(storage: &Storage, region: RegionId, at_s: Option<u64>) -> Option<Arc<Self>> {
         let at_s = at_s.filter(|_| storage.store().delegates().get(region).is_some())?;
         let tracker = Arc::clone(&storage.shared.expiries);
         Some(Arc::new(PendingExpiry { tracker, region, at_s, is_cancelled: false.into() }))
     }
 
-    /// Cancels the expiry of a write that has stored nothing for certain.
+    /// Cancels the expiry if the write certainly stored nothing.
     pub fn on_result(&self, result: &Result<WriteResult, RequestError>) {
         let may_be_stored = match result {
             Ok(written) => written.swap.as_ref().is_none_or(|swap| swap.swapped),
@@ -96,7 +99,7 @@ impl Drop for PendingExpiry {
     }
 }
 
-/// One region, for as long as it has the same leader and range.
+/// The sweep state of one region. It is valid while the region has the same leader and range.
 struct RegionSweep {
     of: (Term, u64),
     since: Instant,
@@ -104,17 +107,17 @@ struct RegionSweep {
     cooldown_until: Instant,
 }
 
-/// What a scan of a part of a region has found.
+/// The result of scanning part of a region.
 struct Expired {
     keys: Vec<Bytes>,
-    /// Where to go on.
+    /// The key at which the scan continues.
     remaining: Option<Bytes>,
-    /// When the first of the others expires.
+    /// The earliest expiry among the values that are still live.
     next_s: Option<u64>,
 }
 
 impl Storage {
-    /// Removes values as they expire, for ever.
+    /// Removes values as they expire. Never completes.
     pub(crate) async fn remove_expired(&self) {
         let (expiries, mut states) =
             (&self.shared.expiries, HashMap::<RegionId, RegionSweep>::new());
@@ -126,7 +129,8 @@ impl Storage {
                 continue;
             }
             let (now, mut before) = (Instant::now(), std::mem::take(&mut states));
-            // What is known to be due does not wait for the search of all regions.
+            // Limit the time spent on searches, so that they do not delay regions that are known to
+            // be due.
             let search_until = now + ROUND_INTERVAL * ROUNDS_BETWEEN_CHECKS as u32 / 2;
             for sweep::LedRegion { target, term, .. } in self.led_regions() {
                 let of = (term, target.context.epoch.version);

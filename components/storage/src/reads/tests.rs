@@ -1,4 +1,4 @@
-//! Reads of a real store, with one region, in memory.
+//! Tests of reads, on a real in-memory store with one region.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,11 +31,11 @@ use crate::cluster::{Cluster, ClusterFuture};
 
 const REGION: RegionId = RegionId(7);
 
-/// More than an engine passes over in a few milliseconds.
+/// More pairs than an engine can skip in a few milliseconds.
 const VERY_MANY: u32 = 300_000;
 
-/// Much longer than all time slices of one read take on the thread of its caller, and much less
-/// than it takes to read [`VERY_MANY`] pairs.
+/// Much longer than one read may run on its caller's thread, and much shorter than reading
+/// [`VERY_MANY`] pairs takes.
 const BRIEF: Duration = Duration::from_millis(12);
 
 /// A cluster that drops this store's messages and fails its calls.
@@ -167,7 +167,7 @@ impl Fixture {
         written.expect("it is written");
     }
 
-    /// Writes as many pairs, each by this mutation of its key.
+    /// Applies `mutation` to each of `pairs` keys.
     async fn fill(&self, pairs: u32, mutation: impl Fn(Bytes) -> Mutation) {
         const BATCH_PAIRS: usize = 10_000;
         let numbers: Vec<u32> = (0..pairs).collect();
@@ -177,7 +177,7 @@ impl Fixture {
         }
     }
 
-    /// Asks for all pairs, or for as many.
+    /// Scans up to the given number of pairs.
     fn scan(
         &self,
         limit: u32,
@@ -206,7 +206,7 @@ fn put(key: Bytes, value: impl Into<Bytes>, expires_at: Option<u64>) -> Mutation
     Mutation::Put { cf: Cf::Default, key, value: RawValue::new(value.into(), expires_at).encode() }
 }
 
-/// The time for which this thread has worked: it does not count while others have its core.
+/// The processor time of this thread. It does not advance while other threads have the core.
 fn worked() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
@@ -218,7 +218,8 @@ async fn a_short_scan_completes_on_its_callers_thread() {
     fixture.fill(1_000, |key| put(key, vec![b'v'; 1_000], None)).await;
     let connection = Arc::default();
     for reverse in [false, true] {
-        // The lease may have run out, or others have the core for the whole of its time slice.
+        // Try several times: the lease may have expired, or other threads may hold the core for a
+        // whole time slice.
         let mut attempts =
             (0..100).map(|_| fixture.scan(100, reverse, Some(&connection)).now_or_never());
         let (response, permit) = attempts.find_map(|result| result).expect("it goes nowhere else");

@@ -14,20 +14,21 @@ use super::recent_writes::Recent;
 use super::record::{Lock, LockKind, Write, WriteKind};
 use crate::StorageError;
 
-/// Rollbacks in a row that are collapsed. Then one stays, so that a seek never passes more tombstones before it finds
-/// a record that says where to go on.
+/// The maximum number of consecutive rollbacks that are collapsed. The next one is kept, which
+/// bounds the tombstones that a seek passes before it finds a record that tells it where to
+/// continue.
 const MAX_COLLAPSED_ROLLBACKS: u8 = 8;
 
-/// The changes of one command. The view on which it decides does not show them, so it decides once for
-/// each key.
+/// The changes of one command. The command's view does not show them, so the command must decide
+/// each key only once.
 #[derive(Default)]
 pub(super) struct Changes {
     pub mutations: Vec<Mutation>,
-    /// Stored keys, and the transactions that hold their locks afterwards.
+    /// The stored keys whose locks change, each with the transaction that holds it afterwards.
     pub holders: Vec<(Bytes, Option<Timestamp>)>,
-    /// What readers are to wait for until the changes are applied.
+    /// The memory locks that readers wait for until the changes are applied.
     pub published: Option<Published>,
-    /// Whether all are pessimistic locks on keys that had none, and may stay in memory.
+    /// Whether all changes are pessimistic locks on unlocked keys, which may stay in memory.
     pub may_stay_in_memory: bool,
 }
 
@@ -51,7 +52,7 @@ impl Changes {
         self.mutations.push(Mutation::Delete { cf, key: key.at(ts).into() });
     }
 
-    /// Writes the version that a prewritten lock stands for. The lock is the caller's to remove.
+    /// Writes the version of a prewritten lock. The caller must remove the lock.
     pub fn commit(
         &mut self,
         (reader, recent): (Reader<'_>, Recent<'_>),
@@ -72,7 +73,8 @@ impl Changes {
                 WriteKind::Lock { last_change: last.map_or(Timestamp::ZERO, |last| last.ts) }
             }
         };
-        // Or the transaction that started at this timestamp could still commit (tikv#8349).
+        // Keep the rollback that this version overwrites. Otherwise the transaction that started at
+        // this timestamp could still commit (tikv#8349).
         let has_overlapped_rollback =
             recent.may_have(reader, key, commit_ts) && reader.is_rolled_back(key, commit_ts)?;
         let write = Write { kind, start_ts: lock.start_ts, has_overlapped_rollback };
@@ -80,8 +82,8 @@ impl Changes {
         Ok(())
     }
 
-    /// Rolls back the transaction of a lock, which the caller knows not to be committed. `decides` says whether
-    /// the caller concludes from this key that the whole transaction has failed.
+    /// Rolls back a lock's transaction, which the caller knows to be uncommitted. `decides` says
+    /// whether the caller will conclude from this key that the whole transaction has failed.
     pub fn roll_back(
         &mut self,
         (reader, shared): (Reader<'_>, &Transactions),
@@ -93,7 +95,8 @@ impl Changes {
         if lock.has_long_value() {
             self.remove(Cf::Value, key, lock.start_ts);
         }
-        // These locks decide whether their transaction commits, so none may come back (tikv#5575).
+        // Protect the rollback of a lock that decides whether its transaction commits, so that the
+        // lock can never be written again (tikv#5575).
         let is_primary = lock.primary == key.plain;
         self.write_rollback(
             (reader, shared),
@@ -103,7 +106,7 @@ impl Changes {
         )
     }
 
-    /// Leaves a record by which late requests of the transaction fail.
+    /// Writes a rollback record, which makes late requests of the transaction fail.
     pub fn write_rollback(
         &mut self,
         (reader, shared): (Reader<'_>, &Transactions),
@@ -121,7 +124,8 @@ impl Changes {
                 }
             }
             Some((commit, _)) if commit.has_overlapped_rollback => {}
-            // Collection takes the key's latch, too, so this brings back nothing that it has removed.
+            // Another transaction committed at this timestamp. Rewriting its record cannot undo
+            // garbage collection, which takes the key's latch too.
             Some((commit, value)) => {
                 let both = Write { has_overlapped_rollback: true, ..commit };
                 self.put_write(key, start_ts, both, value.as_deref());
@@ -142,9 +146,10 @@ impl Changes {
         Ok(())
     }
 
-    /// Removes the rollback before a new one, so that a contended key does not gather them (tikv#3290). A
-    /// protected one stays: a late pessimistic request passes the rollbacks of others (tikv#7364). Returns how many
-    /// rollbacks the new one replaces.
+    /// Removes the rollback that precedes a new one, so that rollbacks do not pile up on a
+    /// contended key (tikv#3290). A protected rollback stays, because a late pessimistic request
+    /// ignores the rollbacks of other transactions (tikv#7364). Returns how many rollbacks the new
+    /// one replaces.
     fn collapse(&mut self, key: &Key, older: Option<Version>) -> u8 {
         if let Some(older) = older
             && let WriteKind::Rollback { is_protected, collapsed, .. } = older.write.kind
@@ -166,10 +171,12 @@ impl Changes {
     }
 }
 
-/// Returns whether the key can never get another version at `ts` or below, and makes sure of that where it can.
+/// Tries to ensure that the key never gets another version at or below `ts`. Returns whether it
+/// succeeded.
 ///
-/// A lock of an older transaction may still commit there. A later lock cannot, if placement has issued `ts`: its
-/// commit timestamp is a fresh one, or is above `max_ts`. The next leader raises its own to a fresh timestamp.
+/// An older transaction's lock may still commit there. A later lock cannot, once placement has
+/// issued `ts`, because its commit timestamp is either fresh or above `max_ts`. The next leader
+/// raises its own `max_ts` to a fresh timestamp.
 fn seal_below(
     reader: Reader<'_>,
     shared: &Transactions,

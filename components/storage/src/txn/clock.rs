@@ -1,10 +1,10 @@
-//! A store's view of placement's clock: the timestamps that were issued for certain, and an
-//! estimate of the present.
+//! A store's view of placement's clock: the timestamps that are known to be issued, and an estimate
+//! of the current time.
 //!
 //! Requests are admitted by the estimate, so that a read needs no call to placement. No guarantee
-//! depends on it. A commit at a timestamp that the store has computed is acknowledged only when
-//! placement has issued the timestamp before it (*commit wait*). So every transaction that begins
-//! afterwards sees the commit.
+//! depends on the estimate. If the store computes a commit timestamp, it acknowledges the commit
+//! only after placement has issued the preceding timestamp (*commit wait*). So every transaction
+//! that begins afterwards sees the commit.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -20,38 +20,39 @@ use super::read_starts::ReadStarts;
 use crate::cluster::ClusterFuture;
 use crate::{Storage, StorageError};
 
-/// For so many milliseconds after its last timestamp, a store believes that placement's time goes on as its
-/// own does.
+/// For how many milliseconds after its last timestamp a store assumes that placement's clock
+/// advances like its own.
 const ESTIMATE_MS: u64 = 3_000;
 
 /// Both clocks are rounded to milliseconds.
 const ROUNDING_MS: u64 = 2;
 
-/// No timestamp that a store has taken or computed was further ahead of placement's. A computed one is a few
-/// steps above one that was taken, which may be in the next millisecond.
+/// An upper bound on how far ahead of placement's clock a store's accepted or computed timestamps
+/// can be. A computed timestamp is a few steps above an accepted one, which may put it in the next
+/// millisecond.
 pub(super) const MAX_AHEAD_MS: u64 = ESTIMATE_MS + ROUNDING_MS + 100;
 
-/// A timestamp so many steps above an issued one is admitted also without an estimate.
+/// A timestamp at most this many steps above an issued one is admitted without an estimate.
 const MAX_LOGICAL_LEAD: u64 = 1 << 12;
 
 /// The pause of a commit wait after placement has failed to respond.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a rollback waits to learn that its timestamp was issued. It can do without.
+/// How long a rollback waits to learn that its timestamp was issued. It proceeds either way.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The unit of placement's time.
 const TICK: Duration = Duration::from_millis(1);
 
-/// An offset by which the estimate admits nothing.
+/// The offset before the first timestamp, with which the estimate admits nothing.
 const NO_OFFSET_MS: i64 = i64::MIN / 2;
 
 pub(super) struct PlacementClock {
     /// The largest timestamp that placement has returned to this store.
     issued: AtomicU64,
-    /// How far placement's time is taken to be ahead of the store's monotonic clock.
+    /// The estimated lead of placement's time over the store's monotonic clock.
     offset_ms: AtomicI64,
-    /// The same by the last timestamp that had a new millisecond.
+    /// The offset measured from the latest timestamp that had a new millisecond.
     last_offset_ms: Mutex<i64>,
     pub read_starts: ReadStarts,
 }
@@ -73,9 +74,11 @@ impl PlacementClock {
         Timestamp(self.issued.load(SeqCst))
     }
 
-    /// One offset may be far too high: a new leader of placement jumps ahead, and a response may be slow. So the
-    /// estimate goes by the lower offset of the last two timestamps with different milliseconds. It still runs ahead
-    /// while placement's time goes at half speed after such a jump. Then the commit wait makes up for it.
+    /// Updates the estimate from a timestamp that placement returned. A single offset may be far
+    /// too high, because a new placement leader jumps ahead and a response may be slow. So the
+    /// estimate uses the lower offset of the last two timestamps with different milliseconds. It
+    /// still runs ahead while placement's time advances at half speed after such a jump, and the
+    /// commit wait compensates for that.
     fn observe(&self, ts: Timestamp, asked_at_ms: i64) {
         let mut last = self.last_offset_ms.lock();
         if Timestamp(self.issued.fetch_max(ts.0, SeqCst)).physical() < ts.physical() {
@@ -93,13 +96,13 @@ impl PlacementClock {
         now.min(self.issued().physical() + ESTIMATE_MS) + ROUNDING_MS
     }
 
-    /// The time until placement gets to `ts`, by its last timestamp.
+    /// The time until placement reaches `ts`, judging by its last timestamp.
     fn time_until(&self, ts: Timestamp) -> Duration {
         Duration::from_millis(ts.physical().saturating_sub(self.issued().physical())).max(TICK)
     }
 }
 
-/// Placement's response; `None` if the call fails, or takes longer than a client can be kept waiting.
+/// Placement's response, or `None` if the call fails or takes longer than a request may be held.
 pub(super) async fn with_placement_timeout<T>(call: ClusterFuture<'_, T>) -> Option<T> {
     let response = timeout(RETRY_TIMEOUT, call).await.ok().and_then(Result::ok);
     if response.is_none() {
@@ -113,7 +116,7 @@ impl Storage {
         (self.store().clock().now().0 / 1_000_000).cast_signed()
     }
 
-    /// A timestamp after all that were handed out before this call.
+    /// A timestamp greater than all that were issued before this call.
     pub(super) async fn fresh_timestamp(
         &self,
         region: RegionId,
@@ -121,7 +124,7 @@ impl Storage {
         self.fresh_timestamps(1).await.ok_or_else(|| RequestError::ReadIndexNotReady(region).into())
     }
 
-    /// The last of `count` such timestamps; `None` if placement does not respond in time.
+    /// The last of `count` fresh timestamps, or `None` if placement does not respond in time.
     pub(super) async fn fresh_timestamps(&self, count: u32) -> Option<Timestamp> {
         let asked_at = self.monotonic_ms();
         let ts = with_placement_timeout(self.shared.cluster.timestamps(count)).await?;
@@ -130,8 +133,9 @@ impl Storage {
         Some(ts)
     }
 
-    /// A timestamp of a request, which placement may have handed out. One from the future would take all
-    /// computed commits along, and they would wait for it (tidb#25680).
+    /// Checks that placement may have issued a request's timestamp. A timestamp from the future
+    /// would raise all computed commit timestamps, and those commits would have to wait for it
+    /// (tidb#25680).
     pub(super) async fn checked(
         &self,
         region: RegionId,
@@ -148,7 +152,8 @@ impl Storage {
         Ok(ts)
     }
 
-    /// The same for a timestamp that is only raised to, where 0 and [`Timestamp::MAX`] have a meaning.
+    /// Like `checked`, for a timestamp that is only a bound. It also allows 0 and
+    /// [`Timestamp::MAX`], which have special meanings.
     pub(super) async fn checked_bound(
         &self,
         region: RegionId,
@@ -160,8 +165,9 @@ impl Storage {
         }
     }
 
-    /// The same for the start of a transaction that may be rolled back. Readers can skip its rollback only if the
-    /// store knows that the timestamp was issued: see `Changes::write_rollback`.
+    /// Like `checked`, for the start timestamp of a transaction that may be rolled back. It also
+    /// tries to confirm that the timestamp was issued, because only then can readers skip the
+    /// rollback: see `Changes::write_rollback`.
     pub(super) async fn checked_for_rollback(
         &self,
         region: RegionId,
@@ -174,7 +180,7 @@ impl Storage {
         Ok(ts)
     }
 
-    /// Returns when placement's time is at `ts`, if that is soon.
+    /// Waits until placement's time reaches `ts`. Fails if that is not soon.
     async fn await_time(&self, region: RegionId, ts: Timestamp) -> Result<(), StorageError> {
         let (clock, until) = (&self.txn().clock, Instant::now() + RETRY_TIMEOUT);
         loop {
@@ -194,10 +200,10 @@ impl Storage {
         }
     }
 
-    /// Returns when placement issues no more timestamps below `commit_ts`.
+    /// Waits until placement will issue no more timestamps below `commit_ts`.
     ///
-    /// It waits for as long as its caller does, because the commit stands. client-go takes every region error for a
-    /// failure, but reports its own timeout as an unknown outcome.
+    /// It has no timeout of its own, because the commit has happened. client-go treats every region
+    /// error as a failure, but reports its own timeout as an unknown outcome.
     ///
     /// # Errors
     /// `Undetermined` if the store stops. A repeated request finds the commit at the next leader.
@@ -217,7 +223,7 @@ impl Storage {
             count = 1;
             match lead() {
                 0 => {}
-                // Placement's time may stall, so the timestamps in between are used up.
+                // Placement's time may stall, so request all the timestamps in between.
                 lead if has_response && lead <= 2 * MAX_LOGICAL_LEAD => count = lead as u32,
                 _ if has_response => sleep(clock.time_until(commit_ts)).await,
                 _ => sleep(RETRY_PAUSE).await,

@@ -1,17 +1,18 @@
-//! Closed timestamps: up to where a replica can be read without its leader.
+//! Closed timestamps: the timestamp up to which a replica can be read without its leader.
 //!
-//! Once a second a store **closes** one timestamp for all regions that it leads. It gets the
-//! timestamp from placement, does what it would do before a read of all keys at it, and has a quorum
-//! confirm its leaders, and then records how far each of their regions is committed.
-//! A replica that has applied so far has
-//! the locks or the versions of every transaction that commits at that timestamp or before:
+//! Once a second, a store **closes** one timestamp for all regions that it leads. It gets the
+//! timestamp from placement, and prepares as it would for a read of all keys at that timestamp. It
+//! then has a quorum confirm its leaders, and records the commit index of each region. A replica
+//! that has applied up to that index has the locks or versions of every transaction that commits at
+//! or before the timestamp:
 //!
-//! - One of two phases had all its locks before it got its commit timestamp, which was before this one.
-//! - A computed commit timestamp is above this one from now on, also under later leaders, which ask placement.
+//! - A two-phase commit had all its locks before it got its commit timestamp, which was earlier.
+//! - Every commit timestamp computed from now on is higher, even under later leaders, which ask
+//!   placement.
 //!
-//! The other stores ask for that once a second, and receive only the regions that have changed. So
-//! a quiescent region costs no message, no entry and no time of its worker. It is not even checked:
-//! see [`LeaderWatch`].
+//! The other stores poll for closed timestamps once a second, and receive only the regions that
+//! have changed. So a quiescent region costs no message, no log entry and no worker time. It is not
+//! even checked: see [`LeaderWatch`].
 
 mod incoming;
 mod outgoing;
@@ -39,23 +40,25 @@ use crate::{Storage, StorageError};
 /// The pause between two rounds.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a round waits for memory locks. A region that still has one then is left out.
+/// How long a round waits for memory locks. A region that still has one is left out of the round.
 const LOCK_TABLE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Every so many rounds a store forgets what it knows of regions that have left it, if any may have.
+/// The number of rounds between two checks for regions that have left the store, whose state is
+/// then dropped.
 const ROUNDS_BETWEEN_PRUNES: u64 = 60;
 
 #[derive(Default)]
 pub(super) struct ClosedTsTracker {
     watch: Mutex<LeaderWatch>,
     outgoing: Mutex<Outgoing>,
-    /// By the store that closed it, which may be this one.
+    /// Keyed by the store that closed the timestamp, which may be this one.
     incoming: RwLock<HashMap<StoreId, Incoming>>,
     safe_ts: safe_ts::Cache,
 }
 
 impl ClosedTsTracker {
-    /// The timestamp up to which this replica can be read, and the entry that a view must have for that.
+    /// The timestamp up to which this replica can be read, and the log index that a view needs for
+    /// it.
     fn of(&self, replica: &ReadDelegate) -> (Timestamp, LogIndex) {
         let (region, applied) = (replica.descriptor(), replica.position().applied());
         let incoming = self.incoming.read();
@@ -67,7 +70,7 @@ impl ClosedTsTracker {
 }
 
 impl Storage {
-    /// Closes timestamps, and learns which ones others have closed, for ever.
+    /// Closes timestamps, and fetches those that other stores have closed. Never completes.
     pub(crate) async fn close_timestamps(&self) {
         let (watch, mut pruned) = (&self.txn().closed.watch, [0; 2]);
         for round in 1..=u64::MAX {
@@ -77,7 +80,7 @@ impl Storage {
                 let here = self.store().store_id();
                 leaders.retain(|store| *store != here);
                 let own = async {
-                    // Placement may be down. Then nothing is closed until it is back.
+                    // If placement is down, nothing is closed until it is back.
                     self.close().await;
                     self.fetch_closed(here).await;
                 };
@@ -86,7 +89,7 @@ impl Storage {
                     join_all(leaders.into_iter().map(|store| self.fetch_closed(store)))
                 );
                 if round % ROUNDS_BETWEEN_PRUNES == 0 {
-                    // Twice after a change, because what others say of it comes later.
+                    // Prune twice after a change, because other stores report the change later.
                     let successions = watch.lock().successions();
                     if successions != pruned[0] {
                         self.prune();
@@ -139,12 +142,12 @@ impl Storage {
         self.forget_synced();
     }
 
-    /// Has `target` lead to this replica's own data, for a read at `ts`, and returns the replica.
-    /// Returns nothing where it can serve it as the leader, or is not here: then the read is an
-    /// ordinary one.
+    /// Points `target` at this replica's own data for a stale read at `ts`, and returns the
+    /// replica's id. Returns `None` if the replica can serve the read as leader, or is not on this
+    /// store. The read is then an ordinary one.
     ///
     /// # Errors
-    /// When the timestamp is not closed here.
+    /// If the timestamp is not closed for this replica.
     pub(super) fn route_stale_read(
         &self,
         target: &mut Target,
@@ -166,7 +169,7 @@ impl Storage {
             return Err(RequestError::IsWitness(region.id));
         }
         let (safe_ts, index) = self.txn().closed.of(&replica);
-        // What is closed for another range says nothing of this one.
+        // If the range has changed meanwhile, the closed timestamp may not apply to it.
         let is_same = Arc::ptr_eq(&region, &replica.descriptor());
         if ts > safe_ts || !is_same {
             return if replica.leads() {
@@ -180,7 +183,7 @@ impl Storage {
     }
 }
 
-/// What this store has closed, for another one.
+/// Serves another store's request for this store's closed timestamps.
 pub(crate) async fn closed_timestamps(
     storage: &Storage,
     request: ClosedTimestampsRequest,

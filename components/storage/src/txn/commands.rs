@@ -1,6 +1,6 @@
-//! The requests of transactions that write. Each file opens with the cases of its request.
+//! The transactional requests that write. Each file opens with a table of its request's cases.
 //!
-//! Every one of them may arrive twice, late, or after others have ended its transaction.
+//! Each request may arrive twice, late, or after another client has resolved its transaction.
 
 pub mod check_secondary_locks;
 pub mod check_txn_status;
@@ -32,13 +32,14 @@ use super::scheduler::{CommandContext, MAX_NONBLOCKING_KEYS, Needs};
 use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 
-/// Locks that a request for a whole region finds and ends in one step.
+/// The number of locks that a request for a whole region finds and resolves in one step.
 const LOCKS_PER_STEP: usize = 200;
 
-/// Divides keys into parts whose commit or rollback fits into one log entry, whatever their locks hold. So no
-/// transaction that could be prewritten is too large to be ended.
+/// Divides keys into parts whose commit or rollback fits into one log entry, whatever their locks
+/// contain. So every transaction that could be prewritten can also be finished.
 fn parts(mut keys: &[Key]) -> impl Iterator<Item = &[Key]> {
-    /// What a mutation takes besides its key and a short value: its framing, a timestamp, a record's header.
+    /// A mutation's size apart from its key and a short value: framing, a timestamp and a record
+    /// header.
     const MUTATION_BYTES: usize = 64;
     /// A rollback removes a lock, a long value and an older rollback, and writes a record.
     const MUTATIONS_PER_KEY: usize = 4;
@@ -54,13 +55,13 @@ fn parts(mut keys: &[Key]) -> impl Iterator<Item = &[Key]> {
     })
 }
 
-/// Moves the primary to the front of sorted keys, so that no other key is touched if it refuses. Returns whether it
-/// is among them.
+/// Moves the primary to the front of sorted keys, so that no other key is changed if the primary
+/// fails. Returns whether the primary is among the keys.
 fn move_to_front(keys: &mut [Key], primary: &Bytes) -> bool {
     keys.binary_search_by(|key| key.plain.cmp(primary)).map(|at| keys.swap(0, at)).is_ok()
 }
 
-/// What is done to each key of a request that can be carried out in parts.
+/// The action on each key of a request that can run in parts.
 pub(super) trait KeyAction:
     Fn(&mut CommandContext<'_>, &Key) -> Result<(), StorageError> + Send + Sync + 'static
 {
@@ -72,17 +73,18 @@ impl<F: Fn(&mut CommandContext<'_>, &Key) -> Result<(), StorageError> + Send + S
 }
 
 impl Storage {
-    /// Decides an async commit in the place of a client that would get it wrong. To that client it is as if
-    /// another one had been faster. The caller must hold no latch.
+    /// Resolves an async commit on behalf of a client that would get it wrong. To that client, it
+    /// looks as if another client had been faster. The caller must hold no latch.
     async fn end_async_commit(&self, target: Target, lock: LockInfo) -> Result<(), StorageError> {
         match timeout(RETRY_TIMEOUT, self.shared.cluster.end_async_commit(lock)).await {
             Ok(Ok(())) => Ok(()),
-            // Clients ask again, and what was done so far stays.
+            // The client retries, and the work done so far stays.
             Ok(Err(_)) | Err(_) => Err(RequestError::Undetermined(target.region).into()),
         }
     }
 
-    /// The primary key that a transaction's prewritten locks on these keys name; `None` if it has none here.
+    /// The primary key that the transaction's prewritten locks on `keys` name, or `None` if there
+    /// are no such locks.
     async fn primary_of(
         &self,
         target: Target,
@@ -94,7 +96,7 @@ impl Storage {
         let find = move || {
             keys.iter().try_for_each(|key| check_key(view.descriptor(), &key.stored))?;
             for key in &keys {
-                // A pessimistic lock that is left over may name a primary that was abandoned.
+                // Ignore leftover pessimistic locks, which may name an abandoned primary.
                 let lock = Reader::new(view.uncounted()).own_lock(key, start_ts)?;
                 if let Some(lock) = lock.filter(|lock| !lock.is_pessimistic()) {
                     return Ok(Some(lock.primary));
@@ -105,10 +107,11 @@ impl Storage {
         if is_short { find() } else { Box::pin(self.read_long(target.region, find)).await }
     }
 
-    /// Carries out `per_key` for each key, in as many commands as it takes.
+    /// Runs `per_key` for each key, in as many commands as are needed.
     ///
-    /// A region error may come after some parts were applied. The client repeats the request, which is harmless.
-    /// The one part that decides a commit is the caller's to report: see `commit`.
+    /// A region error may follow after some parts were applied. The client then repeats the
+    /// request, which is harmless. The caller must report the part that decides a commit
+    /// separately: see `commit`.
     pub(super) async fn execute_in_parts(
         &self,
         target: Target,
@@ -125,7 +128,8 @@ impl Storage {
         Ok(())
     }
 
-    /// The same for all keys of the region whose locks are `wanted`.
+    /// Runs `per_key` for every key of the region whose lock is `wanted`, in as many commands as
+    /// are needed.
     async fn execute_on_locks(
         &self,
         target: Target,

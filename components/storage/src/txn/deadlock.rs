@@ -1,14 +1,14 @@
 //! Deadlock detection: cycles of transactions that wait for each other.
 //!
-//! There is no detector that keeps a graph. A store on which a request has waited for some
-//! milliseconds asks all stores which transactions wait there, and looks for cycles in their
-//! responses. Of each cycle the wait that began last is refused, by the store that has it. So no
-//! role has to move with a region (tikv#6126), no wait is remembered after its end, and no message
-//! queues (tikv#19846).
+//! No central detector keeps a graph. When a request has waited on a store for a few milliseconds,
+//! that store asks all stores for their waiting transactions, and looks for cycles in the
+//! responses. In each cycle, the wait that began last is refused by the store that has it. So no
+//! detector role has to move with a region (tikv#6126), no wait is remembered after it ends, and no
+//! messages pile up (tikv#19846).
 //!
-//! The responses are of slightly different moments. So a cycle may be found that a timeout has just
-//! ended: that costs a retry, and nothing else. A cycle through a store that does not respond ends
-//! with its waits.
+//! The responses are from slightly different moments, so a store may find a cycle that a timeout
+//! has just broken. That costs only a retry. A cycle through an unresponsive store ends when its
+//! waits time out.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -24,16 +24,17 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::{Storage, StorageError};
 
-/// Most waits are over sooner, and cost no message.
+/// How long a request waits before detection starts. Most waits end sooner, and cost no message.
 const DETECTION_DELAY: Duration = Duration::from_millis(10);
 /// The pause between two rounds of detection, while there are such waits.
 const DETECTION_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a round waits for the last store, and for placement.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long a list of the stores is used.
+/// How long the list of stores is cached.
 const STORE_LIST_TTL: Duration = Duration::from_secs(2);
 
-/// `GetLockWaitInfo`: which transactions wait on this store, and for which.
+/// `GetLockWaitInfo`: the transactions that wait on this store, and the transactions that they wait
+/// for.
 pub(crate) async fn lock_wait_info(
     storage: &Storage,
     request: GetLockWaitInfoRequest,
@@ -45,7 +46,7 @@ pub(crate) async fn lock_wait_info(
 }
 
 impl Storage {
-    /// Ends the deadlocks that are this store's to end, for ever.
+    /// Breaks the deadlocks whose last wait is on this store. Never completes.
     pub(crate) async fn detect_deadlocks(&self) {
         let waits = &self.txn().waits;
         let (mut stores, mut known_until) = (Vec::new(), Instant::now());
@@ -79,7 +80,8 @@ impl Storage {
             others.map(|store| self.call_store(*store, request.clone())).collect();
         let mut elsewhere = Vec::new();
         let mut refused = HashSet::new();
-        // After each response, so that a slow store holds up no cycle among the others.
+        // Search after each response, so that a slow store does not delay finding a cycle among the
+        // others.
         loop {
             for cycle in cycles(&waits.entries(), &elsewhere) {
                 let victim = cycle[cycle.len() - 1].clone();
@@ -97,26 +99,27 @@ impl Storage {
     }
 }
 
-/// The response to the last wait of a cycle.
+/// The deadlock error for the last wait of a cycle.
 fn deadlock(cycle: Vec<WaitForEntry>) -> Deadlock {
     let (blocked, victim) = (&cycle[cycle.len() - 2], &cycle[cycle.len() - 1]);
     Deadlock {
         lock_ts: victim.wait_for_txn,
         lock_key: victim.key.clone(),
-        // The key of the victim for which another waits.
+        // The victim's key that another transaction waits for.
         deadlock_key_hash: blocked.key_hash,
         deadlock_key: blocked.key.clone(),
         wait_chain: cycle,
     }
 }
 
-/// The cycles whose last wait is one of `here`. Each begins with the transaction that this one waits for.
+/// The cycles whose last wait is in `here`. Each cycle begins with the transaction that its last
+/// wait is for.
 ///
-/// The waits are taken in the order in which they began, on which all stores agree. One that would close a cycle
-/// is left out, wherever it is.
+/// The waits are added to a graph in the order in which they began, on which all stores agree. A
+/// wait that would close a cycle is left out, whichever store has it.
 ///
-/// A cycle has the waits of one tenant at most. Otherwise a tenant could copy the start timestamps of another's
-/// transactions, and close a cycle that does not exist.
+/// A cycle contains the waits of at most one tenant. Otherwise a tenant could copy the start
+/// timestamps of another's transactions, and close a cycle that does not exist.
 fn cycles(here: &[WaitForEntry], elsewhere: &[WaitForEntry]) -> Vec<Vec<WaitForEntry>> {
     let all =
         here.iter().map(|entry| (entry, true)).chain(elsewhere.iter().map(|entry| (entry, false)));
@@ -135,8 +138,8 @@ fn cycles(here: &[WaitForEntry], elsewhere: &[WaitForEntry]) -> Vec<Vec<WaitForE
     found
 }
 
-/// The waits that lead from one transaction to another, among those of one tenant and of unconfined clients.
-/// These have no cycle.
+/// The chain of waits from one transaction to another, using only waits of `tenant` and of clients
+/// without a tenant. Those waits contain no cycle.
 fn path<'a>(
     graph: &HashMap<u64, Vec<&'a WaitForEntry>>,
     from: u64,
@@ -196,7 +199,8 @@ mod tests {
             }
             let mut left = [one, other].concat();
             left.retain(|entry| !found.iter().any(|cycle| cycle.last() == Some(entry)));
-            // What waits for nothing ends, and then what waited for it.
+            // A transaction that waits for nothing finishes, and then so do those that waited for
+            // it.
             left.retain(|entry| entry.txn != entry.wait_for_txn);
             for _ in 0..6 {
                 let waiting: HashSet<u64> = left.iter().map(|entry| entry.txn).collect();

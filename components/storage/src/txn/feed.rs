@@ -1,21 +1,21 @@
 //! The change feed of a store. `docs/design/watch.md` states its invariants.
 //!
-//! Applied changes flow in from the [`Tap`](esker_raftstore::Tap). They wait in the queues of
-//! **sessions**, one for each watch, until its client polls. A session has a **span** for each region
-//! of its range that is led here. A span lasts through splits and merges, and ends when another store
-//! leads a part of it or its data is replaced.
+//! Applied changes flow in from the [`Tap`](esker_raftstore::Tap). Each watch has a **session**, in
+//! whose queue the changes wait until the client polls. A session has a **span** for each region of
+//! its range that this store leads. A span survives splits and merges. It ends when another store
+//! leads part of it, or when its data is replaced.
 //!
 //! | module | what it owns |
 //! |---|---|
 //! | `sessions` | the sessions, their queues and the bounds on both |
 //! | `index` | which sessions watch a key |
 //! | `poll` | the response to a poll |
-//! | `catch_up` | the scan for what a span's keys held before it began |
+//! | `catch_up` | the scan of a span's data from before the span began |
 //! | `deletions` | the range deletions that a span has missed |
-//! | `resolver` | resolved timestamps, and the end of spans that are not led here |
+//! | `resolver` | resolved timestamps, and the end of spans that this store no longer leads |
 //!
-//! It holds no view between two requests, sends a message only to a leader that has no lease, and does
-//! nothing while there is no session.
+//! The feed holds no view between two requests. It sends a message only for a leader that has no
+//! lease, and does nothing while there is no session.
 
 mod catch_up;
 mod deletions;
@@ -51,21 +51,23 @@ use self::resolver::Replica;
 use self::sessions::{Name, Sessions, Span};
 use crate::{Storage, StorageError};
 
-/// The pause after changes were queued. Those that arrive meanwhile share one poll, which bounds what
-/// a watch costs a busy store.
+/// The pause after changes were queued. Changes that arrive meanwhile share one poll, which bounds
+/// the cost of a watch on a busy store.
 const DISPATCH_PAUSE: Duration = Duration::from_millis(10);
 
-/// Changes that are queued under one lock. The first wakes the polls, so what follows under another lock
-/// costs a second poll. Each change may go to every session, so with many sessions they are fewer.
+/// The range for the number of changes queued in one hold of the lock. The first change wakes the
+/// polls, so a second hold costs a second poll. But each change may go to every session, so the
+/// number falls as sessions are added.
 const DISPATCHED_CHANGES: RangeInclusive<usize> = 64..=1024;
 
-/// The changes under one lock are this number divided by the sessions, clamped to that range.
+/// This number divided by the number of sessions, and clamped to `DISPATCHED_CHANGES`, gives the
+/// changes for one hold of the lock.
 const MAX_DISPATCHED_ITEMS: usize = 16_384;
 
-/// Catch-up scans that read at the same time.
+/// The maximum number of catch-up scans that read at once.
 const MAX_CONCURRENT_SCANS: usize = 2;
 
-/// What the watches of a store share.
+/// The state that a store's watches share.
 pub(super) struct Feeds {
     sessions: Mutex<Sessions>,
     scans: Arc<Semaphore>,
@@ -74,7 +76,7 @@ pub(super) struct Feeds {
 }
 
 impl Feeds {
-    /// Feeds whose spans and queues take so many bytes together.
+    /// Creates feeds whose spans and queues may use `bytes` in total.
     pub fn new(bytes: usize) -> Self {
         let scans = Arc::new(Semaphore::new(MAX_CONCURRENT_SCANS));
         Feeds { sessions: Mutex::new(Sessions::new(bytes)), scans, added: Notify::new() }
@@ -90,7 +92,7 @@ impl Drop for EndOnDrop<'_> {
     }
 }
 
-/// A range of a request.
+/// Validates a range in a request.
 fn requested_range(start: &Bytes, end: &Bytes) -> Result<KeyRange, StorageError> {
     if start.len().max(end.len()) > MAX_BOUND_BYTES {
         let why = format!("a bound of the watched range has more than {MAX_BOUND_BYTES} bytes");
@@ -105,7 +107,7 @@ impl Storage {
         &self.txn().feeds
     }
 
-    /// Serves the sessions, for ever.
+    /// Serves the sessions. Never completes.
     pub(crate) async fn run_feeds(&self) {
         let _end = EndOnDrop(self.feeds());
         let dispatching = async {
@@ -118,7 +120,7 @@ impl Storage {
         join(dispatching, self.resolve_feeds()).await;
     }
 
-    /// Moves what the tap has now to the queues of the sessions.
+    /// Moves the changes that are now in the tap to the sessions' queues.
     async fn dispatch_changes(&self) {
         let tap = self.store().delegates().tap();
         let share = MAX_DISPATCHED_ITEMS / self.feeds().sessions.lock().all.len().max(1);
@@ -127,7 +129,7 @@ impl Storage {
             if round > 0 {
                 yield_now().await;
             }
-            // Taken under the lock, so that two callers keep the order.
+            // Take the changes under the lock, so that concurrent callers keep them in order.
             let mut sessions = self.feeds().sessions.lock();
             sessions.dispatch(tap.take(limit));
         }
@@ -145,7 +147,7 @@ impl Storage {
     ) -> Result<(FeedResponse, ResponsePermit), Status> {
         let (store, cluster) = (self.store().store_id(), self.cluster_id());
         if (request.store_id, request.cluster_id) != (store.0, cluster) {
-            // Another node has taken the address.
+            // The client wants another store, which used to have this address.
             let why = format!("this is store {store} of cluster {cluster}");
             return Err(Status::unavailable(why));
         }
@@ -191,7 +193,7 @@ impl Storage {
         Ok((response, ResponsePermit::default()))
     }
 
-    /// Checks that a span can begin here.
+    /// Checks that a span can begin on this store, and builds it.
     async fn prepare_span(&self, name: &Name, asked: &Subscribe) -> Result<Span, StorageError> {
         let range = requested_range(&asked.start_key, &asked.end_key)?;
         if !name.range.contains_range(&range) {
@@ -227,14 +229,14 @@ impl Storage {
                 }
             }
         }
-        // What was applied before is no news to the span.
+        // Dispatch the changes applied so far, so that the new span does not receive them.
         self.dispatch_changes().await;
         let cursor = asked.wants_scan.then(|| Cursor { key: stored.start().clone(), after: since });
         Ok(Span::new(stored.detached(), since, cursor, Replica::new(delegate, region)))
     }
 
-    /// Adds a span, unless its data has left since it was prepared. If the data leaves later, the tap
-    /// says so.
+    /// Adds a span, unless its data has left the store since it was prepared. If the data leaves
+    /// later, the tap reports that.
     fn add_span(
         &self,
         name: &Name,
@@ -253,7 +255,7 @@ impl Storage {
     }
 }
 
-/// The status of a step that has failed. A client tries again after `UNAVAILABLE`.
+/// The status of a failed step. A client retries after `UNAVAILABLE`.
 fn status(error: StorageError) -> Status {
     match error {
         StorageError::Refused(why) => Status::invalid_argument(why),

@@ -1,13 +1,13 @@
-//! Garbage collection: the removal of what no read at the safe point or after it can see.
+//! Garbage collection: the removal of versions that no read at or after the safe point can see.
 //!
-//! | of a key's records at the safe point or before it | |
+//! | a key's records at or before the safe point | outcome |
 //! |---|---|
-//! | the newest put, unless a delete is newer | stays |
-//! | the newest delete | goes after all that is older, or an old value would be back (tikv#8339) |
-//! | all others, with their long values | go |
+//! | the newest put, unless a delete is newer | kept |
+//! | the newest delete | removed after all older records, or an old value would reappear (tikv#8339) |
+//! | all others, with their long values | removed |
 //!
-//! A region's leader removes them by its log, under the latches of their keys. So replicas stay alike, and no
-//! command rewrites a record that is gone.
+//! A region's leader removes them through its log, under the latches of their keys. So replicas
+//! stay identical, and no command rewrites a record that was removed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,35 +29,37 @@ use crate::sweep::{self, LedRegion, ROUND_INTERVAL};
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// Keys of one command, and about the bytes of its entry.
+/// The maximum number of keys in one command, and the approximate maximum size of its entry.
 const MAX_KEYS_PER_STEP: usize = 128;
 const MAX_COMMAND_BYTES: usize = 256 << 10;
 
-/// Records that are read in one view.
+/// The maximum number of records read from one view.
 const MAX_RECORDS_PER_STEP: usize = 1 << 14;
 
-/// Regions that are collected at the same time.
+/// The maximum number of regions that are collected at once.
 const MAX_CONCURRENT_REGIONS: usize = 4;
 
-/// Every so many rounds the regions are checked although the safe point is the same: others may be
-/// led here now.
+/// The number of rounds between two checks while the safe point is unchanged. The store may lead
+/// other regions by then.
 const ROUNDS_BETWEEN_CHECKS: u64 = 10;
 
-/// A sweep is followed by a round of pause for so many records that it has read, up to a limit. The
-/// safe point moves all the time, and a store with much data would otherwise never stop reading it.
+/// After a sweep, collection pauses one round for each this many records read, up to a limit. The
+/// safe point moves constantly, so a store with much data would otherwise never stop reading it.
 const RECORDS_PER_PAUSED_ROUND: u64 = 100_000;
 const MAX_PAUSED_ROUNDS: u64 = 600;
 
-/// After so many rounds without removals, a store flushes.
+/// A store flushes after this many rounds without removals.
 const ROUNDS_BEFORE_FLUSH: u32 = 5;
 
-/// What is known of a region that was collected. While that holds, it is not read again.
+/// The state of a region at its last collection. The region is not read again while this still
+/// holds.
 #[derive(Clone, Copy)]
 struct Collected {
     version: u64,
-    /// How far its log was before.
+    /// The region's commit index before the collection.
     index: LogIndex,
-    /// For which safe point, and the first one for which more may go.
+    /// The safe point of the collection. `next` is the first safe point at which more can be
+    /// removed.
     safe_point: Timestamp,
     next: Timestamp,
 }
@@ -70,19 +72,19 @@ impl Collected {
     }
 }
 
-/// What a scan of a part of a region has found.
+/// The result of scanning part of a region.
 struct Garbage {
     keys: Vec<Key>,
-    /// Where to go on.
+    /// The key at which the scan continues.
     remaining: Option<Bytes>,
-    /// The oldest record above the safe point.
+    /// The timestamp of the oldest record above the safe point.
     next: Timestamp,
-    /// Records that were read.
+    /// The number of records read.
     read: usize,
 }
 
 impl Storage {
-    /// Follows placement's safe point, for ever.
+    /// Collects garbage as placement's safe point advances. Never completes.
     pub(crate) async fn collect_garbage(&self) {
         let (mut known, mut last) = (HashMap::<RegionId, Collected>::new(), Timestamp::ZERO);
         let (mut paused_until, mut next_report) = (0, 0);
@@ -94,7 +96,7 @@ impl Storage {
             let before = self.known_safe_point();
             let Some(safe_point) = self.fetch_safe_point().await else { continue };
             if safe_point < before && round >= next_report {
-                // A barrier may hold the request back, so it is repeated.
+                // Repeat the report periodically, because a barrier may hold the safe point back.
                 next_report = round + ROUNDS_BETWEEN_CHECKS;
                 self.report_safe_point(before).await;
             }
@@ -112,7 +114,7 @@ impl Storage {
             });
             let collect = |led: LedRegion| async move {
                 let LedRegion { target, index, .. } = led;
-                // What fails is tried again, here or by the next leader.
+                // A failed collection is retried later, by this store or the next leader.
                 let (next, read) = self.collect_region(target, safe_point).await.ok()?;
                 let version = target.context.epoch.version;
                 Some((target.region, Collected { version, index, safe_point, next }, read))
@@ -131,8 +133,8 @@ impl Storage {
         }
     }
 
-    /// Flushes when this store, in whatever role, has applied removals and no more come. Their space returns
-    /// only then, and deletions are too small to fill a memtable.
+    /// Flushes once this store has applied removals, as leader or follower, and no more arrive.
+    /// Their space is reclaimed only after a flush, and deletions are too small to fill a memtable.
     pub(crate) async fn flush_after_gc(&self) {
         let (mut last, mut quiet) = (0, None);
         if !self.shared.has_other_threads {
@@ -148,13 +150,14 @@ impl Storage {
             };
             if quiet.take_if(|rounds| *rounds >= ROUNDS_BEFORE_FLUSH).is_some() {
                 let engine = self.store().engine().clone();
-                // The store's own flusher meets a disk that fails, too, and reports it.
+                // Ignore errors: the store's own flusher also meets a failing disk, and reports it.
                 let _ = self.read_disk(move || engine.persist()).await;
             }
         }
     }
 
-    /// Returns the first safe point for which more may go, and how many records were read.
+    /// Collects one region. Returns the first safe point at which more can be removed, and the
+    /// number of records read.
     async fn collect_region(
         &self,
         target: Target,
@@ -179,7 +182,7 @@ impl Storage {
     }
 }
 
-/// The next keys that have something to remove.
+/// Finds the next keys that have garbage.
 fn find(
     view: &RegionSnapshot,
     from: &[u8],
@@ -189,7 +192,7 @@ fn find(
     let mut records = view.uncounted().iter_uncached(Cf::Write, start, end);
     records.seek(from.max(start));
     let mut garbage = Garbage { keys: Vec::new(), remaining: None, next: Timestamp::MAX, read: 0 };
-    // The key whose put stays.
+    // The last key whose newest put is kept.
     let mut kept = Vec::new();
     while records.valid()? {
         let (stored, ts) = key::parts(records.key())?;
@@ -216,7 +219,7 @@ fn find(
     Ok(garbage)
 }
 
-/// Removes what fits into one command. Returns how many keys are done.
+/// Removes as much garbage as fits into one command. Returns the number of keys that are finished.
 fn collect(cx: CommandContext<'_>, safe_point: Timestamp) -> Result<usize, StorageError> {
     let CommandContext { keys, reader, changes, .. } = cx;
     changes.mutations.push(Mutation::Collected { key: keys[0].stored.clone(), safe_point });

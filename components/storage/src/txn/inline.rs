@@ -1,12 +1,13 @@
 //! Inline execution: a short command runs in its caller's task, while a watchdog ensures that it ends.
 //!
-//! A task for each command wakes a second thread twice, and separates the responses to one Raft write.
-//! But a caller may go away or cease to poll, as the stream of a client does that reads nothing. The
-//! command's latches must neither go nor stay with it. So a command whose caller is gone, or that is not
-//! done after one or two [`WATCHDOG_INTERVAL`]s, is *detached*: it goes on in a task of its own.
+//! A task for each command would wake a second thread twice, and would separate the responses to
+//! one Raft write. But a caller may be cancelled or stop polling, as happens when its client stops
+//! reading the stream. The command's latches must be neither released early nor held forever
+//! because of that. So a command whose caller is gone, or that is unfinished after one or two
+//! [`WATCHDOG_INTERVAL`]s, is *detached*: it continues in its own task.
 //!
-//! An embedded caller's runtime may end at any time. So tasks and timers use the watchdog's runtime.
-//! Without a watchdog, each command is a task of its caller's runtime, and ends with that.
+//! An embedded caller's runtime may shut down at any time, so tasks and timers use the watchdog's
+//! runtime. Without a watchdog, each command is a task of its caller's runtime, and ends with it.
 
 use std::mem::{replace, take};
 use std::panic::AssertUnwindSafe;
@@ -25,7 +26,8 @@ use tokio::time::sleep;
 /// Longer than most writes take.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Commands that begin inline in one interval. Further ones get a task at once.
+/// The maximum number of commands that begin inline in one interval. Further ones get a task at
+/// once.
 const MAX_WATCHED_COMMANDS: usize = 16 << 10;
 
 /// The inline commands of a store.
@@ -40,12 +42,12 @@ pub(super) struct InlineCommands {
 struct Watched {
     /// The watchdog's runtime. Without one, nothing runs inline.
     runtime: Option<Handle>,
-    /// The commands of this interval and of the one before, done or not.
+    /// The commands of this interval and of the previous one, finished or not.
     current: Vec<Arc<Command>>,
     previous: Vec<Arc<Command>>,
 }
 
-/// `None` when it is done or detached.
+/// An inline command. It is `None` once the command is finished or detached.
 type Command = Mutex<Option<Running>>;
 
 struct Running {
@@ -61,7 +63,7 @@ fn detach(mut command: MutexGuard<'_, Option<Running>>) {
     caller.into_iter().for_each(Waker::wake);
 }
 
-/// Polls a command. It is ready when that is done or has a task of its own.
+/// A future that polls a command, and completes when the command is finished or detached.
 pub(super) struct Inline(Option<Arc<Command>>);
 
 impl Future for Inline {
@@ -91,7 +93,8 @@ impl Drop for Inline {
 }
 
 impl InlineCommands {
-    /// Has `future` run to its end, also if the caller stalls or goes away. A panic ends only `future`, as in a task.
+    /// Runs `future` to completion, even if the caller stalls or is cancelled. A panic ends only
+    /// `future`, as in a task.
     pub fn begin(
         &self,
         future: impl Future<Output = ()> + Send + 'static,
@@ -132,13 +135,15 @@ impl InlineCommands {
 struct Watchdog<'a>(&'a Mutex<Watched>);
 
 impl Watchdog<'_> {
-    /// Detaches the commands of the interval before. Returns whether any are left to watch.
+    /// Detaches the commands of the previous interval. Returns whether any commands are left to
+    /// watch.
     fn end_interval(&self) -> bool {
         let mut watched = self.0.lock();
         let current = take(&mut watched.current);
         let mut overdue = replace(&mut watched.previous, current);
         drop(watched);
-        // One that is being polled may wait for the disk, and must not hold up the others.
+        // Skip a command that is being polled: it may be waiting for the disk, and must not hold up
+        // the others.
         overdue.retain(|command| command.try_lock().map(detach).is_none());
         let mut watched = self.0.lock();
         watched.previous.append(&mut overdue);
@@ -168,12 +173,13 @@ mod tests {
         let commands = Arc::new(InlineCommands::default());
         let watched = Arc::clone(&commands);
         let watchdog = tokio::spawn(async move { watched.run_watchdog().await });
-        // It is idle then.
+        // Wait until the watchdog is idle.
         sleep(3 * WATCHDOG_INTERVAL).await;
         (commands, watchdog)
     }
 
-    /// A command that waits once, and then sends the task in which it ends. A test's body is no task.
+    /// A command that waits once, and then sends the id of the task in which it finishes. A test's
+    /// body has no task id.
     fn command() -> (impl Future<Output = ()>, oneshot::Receiver<Option<task::Id>>) {
         let (done, ended) = oneshot::channel();
         let future = async move {

@@ -1,10 +1,10 @@
-//! The keys under which the records of a transaction's key are stored.
+//! The stored keys of a transactional key's records.
 //!
 //! | family | key | holds |
 //! |---|---|---|
 //! | `lock` | the key's memcomparable form | its lock |
-//! | `write` | that, and the commit timestamp | a version; a rollback has its start timestamp |
-//! | `value` | that, and the start timestamp | a long value |
+//! | `write` | that form, and the commit timestamp | a version; a rollback has its start timestamp |
+//! | `value` | that form, and the start timestamp | a long value |
 //!
 //! Timestamps are inverted, so that the newest record of a key comes first.
 
@@ -21,19 +21,19 @@ use crate::target::{Target, check_key};
 /// The first byte of raw keys in API version 2.
 const RAW_SPACE: u8 = b'r';
 
-/// A key of a transaction.
+/// A transactional key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
-    /// As its client knows it.
+    /// The key in the client's form.
     pub plain: Bytes,
     pub stored: Bytes,
 }
 
 impl Key {
-    /// A key of a request. It holds nothing of the message that it came in.
+    /// Copies a key from a request, so that it does not keep the incoming message in memory.
     ///
     /// # Errors
-    /// When it is empty, too long, or a raw key.
+    /// If the key is empty, too long, or a raw key.
     pub fn new(target: &Target, plain: &Bytes) -> Result<Key, StorageError> {
         Key::check(target, plain)?;
         Ok(Key { plain: Bytes::copy_from_slice(plain), stored: memcomparable::encode(plain) })
@@ -45,8 +45,9 @@ impl Key {
         Ok(KeyLayout::Plain.stored(plain).map(drop)?)
     }
 
-    /// The keys of a request that releases locks, in order and each once. It leaves out those that cannot be
-    /// locked: their transaction has failed for them, and its other locks must still go.
+    /// The keys of a request that releases locks, sorted and without duplicates. Keys that cannot
+    /// be locked are left out: the transaction has failed on them, and its other locks must still
+    /// be released.
     pub fn lockable(target: &Target, plain: &[Bytes]) -> Vec<Key> {
         let mut keys: Vec<Key> =
             plain.iter().filter_map(|key| Key::new(target, key).ok()).collect();
@@ -55,13 +56,13 @@ impl Key {
         keys
     }
 
-    /// The keys of a request, in order and each once.
+    /// The keys of a request, sorted and without duplicates.
     pub fn sorted(target: &Target, plain: &[Bytes]) -> Result<Vec<Key>, StorageError> {
         plain.iter().try_for_each(|key| Key::check(target, key))?;
         Ok(Key::lockable(target, plain))
     }
 
-    /// The key that is stored so, without a timestamp.
+    /// Decodes a stored key that has no timestamp.
     pub fn of_stored(stored: &[u8]) -> Result<Key, StorageError> {
         let plain = memcomparable::decode(stored).ok_or_else(|| no_key(stored))?;
         Ok(Key { plain: plain.into(), stored: Bytes::copy_from_slice(stored) })
@@ -71,8 +72,8 @@ impl Key {
         at(&self.stored, ts)
     }
 
-    /// Whether the region ends among the places of this key's records. Such a key has none, and gets none: see
-    /// `straddling`.
+    /// Whether the region's end lies within the span of this key's records. Such a key has no
+    /// records, and gets none: see `straddling`.
     pub fn straddles_end_of(&self, region: &Region) -> bool {
         region.range.end().is_some_and(|end| end.starts_with(&self.stored))
     }
@@ -92,19 +93,19 @@ impl Key {
     }
 }
 
-/// The key of a record with this timestamp. No record has [`Timestamp::ZERO`], so that comes after all
-/// records of the key.
+/// The key of the record at `ts`. No record has [`Timestamp::ZERO`], so that key sorts after all of
+/// the key's records.
 pub(super) fn at(stored: &[u8], ts: Timestamp) -> Vec<u8> {
     [stored, &(!ts.0).to_be_bytes()].concat()
 }
 
-/// The two parts of the key of a record.
+/// Splits a record's key into the stored key and the timestamp.
 pub(super) fn parts(record: &[u8]) -> Result<(&[u8], Timestamp), StorageError> {
     let (stored, ts) = record.split_last_chunk::<VERSION_BYTES>().ok_or_else(|| no_key(record))?;
     Ok((stored, Timestamp(!u64::from_be_bytes(*ts))))
 }
 
-/// The stored form of a client's range, where an empty key is no bound; `None` for a range without keys.
+/// The stored form of a client's range, or `None` if it is empty. An empty key means unbounded.
 pub(super) fn range(lower: &Bytes, upper: &Bytes) -> Option<KeyRange> {
     let layout = KeyLayout::Memcomparable;
     KeyRange::new(layout.bound(lower), bound(layout.bound(upper))).ok()

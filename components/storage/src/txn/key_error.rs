@@ -27,7 +27,7 @@ pub(super) fn lock_bytes(lock: &LockInfo) -> usize {
     size_of::<LockInfo>() + size_of_val(&lock.secondaries[..]) + lock.encoded_len()
 }
 
-/// The transaction that meets a conflict.
+/// The transaction that loses a write conflict.
 #[derive(Clone, Copy)]
 pub(super) struct Loser<'a> {
     pub start_ts: Timestamp,
@@ -35,7 +35,8 @@ pub(super) struct Loser<'a> {
 }
 
 impl Loser<'_> {
-    /// The other transaction started at `start_ts`, and has a record at `commit_ts`.
+    /// A write conflict with the transaction that started at `start_ts`, and has a record at
+    /// `commit_ts`.
     pub fn conflict(
         self,
         key: &Bytes,
@@ -71,7 +72,7 @@ pub(super) fn txn_not_found(start_ts: Timestamp, primary: &Key) -> KeyError {
     KeyError { txn_not_found: Some(not_found), ..KeyError::default() }
 }
 
-/// What is wrong with a transaction on one key, as the end of a sentence.
+/// An abort error with the message "transaction N `what` on key K".
 pub(super) fn aborted(start_ts: Timestamp, key: &Key, what: &str) -> KeyError {
     abort(format!("transaction {} {what} on key {}", start_ts.0, display_key(&key.plain)))
 }

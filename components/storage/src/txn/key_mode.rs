@@ -3,15 +3,16 @@
 //! The two kinds share no column family, so neither can corrupt the other. But a client that mixes
 //! them up would find nothing, or write a value that its readers never see. So it gets an error.
 //!
-//! In API version 2 the first byte of a key says which kind it is. In version 1 only the data does,
-//! and a store checks what it holds itself. The two forms of a key lie in the same region as a
-//! rule. There, writes of the two kinds that arrive together exclude each other: see `raw_writes`.
+//! In API version 2, the first byte of a key says which kind it is. In version 1 only the data
+//! does, and a store checks the data that it holds itself. The raw and the transactional form of a
+//! key usually lie in the same region, where concurrent writes of the two kinds exclude each other:
+//! see `raw_writes`.
 //!
-//! The keys of keyspaces and of etcd's API are exempt. A plain raw key that is spelled like one must neither
-//! block it nor show that it exists.
+//! The keys of keyspaces and of etcd's API are exempt. A plain raw key with the same bytes must
+//! neither block such a key nor reveal that it exists.
 //!
-//! Elsewhere a key may come to have a value of each kind. A delete is refused only if it would remove nothing, or such
-//! a key could never be removed.
+//! If the two forms lie in different regions, a key may end up with a value of each kind. So a
+//! delete is refused only if it would remove nothing. Otherwise such a key could never be removed.
 
 use std::time::Duration;
 
@@ -59,8 +60,8 @@ fn has_transactional_value(reader: Reader<'_>, key: &Key) -> Result<bool, Storag
     Ok(reader.versions(key, Timestamp::MAX).next_put()?.is_some())
 }
 
-/// The first key among these stored ones that has a committed value, unless a transaction is deleting it. The locks
-/// of a committed deletion may outlast its commit.
+/// The first key in this stored range that has a committed value, and that no transaction is
+/// deleting. The locks of a committed deletion may remain after its commit.
 fn first_txn_key(view: &KvSnapshot, range: &KeyRange) -> Result<Option<Bytes>, StorageError> {
     let ((start, end), reader) = (bounds(range), Reader::new(view));
     let mut records = view.iter_uncached(Cf::Write, start, end);
@@ -82,7 +83,7 @@ pub(super) fn check_not_raw(reader: Reader<'_>, key: &Key, now_s: u64) -> Result
     if has_raw_value(reader, key, now_s)? { Err(raw_key_error(&key.plain)) } else { Ok(()) }
 }
 
-/// Checks that a key which the transaction of `start_ts` deletes has not only a raw value.
+/// Checks that the transaction of `start_ts` does not delete a key that has only a raw value.
 pub(super) fn check_delete(
     reader: Reader<'_>,
     key: &Key,
@@ -93,14 +94,15 @@ pub(super) fn check_delete(
         return Ok(());
     }
     match reader.outcome(key, start_ts)? {
-        // An earlier attempt has removed the value. An error would say that the transaction has failed.
+        // An earlier attempt has removed the value. An error would tell the client that the
+        // transaction has failed.
         Outcome::Committed(_) => Ok(()),
         _ => Err(raw_key_error(&key.plain)),
     }
 }
 
 impl Storage {
-    /// Keeps commands of transactions off these encoded keys until the result is dropped.
+    /// Blocks transaction commands on these encoded keys until the result is dropped.
     pub(crate) async fn hold_latches(&self, keys: &[Bytes]) -> Option<oneshot::Sender<()>> {
         if keys.is_empty() {
             return None;
@@ -109,7 +111,8 @@ impl Storage {
         let ((acquired, is_acquired), (release, released)) =
             (oneshot::channel(), oneshot::channel());
         let transactions = self.shared.transactions.clone();
-        // A wait for latches must run to its end, and the caller may be cancelled.
+        // Wait in a separate task, because a wait for latches must run to completion and the caller
+        // may be cancelled.
         tokio::spawn(metrics::scoped(async move {
             let _held = transactions.scheduler.latches.acquire(hashes).await;
             let _ = acquired.send(());
@@ -133,7 +136,8 @@ impl Storage {
         let keys = &keys[..keys.len().min(MAX_KEYS_LOOKED_UP)];
         if !txn.is_used() {
             let write = txn.raw_writes.register_early(keys.iter());
-            // After the registration: a store's first command marks it as used before it looks for raw writes.
+            // Check again after registering: a store's first command marks the store as used before
+            // it looks for raw writes.
             if !txn.is_used() {
                 return Ok(Some(write));
             }
@@ -158,7 +162,8 @@ impl Storage {
         Ok(Some(write))
     }
 
-    /// Registers a raw write when it has its keys' latches. The wait counts against the memory quota of commands.
+    /// Registers a raw write once it holds its keys' latches. The wait counts against the memory
+    /// quota of commands.
     async fn register_under_latches(
         &self,
         target: Target,
@@ -170,8 +175,8 @@ impl Storage {
         let permit = self.reserve_command(target, &keys, Needs::default()).await?;
         let (transactions, (registered, write)) =
             (self.shared.transactions.clone(), oneshot::channel());
-        // The caller may be cancelled, or cease to poll while its client does not read. The latches must not
-        // stay with it.
+        // Use a separate task. The caller may be cancelled, or stop polling while its client does
+        // not read, and must not keep the latches then.
         tokio::spawn(metrics::scoped(async move {
             let hashes = keys.iter().map(|key| latches::hash(&key.stored)).collect();
             let Ok(_held) = transactions.scheduler.latch(hashes, permit.bytes()).await else {
@@ -221,7 +226,7 @@ impl Storage {
         self.check_raw_keys_except(cf, layout, keys, |_, _| Ok(false))
     }
 
-    /// The same for keys that are deleted. Those with a raw value pass.
+    /// Like `check_raw_keys`, for keys that are being deleted. A key with a raw value passes.
     pub(crate) fn check_raw_deletes(
         &self,
         cf: Cf,
@@ -250,8 +255,9 @@ impl Storage {
         }
     }
 
-    /// The first transactional key with a value among these stored keys, as far as the caller owns and this store
-    /// holds them. It is linearizable for the target's region. It starts none of the background work for transactions.
+    /// The first transactional key with a value in this stored range, among the keys that the
+    /// caller owns and this store holds. The search is linearizable for the target's region. It
+    /// does not start the background work for transactions.
     pub(super) async fn find_txn_key(
         &self,
         target: Target,
@@ -276,7 +282,7 @@ impl Storage {
         mut keys: impl Iterator<Item = &'a Bytes>,
         passes: impl Fn(Reader<'_>, &Key) -> Result<bool, StorageError>,
     ) -> Result<(), StorageError> {
-        // A client that names another family does not mistake its keys for those of transactions.
+        // A client that names another column family is not confusing raw and transactional keys.
         if cf != Cf::Default {
             return Ok(());
         }

@@ -1,7 +1,7 @@
-//! Latches: one command at a time on each key, in the order in which the commands came.
+//! Latches: each key runs one command at a time, in order of arrival.
 //!
-//! A latch exists only while it is held, so keys share none but by the collision of a hash of 64 bits. A
-//! region that cannot commit holds up no other.
+//! A latch exists only while it is held, so keys share one only if their 64-bit hashes collide. A
+//! region that cannot commit therefore holds up no other region.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -18,13 +18,13 @@ type Shard = Mutex<HashMap<u64, VecDeque<oneshot::Sender<()>>>>;
 #[derive(Default)]
 pub(super) struct Latches([Shard; SHARDS]);
 
-/// Latches, which are released when this is dropped.
+/// Held latches, which are released when this is dropped.
 pub(super) struct Held<'a> {
     latches: &'a Latches,
     hashes: Vec<u64>,
 }
 
-/// The same in every process.
+/// A hash of `key` that is identical in every process.
 pub(super) fn hash(key: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(key);
@@ -40,8 +40,9 @@ impl Latches {
         self.shard(hash).lock().contains_key(&hash)
     }
 
-    /// Waits for the latches of these hashes. All commands take theirs in the same order, so none waits
-    /// in a circle. The future must be run to its end: a latch may have been passed to it already.
+    /// Waits for the latches of these hashes. All commands acquire latches in the same order, so
+    /// they cannot deadlock. The future must run to completion, because a latch may already have
+    /// been handed to it.
     pub async fn acquire(&self, mut hashes: Vec<u64>) -> Held<'_> {
         hashes.sort_unstable();
         hashes.dedup();

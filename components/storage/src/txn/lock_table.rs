@@ -1,11 +1,12 @@
 //! The in-memory lock table: `max_ts`, the largest timestamp at which this store was read, and the
 //! locks that are not applied yet. TiKV calls it the concurrency manager.
 //!
-//! An async commit or a one-phase commit gets its timestamp from no oracle. It must still be after every
-//! read that has missed it. So
+//! An async commit or a one-phase commit does not get its timestamp from the oracle. That timestamp
+//! must still be above every read that missed the commit. So:
 //!
-//! - a writer makes its keys known here, *then* takes `max_ts + 1`, and withdraws them when it is applied;
-//! - a reader raises `max_ts`, *then* waits for the keys that are known here, *then* takes its view.
+//! - a writer publishes its keys here, *then* takes `max_ts + 1`, and withdraws the keys once it is
+//!   applied;
+//! - a reader raises `max_ts`, *then* waits for the published keys, *then* takes its view.
 //!
 //! Either the writer sees the reader's timestamp, or the reader sees the writer.
 
@@ -34,28 +35,29 @@ type Shard = RwLock<BTreeMap<Bytes, Arc<Pending>>>;
 #[derive(Default)]
 pub(super) struct LockTable {
     max_ts: AtomicU64,
-    /// Commands that have keys in the table, or are about to.
+    /// The number of commands that have keys in the table, or are about to add them.
     writers: AtomicUsize,
-    /// By stored key. A command holds the latches of its keys for as long as they are here.
+    /// Keyed by stored key. A command holds the latches of its keys for as long as they are in the
+    /// table.
     shards: [Shard; SHARDS],
 }
 
-/// A prewrite that is decided and not applied.
+/// A prewrite that is decided but not yet applied.
 struct Pending {
     lock: Lock,
-    /// Takes the place of that in `lock`. It is raised once more when all keys are in the table.
+    /// Overrides the value in `lock`. It is raised once more when all keys are in the table.
     min_commit_ts: AtomicU64,
     keys: Vec<Key>,
     done: SetOnce<()>,
 }
 
-/// Keys in the table, which leave it when this is dropped.
+/// Published keys, which are removed from the table when this is dropped.
 pub(super) struct Published {
     locks: Arc<LockTable>,
     pending: Arc<Pending>,
 }
 
-/// What a read goes over.
+/// The keys that a read covers.
 #[derive(Clone, Copy)]
 pub(super) enum Span<'a> {
     Keys(&'a [Key]),
@@ -73,20 +75,20 @@ impl LockTable {
         &self.shards[hash(stored) as usize % SHARDS]
     }
 
-    /// No commit that is computed from now on is at this timestamp or before it. The caller has checked
-    /// that its time has come.
+    /// Ensures that every commit timestamp computed from now on is above `ts`. The caller must have
+    /// checked that `ts` is not in the future.
     pub fn raise(&self, ts: Timestamp) {
         if ts != Timestamp::MAX && self.max_ts.load(SeqCst) < ts.0 {
             self.max_ts.fetch_max(ts.0, SeqCst);
         }
     }
 
-    /// How many commands have keys here.
+    /// The number of commands that have keys in the table.
     pub fn writers(&self) -> usize {
         self.writers.load(SeqCst)
     }
 
-    /// Makes keys known, under a lock whose `min_commit_ts` is raised above every read so far.
+    /// Publishes keys, under a lock whose `min_commit_ts` is raised above every read so far.
     pub fn publish(self: &Arc<Self>, keys: Vec<Key>, lock: Lock) -> Published {
         self.writers.fetch_add(1, SeqCst);
         let above_reads = || Timestamp(self.max_ts.load(SeqCst)).next();
@@ -97,13 +99,13 @@ impl LockTable {
                 self.shard(&key.stored).write().insert(key.stored.clone(), pending.clone());
             debug_assert!(previous.is_none(), "{key:?} is published by two commands at once");
         }
-        // A reader that has missed a key has raised `max_ts` before.
+        // Raise it again: a reader that missed one of the keys has already raised `max_ts`.
         pending.min_commit_ts.fetch_max(above_reads().0, SeqCst);
         Published { locks: self.clone(), pending }
     }
 
-    /// What a read at `ts` does before it takes its view. It waits for the writers, which takes
-    /// less time than to report them to its client.
+    /// Prepares a read at `ts`, before it takes its view. It waits for the published writers, which
+    /// is faster than reporting their locks to the client.
     ///
     /// # Errors
     /// The lock of a writer that takes too long.
@@ -125,8 +127,8 @@ impl LockTable {
         Ok(())
     }
 
-    /// Stored keys of the writers that a read of everything at `ts` would still wait for: one of each at least,
-    /// in key order, with the least timestamp at which it commits.
+    /// The writers that a read of all keys at `ts` would still wait for. Returns at least one
+    /// stored key of each, in key order, with the writer's minimum commit timestamp.
     pub fn unapplied(&self, ts: Timestamp) -> Vec<(Bytes, Timestamp)> {
         let blocking = self.blocking(ts, Span::Ranges(&[KeyRange::all()]));
         let mut keys: Vec<_> =

@@ -1,8 +1,9 @@
 //! Lock wait queues: the requests that wait for the lock of a key, the oldest transaction first.
 //!
-//! A waiter is given no lock here. It is woken, and its request is decided again. It keeps its place until that
-//! request ends, and while the key is free, younger transactions queue behind it. Nothing of this outlives a
-//! leader: its waiters are sent to the next one, where their age gives them the same order.
+//! A waiter is not granted a lock here. It is woken, and its request is decided again. It keeps its
+//! place until that request ends, and younger transactions queue behind it even while the key is
+//! free. The queues do not survive a leader change: the waiters are redirected to the next leader,
+//! where their ages give them the same order.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -20,43 +21,45 @@ use tokio::time::{Instant, timeout_at};
 use super::key::Key;
 use super::latches::hash;
 
-/// Requests that wait on one store. A further one gets the error `locked` at once.
+/// The maximum number of waiting requests on one store. Further ones get the error `locked` at
+/// once.
 pub(super) const MAX_WAITERS: usize = 1 << 14;
 
-/// A waiter that was woken and went without the lock has met a conflict, as a rule. So long the others wait for
-/// it to come back with a later timestamp.
+/// A waiter that was woken and left without the lock has usually met a conflict. The others wait
+/// this long for it to come back with a later timestamp.
 const WAKE_UP_DELAY: Duration = Duration::from_millis(20);
 
-/// How often a waiter checks whether its region is still led here.
+/// How often a waiter checks whether this store still leads its region.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The start of a waiter's transaction, and a number that tells its requests apart.
+/// The start timestamp of a waiter's transaction, and a number that distinguishes its requests.
 type Age = (Timestamp, u64);
 
 #[derive(Default)]
 pub(super) struct WaitQueues {
-    /// By stored key. No queue is empty.
+    /// Keyed by stored key. No queue is empty.
     queues: Mutex<HashMap<Bytes, Queue>>,
-    /// The waiters in all queues.
+    /// The number of waiters in all queues.
     count: AtomicUsize,
     numbers: AtomicU64,
-    /// Notified when a waiter comes that may be in a deadlock.
+    /// Notified when a waiter joins that may be part of a deadlock.
     pub joined: Notify,
 }
 
 struct Queue {
     plain: Bytes,
-    /// While there is none, the first waiter has been woken, or is about to be.
+    /// The transaction that holds the lock. If there is none, the first waiter has been woken, or
+    /// is about to be.
     holder: Option<Timestamp>,
     waiters: BTreeMap<Age, Arc<WaiterState>>,
 }
 
-/// What others know of a waiter.
+/// The part of a waiter that other requests can see.
 struct WaiterState {
     since: Instant,
-    /// The same by the wall clock, in milliseconds since 1970.
+    /// The start of the wait by the wall clock, in milliseconds since 1970.
     since_ms: u64,
-    /// Its transaction has no lock yet, so nobody waits for it.
+    /// Whether this is its transaction's first lock, in which case nobody can be waiting for it.
     is_first: bool,
     /// As in [`WaitForEntry`].
     tenant: u64,
@@ -69,23 +72,23 @@ enum Signal {
     #[default]
     None,
     Released,
-    /// The waiter before it has left: it is its turn from this time on.
+    /// The preceding waiter has left, and this one may proceed from the given time.
     Passed(Instant),
     Deadlock(Box<Deadlock>),
 }
 
-/// One request. It leaves its queue when this is dropped.
+/// One request that may wait. It leaves its queue when it is dropped.
 pub(super) struct Waiter {
     waits: Arc<WaitQueues>,
     age: Age,
     state: Arc<WaiterState>,
-    /// The stored key in whose queue it is.
+    /// The stored key whose queue it has joined.
     key: Mutex<Option<Bytes>>,
 }
 
 /// Why a wait is over.
 pub(super) enum Woken {
-    /// The request is to be decided again.
+    /// The request must be decided again.
     Again,
     Deadlock(Box<Deadlock>),
 }
@@ -110,7 +113,8 @@ impl Queue {
     fn set_holder(&mut self, holder: Option<Timestamp>) {
         match (std::mem::replace(&mut self.holder, holder), holder) {
             (Some(_), None) => self.wake_first(Signal::Released),
-            // A request that was repeated waits beside the one that has got the lock.
+            // Wake the new holder's other requests: a retry may be waiting beside the request that
+            // got the lock.
             (before, Some(holder)) if before != Some(holder) => {
                 for (_, own) in self.waiters.range((holder, 0)..=(holder, u64::MAX)) {
                     own.wake(Signal::Released);
@@ -122,7 +126,7 @@ impl Queue {
 }
 
 impl WaitQueues {
-    /// A request of a transaction, which is in no queue yet.
+    /// Creates a waiter for a transaction's request. It is in no queue yet.
     pub fn waiter(
         self: &Arc<Self>,
         start_ts: Timestamp,
@@ -143,7 +147,7 @@ impl WaitQueues {
         Arc::new(Waiter { waits: self.clone(), age, state, key: Mutex::new(None) })
     }
 
-    /// Takes what a command has done to locks, while it still has their latches.
+    /// Records a command's changes to locks. The command must still hold their latches.
     pub fn holders_changed(&self, holders: &[(Bytes, Option<Timestamp>)]) {
         if self.count.load(SeqCst) == 0 {
             return;
@@ -166,7 +170,7 @@ impl WaitQueues {
         debug_assert!(self.count.load(SeqCst) <= MAX_WAITERS);
     }
 
-    /// Which transaction waits for which.
+    /// The edges of the wait-for graph on this store.
     pub fn entries(&self) -> Vec<WaitForEntry> {
         let mut entries = Vec::new();
         for queue in self.queues.lock().values() {
@@ -187,14 +191,14 @@ impl WaitQueues {
         entries
     }
 
-    /// Since when the longest of the waits lasts that may be in a deadlock.
+    /// The start of the oldest wait that may be part of a deadlock.
     pub fn oldest_wait_start(&self) -> Option<Instant> {
         let queues = self.queues.lock();
         let states = queues.values().flat_map(|queue| queue.waiters.values());
         states.filter(|state| !state.is_first).map(|state| state.since).min()
     }
 
-    /// Ends the wait of an entry, if it still is one. Returns whether it was.
+    /// Aborts the wait that `entry` describes. Returns false if it has already ended.
     pub fn abort_wait(&self, entry: &WaitForEntry, deadlock: Deadlock) -> bool {
         let (queues, start_ts) = (self.queues.lock(), Timestamp(entry.txn));
         let queue = queues.get(&esker_model::memcomparable::encode(&entry.key));
@@ -215,8 +219,8 @@ impl Waiter {
             })
     }
 
-    /// Queues for a key whose latch the caller has, and whose lock this transaction holds. Returns
-    /// `false` if [`MAX_WAITERS`] requests wait already.
+    /// Joins the queue of a key whose lock `holder` has. The caller must hold the key's latch.
+    /// Returns `false` if [`MAX_WAITERS`] requests are already waiting.
     pub fn join(&self, key: &Key, holder: Option<Timestamp>) -> bool {
         assert_ne!(holder, Some(self.age.0), "a transaction does not wait for itself");
         let (mut queues, mut at) = (self.waits.queues.lock(), self.key.lock());
@@ -236,7 +240,7 @@ impl Waiter {
         let queue = queues.entry(key.stored.clone()).or_insert_with(new);
         queue.waiters.insert(self.age, self.state.clone());
         queue.set_holder(holder);
-        // Those that it was to wait for have left meanwhile.
+        // The older waiters have left in the meantime.
         if holder.is_none() && queue.waiters.keys().next() == Some(&self.age) {
             self.state.wake(Signal::Released);
         }
@@ -263,7 +267,8 @@ impl Waiter {
         self.waits.check_invariants(queues);
     }
 
-    /// Waits for its turn, until this time at most, and only for as long as the region has not moved.
+    /// Waits for this request's turn, but not past `until`, and only while the region has not
+    /// moved.
     pub async fn wait(&self, until: Instant, has_moved: impl Fn() -> bool) -> Woken {
         loop {
             let until = match &*self.state.signal.lock() {

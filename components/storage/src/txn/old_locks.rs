@@ -11,13 +11,13 @@ use super::key::Key;
 use super::record::Lock;
 use crate::{Storage, StorageError};
 
-/// The locks that one search examines, in the order of their keys.
+/// The maximum number of locks that one search examines, in key order.
 const MAX_EXAMINED_LOCKS: usize = 1 << 20;
 
 /// A lock of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OldLock {
-    /// As its client names it.
+    /// The key in the client's form.
     pub key: Bytes,
     pub primary: Bytes,
     pub start_ts: Timestamp,

@@ -18,11 +18,12 @@ pub(super) type LeaderEpoch = (Term, u64);
 
 #[derive(Default)]
 pub(super) struct Oracle {
-    /// Regions for which `max_ts` covers the reads of other stores: in this term and range, by this
-    /// timestamp.
+    /// The regions for which `max_ts` covers other stores' reads, with the term and range for which
+    /// it does, and the timestamp that was fetched.
     synced: RwLock<HashMap<RegionId, (LeaderEpoch, Timestamp)>>,
     safe_point: AtomicU64,
-    /// One more than the snapshots that had come when the safe point was asked for; 0 before it was.
+    /// One more than the number of snapshots that the store had received when it last fetched the
+    /// safe point. It is 0 before the first fetch.
     safe_point_covers: AtomicU64,
     fetch_lock: tokio::sync::Mutex<()>,
 }
@@ -32,9 +33,10 @@ pub(super) fn leader_epoch(region: &Region, term: Term) -> LeaderEpoch {
 }
 
 impl Storage {
-    /// Makes `max_ts` cover what other stores have let read of this leader's keys: its predecessors
-    /// (tikv#8468), and the leader of a region that it has taken over (tikv#8508). They ceased before
-    /// the view was taken, so a timestamp from after that is above all their reads.
+    /// Raises `max_ts` above the reads that other stores have served on this leader's keys. Those
+    /// stores are its predecessors (tikv#8468), and the leader of a region that it has merged
+    /// (tikv#8508). They stopped serving before the view was taken, so a later timestamp is above
+    /// all their reads.
     pub(super) async fn sync_max_ts(
         &self,
         region: &Region,
@@ -47,15 +49,15 @@ impl Storage {
         Ok(())
     }
 
-    /// A timestamp that no record exceeds which the region had before this term and this range. `None` until
-    /// [`sync_max_ts`](Self::sync_max_ts) was called for them.
+    /// An upper bound on the timestamps of the records that the region had before this term and
+    /// range. It is `None` until [`sync_max_ts`](Self::sync_max_ts) has been called for them.
     pub(super) fn inherited(&self, region: &Region, term: Term) -> Option<Timestamp> {
         let (synced, ts) = *self.txn().oracle.synced.read().get(&region.id)?;
         let bound = Timestamp(ts.0.saturating_add(Timestamp::new(MAX_AHEAD_MS, 0).0));
         (synced == leader_epoch(region, term)).then_some(bound)
     }
 
-    /// Forgets the regions that are led here no longer.
+    /// Forgets the regions that this store no longer leads.
     pub(super) fn forget_synced(&self) {
         let delegates = self.store().delegates();
         let is_led = |region: &RegionId| delegates.get(*region).is_some_and(|known| known.leads());
@@ -71,10 +73,11 @@ impl Storage {
         Some(safe_point)
     }
 
-    /// A safe point for which no view that was taken before this call lacks anything.
+    /// A safe point at which every view taken before this call is complete.
     ///
-    /// Versions go by this store's log, which names the safe point, or they were gone in the data that the
-    /// store began with or got by a snapshot. Placement knew the safe point of these before.
+    /// Versions are removed either through this store's log, which names the safe point, or before
+    /// the store received its data at startup or in a snapshot. In those cases placement already
+    /// knew the safe point.
     pub(super) async fn safe_point(&self, region: RegionId) -> Result<Timestamp, StorageError> {
         let (oracle, delegates) = (&self.txn().oracle, self.store().delegates());
         let snapshots = delegates.snapshots();
@@ -99,8 +102,8 @@ impl Storage {
         Timestamp(self.txn().oracle.safe_point.load(SeqCst)).max(by_log)
     }
 
-    /// Tells placement of a safe point that it has lost in an unsafe recovery. A store that gets collected data
-    /// by a snapshot learns the point only from there.
+    /// Reports a safe point that placement has lost in an unsafe recovery. A store that receives
+    /// collected data in a snapshot can learn the safe point only from placement.
     pub(super) async fn report_safe_point(&self, known: Timestamp) {
         with_placement_timeout(self.shared.cluster.request_safe_point(known)).await;
     }

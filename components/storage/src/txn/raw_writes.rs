@@ -1,8 +1,9 @@
 //! The registry of raw writes in flight, between their check for a transactional value and their
 //! outcome.
 //!
-//! A raw write and a transaction each check the data for a value of the other kind, and neither check sees a write
-//! that is not applied yet. So they exclude each other on a key, as the readers and the writer of a lock do:
+//! A raw write and a transaction each check the data for a value of the other kind, and neither
+//! check sees a write that is not applied yet. So they exclude each other on a key, like the
+//! readers and the writer of a read-write lock:
 //!
 //! - A raw write registers here, and then checks the key's latch. If that is held, it waits for the latch.
 //! - A command that takes locks holds the latch, and then waits until no raw write of the key is registered.
@@ -10,9 +11,10 @@
 //! Each announces itself before it checks, so at least one sees the other. Raw writes do not wait
 //! for each other.
 //!
-//! Until a store meets its first transaction, a raw write only counts itself in a slot of its key's
-//! hash, and then checks that the store is still unused. A command marks the store as used, and then
-//! waits for the slot, too. Keys share slots, but no later write enters one.
+//! Until a store sees its first transaction, a raw write only increments a counter in the slot of
+//! its key's hash, and then checks that the store is still unused. A command marks the store as
+//! used, and then waits for that slot too. Keys share slots, but no later write enters one, so the
+//! wait ends.
 //!
 //! A registration travels with the proposal, so it outlives a cancelled request. Of a batch, only
 //! the keys that `key_mode` looks up are registered: the first 16.
@@ -34,17 +36,19 @@ const SHARDS: usize = 32;
 
 const EARLY_SLOTS: usize = 1 << 12;
 
-/// Of a raw request only so many keys are looked up. A client that is mistaken is so in all of them.
+/// The number of keys of a raw request that are checked. A client that confuses the key modes does
+/// so for all its keys.
 pub(crate) const MAX_KEYS_LOOKED_UP: usize = 16;
 
 #[derive(Default)]
 struct InFlight {
     writes: usize,
-    /// Dropped with the last write. Only the holder of the key's latch waits.
+    /// Dropped when the last write ends. Only the holder of the key's latch can be waiting.
     waiter: Option<oneshot::Sender<()>>,
 }
 
-/// By the hash of the key as clients know it. Bounded by the requests that a store admits.
+/// The writes in flight, keyed by the hash of the client's key. Their number is bounded by the
+/// requests that a store admits.
 pub(super) struct RawWrites {
     shards: [Mutex<HashMap<u64, InFlight>>; SHARDS],
     /// The writes that began before the store's first transaction.
@@ -62,7 +66,7 @@ impl Default for RawWrites {
 pub(crate) struct RawWrite {
     registry: Arc<RawWrites>,
     hashes: Vec<u64>,
-    /// The slots of an early write, which has no hashes, and how many they are.
+    /// The slots of an early write, which has no hashes. The first `slot_count` are in use.
     slots: [u16; MAX_KEYS_LOOKED_UP],
     slot_count: usize,
 }
@@ -86,7 +90,8 @@ impl RawWrites {
         RawWrite { registry: Arc::clone(self), hashes, slots: Default::default(), slot_count: 0 }
     }
 
-    /// Registers a write on a store that has met no transaction. The caller checks that afterwards.
+    /// Registers a write on a store that has seen no transaction. The caller must check afterwards
+    /// that this is still so.
     pub fn register_early<'k>(self: &Arc<Self>, keys: impl Iterator<Item = &'k Bytes>) -> RawWrite {
         let mut write = self.register(std::iter::empty());
         for (slot, key) in write.slots.iter_mut().zip(keys) {

@@ -1,8 +1,9 @@
 //! The earliest moment at which this store knew that a timestamp had been issued.
 //!
-//! A leader that a quorum has confirmed after that moment has every commit at the timestamp or before, or
-//! its locks: a later leader was elected after the timestamp was issued, and commits above it. So a snapshot
-//! read needs no confirmation of its own, as a rule, unless it is the first at a new timestamp.
+//! A leader that a quorum has confirmed after that moment has every commit at or before the
+//! timestamp, or its locks. Any later leader was elected after the timestamp was issued, and
+//! commits above it. So a snapshot read usually needs no confirmation of its own, unless it is the
+//! first at a new timestamp.
 
 use std::collections::VecDeque;
 
@@ -10,10 +11,11 @@ use esker_model::Timestamp;
 use esker_raftstore::ReadStart;
 use parking_lot::Mutex;
 
-/// Slots for the timestamps of recent reads. A timestamp that has lost its slot costs one more round.
+/// The logarithm of the number of slots for recent read timestamps. A timestamp that loses its slot
+/// costs one more confirmation round.
 const SLOT_BITS: u32 = 12;
 
-/// How many of the store's own timestamps are kept, and the least time between two of them.
+/// How many of the store's own timestamps are kept, and the minimum time between two of them.
 const MAX_ISSUED: usize = 8;
 const MIN_ISSUED_INTERVAL_MS: u64 = 100;
 
@@ -21,8 +23,9 @@ const MIN_ISSUED_INTERVAL_MS: u64 = 100;
 type Known = (Timestamp, ReadStart);
 
 pub(super) struct ReadStarts {
-    /// The first read at each of some timestamps. Such an entry says nothing of lower timestamps: a client
-    /// may have made its own up, and must not make other clients' reads stale.
+    /// The first read at each recent timestamp. An entry says nothing about lower timestamps,
+    /// because a client may have invented its timestamp, and must not make other clients' reads
+    /// stale.
     first_reads: Box<[Mutex<Option<Known>>]>,
     /// Timestamps that placement has given to this store, in rising order. Each covers all lower ones.
     issued: Mutex<VecDeque<Known>>,
@@ -48,9 +51,10 @@ impl ReadStarts {
         }
     }
 
-    /// The moment from which a confirmation serves a read at `ts` that begins `now`.
+    /// The moment after which a confirmation is valid for a read at `ts` that begins `now`.
     pub fn of(&self, ts: Timestamp, now: ReadStart) -> ReadStart {
-        // Fibonacci hashing, because timestamps differ in their lowest bits and in those of the milliseconds.
+        // Use Fibonacci hashing, because timestamps differ only in their lowest bits and in the low
+        // bits of the milliseconds.
         let slot = ts.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - SLOT_BITS);
         let mut slot = self.first_reads[slot as usize].lock();
         let start = match *slot {

@@ -14,7 +14,7 @@ use crate::StorageError;
 #[derive(Clone, Copy)]
 pub(super) struct Reader<'a>(pub &'a KvSnapshot, Option<&'a RegionLocks>);
 
-/// What the records of a key say of one transaction.
+/// A transaction's outcome, according to one key's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Committed(Timestamp),
@@ -30,7 +30,7 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// When its transaction started and ended.
+    /// The start and end timestamps of the record's transaction.
     pub fn span(self) -> (Timestamp, Timestamp) {
         (self.write.start_ts, self.ts)
     }
@@ -48,7 +48,7 @@ impl<'a> Reader<'a> {
         Reader(view, None)
     }
 
-    /// The same reader, which also sees the pessimistic locks in memory. Only commands need them.
+    /// Makes the reader also see in-memory pessimistic locks. Only commands need them.
     pub fn with_volatile_locks(self, locks: Option<&'a RegionLocks>) -> Self {
         Reader(self.0, locks)
     }
@@ -66,7 +66,7 @@ impl<'a> Reader<'a> {
         self.0.get_with(Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?.transpose()
     }
 
-    /// The lock, if it is that of this transaction.
+    /// The key's lock, if it belongs to this transaction.
     pub fn own_lock(self, key: &Key, start_ts: Timestamp) -> Result<Option<Lock>, StorageError> {
         Ok(self.lock(key)?.filter(|lock| lock.start_ts == start_ts))
     }
@@ -88,7 +88,7 @@ impl<'a> Reader<'a> {
         Ok(self.write_at(key, start_ts)?.is_some_and(|(write, _)| write.rolls_back()))
     }
 
-    /// The records at this timestamp and before it.
+    /// The records at or before `from`.
     pub fn versions(self, key: &'a Key, from: Timestamp) -> Versions<'a> {
         let mut records = self.0.iter_versions(&key.stored);
         records.seek(&key.at(from));
@@ -96,7 +96,8 @@ impl<'a> Reader<'a> {
     }
 
     pub fn outcome(self, key: &'a Key, start_ts: Timestamp) -> Result<Outcome, StorageError> {
-        // Newer commits of others do not hide it (tikv#12369).
+        // Search past newer commits of other transactions, which must not hide this one's
+        // (tikv#12369).
         let mut versions = self.versions(key, Timestamp::MAX);
         while let Some(Version { ts, write }) =
             versions.here()?.filter(|found| found.ts >= start_ts)
@@ -112,7 +113,8 @@ impl<'a> Reader<'a> {
         Ok(Outcome::Open)
     }
 
-    /// Lends the value of a put to `visit`: the short one if there is one, or else the long one.
+    /// Calls `visit` with the value of a put: the short value if there is one, and otherwise the
+    /// long one.
     pub fn with_value<T>(
         self,
         stored: &[u8],
@@ -134,7 +136,7 @@ impl<'a> Reader<'a> {
 }
 
 impl Versions<'_> {
-    /// The record here; `None` behind the last one.
+    /// The current record, or `None` after the last one.
     pub fn here(&self) -> Result<Option<Version>, StorageError> {
         if !self.records.valid()? {
             return Ok(None);
@@ -143,23 +145,23 @@ impl Versions<'_> {
         Ok(Some(Version { ts, write: Write::decode(stored, self.records.value())?.0 }))
     }
 
-    /// The short value of the record here.
+    /// The short value of the current record.
     pub fn short_value(&self) -> Result<Option<&[u8]>, StorageError> {
         Ok(Write::decode(&self.key.stored, self.records.value())?.1)
     }
 
-    /// The value of the put here.
+    /// The value of the current record, which is `put`.
     pub fn value(&self, put: Version) -> Result<Bytes, StorageError> {
         let (stored, start_ts) = (&self.key.stored, put.write.start_ts);
         self.reader.with_value(stored, start_ts, self.short_value()?, Bytes::copy_from_slice)
     }
 
-    /// Goes on from a record to the next older one.
+    /// Moves to the next older record.
     pub fn advance(&mut self) {
         self.records.next();
     }
 
-    /// Goes on to a record that is no rollback, unless it is at one.
+    /// Skips rollbacks, and returns the first other record from the current one on.
     pub fn next_commit(&mut self) -> Result<Option<Version>, StorageError> {
         loop {
             match self.here()? {
@@ -175,7 +177,7 @@ impl Versions<'_> {
         }
     }
 
-    /// Goes on to a put or a delete, unless it is at one.
+    /// Skips to the first put or delete from the current record on.
     pub fn next_change(&mut self) -> Result<Option<Version>, StorageError> {
         loop {
             match self.next_commit()? {
@@ -190,7 +192,7 @@ impl Versions<'_> {
         }
     }
 
-    /// The same, and returns the put; `None` where the key has no value.
+    /// Like `next_change`, but returns only a put. `None` means that the key has no value.
     pub fn next_put(&mut self) -> Result<Option<Version>, StorageError> {
         Ok(self.next_change()?.filter(|found| found.write.kind == WriteKind::Put))
     }

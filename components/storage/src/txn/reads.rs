@@ -1,10 +1,11 @@
-//! The requests of transactions that read, and what every read at a timestamp does around its view.
+//! The transactional requests that read, and the steps before and after the view of every read at a
+//! timestamp.
 //!
-//! | it is asked | before the view | the view |
+//! | the read is | before the view | the view |
 //! |---|---|---|
-//! | of the leader | `max_ts` is raised, and memory locks are awaited | under the lease, and confirmed since the timestamp was issued |
-//! | with `replica_read` | the leader is asked to do that (tikv#8669) | as far as the leader's log is then |
-//! | with `stale_read`, of a follower | nothing: its timestamp must be closed | the replica's own |
+//! | at the leader | `max_ts` is raised, and memory locks are awaited | under the lease, and confirmed since the timestamp was issued |
+//! | a `replica_read` | the leader is asked to do that (tikv#8669) | includes the leader's log up to that moment |
+//! | a `stale_read` at a follower | nothing: its timestamp must be closed | the replica's own |
 //!
 //! Afterwards its timestamp is compared with the safe point.
 
@@ -28,29 +29,29 @@ use super::record::Lock;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// How one request reads.
+/// The parameters of one read request.
 #[derive(Clone)]
 struct ReadContext {
     ts: Timestamp,
     level: IsolationLevel,
-    /// Transactions whose locks its client has found to be no obstacle, and those that it has found
-    /// committed at its timestamp or before. Both are in order.
+    /// The transactions whose locks the client has found harmless, and those that it has found
+    /// committed at or before its timestamp. Both lists are sorted.
     resolved: Vec<KnownTxn>,
     committed: Vec<KnownTxn>,
     returns_commit_ts: bool,
     mode: ReadMode,
 }
 
-/// A start timestamp, and the primary key if the client has named it. Only Esker's own does.
+/// A start timestamp, and the primary key if the client has sent it. Only Esker's client does.
 type KnownTxn = (u64, Option<Bytes>);
 
 /// The replica that serves the read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadMode {
     Leader,
-    /// Any, after the leader was asked.
+    /// Any replica, after asking the leader.
     Replica,
-    /// This one, at a closed timestamp.
+    /// The local replica, at a closed timestamp.
     Closed(RegionId, PeerId),
 }
 
@@ -78,8 +79,9 @@ impl ReadContext {
                 self.conflict(key, (lock.start_ts, Timestamp::ZERO)),
             )));
         }
-        // A primary that is locked is not committed, so the newest version is the one before. That is not so for an
-        // async commit (tikv#8589), and a follower may not have applied the commit yet (tidb#43583).
+        // A locked primary is not committed, so the newest value is the previous version. That does
+        // not hold for an async commit (tikv#8589), or on a follower, which may not have applied
+        // the commit yet (tidb#43583).
         let is_open_primary = self.ts == Timestamp::MAX
             && lock.primary == key
             && !lock.is_async
@@ -89,7 +91,7 @@ impl ReadContext {
         }
         match self.mode {
             _ if is_among(&self.committed) => Ok(LockCheck::Committed),
-            // The lock may be long gone at the leader.
+            // Do not report the lock: the leader may have removed it long ago.
             ReadMode::Closed(region, peer) => Err(RequestError::DataIsNotReady {
                 region,
                 peer,
@@ -107,7 +109,8 @@ impl ReadContext {
         if self.level == IsolationLevel::RcCheckTs { Timestamp::MAX } else { self.ts }
     }
 
-    /// Why a version at [`first_seen`](Self::first_seen) or before it keeps the key from being read, if it does.
+    /// The conflict, if any, that a version at or before [`first_seen`](Self::first_seen) causes
+    /// for this read.
     fn check_newer_version(&self, key: &Bytes, version: Version) -> Option<KeyError> {
         (version.ts > self.ts && !version.write.is_rollback())
             .then(|| self.conflict(key, version.span()))
@@ -117,14 +120,15 @@ impl ReadContext {
         Loser { start_ts: self.ts, primary: &Bytes::new() }.conflict(key, other, Reason::RcCheckTs)
     }
 
-    /// What a pair says of the commit of its value.
+    /// The commit timestamp to report with a value, or 0 if the client did not ask for it.
     fn reported_commit_ts(&self, commit_ts: Timestamp) -> u64 {
         if self.returns_commit_ts { commit_ts.0 } else { 0 }
     }
 }
 
 impl Storage {
-    /// Does what must come before the view of a read at `version`. Afterwards `target` leads to that view.
+    /// Performs the steps that must precede the view of a read at `version`, and points `target` at
+    /// that view.
     async fn begin_read(
         &self,
         target: &mut Target,
@@ -142,7 +146,7 @@ impl Storage {
         let (mut resolved, mut committed) = context.map(known).unwrap_or_default();
         resolved.sort_unstable();
         committed.sort_unstable();
-        // A lock does not say when its transaction committed.
+        // A lock has no commit timestamp, so such a read cannot take its value from a lock.
         if returns_commit_ts {
             committed.clear();
         }
@@ -156,7 +160,8 @@ impl Storage {
             mode: ReadMode::Leader,
         };
         self.txn().set_used();
-        // A leader serves it like any other, so that it does not fail for ever (tikv#14122).
+        // A leader serves a stale read as an ordinary one, so that it does not fail forever
+        // (tikv#14122).
         if context.is_some_and(|context| context.stale_read)
             && version != 0
             && let Some(peer) = self.route_stale_read(target, ts)?
@@ -170,7 +175,8 @@ impl Storage {
         if target.context.replica_read {
             reading.mode = ReadMode::Replica;
         }
-        // Any other read must see commits above its timestamp, too.
+        // Only a snapshot read can use an earlier confirmation. Any other read must also see
+        // commits above its timestamp.
         if ts != Timestamp::MAX && level == IsolationLevel::Si {
             target.start = Some(self.txn().clock.read_starts.of(ts, self.store().read_start()));
         }
@@ -182,7 +188,7 @@ impl Storage {
         Ok(reading)
     }
 
-    /// Checks that the view of a read, which is done, lacked no version at its timestamp.
+    /// Checks, after a read, that garbage collection had removed no version that the read needed.
     async fn end_read(&self, region: RegionId, ts: Timestamp) -> Result<(), StorageError> {
         match self.safe_point(region).await? {
             safe_point if ts < safe_point => Err(too_old(ts, safe_point).into()),
@@ -192,7 +198,8 @@ impl Storage {
 }
 
 impl Span<'_> {
-    /// As the protocol has it, in the keys of clients. A bound that is no such key becomes none.
+    /// Converts the span to the protocol's ranges of client keys. A bound that does not decode
+    /// becomes unbounded.
     fn to_ranges(self) -> Vec<KeyRange> {
         let plain =
             |stored: &Bytes| esker_model::memcomparable::decode(stored).unwrap_or_default().into();

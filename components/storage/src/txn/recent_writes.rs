@@ -1,13 +1,15 @@
 //! A filter of recently written keys, so that a command on another key need not search for a
 //! conflict.
 //!
-//! A prewrite looks for a record since its transaction began, and a commit for a rollback at its own timestamp.
-//! There is hardly ever one, and the search may read a block of each level. So a store keeps the newest timestamp
-//! at which it has written any key of a hash, as the status oracle of Omid does (Gómez Ferro et al., ICDE 2014).
+//! A prewrite looks for a record since its transaction began, and a commit looks for a rollback at
+//! its own timestamp. There is hardly ever one, and the search may read a block from each level of
+//! the engine. So for each key hash, a store keeps the newest timestamp that it has written, as
+//! Omid's status oracle does (Gómez Ferro et al., ICDE 2014).
 //!
-//! That says nothing of what other leaders wrote, or this store before its start. Those records have timestamps
-//! below a bound that a leader gets from placement for its first async or one-phase commit. Without the bound,
-//! and where either is in doubt, the records are searched.
+//! The filter knows nothing of records that other leaders wrote, or that this store wrote before it
+//! started. Their timestamps are below a bound that a leader gets from placement for its first
+//! async or one-phase commit. The records are searched if there is no bound yet, or if the bound or
+//! the filter allows a conflict.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -20,7 +22,8 @@ use super::latches::hash;
 use super::reader::Reader;
 use crate::StorageError;
 
-/// A transaction during which its store wrote a thousand keys searches for six in a hundred of its own.
+/// The number of hash slots. If the store writes a thousand keys during a transaction, about 6 % of
+/// that transaction's keys need a search.
 const RECENT_HASHES: usize = 1 << 14;
 
 pub(super) struct RecentWrites(Box<[AtomicU64]>);
@@ -36,7 +39,8 @@ impl RecentWrites {
         &self.0[hash(stored) as usize % RECENT_HASHES]
     }
 
-    /// Before these are proposed, whatever becomes of them.
+    /// Records these mutations. Call it before they are proposed, whether or not they will be
+    /// applied.
     pub fn record(&self, mutations: &[Mutation]) -> Result<(), StorageError> {
         for mutation in mutations {
             if let Mutation::Put { cf: Cf::Write, key, .. } = mutation {
@@ -48,16 +52,17 @@ impl RecentWrites {
     }
 }
 
-/// What a command knows without its view, of the keys whose latches it holds.
+/// What a command knows about its latched keys without reading its view.
 #[derive(Clone, Copy)]
 pub(super) struct Recent<'a> {
     pub recent_writes: &'a RecentWrites,
-    /// No record that the region had before this leader and this range is later.
+    /// An upper bound on the timestamps of the records that the region had before this leader and
+    /// range.
     pub inherited: Timestamp,
 }
 
 impl Recent<'_> {
-    /// Whether the key may have a record at this timestamp or after it.
+    /// Whether the key may have a record at or after `since`.
     pub fn may_have(self, reader: Reader<'_>, key: &Key, since: Timestamp) -> bool {
         let may_have = since <= self.inherited
             || since.0 <= self.recent_writes.newest(&key.stored).load(SeqCst);

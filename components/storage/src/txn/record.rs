@@ -1,4 +1,4 @@
-//! Locks and versions, and their stored forms. Each begins with the number of its format.
+//! Locks and versions, and their stored forms. Each stored form begins with a format number.
 
 use bytes::{BufMut, Bytes};
 use esker_common::text::display_key;
@@ -8,14 +8,15 @@ use prost::Message;
 
 use crate::StorageError;
 
-/// Raw values begin with 0 or 1.
+/// The format number. It differs from those of raw values, which begin with 0 or 1.
 const FORMAT: u8 = 0x80;
 
-/// A value up to this size lies in its lock and in its version. It is written twice then, and read
-/// with one lookup instead of two.
+/// A value up to this size is stored inside its lock and its version. It is then written twice, but
+/// read with one lookup instead of two.
 pub(super) const MAX_SHORT_VALUE_BYTES: usize = 2 << 10;
 
-/// The most secondaries that an error lists: the default limits of async commit in client-go and in Esker's client.
+/// The maximum secondaries that an error lists. These are the default limits of async commit in
+/// client-go and in Esker's client.
 const MAX_BRIEF_SECONDARIES: usize = 256;
 const MAX_BRIEF_SECONDARY_BYTES: usize = 4 << 10;
 
@@ -24,7 +25,7 @@ const MAX_BRIEF_SECONDARY_BYTES: usize = 4 << 10;
 pub(super) enum LockKind {
     Put = 1,
     Delete = 2,
-    /// Prewritten, and changes nothing.
+    /// Prewritten, but changes no data.
     Lock = 3,
     /// Not prewritten yet.
     Pessimistic = 4,
@@ -34,7 +35,7 @@ pub(super) enum LockKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Lock {
     pub kind: LockKind,
-    /// The key whose fate is that of the transaction, as clients know it.
+    /// The key that decides the transaction's outcome, in the client's form.
     pub primary: Bytes,
     pub start_ts: Timestamp,
     /// Milliseconds from the start timestamp until others may roll the transaction back.
@@ -42,18 +43,19 @@ pub(super) struct Lock {
     /// Zero in an optimistic transaction.
     pub for_update_ts: Timestamp,
     pub txn_size: u64,
-    /// The transaction commits at this timestamp or later. Zero where its client would not try a later one.
+    /// The minimum commit timestamp. It is zero if the client would not retry its commit with a
+    /// later one.
     pub min_commit_ts: Timestamp,
-    /// The transaction is committed when all its locks are written.
+    /// Whether this is an async commit, which is committed once all its locks are written.
     pub is_async: bool,
-    /// Its other keys, on the primary of an async commit.
+    /// The transaction's other keys. Only the primary lock of an async commit has them.
     pub secondaries: Vec<Bytes>,
     pub short_value: Option<Bytes>,
     /// A pessimistic lock that was taken although the key has a version after the request's timestamp.
     pub with_conflict: bool,
 }
 
-/// A [`Lock`] after the format's number. It changes by adding fields.
+/// The stored form of a [`Lock`], after the format number. It evolves only by adding fields.
 #[derive(Message)]
 struct StoredLock {
     #[prost(uint32, tag = "1")]
@@ -81,7 +83,7 @@ struct StoredLock {
 }
 
 impl Lock {
-    /// A lock without anything that is optional.
+    /// A lock with all optional fields unset.
     pub fn new(kind: LockKind, primary: Bytes, start_ts: Timestamp, ttl_ms: u64) -> Lock {
         Lock {
             kind,
@@ -111,7 +113,8 @@ impl Lock {
         self.kind == LockKind::Put && self.short_value.is_none()
     }
 
-    /// Only milliseconds count. At [`Timestamp::MAX`] every lock has expired.
+    /// Whether the lock has expired, comparing only milliseconds. At [`Timestamp::MAX`], every lock
+    /// has.
     pub fn has_expired(&self, now: Timestamp) -> bool {
         now == Timestamp::MAX
             || self.start_ts.physical().saturating_add(self.ttl_ms) < now.physical()
@@ -126,13 +129,13 @@ impl Lock {
         }
     }
 
-    /// As clients see it, on the key that they know as `key`.
+    /// The lock's wire form, on the client's key `key`.
     pub fn info(&self, key: &Bytes) -> LockInfo {
         self.info_with(key, &self.secondaries)
     }
 
-    /// The same for an error, which has no memory permit. So it omits a long list of secondaries. Whoever resolves
-    /// the lock gets them from `CheckTxnStatus`.
+    /// The lock's wire form for an error. An error has no memory permit, so this omits a long list
+    /// of secondaries. A resolver gets them from `CheckTxnStatus`.
     pub fn brief_info(&self, key: &Bytes) -> LockInfo {
         let bytes: usize = self.secondaries.iter().map(Bytes::len).sum();
         let is_short =
@@ -141,7 +144,7 @@ impl Lock {
     }
 
     fn info_with(&self, key: &Bytes, secondaries: &[Bytes]) -> LockInfo {
-        // The parts of a lock that was read share their memory with its value.
+        // Copy the keys, because the fields of a decoded lock share one buffer with its value.
         let own = |part: &Bytes| Bytes::copy_from_slice(part);
         LockInfo {
             primary_lock: own(&self.primary),
@@ -200,25 +203,27 @@ impl Lock {
     }
 }
 
-/// What became of a transaction on one key.
+/// A transaction's outcome on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteKind {
     Put,
     Delete,
-    /// A version without data: readers go past it, and writers conflict with it.
+    /// A version without data: readers skip it, and writers conflict with it.
     Lock {
-        /// The newest put or delete before it, or zero. So a reader jumps over a key that is locked again
-        /// and again (tikv#7024).
+        /// The timestamp of the newest earlier put or delete, or zero. It lets a reader skip the
+        /// records of a key that is locked repeatedly (tikv#7024).
         last_change: Timestamp,
     },
     /// Stored at the start timestamp, so that a late request of the transaction fails.
     Rollback {
-        /// It stays until it is below the safe point.
+        /// Whether the rollback must stay until it is below the safe point.
         is_protected: bool,
-        /// The older rollbacks that it has replaced. Each has left a tombstone, which readers must pass.
+        /// The number of older rollbacks that it has replaced. Each left a tombstone, which readers
+        /// must skip.
         collapsed: u8,
-        /// The newest version before it, or zero, if none can ever come in between. So a reader jumps over the
-        /// rollbacks of a contended key (tikv#7989).
+        /// The timestamp of the newest earlier version, or zero. It is set only if no version can
+        /// ever appear in between. It lets a reader skip the rollbacks of a contended key
+        /// (tikv#7989).
         last_commit: Option<Timestamp>,
     },
 }
@@ -235,8 +240,9 @@ pub(super) enum WriteKind {
 pub(super) struct Write {
     pub kind: WriteKind,
     pub start_ts: Timestamp,
-    /// It also stands for the rollback of the transaction that started at its commit timestamp. Commit
-    /// timestamps that are computed are not unique (tikv#8349).
+    /// Whether this record also represents the rollback of the transaction that started at its
+    /// commit timestamp. That can happen because computed commit timestamps are not unique
+    /// (tikv#8349).
     pub has_overlapped_rollback: bool,
 }
 

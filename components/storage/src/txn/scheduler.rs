@@ -1,8 +1,9 @@
 //! The command scheduler: latches, a view, a decision, one write, and the response.
 //!
-//! A command holds the latches of its keys from before its view until its write is applied. So the view has
-//! every earlier command of this leader on these keys. It has those of earlier leaders anyway, and the write
-//! demands the view's term, so that none of another leader comes between.
+//! A command holds the latches of its keys from before it takes its view until its write is
+//! applied. So the view includes every earlier command of this leader on these keys, and it always
+//! includes those of earlier leaders. The write is valid only in the view's term, so no other
+//! leader's command can come in between.
 //!
 //! That write also proves that this store still leads. A command that ends without one has a quorum confirm
 //! its view before it responds.
@@ -31,13 +32,13 @@ use super::straddling::fence_rollbacks;
 use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 
-/// What each command in flight counts for at least.
+/// The fixed quota charged for each command in flight.
 const COMMAND_OVERHEAD_BYTES: usize = 4 << 10;
 
-/// What each key of a command counts for at least. So a command has at most 32,768 keys.
+/// The minimum size charged for each key of a command, which limits a command to 32,768 keys.
 const MIN_KEY_BYTES: usize = 256;
 
-/// A command with more keys decides on a thread that may be blocked.
+/// A command with more keys than this runs its decision on a blocking thread.
 pub(super) const MAX_NONBLOCKING_KEYS: usize = 64;
 
 /// How often a command whose write is in flight checks whether this store still leads.
@@ -47,13 +48,13 @@ pub(super) struct Scheduler {
     pub latches: Latches,
     inline: InlineCommands,
     in_flight: AsyncQuota,
-    /// For the commands that wait for a latch. Otherwise the retries on one key whose write hangs would take the
-    /// whole quota from all other regions.
+    /// A separate quota for commands that wait for a latch. Without it, retries on one key whose
+    /// write hangs would take the whole quota away from all other regions.
     waiting: AsyncQuota,
 }
 
 impl Scheduler {
-    /// A scheduler for so many bytes of commands in flight.
+    /// A scheduler that admits `bytes` of commands in flight.
     pub fn new(bytes: usize) -> Self {
         Scheduler {
             latches: Latches::default(),
@@ -63,7 +64,8 @@ impl Scheduler {
         }
     }
 
-    /// Acquires the latches of a command of so many bytes, unless too many wait already. Must be run to its end.
+    /// Acquires the latches of a command of size `bytes`. Fails if too many commands are already
+    /// waiting. The future must run to completion.
     pub async fn latch(&self, hashes: Vec<u64>, bytes: usize) -> Result<Held<'_>, RequestError> {
         let busy = || RequestError::ServerIsBusy {
             reason: "too many commands of transactions wait for their keys".into(),
@@ -81,34 +83,35 @@ impl Scheduler {
 pub(super) struct Needs {
     /// The size of its values.
     pub bytes: usize,
-    /// It takes locks, so it must know the safe point.
+    /// The command takes locks, so it must know the safe point.
     pub safe_point: bool,
-    /// It computes a commit timestamp.
+    /// The command computes a commit timestamp.
     pub max_ts: bool,
-    /// It is refused on a full disk. What ends a transaction is not, because locks keep readers out.
+    /// The command is refused on a full disk. Commands that finish a transaction are not, because
+    /// its locks block readers.
     pub space: bool,
-    /// It may read much although it has few keys.
+    /// The command may read a lot, although it has few keys.
     pub time: bool,
-    /// It may take locks that stay in memory.
+    /// The command may take locks that stay in memory.
     pub volatile_locks: bool,
 }
 
-/// What a command decides with.
+/// The inputs and the output of a command's decision.
 pub(super) struct CommandContext<'a> {
     pub keys: &'a [Key],
     pub reader: Reader<'a>,
     pub recent: Recent<'a>,
     pub changes: &'a mut Changes,
     pub shared: &'a Transactions,
-    /// Zero unless it was asked for.
+    /// Zero unless the command needs it.
     pub safe_point: Timestamp,
     /// The store's clock, in seconds since 1970.
     pub now_s: u64,
-    /// Whether its keys are plain ones, which the key-mode check is for.
+    /// Whether the command's keys are plain keys, to which the key-mode check applies.
     pub may_have_raw_values: bool,
 }
 
-/// The decision of a command. After an error nothing is written.
+/// A command's decision. If it returns an error, nothing is written.
 pub(super) trait Decide<A>:
     FnOnce(CommandContext<'_>) -> Result<A, StorageError> + Send + 'static
 {
@@ -116,7 +119,7 @@ pub(super) trait Decide<A>:
 
 impl<A, F: FnOnce(CommandContext<'_>) -> Result<A, StorageError> + Send + 'static> Decide<A> for F {}
 
-/// What a command ends with, and the leaseholder of its view if no write has confirmed that.
+/// A command's result, and its view's leaseholder if no write has confirmed the view.
 type Outcome<A> = (Result<A, StorageError>, Option<Leaseholder>);
 
 impl Storage {
@@ -125,7 +128,7 @@ impl Storage {
         self.txn().scheduler.inline.run_watchdog().await;
     }
 
-    /// Carries out a command on these keys, and returns what `decide` did when its changes are applied.
+    /// Runs a command on `keys`, and returns the result of `decide` once its changes are applied.
     pub(super) async fn execute<A: Send + 'static>(
         &self,
         target: Target,
@@ -167,7 +170,7 @@ impl Storage {
             return Err(RequestError::EntryTooLarge { region: target.region, size, limit });
         }
         let bytes = COMMAND_OVERHEAD_BYTES + size + size_of_val(keys);
-        // On a small node the largest command has the quota to itself.
+        // On a small node, the largest command takes the whole quota.
         let quota = &self.txn().scheduler.in_flight;
         let permit = quota.acquire_timeout(bytes.min(quota.limit()), RETRY_TIMEOUT).await;
         permit.ok_or_else(|| RequestError::ServerIsBusy {
@@ -199,8 +202,8 @@ impl Storage {
         if target.context.term.is_some_and(|asked| asked != term) {
             return Err(RequestError::StaleCommand(region).into());
         }
-        // A straddling key is never locked. Its transaction must still be able to end, or its other
-        // locks would stay.
+        // A straddling key is never locked, but its transaction must still be able to finish, or
+        // its other locks would remain.
         let mut straddling = None;
         for key in keys.iter() {
             check_key(view.descriptor(), &key.stored)?;
@@ -263,7 +266,8 @@ impl Storage {
             return Ok(output);
         }
         *unconfirmed = None;
-        // In this order: the next command may publish the same keys.
+        // The keys must be withdrawn before the latches are released, because the next command may
+        // publish the same keys.
         let held = (published, latches);
         let context =
             RequestContext { term: Some(term), uses_reserve: !needs.space, ..target.context };
@@ -271,7 +275,8 @@ impl Storage {
         tokio::select! {
             biased;
             written = &mut write => {
-                // A lock in memory must not hide one that the engine may have.
+                // If the write may have happened, forget the in-memory locks, which must not hide
+                // locks in the engine.
                 if matches!(written, Ok(_) | Err(RequestError::Undetermined(_))) {
                     forget();
                 }
@@ -284,9 +289,9 @@ impl Storage {
                 drop(held);
             }
         }
-        // The outcome may be unknown here for long. No later term has a view that lacks this write,
-        // if it happens. So the commands and reads behind it can go, and learn that another store
-        // leads.
+        // This store may not learn the outcome for a long time. If the write happens, every view of
+        // a later term includes it. So the commands and reads that waited for it can proceed, and
+        // learn that another store leads.
         tokio::select! {
             biased;
             written = write => written.map(|_| output).map_err(Into::into),
@@ -294,7 +299,7 @@ impl Storage {
         }
     }
 
-    /// Completes when this store has ceased to lead the region.
+    /// Completes when this store no longer leads the region.
     async fn deposed(&self, region: &ReadDelegate) {
         loop {
             sleep(LEADER_CHECK_INTERVAL).await;

@@ -1,9 +1,10 @@
 //! Rollback fences, for a key whose versions straddle a boundary among raw keys.
 //!
-//! Such a key is never locked, but its transaction must be able to end, or its other locks would stay. Whoever rolls
-//! it back counts on the key to refuse a late prewrite, also after a merge has made the key whole again. The place
-//! of the rollback record may lie in another region. So the key gets a *rollback fence* instead: the latest start
-//! timestamp that was rolled back. No transaction that began then or earlier can lock the key.
+//! Such a key is never locked, but its transaction must be able to finish, or its other locks would
+//! remain. A rollback must make the key refuse a late prewrite, even after a merge has made the key
+//! whole again. But the rollback record's position may lie in another region. So the key gets a
+//! *rollback fence* instead: the latest start timestamp that was rolled back. No transaction that
+//! began at or before it can lock the key.
 //!
 //! The fence is stored in the family `value` under the encoded key without a timestamp, which is always in the
 //! key's own region. It is a format byte and the timestamp. Only a deletion of the key's range removes it.
@@ -34,8 +35,8 @@ fn fence(reader: Reader<'_>, key: &Key) -> Result<Timestamp, StorageError> {
     })
 }
 
-/// Takes the changes of a straddling key out of a command, and raises the key's fence to the
-/// rollbacks among them.
+/// Removes a straddling key's changes from a command, and raises the key's fence to the latest
+/// rollback among them.
 pub(super) fn fence_rollbacks(
     reader: Reader<'_>,
     straddling: &Key,
@@ -49,7 +50,8 @@ pub(super) fn fence_rollbacks(
     };
     let mut latest = Timestamp::ZERO;
     for mutation in mutations.extract_if(.., is_of_key) {
-        // Without a lock there is no commit.
+        // Every write record is a rollback, because a key that cannot be locked cannot be
+        // committed.
         if let Mutation::Put { cf: Cf::Write, key: rollback, .. } = mutation {
             latest = latest.max(key::parts(&rollback)?.1);
         }

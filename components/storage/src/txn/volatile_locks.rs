@@ -1,13 +1,13 @@
 //! Volatile locks: pessimistic locks that exist only in their leader's memory, and so cost no Raft
 //! entry. An operator turns them on.
 //!
-//! A region's table is valid for one term and one version of its range. So its locks are lost with a
-//! change of leader, a split or a merge. That is as safe as a lock that expires: the prewrite of the
-//! key fails, and with it the transaction. Prewritten locks are always in the log.
+//! A region's table is valid for one term and one version of its range, so its locks are lost in a
+//! leader change, a split or a merge. That is as safe as a lock that expires: the key's prewrite
+//! fails, and so does the transaction. Prewritten locks are always in the log.
 //!
-//! Commands see a table through their `Reader`, and change it under their latches. A key never has a
-//! lock both here and in the engine. Any change of a lock but its removal moves it to the log, as
-//! does a request that lists locks. A lock that exceeds the quota goes to the log at once.
+//! Commands see a table through their `Reader`, and change it under their latches. A key never has
+//! a lock both here and in the engine. Any change to a lock except its removal moves it to the log,
+//! and so does a request that lists locks. A lock that exceeds the quota goes to the log at once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use super::scheduler::CommandContext;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// What a lock counts for besides its key and its record.
+/// The quota charged for a lock, apart from its key and its record.
 const LOCK_OVERHEAD_BYTES: usize = 192;
 
 /// The tables of a store.
@@ -39,13 +39,13 @@ pub(super) struct VolatileLocks {
 /// The table of one region.
 pub(super) struct RegionLocks {
     epoch: LeaderEpoch,
-    /// Records as the engine would have them, by stored key.
+    /// The lock records in the engine's format, keyed by stored key.
     locks: Mutex<HashMap<Bytes, (Bytes, Permit)>>,
     quota: Arc<Quota>,
 }
 
 impl VolatileLocks {
-    /// Tables for so many bytes of locks.
+    /// Creates tables that may hold `bytes` of locks in total.
     pub fn new(bytes: usize) -> Self {
         VolatileLocks {
             is_enabled: AtomicBool::new(false),
@@ -54,7 +54,8 @@ impl VolatileLocks {
         }
     }
 
-    /// The table for a view of this region in this term. `creates` says whether one is begun.
+    /// The table for a view of this region in this term. With `creates`, a missing table is
+    /// created.
     pub fn of(&self, region: &Region, term: Term, creates: bool) -> Option<Arc<RegionLocks>> {
         if !self.is_enabled.load(Relaxed) {
             return None;
@@ -81,7 +82,7 @@ impl RegionLocks {
         self.locks.lock().get(stored).map(|(record, _)| record.clone())
     }
 
-    /// Keeps the locks that a command puts on keys without any, all or none. Returns whether it has.
+    /// Keeps a command's new locks in memory, all or none. Returns whether it did.
     pub fn keep(&self, mutations: &[Mutation]) -> bool {
         let entry = |mutation: &Mutation| {
             let Mutation::Put { cf: Cf::Lock, key, value } = mutation else { return None };
@@ -96,7 +97,8 @@ impl RegionLocks {
         true
     }
 
-    /// Takes the removals of these locks out of a command: the engine has nothing to remove.
+    /// Removes from a command the deletions of in-memory locks, because the engine has nothing to
+    /// delete.
     pub fn drop_removals(&self, mutations: &mut Vec<Mutation>) {
         let locks = self.locks.lock();
         mutations.retain(|mutation| {
@@ -114,14 +116,14 @@ impl RegionLocks {
 }
 
 impl Storage {
-    /// The same store, which keeps pessimistic locks in memory for the clients that tolerate it.
+    /// Sets whether the store keeps pessimistic locks in memory, for the clients that tolerate it.
     #[must_use]
     pub fn with_volatile_locks(self, is_enabled: bool) -> Self {
         self.txn().volatile_locks.is_enabled.store(is_enabled, Relaxed);
         self
     }
 
-    /// Whether this store still leads the region as it did when the table was begun.
+    /// Whether this store still leads the region in the term and range of `table`.
     fn is_current(&self, region: RegionId, table: &RegionLocks) -> bool {
         self.store().delegates().get(region).is_some_and(|replica| {
             replica.leads()

@@ -1,4 +1,5 @@
-//! Requests that make no sense: an error that clients understand, nothing written, and nothing held.
+//! Invalid requests. Each must get an error that clients understand, write nothing, and leave
+//! nothing held.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,8 @@ use esker_model::limits::{MAX_COMMAND_BYTES, MAX_KEY_BYTES};
 
 use crate::harness::*;
 
-/// No lock, latch or memory lock is left on the key "k", and its commit has an ordinary timestamp.
+/// Asserts that no lock, latch or memory lock is left on the key "k", and that its commit has an
+/// ordinary timestamp.
 #[track_caller]
 fn assert_holds_nothing(c: &Stores, s: &Endpoint) {
     assert_eq!((s.locked(), s.waits(), s.value("k", c.ts())), (String::new(), vec![], NONE.into()));
@@ -199,7 +201,7 @@ fn what_is_too_large_is_refused_as_a_whole() {
     let many = (1..100_000).map(|number| put(&number.to_string(), "1"));
     let many: Vec<_> = many.chain([put("k", "1")]).collect();
     let large = |size| [put("k", &"v".repeat(size))];
-    // The last one is too large only with what the store adds to it.
+    // The last request is too large only with the overhead that the store adds.
     for mutations in [&many[..], &large(MAX_COMMAND_BYTES + 1), &large(MAX_COMMAND_BYTES - 16)] {
         for request in [t.prewrite(mutations), t.one_phase(mutations)] {
             let error = s.refuses(request);

@@ -1,6 +1,6 @@
-//! Regression tests for the bugs that TiKV and TiDB are known to have had, each named for its
-//! report. Where one cannot arise in Esker as it did there, its test is of the behaviour that it
-//! broke. The bugs of clients are in `tests/system/txn/bugs.rs`.
+//! Regression tests for known bugs of TiKV and TiDB, each named after its report. Where a bug
+//! cannot arise in the same way in Esker, its test checks the behaviour that it broke. Client bugs
+//! are in `tests/system/txn/bugs.rs`.
 
 mod async_commit;
 mod gc;

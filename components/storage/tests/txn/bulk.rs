@@ -186,7 +186,7 @@ fn a_pinned_view_outlives_writes_and_a_split_until_it_is_released() {
 fn a_write_that_a_pause_has_held_back_is_not_in_the_pinned_view() {
     let (c, s) = Stores::one();
     s.ok(raw_put("before", 0));
-    // On a busy machine a pause may end by itself, and then says so.
+    // On a busy machine a pause may time out, and the store then reports that.
     c.until("a pause lasts until its pin", || {
         s.ok(RawDeleteRequest { key: bytes("during"), ..Default::default() });
         s.ok(pin(Step::Pause));

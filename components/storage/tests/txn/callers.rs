@@ -1,4 +1,4 @@
-//! Callers that go away, or cease to poll as the stream of a client does that reads nothing.
+//! Callers that are cancelled, or that stop polling because their client does not read its stream.
 
 use std::time::Duration;
 

@@ -74,7 +74,7 @@ fn locks_are_resolved_by_key_by_transaction_or_by_list_in_one_region() {
 
 #[test]
 fn thousands_of_keys_are_committed_rolled_back_resolved_and_released() {
-    // More than one log entry is sure to hold.
+    // More keys than one log entry is guaranteed to hold.
     const KEYS: usize = 4_000;
     let (c, s) = Stores::one();
     let names: Vec<String> = (0..KEYS).map(|number| format!("k{number:04}")).collect();
@@ -102,7 +102,7 @@ fn thousands_of_keys_are_committed_rolled_back_resolved_and_released() {
     s.ok(t.unlock(&[]));
     all_are("resolved");
 
-    // The primary is the last key. Where it refuses, no other key is touched.
+    // The primary is the last key. If it fails, no other key is changed.
     let t = prewritten("too late");
     s.ok(t.status(MAX));
     s.fails(t.commit(&all, c.ts()), "txn_lock_not_found");
@@ -126,9 +126,10 @@ fn what_could_be_prewritten_is_not_too_large_to_be_rolled_back() {
 
 #[test]
 fn a_commit_succeeds_once_its_primary_is_committed_although_the_region_splits() {
-    // What client-go sends at once is one entry. The second needs several.
+    // The first count, which client-go sends in one request, fits one entry. The second needs
+    // several.
     for (count, is_one_entry) in [(2_048, true), (8_000, false)] {
-        // A truncation's entry would be taken for that of the commit.
+        // Turn off log truncation, whose entry would be mistaken for the commit's.
         let (c, s) = Stores::with(3, |config| {
             config.log_gc_interval = std::time::Duration::from_secs(3_600)
         });

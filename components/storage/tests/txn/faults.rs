@@ -80,7 +80,8 @@ fn raw_writes_of_a_key_whose_write_hangs_leave_quota_for_other_keys() {
     check_quota_beside(1_100, |_| request.clone());
 }
 
-/// Another key can be written while a write of `k` hangs and requests retry on it that would fill the quota.
+/// Checks that another key can be written while a write of `k` hangs, and enough retries wait on
+/// `k` to fill the quota.
 fn check_quota_beside<P: Procedure<Response: HasErrors>>(
     count: usize,
     retry: impl Fn(&Stores) -> P,

@@ -28,7 +28,7 @@ fn every_replica_follows_placements_safe_point_and_keeps_what_can_be_read() {
     for key in ["a", "z"] {
         assert_eq!(c.at(key).value(key, safe_point), long("2"));
     }
-    // Without a write, a later safe point lets more go.
+    // Even without a write, a later safe point lets more be removed.
     c.env.set_safe_point(c.ts());
     c.until("it is collected again", || (1..=3).all(|store| left(store) == (2, 1)));
 }
@@ -70,7 +70,7 @@ fn a_follower_that_has_not_heard_of_the_safe_point_refuses_what_its_log_has_coll
         follower.aborts(get("k", old), "too old");
     }
 
-    // After a restart it reads nothing until it has asked.
+    // After a restart, the store serves no read until it has fetched the safe point.
     c.storage(2).store().engine().persist().unwrap();
     c.kill(2);
     c.restart(2);
@@ -102,7 +102,7 @@ fn gc_times_out_on_a_region_without_a_quorum() {
     c.put("k", "old");
     let safe_point = c.put("k", "new");
     c.env.set_safe_point(safe_point);
-    // It leads for longer than the test waits, so nothing else ends its write.
+    // The store leads for longer than the test waits, so only the timeout can end its write.
     c.env.hold(1);
     let error = s.refuses(GcRequest { safe_point, context: None });
     assert!(error.undetermined_result.is_some(), "{error:?}");

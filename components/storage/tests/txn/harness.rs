@@ -1,4 +1,4 @@
-//! Stores with threads and engines in memory, whose leaders change only when a test says so.
+//! Stores with real threads and in-memory engines, whose leaders change only when a test says so.
 //!
 //! An election timeout is longer than a test, and [`Stores::elect`] moves the clock past it.
 //! Requests and a store's background tasks run on the test's thread, while the test waits for
@@ -39,7 +39,7 @@ pub use self::requests::*;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What has not happened by then never will. No election comes by itself in this time.
+/// The timeout for anything that a test waits for. No election starts by itself within it.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 struct Machine {
@@ -56,7 +56,7 @@ pub struct Stores {
     runtime: Rc<Runtime>,
 }
 
-/// Runs requests and background tasks until something holds.
+/// Runs requests and background tasks until a condition holds.
 #[track_caller]
 fn until(runtime: &Runtime, what: &str, holds: &mut dyn FnMut() -> bool) {
     let began = Instant::now();
@@ -67,7 +67,7 @@ fn until(runtime: &Runtime, what: &str, holds: &mut dyn FnMut() -> bool) {
 }
 
 impl Stores {
-    /// One store with one region, and where its requests go.
+    /// One store with one region, and the endpoint for its requests.
     pub fn one() -> (Stores, Endpoint) {
         Stores::with(1, |_| {})
     }
@@ -84,7 +84,7 @@ impl Stores {
             election_timeout: ELECTION_TIMEOUT,
             heartbeat_interval: Duration::from_millis(10),
             quiesce_idle_regions: false,
-            // A write during which the clock is moved is no slow one.
+            // A write must not count as slow because a test moves the clock during it.
             slow_disk: 100 * ELECTION_TIMEOUT,
             stalled_disk: 100 * ELECTION_TIMEOUT,
             check_round: Duration::ZERO,
@@ -167,7 +167,7 @@ impl Stores {
         until(&self.runtime, what, &mut holds);
     }
 
-    /// From now on all stores do what they do without being asked.
+    /// Starts the background tasks of all stores.
     pub fn start_background_tasks(&self) {
         for (store, machine) in self.machines.borrow_mut().iter_mut() {
             machine.background_tasks =
@@ -175,15 +175,16 @@ impl Stores {
         }
     }
 
-    /// The first round of the background tasks of these stores, one after the other: each closes a
-    /// timestamp, and asks the leaders what they have closed.
+    /// Runs the first round of these stores' background tasks, one store after another. Each closes
+    /// a timestamp, and fetches the leaders' closed timestamps.
     pub fn close(&self, stores: &[u64]) {
         let _inside = self.runtime.enter();
         for store in stores {
             let storage = self.storage(*store);
             let mut tasks = Box::pin(storage.clone().run_background_tasks());
             assert_eq!(tasks.as_mut().now_or_never(), None);
-            // They wait for a round that confirms the store's leaders. It has ended when a later one has.
+            // The tasks wait for a round that confirms the store's leaders. That round has ended
+            // once a later one has.
             let mut replicas = Vec::new();
             storage.store().delegates().for_each(|replica| replicas.push(replica.clone()));
             self.runtime.block_on(storage.store().confirm_leaders(replicas));
@@ -206,7 +207,7 @@ impl Stores {
         txn.at(txn.start)
     }
 
-    /// Commits mutations of one region in two phases, and returns when.
+    /// Commits mutations of one region in two phases, and returns the commit timestamp.
     #[track_caller]
     pub fn commit(&self, mutations: &[Mutation]) -> u64 {
         let keys: Vec<Bytes> = mutations.iter().map(|mutation| mutation.key.clone()).collect();
@@ -241,7 +242,7 @@ impl Stores {
         keys
     }
 
-    /// Writes the lock of a key again after `end` has removed it. No request brings that about.
+    /// Writes the lock of a key again after `end` has removed it. No request can cause that.
     pub fn with_lock_back<T>(&self, key: &str, end: impl FnOnce() -> T) -> T {
         let (leader, key) = (self.at(key), memcomparable::encode(key.as_bytes()));
         let view = self.storage(leader.store).store().engine().snapshot();
@@ -251,7 +252,7 @@ impl Stores {
         ended
     }
 
-    /// Stores a record as it is.
+    /// Writes a record directly.
     pub fn plant(&self, leader: &Endpoint, cf: Cf, key: Bytes, value: Bytes) {
         let (storage, put) =
             (self.storage(leader.store), esker_raftstore::Mutation::Put { cf, key, value });
@@ -297,7 +298,7 @@ impl Stores {
         self.until("all regions have leaders", || {
             let mut are_led = true;
             for region in storages[0].store().delegates().descriptors() {
-                // Asking wakes the worker, which then sees the time.
+                // The request wakes the worker, which then notices the time.
                 let leads = |storage: &Storage| {
                     let status = self.run(async { storage.store().status(region.id).await });
                     status.is_ok_and(|status| status.leader == Some(status.peer.id))
@@ -311,7 +312,7 @@ impl Stores {
         });
     }
 
-    /// Has this store lead the region of this key.
+    /// Transfers the leadership of this key's region to a store.
     #[track_caller]
     pub fn transfer(&self, key: &str, to: u64) -> Endpoint {
         let leader = self.at(key);
@@ -349,7 +350,7 @@ impl Stores {
         self.admin(source, Admin::Merge { into: target.region.id });
     }
 
-    /// The region of `source` goes into that of `target`.
+    /// Merges the region of `source` into that of `target`.
     pub fn merge(&self, source: &str, target: &str) -> Endpoint {
         let into = self.at(target);
         self.begin_merge(&self.transfer(source, into.store), &into);
@@ -363,7 +364,7 @@ impl Stores {
         self.run(async { storage.store().admin(region.id, region.epoch, admin).await }).unwrap();
     }
 
-    /// Until the stores that get messages have as many regions as this one.
+    /// Waits until the stores that receive messages have as many regions as this one.
     fn await_regions(&self, store: u64) {
         let count = |store: u64| self.storage(store).store().delegates().count();
         let all = self.env.listening();
@@ -372,7 +373,8 @@ impl Stores {
         });
     }
 
-    /// Until the followers that get messages know their leader and have applied what is committed, and it knows that.
+    /// Waits until the followers that receive messages know their leader and have applied all
+    /// committed entries, and the leader knows it.
     #[track_caller]
     pub fn await_followers(&self, leader: &Endpoint) {
         for store in self.env.listening() {
@@ -393,7 +395,7 @@ impl Stores {
 
 impl Drop for Stores {
     fn drop(&mut self) {
-        // Each of them holds the world.
+        // Each store holds the environment, so break the reference cycle.
         self.env.storages.write().clear();
     }
 }

@@ -4,9 +4,9 @@ use esker_rpc::service::Procedure;
 
 use crate::harness::*;
 
-/// The command is proposed twice by leaders that are then killed. The first entry reaches nobody,
-/// and leaves no trace. The second one reaches the others, and is carried out as a whole. Returns
-/// the response to the third attempt.
+/// Proposes a command twice, killing the leader each time. The first entry reaches no other store,
+/// and leaves no trace. The second reaches the others, and is applied completely. Returns the
+/// response to the third attempt.
 #[track_caller]
 fn killed_twice<P>(c: &Stores, keys: &[&str], request: P) -> P::Response
 where
@@ -97,8 +97,8 @@ fn each_kind_of_rollback_survives_a_leader_crash() {
     let (c, s) = Stores::three();
     let t = c.begin("p");
     s.ok(t.prewrite(&[put("p", "1"), put("q", "1")]));
-    // Without its primary a rollback first asks that key, which a leader that is partitioned
-    // cannot.
+    // A rollback that lacks the primary first checks that key, which a partitioned leader cannot
+    // do.
     let whole = c.begin("a");
     s.ok(whole.prewrite(&both()));
     let status = killed_twice(&c, &["p"], t.status(MAX));

@@ -11,7 +11,7 @@ fn contenders(c: &Stores) -> ([Txn; 3], Txn) {
     (waiters, holder)
 }
 
-/// They come youngest first, and get the lock oldest first.
+/// Asserts that waiters that arrive youngest first get the lock oldest first.
 #[track_caller]
 fn take_turns(s: &Endpoint, waiters: &[Txn], mut holder: Txn) {
     let mut queue: Vec<_> = waiters.iter().rev().map(|t| (t, s.queue(t.wait_for("k")))).collect();
@@ -154,7 +154,8 @@ fn a_read_for_update_of_tikv_client_keeps_its_place_when_the_holder_commits() {
     s.ok(holder.unlock(&["k"]));
     assert_eq!(s.locked(), "");
 
-    // A lock without a read may protect a value from the snapshot. And a late copy gets no lock.
+    // A lock without a read may protect a value from the snapshot, so it conflicts. A late
+    // duplicate gets no lock.
     s.fails(holder.lock(&["k"]), "conflict");
     s.aborts(read(&first), "has ended");
     c.env.pass_ms(TTL + 1);

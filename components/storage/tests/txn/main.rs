@@ -1,4 +1,5 @@
-//! Transactions on real stores, asked as clients ask them: by wire types, through the one entrance.
+//! Transactions on real stores, sent as clients send them: as wire types, through the single entry
+//! point.
 //!
 //! `harness` has the stores, their network and their placement. `bugs` has a test for each bug that TiKV and TiDB are
 //! known to have had. The other modules follow the cases at the top of the files of `components/storage/src/txn`.

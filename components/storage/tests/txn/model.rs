@@ -9,7 +9,7 @@ use proptest::test_runner::{Config, TestRunner};
 
 use crate::harness::*;
 
-/// Around the groups of eight bytes of the stored form.
+/// Keys whose lengths lie around the eight-byte groups of the stored form.
 const KEYS: &[&str] = &["", "\0", "a", "a\0", "aaa", "aaaa", "aaaa\0", "aaaaaaaaaaaa", "b", "c"];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -19,7 +19,7 @@ enum Kind {
     Long,
     Delete,
     Lock,
-    /// As a lock: a pessimistic one.
+    /// When it is a lock, this kind is a pessimistic one.
     Rollback,
 }
 
@@ -33,7 +33,7 @@ enum Known {
 
 #[derive(Clone, Debug)]
 struct Read {
-    /// Among all timestamps, or among the last ones.
+    /// The read's position among all timestamps, or among the latest ones.
     at: (Index, bool),
     level: IsolationLevel,
     known: Vec<Known>,
@@ -49,9 +49,9 @@ type Record = (u64, Kind, Option<String>);
 
 #[derive(Default)]
 struct History {
-    /// The oldest first.
+    /// Sorted oldest first.
     records: Vec<Record>,
-    /// With the timestamp before which it cannot commit.
+    /// The lock, with its minimum commit timestamp.
     lock: Option<(Record, u64)>,
 }
 
@@ -192,7 +192,7 @@ impl Model {
         assert_eq!(pairs(s.ok(scan).pairs), samples.collect::<Vec<_>>(), "scan at {ts}");
     }
 
-    /// Exactly what can still be read is left.
+    /// Checks that exactly the readable records are left.
     fn check_collected(&self, s: &Endpoint, safe_point: u64) {
         for (key, history) in &self.keys {
             let kept = history.newest(safe_point).filter(|record| record.2.is_some());
@@ -238,7 +238,7 @@ fn reads() -> impl Strategy<Value = Read> {
 #[test]
 fn gets_and_scans_return_what_the_model_has() {
     let (c, s) = Stores::one();
-    // Runs that are longer than a scan steps over.
+    // Include runs that are longer than a scan steps over before it seeks.
     let writes =
         prop::collection::vec((0..KEYS.len(), kinds(), prop_oneof![3 => 1..3, 1 => 6..12]), 0..40);
     let locks =

@@ -21,13 +21,13 @@ fn keyspace(id: u32, name: &str, state: State) -> Keyspace {
     Keyspace { id, name: name.into(), state: state.into(), shares_raw_range: false }
 }
 
-/// With the keyspaces `shop` and `bank`, and an id between them that no keyspace has.
+/// A table with the keyspaces `shop` and `bank`, and an unused id between them.
 fn table(c: &Stores) -> Table {
     let keyspaces = vec![keyspace(1, "shop", State::Enabled), keyspace(3, "bank", State::Enabled)];
     Table { version: c.ts(), is_enforced: true, keyspaces, fences: Vec::new() }
 }
 
-/// With a fence around the raw and transactional keys from `m` to `p`.
+/// A table with a fence around the raw and transactional keys from `m` to `p`.
 fn fenced(c: &Stores, began_ts: u64, ended_ts: u64) -> Table {
     let range = esker_model::KeyRange::new(bytes("m"), Some(bytes("p"))).unwrap();
     let ranges = [Keys::Raw, Keys::Transactional].map(|keys| Range::new(keys, &range)).to_vec();
@@ -129,7 +129,7 @@ fn no_request_of_a_plain_client_names_the_key_of_another_owner() {
     }
     let ingest = IngestRequest { entries, start_ts: now, ..Default::default() };
     assert_refused(&c, &acting_as(&s, Requester::Maintenance), ingest, shop);
-    // Those of release 0.2.0 would back up too little.
+    // The exports of release 0.2.0 would back up too little.
     let export = ExportRequest { until_ts: now, ..Default::default() };
     assert_refused(&c, &s, export, "use Esker 0.3.0");
     assert_refused(&c, &s, RawExportRequest::default(), "use Esker 0.3.0");

@@ -73,7 +73,7 @@ fn a_prewrite_conflicts_with_every_record_after_its_start() {
     }
     s.ok(c.begin("").rollback(&["rolled back"]));
     s.conflicts(t.prewrite(&[put("rolled back", "2")]), Reason::Optimistic);
-    // A commit at its very start is in its snapshot.
+    // A commit at exactly the transaction's start timestamp is in its snapshot.
     s.ok(Txn { start: commit_ts, ..t }.prewrite(&[put("put", "2")]));
 }
 
@@ -220,7 +220,7 @@ fn one_phase_leaves_versions_and_no_locks_unless_it_is_too_late() {
     s.ok(t.commit(&["a"], c.ts()));
 }
 
-/// Has this leader lead for so long that it searches only keys which it has written itself.
+/// Lets this leader lead for so long that it searches only the keys that it has written itself.
 fn lead_for_long(c: &Stores, leader: &Endpoint) {
     leader.ok(c.begin("first").one_phase(&[put("first", "1")]));
     c.env.pass_ms(10_000);
@@ -251,12 +251,12 @@ fn a_leader_of_long_standing_finds_the_records_since_a_start() {
 #[test]
 fn a_new_leader_finds_the_records_of_the_one_before() {
     let (c, s) = Stores::three();
-    // It has led before, and knows nothing of the time between.
+    // The store has led before, and knows nothing of the writes in between.
     lead_for_long(&c, &s);
     let between = c.transfer("a", 2);
     let loser = c.begin("a");
     c.put("a", "1");
-    // A store takes a timestamp that its clock says has come, although placement's has stalled.
+    // A store accepts a timestamp that its own clock has reached, although placement's has stalled.
     c.env.pass_ms(1);
     c.close(&[2]);
     c.env.clock.skip(std::time::Duration::from_secs(2));

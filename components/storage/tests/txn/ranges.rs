@@ -1,4 +1,4 @@
-//! Regions' bounds, ranges that are deleted, and what operators are shown.
+//! Region bounds, range deletions, and the requests that show records to operators.
 
 use esker_model::memcomparable;
 use esker_storage::split::{check_key_mode, split_keys};
@@ -38,7 +38,7 @@ fn no_split_key_lies_among_the_versions_of_a_key() {
     assert_eq!(split_keys(storage.store(), &s.region, records.clone()), whole);
     let among = storage.split_at(s.region.id, s.region.epoch, vec![records[3].clone()]);
     assert!(format!("{:?}", c.run(among)).contains("among the versions"));
-    // The first key of a region is no place to split it.
+    // A region cannot be split at its first key.
     assert!(split_keys(storage.store(), &c.split("exactly8").1.region, records).is_empty());
 }
 
@@ -89,7 +89,7 @@ fn a_rollback_on_a_straddling_key_refuses_a_prewrite_that_arrives_after_a_merge(
         |left, t| drop(left.ok(t.secondaries(&["orders"]))),
         |left, t| drop(left.ok(t.rollback(&["orders"]))),
     ];
-    // The boundary lies before the places of all versions, and after them.
+    // The boundary lies before the positions of all versions, and then after them.
     for (tail, end) in [b"\0", b"\xff"].into_iter().flat_map(|tail| endings.map(|end| (tail, end)))
     {
         let (c, s) = Stores::one();

@@ -19,7 +19,7 @@ fn delete_range(start: &str, end: &str) -> RawDeleteRangeRequest {
     RawDeleteRangeRequest { start_key: bytes(start), end_key: bytes(end), ..Default::default() }
 }
 
-/// The same replica, asked as client-go asks after its first attempt.
+/// The endpoint with its requests marked as retries, as client-go marks them.
 fn again(endpoint: &Endpoint) -> Endpoint {
     endpoint.with(|context| context.is_retry_request = true)
 }
@@ -86,7 +86,7 @@ fn a_repeated_write_undoes_no_later_one_also_at_a_new_leader() {
     ];
     assert!(errors.iter().all(|error| error.starts_with("outcome unknown")), "{errors:?}");
     assert_eq!(["p", "d", "r1"].map(|key| s.ok(raw_get(key)).value), ["later"; 3]);
-    // A write whose first attempt was refused, and one that is meant anew.
+    // Try a write whose first attempt was refused, and a new write that equals an earlier one.
     repeat.ok(raw_set("d", "new"));
     s.ok(raw_set("p", "first"));
     assert_eq!(["d", "p"].map(|key| s.ok(raw_get(key)).value), ["new", "first"]);

@@ -7,7 +7,7 @@ use prost::Message as _;
 
 use crate::harness::*;
 
-/// The size of the lock of [`large_lock`], about.
+/// The approximate size of the lock of [`large_lock`].
 const LOCK_BYTES: usize = 4 << 20;
 const SECONDARIES: usize = 1 << 10;
 

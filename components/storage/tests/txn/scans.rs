@@ -5,10 +5,10 @@ use futures_util::FutureExt;
 
 use crate::harness::*;
 
-/// No machine passes so many keys in the first time slice of a read.
+/// No machine can skip this many keys in the first time slice of a read.
 const MANY: usize = 30_000;
 
-/// The pairs of a scan, and whether they were there without another thread.
+/// The pairs of a scan, and whether it finished on the caller's thread.
 fn scanned(c: &Stores, s: &Endpoint, request: ScanRequest) -> (String, bool) {
     let request = ScanRequest { context: Some(s.context.clone()), ..request };
     c.run(async {

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 
 use crate::harness::*;
 
-/// The timestamp up to which the replica says that it is ready, when it is not for this one.
+/// Asserts that the replica is not ready for `ts`, and returns the safe timestamp that it reports.
 #[track_caller]
 fn is_not_ready(replica: &Endpoint, key: &str, ts: u64) -> u64 {
     let error = replica.refuses(get(key, ts));
@@ -197,11 +197,11 @@ fn a_quiescent_leader_stops_closing_timestamps_when_its_followers_fall_silent() 
     let closed = s.safe_ts();
     assert_ne!(closed, 0);
     c.env.partition(1);
-    // The lease ends before its worker takes the others for silent.
+    // The lease ends before the worker notices that the other stores are silent.
     while s.has_lease() {
         c.env.clock.skip(Duration::from_millis(100));
     }
-    // And so does one that a response renews which was in flight.
+    // So does a lease that a response in flight renews.
     c.env.clock.skip(Duration::from_secs(1));
     c.close(&[1]);
     assert_eq!(s.safe_ts(), closed);

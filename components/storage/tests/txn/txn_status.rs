@@ -2,7 +2,7 @@
 
 use crate::harness::*;
 
-/// What clients look at. They need the lock of a transaction that is alive.
+/// The fields that clients check. They also need the lock of a live transaction.
 #[track_caller]
 fn summary(response: CheckTxnStatusResponse) -> (u64, u64, Action) {
     assert_eq!(response.lock_ttl != 0, response.lock_info.is_some());
@@ -156,7 +156,8 @@ fn locks_of_every_kind_are_listed_by_range_age_and_limit() {
     assert_eq!([listed("", "", 0), listed("b", "e", 0), listed("", "", 2)], ["acde", "cd", "ac"]);
 }
 
-/// Plays the part of the store's own client, which finds all locks and commits them. Returns when.
+/// Acts as the store's own client, which finds all locks and commits them. Returns the commit
+/// timestamp.
 fn end_async_commit(c: &Stores, t: &Txn) -> u64 {
     c.until("the store asks", || c.env.to_end.lock().is_some());
     let (lock, done) = c.env.to_end.lock().take().unwrap();

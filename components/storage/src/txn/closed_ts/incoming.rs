@@ -14,9 +14,10 @@ pub(super) struct Incoming {
 
 #[derive(Default)]
 struct RegionState {
-    /// What a replica needs for the store's latest timestamp; nothing once the store has ceased to close them.
+    /// The state that a replica needs for the store's latest timestamp. It is `None` once the store
+    /// has stopped closing timestamps for the region.
     latest: Option<ReadState>,
-    /// An earlier one, for a replica that is not so far yet.
+    /// An earlier timestamp and its state, for a replica that has not applied that far yet.
     earlier: Option<(Timestamp, ReadState)>,
 }
 
@@ -27,10 +28,10 @@ struct ReadState {
 }
 
 impl RegionState {
-    /// The store's timestamp `ts` is the last one for which the latest read state holds.
+    /// Retires the latest read state. `ts` is the last timestamp for which it holds.
     fn end_latest(&mut self, ts: Timestamp, applied: Option<LogIndex>) {
         let Some(state) = self.latest.take() else { return };
-        // A replica that lags keeps the read state that it has.
+        // A lagging replica keeps the earlier read state, which it can reach sooner.
         let has_reached = |state: ReadState| applied.is_some_and(|applied| state.index <= applied);
         if has_reached(state) || self.earlier.is_none() {
             self.earlier = Some((ts, state));
@@ -43,8 +44,8 @@ impl Incoming {
         self.ts
     }
 
-    /// Takes the response to a request that named [`ts`](Self::ts). `applied` says how far a
-    /// replica here is.
+    /// Applies the response to a request that named [`ts`](Self::ts). `applied` returns the applied
+    /// index of a local replica.
     pub fn take(
         &mut self,
         response: ClosedTimestampsResponse,
@@ -64,7 +65,7 @@ impl Incoming {
         self.ts = Timestamp(response.closed_ts);
     }
 
-    /// The latest timestamp that is closed for a replica, with the entry that it needs for that.
+    /// The latest timestamp that is closed for a replica, with the log index that it requires.
     pub fn reached(&self, region: &Region, applied: LogIndex) -> Option<(Timestamp, LogIndex)> {
         let known = self.regions.get(&region.id)?;
         let mut states =
@@ -75,7 +76,8 @@ impl Incoming {
         Some((ts, state.index.min(applied)))
     }
 
-    /// Forgets regions that are not here, unless the store still speaks of them. Returns whether any are left.
+    /// Forgets regions that are not on this store, unless the other store still reports them.
+    /// Returns whether any regions are left.
     pub fn prune(&mut self, is_here: impl Fn(RegionId) -> bool) -> bool {
         self.regions.retain(|id, known| known.latest.is_some() || is_here(*id));
         !self.regions.is_empty()

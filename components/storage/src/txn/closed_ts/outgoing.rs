@@ -8,15 +8,16 @@ use esker_model::{LogIndex, Region, RegionId, StoreId, Timestamp};
 use esker_raftstore::LeaderPosition;
 use esker_rpc::proto::kvrpcpb::{ClosedRegion, ClosedTimestampsResponse};
 
-/// A store that has not asked for more rounds receives all regions.
+/// A store that has missed more than this many rounds receives all regions, not only the changes.
 const MAX_ROUNDS_KEPT: usize = 8;
 
 #[derive(Default)]
 pub(super) struct Outgoing {
     ts: Timestamp,
-    /// Those for which `ts` is closed, each with the entry that a replica must have.
+    /// The regions for which `ts` is closed, each with the log index that a replica must have
+    /// applied.
     regions: HashMap<RegionId, LeaderPosition>,
-    /// For each of the last rounds: the timestamp of the one before, and what changed.
+    /// For each recent round: the timestamp of the previous round, and the changes since.
     rounds: VecDeque<(Timestamp, Vec<Change>)>,
 }
 
@@ -30,7 +31,7 @@ fn message((region, index): &LeaderPosition) -> ClosedRegion {
 }
 
 impl Outgoing {
-    /// The timestamp is closed for the regions of the last round, with these differences.
+    /// Closes `ts` for the regions of the last round, modified by `updates`.
     pub fn close(&mut self, ts: Timestamp, updates: Vec<(RegionId, Option<LeaderPosition>)>) {
         let mut changes = Vec::new();
         for (region, after) in updates {
@@ -51,8 +52,8 @@ impl Outgoing {
         assert!(self.rounds.len() <= MAX_ROUNDS_KEPT);
     }
 
-    /// The response to a store that knows the round of this timestamp. No two rounds have the same,
-    /// also across restarts.
+    /// The response to a store whose last known round has the timestamp `known`. Rounds have unique
+    /// timestamps, even across restarts.
     pub fn since(&self, known: Timestamp, requester: StoreId) -> ClosedTimestampsResponse {
         let has_requester = |region: &Region| region.peer_on(requester).is_some();
         let first = self.rounds.iter().position(|(before, _)| *before == known);
@@ -61,7 +62,8 @@ impl Outgoing {
             .filter(|_| known != Timestamp::ZERO);
         let update = |change: &Change| match (&change.before, &change.after) {
             (_, Some(led)) if has_requester(&led.0) => Some(message(led)),
-            // Also where the asker's replica was removed: it may not know that, and gets no more entries.
+            // Withdraw the region even if the requester's replica was removed. That replica may not
+            // know it, and receives no more entries.
             (Some(region), _) if has_requester(region) => {
                 Some(message(&(region.clone(), LogIndex(0))))
             }

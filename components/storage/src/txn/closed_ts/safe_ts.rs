@@ -1,9 +1,9 @@
-//! `GetStoreSafeTS`: a timestamp at which all replicas here of a range can be read, without meeting a lock. It is 0
-//! where there is none.
+//! `GetStoreSafeTS`: a timestamp at which all of this store's replicas of a range can be read
+//! without meeting a lock. It is 0 if there is none.
 //!
-//! Every Go client polls every store for it, so a request does bounded work. Where the exact value
-//! would take more, the response is that of the last scan of the whole store. An older or lower
-//! safe timestamp is still safe.
+//! Every Go client polls every store for it, so a request does bounded work. If the exact value
+//! would take more, the response is the result of the last scan of the whole store. An older or
+//! lower safe timestamp is still safe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +20,11 @@ use crate::txn::key;
 use crate::txn::record::Lock;
 use crate::{Storage, StorageError};
 
-/// The replicas, and the locks, that a request checks by itself.
+/// The maximum number of replicas, and of locks, that a request checks itself.
 const MAX_INLINE_ITEMS: usize = 256;
 
-/// A request waits for a new scan if the last one is older: nobody has polled for a while.
+/// If the last scan is older than this, nobody has polled for a while, and the request waits for a
+/// new scan.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(10);
 
 /// The last scan of the whole store.
@@ -60,8 +61,8 @@ pub(crate) async fn store_safe_ts(
 }
 
 impl Storage {
-    /// The safe timestamp of a range; `None` if there are more replicas or locks than `limit`. With a limit it also
-    /// fails rather than pass many deleted locks.
+    /// The safe timestamp of a range, or `None` if there are more than `limit` replicas or locks.
+    /// With a limit, it also fails instead of skipping many deleted locks.
     fn safe_ts(
         &self,
         range: &KeyRange,
@@ -103,7 +104,7 @@ impl Storage {
         Ok(Some(least))
     }
 
-    /// The result of a recent scan. The next one begins in the background, at most once in a round.
+    /// The result of a recent scan. Starts the next scan in the background, at most once a round.
     async fn cached_safe_ts(&self) -> Result<Timestamp, StorageError> {
         let cache = &self.txn().closed.safe_ts;
         let Some(recent) = cache.younger_than(MAX_CACHE_AGE) else {

@@ -23,7 +23,7 @@ pub(crate) async fn check_secondary_locks(
     let target = storage.target(request.context.as_ref())?;
     let start_ts = storage.checked_for_rollback(target.region, request.start_version).await?;
     storage.txn().lock_table.raise(start_ts);
-    // A key that is listed twice stays so, because clients compare the numbers of keys and locks.
+    // Keep duplicate keys, because clients compare the number of keys with the number of locks.
     let mut keys: Vec<Key> =
         request.keys.iter().filter_map(|key| Key::new(&target, key).ok()).collect();
     keys.sort_unstable();

@@ -1,12 +1,13 @@
-//! `KvCheckTxnStatus`: what became of a transaction, by its primary key. One whose time is over is rolled back.
+//! `KvCheckTxnStatus`: reports a transaction's status from its primary key, and rolls back an
+//! expired transaction.
 //!
 //! | the primary has | response | effect |
 //! |---|---|---|
 //! | a lock of it that names another primary | `primary_mismatch` | none (tidb#42937) |
-//! | the same, pessimistic, and the caller has met a prewritten one | as without a lock | the lock goes |
+//! | a pessimistic lock that names another primary, and the caller has met a prewritten one | as without a lock | the lock is removed |
 //! | its lock of an async commit, unless `force_sync_commit` | alive, even if expired | none: the secondaries decide |
-//! | its pessimistic lock with a conflict, and its commit or rollback | that outcome | the lock goes |
-//! | its expired pessimistic lock, and the caller has met such a one | `TTLExpirePessimisticRollback` | the lock goes |
+//! | its pessimistic lock with a conflict, and its commit or rollback | that outcome | the lock is removed |
+//! | its expired pessimistic lock, and the caller has met a pessimistic one | `TTLExpirePessimisticRollback` | the lock is removed |
 //! | its expired lock | `TTLExpireRollback` | a protected rollback |
 //! | its lock with a `min_commit_ts` | alive, `MinCommitTSPushed` | it cannot commit at the caller's timestamp or before |
 //! | its lock without one | alive | none |
@@ -15,8 +16,9 @@
 //! | nothing, and the caller has met a pessimistic lock | `LockNotExistDoNothing` | none |
 //! | nothing | `LockNotExistRollback` | a protected rollback |
 //!
-//! `tikv-client` 0.4 and its forks cannot decide an async commit. Their readers never try. Their cleanup commits
-//! one that lacks a lock, and rolls back one of a single key. So for them the store ends an expired one first.
+//! `tikv-client` 0.4 and its forks cannot resolve an async commit. Their readers never try. Their
+//! cleanup commits a transaction that lacks a lock, and rolls back one with a single key. So for
+//! these clients, the store first resolves an expired async commit itself.
 
 use esker_model::Timestamp;
 use esker_rpc::admission::responses::ResponsePermit;
@@ -75,7 +77,8 @@ pub(crate) async fn check_txn_status(
             move |cx, listed| {
                 let mut status = check.decide(cx)?;
                 match status.lock_info.as_deref_mut() {
-                    // It is not sent, and the store's resolver needs the quota to ask for them.
+                    // This lock is not sent, and the store's resolver needs the quota to fetch the
+                    // secondaries.
                     Some(lock) if is_first && check.is_left_to_store(lock, scans) => {
                         lock.secondaries = Vec::new();
                     }
@@ -105,16 +108,18 @@ fn committed(commit_ts: Timestamp) -> CheckTxnStatusResponse {
 }
 
 fn alive(key: &Key, lock: &Lock, action: Action) -> CheckTxnStatusResponse {
-    // Clients take a time to live of 0 for a rollback.
+    // Clients interpret a time to live of 0 as a rollback.
     let (lock_ttl, lock_info) = (lock.ttl_ms.max(1), Some(Box::new(lock.info(&key.plain))));
     CheckTxnStatusResponse { lock_ttl, lock_info, ..ended(action) }
 }
 
 impl Check {
-    /// Whether this is the lock of an expired async commit, and the caller may be one that cannot decide it.
+    /// Whether this is the lock of an expired async commit, and the client may be unable to resolve
+    /// it.
     fn is_left_to_store(&self, lock: &LockInfo, scans: ScanQuirk) -> bool {
         let is_version_0_4 = scans == ScanQuirk::StopsOrWraps;
-        // SurrealDB's fork has no headers of its own. It asks only when it cleans up, and then so.
+        // SurrealDB's fork sends no distinctive headers. It checks a status only during cleanup,
+        // with exactly these arguments.
         let may_be_fork = !self.verifies_primary
             && self.rolls_back_missing
             && (self.caller, self.now) == (Timestamp::ZERO, Timestamp::MAX);
@@ -145,7 +150,7 @@ impl Check {
         if !lock.has_expired(self.now) {
             return Ok(self.push(cx, key, lock));
         }
-        // The transaction may go on with another primary.
+        // Only unlock the key, because the transaction may continue with another primary.
         if lock.is_pessimistic() && self.met_pessimistic {
             cx.changes.unlock(key);
             return Ok(ended(Action::TtlExpirePessimisticRollback));
@@ -155,14 +160,16 @@ impl Check {
             .map_or_else(|| ended(Action::TtlExpireRollback), committed))
     }
 
-    /// Lets the caller read past the locks of a transaction that is alive, where that can commit later.
+    /// Lets the caller read past a live transaction's locks, if that transaction can be made to
+    /// commit later.
     fn push(
         &self,
         cx: &mut CommandContext<'_>,
         key: &Key,
         mut lock: Lock,
     ) -> CheckTxnStatusResponse {
-        // The timestamp of an async commit follows from its locks, which others may have seen.
+        // An async commit cannot be pushed: its timestamp follows from its locks, which others may
+        // have seen.
         let can_be_pushed = lock.min_commit_ts != Timestamp::ZERO && !lock.is_async;
         if self.caller == Timestamp::MAX && !lock.is_async {
             return alive(key, &lock, Action::MinCommitTsPushed);
@@ -186,7 +193,8 @@ impl Check {
             Outcome::Committed(commit_ts) => return Ok(committed(commit_ts)),
             Outcome::RolledBack => Action::NoAction,
             Outcome::Open if !self.rolls_back_missing => {
-                // In the response, so that a lock which was removed stays so.
+                // Return the error inside a successful response, so that the removal of a lock is
+                // still written.
                 let error = Some(Box::new(txn_not_found(self.start_ts, key)));
                 return Ok(CheckTxnStatusResponse { error, ..Default::default() });
             }

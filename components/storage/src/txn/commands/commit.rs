@@ -3,8 +3,8 @@
 //! | the key has | response | effect |
 //! |---|---|---|
 //! | this transaction's prewritten lock | success | a version takes its place |
-//! | the same, with a `min_commit_ts` above the commit | `commit_ts_expired` | none: a reader has passed the lock |
-//! | this transaction's pessimistic lock | success | the lock goes, without a version (tikv#14557) |
+//! | its prewritten lock with a `min_commit_ts` above the commit | `commit_ts_expired` | none: a reader has passed the lock |
+//! | this transaction's pessimistic lock | success | the lock is removed, without a version (tikv#14557) |
 //! | this transaction's commit | success | none |
 //! | its rollback, or nothing of it | `txn_lock_not_found` | none |
 //!
@@ -46,15 +46,15 @@ pub(crate) async fn commit(
     let (first, remaining) = keys.split_at(first_part(&keys));
     storage.execute_in_parts(target, first, &commit).await?;
     let finished = storage.execute_in_parts(target, remaining, &commit).await;
-    // With its primary the transaction is committed, and an error would tell its client otherwise. Whoever meets
-    // a lock that is left commits it.
+    // Once the primary is committed, so is the transaction, and an error would tell the client
+    // otherwise. Whoever meets a remaining lock commits it.
     if !has_primary {
         finished?;
     }
     Ok(CommitResponse { commit_version: commit_ts.0, ..Default::default() })
 }
 
-/// The commit timestamp of a request.
+/// Validates the commit timestamp of a request.
 pub(super) async fn checked(
     storage: &Storage,
     region: RegionId,
@@ -77,7 +77,8 @@ pub(super) fn commit_key(
     commit_ts: Timestamp,
 ) -> Result<(), StorageError> {
     match own {
-        // Nothing was checked for it: a version might take the place of another's.
+        // Write no version: the lock had no conflict check, so a version might overwrite another
+        // transaction's.
         Some(lock) if lock.is_pessimistic() => {}
         Some(lock) if commit_ts < lock.min_commit_ts => {
             let expired = CommitTsExpired {

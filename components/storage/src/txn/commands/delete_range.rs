@@ -1,15 +1,16 @@
-//! `KvDeleteRange` and `UnsafeDestroyRange`: all locks, versions and values of a range go, without a transaction.
-//! What becomes of a transaction that uses the range meanwhile is not defined.
+//! `KvDeleteRange` and `UnsafeDestroyRange`: delete all locks, versions and values of a range,
+//! without a transaction. The effect on a concurrent transaction in the range is undefined.
 //!
-//! | request | it is for |
+//! | request | what it deletes |
 //! |---|---|
 //! | `KvDeleteRange` | the part of the range in one region; nothing with `notify_only` |
 //! | `UnsafeDestroyRange` | the parts in all regions of which this store has a replica |
 //!
-//! Both pass over the keys of other owners.
+//! Both skip the keys of other owners.
 //!
-//! Both go through the regions' logs, so replicas stay alike and none that lags brings anything back. They leave no
-//! version that an incremental backup could find, so placement records each deletion before it is proposed.
+//! Both go through the regions' logs, so replicas stay identical and a lagging one cannot bring
+//! data back. They leave no version for an incremental backup to find, so placement records each
+//! deletion before it is proposed.
 
 use bytes::Bytes;
 use esker_common::backoff::Backoff;
@@ -35,12 +36,14 @@ use crate::txn::lock_table::Span;
 use crate::txn::record::Write;
 use crate::{Storage, StorageError};
 
-/// How long the leader of one region is looked for, how long one attempt may take, and the pauses meanwhile.
+/// How long to look for one region's leader, how long one attempt may take, and the backoff between
+/// attempts.
 const REGION_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
-/// Records that are searched for the newest version that a deletion removes. Beyond them it may be any.
+/// The maximum number of records searched for the newest version that a deletion removes. With
+/// more, any timestamp is assumed possible.
 const MAX_SEARCHED_RECORDS: usize = 1 << 20;
 
 fn requested_range(start: &Bytes, end: &Bytes) -> Result<Option<KeyRange>, StorageError> {
@@ -67,7 +70,7 @@ pub(crate) async fn delete_range(
     Ok(DeleteRangeResponse::default())
 }
 
-/// Deletes a range of one region, between the two reports to placement.
+/// Deletes a range of one region, and reports the deletion to placement before and after.
 async fn delete_recorded(
     storage: &Storage,
     target: Target,
@@ -75,7 +78,8 @@ async fn delete_recorded(
 ) -> Result<(), StorageError> {
     let region = target.region;
     let began = storage.fresh_timestamp(region).await?;
-    // As for a read, so that what commits before `began` is in the view as a version or as a lock.
+    // Prepare as for a read, so that the view has a version or a lock of every commit before
+    // `began`.
     let span = Span::Ranges(std::slice::from_ref(&range));
     let is_settled = storage.txn().lock_table.before_read(began, span).await.is_ok();
     let (data, searched) = (storage.view(target).await?.uncounted().clone(), range.clone());
@@ -105,7 +109,7 @@ async fn delete_recorded(
     let mutations = Cf::TRANSACTIONAL.map(|cf| Mutation::DeleteRange { cf, range: range.clone() });
     let context = RequestContext { tag: None, ..target.context };
     let written = storage.store().write(region, context, mutations.into()).await;
-    // A record that stays open only makes backups more cautious.
+    // If the outcome is unknown, leave the record open. That only makes backups more cautious.
     if !matches!(written, Err(RequestError::Undetermined(_))) {
         let ended = Bypass { is_open: false, has_failed: written.is_err(), ..bypass };
         with_placement_timeout(cluster.record_bypass(ended)).await;
@@ -113,7 +117,8 @@ async fn delete_recorded(
     Ok(written.map(drop)?)
 }
 
-/// A bound on the commit timestamps of the puts and deletions in a range. `None` if it holds no record at all.
+/// An upper bound on the commit timestamps of the puts and deletions in a range, or `None` if the
+/// range has no records.
 fn newest_version(data: &KvSnapshot, range: &KeyRange) -> Result<Option<Timestamp>, StorageError> {
     let (start, end) = bounds(range);
     let first = |cf| {
@@ -130,7 +135,7 @@ fn newest_version(data: &KvSnapshot, range: &KeyRange) -> Result<Option<Timestam
         if !records.valid()? {
             return Ok(newest);
         }
-        // A deletion must also remove records that make no sense.
+        // A corrupt record is no error here, because the deletion must be able to remove it.
         let version = key::parts(records.key()).and_then(|(stored, ts)| {
             let changes_data = Write::decode(stored, records.value())?.0.changes_data();
             Ok(if changes_data { ts } else { Timestamp::ZERO })
@@ -182,7 +187,7 @@ pub(crate) async fn unsafe_destroy_range(
     Ok(UnsafeDestroyRangeResponse::default())
 }
 
-/// Has the region's leader delete its part.
+/// Asks the region's leader to delete its part of the range.
 async fn delete_in(
     storage: &Storage,
     region: &Region,
@@ -191,7 +196,7 @@ async fn delete_in(
     let known = storage.store().delegates().get(region.id).and_then(|known| known.leader());
     let leader: StoreId = known
         .ok_or_else(|| RequestError::NotLeader { region: region.id, leader: None }.to_string())?;
-    // These two say whose keys are deleted.
+    // These two fields determine whose keys are deleted.
     let Context { api_version, keyspace_id, .. } = request.context.unwrap_or_default();
     request.context =
         Some(Context { api_version, keyspace_id, ..maintenance_context(region.id, region.epoch) });

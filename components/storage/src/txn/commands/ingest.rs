@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a lock | the locks are returned, and no key is written |
 //! | a version of this `start_ts` | it was written by an earlier attempt, and is left alone |
-//! | a later record of another transaction | it is written above that: nothing was read, so nothing conflicts |
+//! | a later record of another transaction | the new version goes above it: nothing was read, so nothing conflicts |
 //!
 //! The results are ordinary versions. Transactions conflict with them, and snapshots, incremental backups and
 //! watchers see them as any other commit.
@@ -20,10 +20,10 @@ use crate::txn::record::{Lock, LockKind, MAX_SHORT_VALUE_BYTES};
 use crate::txn::scheduler::{CommandContext, Needs};
 use crate::{Storage, StorageError};
 
-/// Locks of others that one response names.
+/// The maximum number of other transactions' locks in one response.
 const MAX_REPORTED_LOCKS: usize = 256;
 
-/// Of the lock that a reader is shown when the write takes long.
+/// The time to live of the lock that a reader sees if the write takes long.
 const LOCK_TTL_MS: u64 = 3_000;
 
 struct Ingest {
@@ -65,7 +65,7 @@ impl Ingest {
     /// Returns the response, and the latest timestamp at which a key is committed.
     fn decide(self, cx: CommandContext<'_>) -> Result<(IngestResponse, Timestamp), StorageError> {
         let (start_ts, mut response) = (self.start_ts, IngestResponse::default());
-        // The versions of an earlier attempt may be gone.
+        // Garbage collection may have removed the versions of an earlier attempt.
         if start_ts <= cx.safe_point {
             response.safe_point = cx.safe_point.0;
             return Ok((response, Timestamp::ZERO));

@@ -1,22 +1,24 @@
-//! `KvPessimisticLock`: locks keys before their values are known, all or none. The locks go through Raft like
-//! any write, so no change of leader or of the region loses one, unless `volatile_locks` are on.
+//! `KvPessimisticLock`: locks keys before their values are known, all or none. The locks go through
+//! Raft like any write, so they survive leader and region changes, unless `volatile_locks` are on.
 //!
 //! | the key has | response |
 //! |---|---|
-//! | another's lock | the request waits, and is then decided again; `locked` or `deadlock` if that is in vain |
+//! | another transaction's lock | the request waits, and is then decided again; `locked` or `deadlock` if the wait fails |
 //! | no lock, and an older transaction waits for it | the request waits behind that one |
 //! | this transaction's pessimistic lock | success; its `for_update_ts` never goes back (tikv#19864) |
 //! | this transaction's prewritten lock, or its rollback | `abort` |
 //! | a commit after `for_update_ts` | `conflict`; in the mode `ForceLock` it is locked at that commit |
 //! | the same, and this transaction's commit | `conflict` in either mode: the request is stale (tidb#43540) |
-//! | a value, and is to have none | `already_exist` |
+//! | a value, and must have none | `already_exist` |
 //! | no value, with `lock_only_if_exists` | success without a lock |
 //!
-//! The rollbacks of others are no conflict. So a request that waited for a transaction which failed gets the lock.
+//! Other transactions' rollbacks are not conflicts. So a request that waited for a failed
+//! transaction gets the lock.
 //!
-//! A waiter whose holder commits has a `conflict`. Its client should ask again with a later `for_update_ts`, and
-//! then keeps its place. `tikv-client` fails the transaction instead, whose next run is the youngest in the queue, so
-//! one client could keep the key to itself. For its `get_for_update` the store takes the later timestamp.
+//! If the holder commits, the waiter gets a `conflict`. Its client should retry with a later
+//! `for_update_ts`, and so keep its place in the queue. `tikv-client` fails the transaction
+//! instead, and its next run is the youngest in the queue, so one client could monopolise the key.
+//! For its `get_for_update`, the store therefore takes the later timestamp itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,38 +43,39 @@ use crate::txn::scheduler::{CommandContext, Needs};
 use crate::txn::straddling::check_fence;
 use crate::{Storage, StorageError};
 
-/// The longest wait of one request, and that of a request which names none. Its client then checks
-/// whether the holder is alive, and asks again.
+/// The maximum and default wait of one request. Afterwards the client checks whether the holder is
+/// alive, and retries.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 struct Locking {
     lock: Lock,
-    /// The keys are checked and read as of this: `for_update_ts`, or a later timestamp that the store has taken. The
-    /// lock keeps the client's, by which it is released.
+    /// The timestamp at which the keys are checked and read: `for_update_ts`, or a later one that
+    /// the store has taken. The lock keeps the client's `for_update_ts`, by which the client
+    /// releases it.
     read_ts: Timestamp,
     /// Whether the store takes a later timestamp after a conflict.
     retries_conflicts: bool,
-    /// For each key.
+    /// One flag for each key.
     must_be_new: Vec<bool>,
     returns_values: bool,
     returns_existence: bool,
     only_if_exists: bool,
     forces: bool,
-    /// Whether its client never locks a key again that it takes to be locked. `tikv-client` and its
-    /// forks do, with a later timestamp. After a lost lock, that would lose an update.
+    /// Whether the client never locks a key again that it believes it holds. `tikv-client` and its
+    /// forks do, with a later timestamp, and after a lost lock that would lose an update.
     tolerates_loss: bool,
 }
 
-/// What came of one key.
+/// The result for one key.
 #[derive(Default)]
 struct Got {
     value: Option<Bytes>,
-    /// The commit in spite of which it was locked.
+    /// The conflicting commit, if the key was locked in spite of one.
     conflict: Option<Timestamp>,
 }
 
-/// What came of one attempt.
+/// The result of one attempt.
 enum Attempt {
     Locked(Vec<Got>, ResponsePermit),
     Waits,
@@ -136,7 +139,8 @@ async fn lock_or_wait(
     let bytes = keys.len() * locking.lock.primary.len();
     let volatile_locks = locking.tolerates_loss;
     let needs = Needs { bytes, safe_point: true, space: true, volatile_locks, ..Needs::default() };
-    // The leader has changed, or the region has: the next attempt tells the client where to wait.
+    // Stop waiting if the leader or the region has changed. The next attempt then redirects the
+    // client.
     let has_moved = || {
         let region = storage.store().delegates().get(target.region);
         let is_here = region.is_some_and(|region| {
@@ -157,7 +161,8 @@ async fn lock_or_wait(
             Err(StorageError::Key(error))
                 if error.conflict.is_some() && locking.retries_conflicts =>
             {
-                // After an earlier lock could expire, this may be a late copy of the request that took it.
+                // Do not retry if the lock would have expired by now: this may be a late duplicate
+                // of a request whose lock was removed.
                 let now = storage.fresh_timestamp(target.region).await.ok();
                 let is_on_time = |now: &Timestamp| !locking.lock.has_expired(*now);
                 let Some(read_ts) = now.filter(is_on_time) else { return Err((*error).into()) };
@@ -213,7 +218,7 @@ impl Locking {
                 )
             },
             read_ts: Timestamp(request.for_update_ts),
-            // Its caller gets the newest value, so no update is lost.
+            // The client receives the newest value, so a retry loses no update.
             retries_conflicts: caller.scans != ScanQuirk::Walks && request.return_values && !forces,
             must_be_new: request
                 .mutations
@@ -224,14 +229,14 @@ impl Locking {
             returns_existence: request.check_existence,
             only_if_exists: request.lock_only_if_exists,
             forces,
-            // They alone never set it.
+            // Only `tikv-client` and its forks never set `min_commit_ts`.
             tolerates_loss: request.min_commit_ts != 0,
         };
         Ok((keys.collect::<Result<_, _>>()?, locking))
     }
 
-    /// `waiter` is there while the request may wait. It joins the queue under the latch, so that it misses no
-    /// release.
+    /// Decides one attempt. `waiter` is present while the request may wait. It joins the queue
+    /// under the latch, so that it misses no release.
     fn decide(
         &self,
         mut cx: CommandContext<'_>,
@@ -297,7 +302,8 @@ impl Locking {
             key_mode::check_not_raw(cx.reader, key, cx.now_s)?;
         }
         let mut versions = cx.reader.versions(key, Timestamp::MAX);
-        // Also under its own lock: the statement would go on with a stale value (tikv#10570).
+        // Check even if the transaction holds the lock. Otherwise the statement would continue with
+        // a stale value (tikv#10570).
         let newer = versions.next_commit()?.filter(|commit| commit.ts > self.read_ts);
         let mut got = Got { value: None, conflict: newer.map(|newer| newer.ts) };
         let reads = self.returns_values || self.returns_existence || must_be_new || newer.is_some();
@@ -325,7 +331,7 @@ impl Locking {
         }
         let mut lock = self.lock.clone();
         if let Some(conflict) = got.conflict {
-            // No commit may take the place of that one.
+            // The transaction must commit above the conflicting commit, and so cannot overwrite it.
             (lock.for_update_ts, lock.with_conflict) = (conflict, true);
             lock.min_commit_ts = lock.min_commit_ts.max(conflict.next());
         }

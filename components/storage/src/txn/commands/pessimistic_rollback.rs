@@ -2,7 +2,7 @@
 //!
 //! | the key has | effect |
 //! |---|---|
-//! | this transaction's pessimistic lock, taken at the request's `for_update_ts` or before | it goes, and leaves no record |
+//! | this transaction's pessimistic lock, taken at the request's `for_update_ts` or before | it is removed, and leaves no record |
 //! | anything else | none: a later statement may have locked it again, or prewritten it |
 
 use std::sync::Arc;

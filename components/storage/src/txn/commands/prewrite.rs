@@ -3,19 +3,20 @@
 //! | the key has | optimistic, or constraint check | pessimistic check | no check |
 //! |---|---|---|---|
 //! | this transaction's prewritten lock | success, as it was then | the same | the same |
-//! | another's lock | `locked` | `abort`: the own one is lost | `locked` |
+//! | another transaction's lock | `locked` | `abort`: this transaction's lock is lost | `locked` |
 //! | no lock | as below | `abort`, likewise | as below |
 //! | this transaction's pessimistic lock | as below; optimistic: `abort` | success | as below |
 //! | this transaction's rollback | `conflict` | `abort` | `conflict` |
 //! | a record after `start_ts` | `conflict` | `abort` | `abort` if it is a commit after `for_update_ts` |
-//! | a value, and is to have none | `already_exist` | the same | the same |
+//! | a value, and must have none | `already_exist` | the same | the same |
 //! | this transaction's commit | success with its timestamp, and nothing is written | the same | the same |
 //!
 //! `CheckNotExists` leaves no lock, unless the commit depends on one there: see [`Prewrite::locks_checked_key`].
 //!
-//! With `use_async_commit` the locks get a `min_commit_ts` above every read so far. With `try_one_pc` the keys
-//! are committed at that timestamp at once. Where it is above `max_commit_ts`, they get ordinary locks. A
-//! response with such a timestamp waits until placement has reached it: see `clock`.
+//! With `use_async_commit`, the locks get a `min_commit_ts` above every read so far. With
+//! `try_one_pc`, the keys are committed at that timestamp at once. If it is above `max_commit_ts`,
+//! they get ordinary locks instead. A response with such a timestamp waits until placement has
+//! reached it: see `clock`.
 
 use std::collections::HashSet;
 
@@ -39,14 +40,15 @@ use crate::txn::scheduler::{CommandContext, Needs};
 use crate::txn::straddling::check_fence;
 use crate::{Storage, StorageError};
 
-/// Locks of others that one response names. It names one while the response quota is exhausted.
+/// The maximum number of other transactions' locks in one response. While the response quota is
+/// exhausted, a response has only one.
 const MAX_REPORTED_LOCKS: usize = 256;
 
-/// With so many computed commits in flight, a commit wait follows its write. One timestamp then
-/// serves them all, and most writes find that it has come meanwhile.
+/// With this many computed commits in flight, the commit wait runs after the write and not beside
+/// it. One timestamp then serves many commits, and most writes find that it has already arrived.
 const MIN_BUSY_WRITERS: usize = 8;
 
-/// What is to be done to one key.
+/// The mutation of one key.
 struct Change {
     /// `None` for a key that is only checked.
     kind: Option<LockKind>,
@@ -54,16 +56,16 @@ struct Change {
     must_be_new: bool,
     assertion: Assertion,
     check: Check,
-    /// What the `for_update_ts` of its pessimistic lock must be.
+    /// The expected `for_update_ts` of the key's pessimistic lock.
     locked_at: Option<Timestamp>,
 }
 
-/// What protects a key against the writes of others.
+/// What protects a key against other transactions' writes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
-    /// Nothing so far: it conflicts with whatever came after the transaction's start.
+    /// Nothing yet, so the key conflicts with every write after the transaction's start.
     SinceStart(Reason),
-    /// Its pessimistic lock.
+    /// The key's own pessimistic lock.
     Locked,
     /// The pessimistic lock of another key.
     Skipped,
@@ -72,7 +74,7 @@ enum Check {
 struct Prewrite {
     /// One for each key.
     changes: Vec<Change>,
-    /// What all its locks have in common.
+    /// The fields that all of the request's locks share.
     lock: Lock,
     secondaries: Vec<Bytes>,
     is_async: bool,
@@ -81,11 +83,11 @@ struct Prewrite {
     assertions: AssertionLevel,
 }
 
-/// What the check of a key has found.
+/// The result of checking one key.
 enum Found {
-    /// It may be prewritten, over this pessimistic lock.
+    /// The key can be prewritten, replacing its pessimistic lock if it has one.
     Ready(Option<Lock>),
-    /// It was prewritten by an earlier attempt.
+    /// An earlier attempt has prewritten the key.
     Prewritten(Lock),
 }
 
@@ -101,7 +103,7 @@ pub(crate) async fn prewrite(
     let locks = response.errors.iter().filter_map(|error| error.locked.as_deref());
     let bytes = locks.map(lock_bytes).sum();
     let mut reservation = storage.reserve_response(caller.connection);
-    // The client learns of the other locks when it has resolved the first.
+    // Without quota, report only the first lock. The client meets the others after resolving it.
     if reserve_now(&mut reservation, bytes).is_err() {
         response.errors.truncate(1);
     }
@@ -172,7 +174,7 @@ impl Change {
         };
         let assertion = mutation.assertion();
         let value = match kind {
-            // A slice would hold the whole message that it came in.
+            // Copy the value: a slice would keep the whole incoming message in memory.
             Some(LockKind::Put) => Bytes::copy_from_slice(&mutation.value),
             _ => Bytes::new(),
         };
@@ -189,13 +191,14 @@ impl Prewrite {
         if sorted.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(refused("it has a key twice"));
         }
-        // Other requests of a transaction are for other keys than its primary. `tikv-client` names the
-        // secondaries in those, too, so only a commit in one phase is known to have all keys.
+        // Only a one-phase commit is known to contain all keys, and so the primary. Other requests
+        // may lack it, even if they list the secondaries, as `tikv-client` does.
         let primary = Key::new(target, &request.primary_lock)?.plain;
         if request.try_one_pc && sorted.binary_search(&&primary).is_err() {
             return Err(refused("its primary is not among its keys"));
         }
-        // Whoever resolves the primary's lock must be able to ask for each of these.
+        // Every secondary must be a valid key, because whoever resolves the primary's lock has to
+        // check it.
         request.secondaries.iter().try_for_each(|key| Key::check(target, key))?;
         let locks_checked_key = Prewrite::locks_checked_key(&request);
         let check = |at: usize| {
@@ -249,16 +252,18 @@ impl Prewrite {
         Ok((keys, prewrite))
     }
 
-    /// Returns which keys of a request get a lock although they are only checked.
+    /// Returns a predicate for the keys that get a lock even though they are only checked.
     ///
-    /// A transaction whose primary or listed secondary has no lock is rolled back, also after it was acknowledged.
-    /// `tikv-client` and its forks treat checked keys like all others (client-rust#315). client-go neither lists nor
-    /// commits them, so a lock there would stay until it expires.
+    /// A transaction whose primary or listed secondary has no lock is rolled back, even after it
+    /// was acknowledged. `tikv-client` and its forks treat checked keys like all others
+    /// (client-rust#315). client-go neither lists nor commits them, so a lock there would stay
+    /// until it expires.
     fn locks_checked_key(request: &PrewriteRequest) -> impl Fn(&Bytes) -> bool + use<> {
         let is_check = |mutation: &Mutation| mutation.op == i32::from(Op::CheckNotExists);
-        // client-go always sets it, and `tikv-client` never does.
+        // client-go always sets `min_commit_ts`, and `tikv-client` never does.
         let has_min_commit_ts = request.min_commit_ts != 0;
-        // `tikv-client` drops the list when it repeats a request without the primary after a region error.
+        // After a region error, `tikv-client` drops the list of secondaries from a retried request
+        // that lacks the primary.
         let locks_all = !has_min_commit_ts && request.txn_size == u64::MAX;
         let mut needed = HashSet::new();
         if request.mutations.iter().any(is_check) {
@@ -283,13 +288,14 @@ impl Prewrite {
                 Err(StorageError::Key(error)) => *error,
                 Err(error) => return Err(error),
             };
-            // A key that is only checked has no record of the transaction.
+            // A key that is only checked gets no record of the transaction, so look at all keys
+            // instead.
             let evidence = if change.kind.is_some() { std::slice::from_ref(key) } else { cx.keys };
             if let Some(response) = self.as_committed(&cx, evidence)? {
                 return Ok(response);
             }
             if error.assertion_failed.is_some() {
-                // A conflict on another key may be its reason.
+                // Keep checking: a conflict on another key may be the cause of this failure.
                 failed_assertion.get_or_insert(error);
             } else if error.locked.is_none() {
                 return Err(error.into());
@@ -304,8 +310,9 @@ impl Prewrite {
         }
     }
 
-    /// The response to an attempt that comes after the commit, which others may have carried out.
-    /// An error would tell the client that its transaction has failed (tikv#10600, tikv#12369).
+    /// The response to an attempt that arrives after the commit, which another client may have
+    /// completed. An error would tell the client that its transaction has failed (tikv#10600,
+    /// tikv#12369).
     fn as_committed(
         &self,
         cx: &CommandContext<'_>,
@@ -342,19 +349,21 @@ impl Prewrite {
                     aborted(start_ts, key, "is optimistic, and has a pessimistic lock").into()
                 );
             }
-            // Also if the key is unchanged: whoever has ended the lock, or found it missing, may take the
-            // transaction for rolled back, and do that to its other keys (tikv#7980).
+            // Fail even if the key is unchanged. Whoever removed the lock, or found it missing, may
+            // have concluded that the transaction is rolled back, and rolled back its other keys
+            // (tikv#7980).
             _ if change.check == Check::Locked => {
                 return Err(self.lost_lock(key));
             }
             Some(lock) => {
-                // A pessimistic transaction does not wait here, where no deadlock would be found.
+                // A pessimistic transaction must not wait here, because deadlock detection would
+                // not see the wait.
                 let ttl_ms = if is_pessimistic { 0 } else { lock.ttl_ms };
                 return Err(locked(&key.plain, &Lock { ttl_ms, ..lock }).into());
             }
             None => None,
         };
-        // Its rollback, or what it conflicts with, may be gone.
+        // Garbage collection may have removed the transaction's rollback, or a conflicting version.
         if start_ts <= cx.safe_point {
             return Err(too_old(start_ts, cx.safe_point).into());
         }
@@ -368,7 +377,8 @@ impl Prewrite {
         if own.as_ref().zip(change.locked_at).is_some_and(|(own, at)| own.for_update_ts != at) {
             return Err(self.lost_lock(key));
         }
-        // A lock that is left over from another statement has checked nothing for this one (tidb#40114).
+        // A lock left over from another statement has checked nothing for this statement
+        // (tidb#40114).
         let is_safe = own.is_some() && change.check == Check::Locked;
         let is_asserted = change.assertion != Assertion::None
             && (self.assertions == AssertionLevel::Strict
@@ -385,7 +395,7 @@ impl Prewrite {
             self.check_conflicts(cx, key, change.check, &mut versions)?;
         }
         if change.must_be_new {
-            // It is a read, which a later commit at an earlier timestamp would make wrong.
+            // This check is a read, which a later commit at an earlier timestamp would invalidate.
             cx.shared.lock_table.raise(start_ts);
             if versions.next_put()?.is_some() {
                 return Err(already_exists(key).into());
@@ -419,7 +429,8 @@ impl Prewrite {
                 Err(loser.conflict(&key.plain, newest.span(), reason).into())
             }
             Check::SinceStart(_) => Ok(()),
-            // In every attempt, or one after the commit would commit again (tikv#11187).
+            // Check in every attempt. Otherwise an attempt after the commit would commit again
+            // (tikv#11187).
             Check::Skipped => match versions.next_commit()? {
                 Some(commit) if commit.ts > for_update_ts => Err(self.lost_lock(key)),
                 _ => Ok(()),
@@ -451,19 +462,21 @@ impl Prewrite {
     }
 
     fn lost_lock(&self, key: &Key) -> StorageError {
-        // Clients know the error by its first word.
+        // Clients recognise this error by its first word.
         let lost = aborted(self.lock.start_ts, key, "has lost its pessimistic lock");
         abort(format!("PessimisticLockNotFound: {}", lost.abort)).into()
     }
 
-    /// The timestamp at which the keys can commit without an oracle; `None` where they get ordinary locks.
+    /// The timestamp at which the keys can commit without asking the oracle, or `None` if they must
+    /// get ordinary locks.
     fn compute_commit_ts(&self, cx: &mut CommandContext<'_>, found: &[Found]) -> Option<Timestamp> {
         let (mut least, mut stored, mut keys) =
             (self.lock.min_commit_ts, Timestamp::ZERO, Vec::new());
         least = least.max(self.lock.start_ts.max(self.lock.for_update_ts).next());
         for (key, found) in cx.keys.iter().zip(found) {
             match found {
-                // An earlier attempt has fallen back, and others may have seen that (tikv#9884).
+                // An earlier attempt fell back to two phases, and other clients may have seen that
+                // (tikv#9884).
                 Found::Prewritten(lock) if !lock.is_async => {
                     return None;
                 }
@@ -476,8 +489,8 @@ impl Prewrite {
                 }
             }
         }
-        // Whoever finds the locks computes the commit timestamp from them alone. So the client must hear of no
-        // other: a key that is only checked has no lock.
+        // A resolver computes the commit timestamp from the locks alone, so the client must not be
+        // told a different one. Keys that are only checked have no lock, and must not raise it.
         let mut ready =
             found.iter().zip(&self.changes).filter(|(found, _)| matches!(found, Found::Ready(_)));
         if !ready.any(|(_, change)| change.kind.is_some()) {

@@ -1,14 +1,14 @@
-//! `KvResolveLock`: ends the locks of transactions whose outcome the caller knows.
+//! `KvResolveLock`: commits or rolls back the locks of transactions whose outcome the caller knows.
 //!
-//! | the request has | it is for |
+//! | the request has | it applies to |
 //! |---|---|
 //! | `keys` | the locks on these keys: of one transaction, and of those in `txn_infos` |
 //! | only `txn_infos` | all locks of these transactions in the region |
 //! | neither | all locks of one transaction in the region |
 //! | no transaction at all | nothing: client-go's `GC` sends it where all old locks were pessimistic |
 //!
-//! A lock is committed or rolled back as by those requests. One that is gone is no error. A pessimistic lock
-//! of a transaction that is committed goes without a version.
+//! Each lock is handled as in `KvCommit` or `KvBatchRollback`. A missing lock is not an error. A
+//! committed transaction's pessimistic lock is removed without a version.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::txn::record::Lock;
 use crate::txn::scheduler::CommandContext;
 use crate::{Storage, StorageError};
 
-/// By start timestamp: the commit timestamp, or nothing for a rollback.
+/// The commit timestamp for each start timestamp, or `None` for a rollback.
 type Outcomes = HashMap<Timestamp, Option<Timestamp>>;
 
 pub(crate) async fn resolve_lock(
@@ -80,7 +80,8 @@ fn resolve(
     let Some(lock) = cx.reader.lock(key)? else { return Ok(()) };
     let start_ts = lock.start_ts;
     match outcomes.get(&start_ts) {
-        // The primary was committed below what this lock allows. To refuse would keep the lock for ever.
+        // The primary may have committed below this lock's `min_commit_ts`. Commit anyway, because
+        // refusing would keep the lock forever.
         Some(Some(commit_ts)) if lock.primary != key.plain => {
             let commit_ts = lock.min_commit_ts.max(*commit_ts);
             commit_key(cx, key, Some(lock), start_ts, commit_ts)

@@ -1,7 +1,7 @@
 //! Commands whose responses list whole locks, and so may be large.
 //!
-//! Such a response takes the memory quota while it is built. A command holds latches, so it does not wait for
-//! quota itself. It ends without a change, and is repeated when there is some.
+//! Such a response reserves memory quota while it is built. A command holds latches, so it cannot
+//! wait for quota. It ends without a change instead, and runs again when quota is available.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ impl ListedLocks {
 }
 
 impl Storage {
-    /// Carries out a command that adds the locks of its response to [`ListedLocks`].
+    /// Runs a command that adds each lock of its response to [`ListedLocks`].
     pub(super) async fn execute_listing_locks<A: Send + 'static>(
         &self,
         target: Target,

@@ -4,10 +4,10 @@
 //! |---|---|---|
 //! | this transaction's commit | `abort`; cleanup: its timestamp | none |
 //! | this transaction's lock, which is alive at cleanup's `current_ts` | `locked` | none |
-//! | its lock of an async commit, at a cleanup | as after that commit was ended | the store ends it on all keys: it may have been acknowledged |
+//! | its lock of an async commit, at a cleanup | as after that commit was resolved | the store resolves it on all keys, because it may have been acknowledged |
 //! | its prewritten lock, and the request lacks the primary | `abort` if that is committed | the primary is rolled back first |
-//! | this transaction's lock | success | a rollback takes its place, and its value goes |
-//! | nothing of it | success | a rollback, by which a late prewrite fails |
+//! | this transaction's lock | success | a rollback takes its place, and its value is removed |
+//! | nothing of it | success | a rollback, which makes a late prewrite fail |
 
 use std::sync::Arc;
 
@@ -44,10 +44,12 @@ pub(crate) async fn batch_rollback(
     Ok(BatchRollbackResponse::default())
 }
 
-/// Makes sure that a transaction cannot commit its primary any more, unless it has: then this returns when.
+/// Ensures that a transaction can no longer commit its primary. If it already has, returns the
+/// commit timestamp.
 ///
-/// A client that rolls back after a commit with an unknown outcome sends its requests to all regions at once. It
-/// would otherwise undo the secondaries of a transaction whose primary is committed, or is about to be.
+/// A client that rolls back after a commit with an unknown outcome sends its requests to all
+/// regions at once. Without this check, it could undo the secondaries of a transaction whose
+/// primary is committed, or is about to be.
 async fn roll_back_primary(
     storage: &Storage,
     target: Target,
@@ -63,7 +65,8 @@ async fn roll_back_primary(
     };
     let status = timeout(RETRY_TIMEOUT, storage.shared.cluster.check_txn_status(request)).await;
     match status {
-        // A primary that was never locked gets no commit in two phases. An async commit fails by the rollback here.
+        // A primary that was never locked cannot commit in two phases, and the rollback here makes
+        // an async commit fail.
         Ok(Ok(status))
             if status.error.as_ref().is_none_or(|error| error.txn_not_found.is_some()) =>
         {
@@ -120,8 +123,8 @@ pub(super) fn must_roll_back(
     }
 }
 
-/// Rolls a key back, unless it is committed: then this returns when. `decides` says whether the caller
-/// concludes from the rollback that the whole transaction has failed.
+/// Rolls a key back. If it is committed, returns the commit timestamp instead. `decides` says
+/// whether the caller will conclude from the rollback that the whole transaction has failed.
 pub(super) fn roll_back(
     cx: &mut CommandContext<'_>,
     key: &Key,
@@ -129,7 +132,8 @@ pub(super) fn roll_back(
     decides: bool,
 ) -> Result<Option<Timestamp>, StorageError> {
     let lock = cx.reader.own_lock(key, start_ts)?;
-    // Also beside a lock: its value would be that of the version (tikv#19891).
+    // Check for a commit even if there is a lock: rolling the lock back would delete the committed
+    // version's value (tikv#19891).
     if let Outcome::Committed(commit_ts) = cx.reader.outcome(key, start_ts)? {
         if lock.is_some_and(|lock| lock.is_pessimistic()) {
             cx.changes.unlock(key);

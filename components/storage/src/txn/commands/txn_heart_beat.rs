@@ -1,8 +1,8 @@
-//! `KvTxnHeartBeat`: a coordinator says that it is alive.
+//! `KvTxnHeartBeat`: a transaction's coordinator reports that it is alive.
 //!
 //! | the primary has | response | effect |
 //! |---|---|---|
-//! | this transaction's lock, of any kind | its time to live | that grows to what was asked for, and never shrinks |
+//! | this transaction's lock, of any kind | its time to live | the time to live grows to the requested one, and never shrinks |
 //! | anything else | `txn_not_found` | none |
 
 use esker_model::Timestamp;

@@ -1,8 +1,9 @@
-//! The catch-up scan: what the keys of a span held before it began. For raw keys that is their
-//! values, and for transactional keys their versions after a timestamp, oldest first.
+//! The catch-up scan, which reads a span's data from before the span began. For raw keys it returns
+//! the current values. For transactional keys it returns the versions after a timestamp, oldest
+//! first.
 //!
-//! A scan proceeds in bounded steps, each on a new view. So a slow client pins no data, and the keys
-//! that a scan has passed get their changes while it goes on.
+//! A scan proceeds in bounded steps, each on a new view. So a slow client pins no data, and changes
+//! to keys that the scan has passed are delivered while it continues.
 
 use bytes::Bytes;
 use esker_common::text::display_key;
@@ -21,21 +22,21 @@ use crate::txn::key::{self, Key};
 use crate::txn::reader::Reader;
 use crate::txn::record::{Write, WriteKind};
 
-/// A response takes no further change once it has so many bytes.
+/// A response accepts no further change once it has this many bytes.
 pub(super) const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// The records that one poll scans, which takes some milliseconds.
+/// The maximum number of records that one poll scans, which takes a few milliseconds.
 const MAX_SCANNED_RECORDS: usize = 16 << 10;
 
-/// The versions of a key that are passed one by one. A seek passes further ones.
+/// How many versions of a key are skipped one by one before a seek skips the rest.
 const MAX_STEPS_BEFORE_SEEK: usize = 8;
 
-/// Where a scan goes on.
+/// The position at which a scan continues.
 #[derive(Clone, Debug)]
 pub(super) struct Cursor {
     /// A stored key, without a timestamp.
     pub key: Bytes,
-    /// That key's versions up to here have been sent.
+    /// The key's versions up to this timestamp have been sent.
     pub after: Timestamp,
 }
 
@@ -62,7 +63,7 @@ pub(super) struct Scanned {
     pub cursor: Option<Cursor>,
 }
 
-/// Makes the changes of one response, and knows when it is full.
+/// Builds the changes of one response, and tracks when the response is full.
 pub(super) struct Decoder {
     pub keys: Keys,
     pub wants_previous: bool,
@@ -74,7 +75,7 @@ pub(super) struct Decoder {
     pub records: usize,
 }
 
-/// The change of a raw key to this stored value.
+/// The change that sets a raw key to this stored value.
 pub(super) fn raw_change(
     kind: ChangeKind,
     key: Bytes,
@@ -105,8 +106,9 @@ impl Decoder {
         })
     }
 
-    /// The change that a record stands for. There is none for a rollback or a lock, nor for a version
-    /// whose long value has gone with it: the deletion of its range follows.
+    /// The change that a write record represents. A rollback or a lock has none. Neither has a
+    /// version that a range deletion has removed together with its long value: that deletion
+    /// follows in the feed.
     pub fn version(
         &self,
         view: Option<&KvSnapshot>,
@@ -148,8 +150,8 @@ impl Decoder {
         }))
     }
 
-    /// Goes on with these scans in turn, until the response is full. A new one begins with the range deletions among
-    /// `recorded` that it has missed.
+    /// Continues these scans in turn, until the response is full. A new scan begins with the range
+    /// deletions in `recorded` that it has missed.
     pub fn scan(
         &mut self,
         view: &KvSnapshot,
@@ -205,7 +207,8 @@ impl Decoder {
         changes: &mut Vec<Change>,
     ) -> Result<Option<Cursor>, StorageError> {
         let (start, end) = bounds(&scan.range);
-        // One goes from key to key. The other goes back through a key's records, which lie newest first.
+        // `keys` moves from key to key. `records` moves backwards through one key's records, which
+        // are sorted newest first.
         let mut keys = view.iter_uncached(Cf::Write, start, end);
         let mut records = view.iter(Cf::Write, start, end);
         keys.seek(&scan.cursor.key);
@@ -215,7 +218,8 @@ impl Decoder {
             let mut after = if key == scan.cursor.key { scan.cursor.after } else { scan.since };
             let (mut is_positioned, mut is_after_rollback) = (false, false);
             loop {
-                // An older lock may still commit below a rollback, and the next step would begin above that.
+                // Do not stop at a rollback: an older lock may still commit below it, and the next
+                // step would begin above that commit.
                 if self.is_full() && !is_after_rollback {
                     return Ok(Some(Cursor { key, after }));
                 }
@@ -264,7 +268,8 @@ mod tests {
 
     use super::*;
 
-    /// The queue's versions are dropped for a key that is not behind the cursor.
+    /// The scan must not miss the commit, because queued versions of a key that it has not passed
+    /// are dropped.
     #[test]
     fn a_step_that_ends_at_a_rollback_misses_no_later_commit_below_it() {
         let options = EngineOptions::in_memory(MemoryEnv::new());

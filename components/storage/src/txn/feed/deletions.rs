@@ -1,10 +1,11 @@
 //! The range deletions that a span has missed. They leave no version for a catch-up scan to find, so the scan begins
 //! with placement's records of them.
 //!
-//! A record says only that versions *may* have been removed: it can be wider than the deletion, or stand for
-//! several. So the data decides. If the range has no version from before the span's start, then "all was deleted",
-//! followed by the scan, gives the watcher exactly what the range holds. Otherwise the store cannot say which keys are
-//! gone, and the watch fails. So it does after an unsafe recovery, which is recorded in the same way.
+//! A record says only that versions *may* have been removed: it can be wider than the deletion, or
+//! cover several. So the data decides. If the range has no version from before the span's start,
+//! then "everything was deleted", followed by the scan, gives the watcher exactly the range's
+//! contents. Otherwise the store cannot tell which keys are gone, and the watch fails. It also
+//! fails after an unsafe recovery, which is recorded in the same way.
 
 use esker_common::text::display_key;
 use esker_engine::{Cf, KvSnapshot};
@@ -43,7 +44,8 @@ pub(super) fn missed(
                 (ChangeKind::DeleteRange.into(), range.start().clone(), end_key(&range));
             deletions.push(Change { kind, key, value, ..Change::default() });
         } else if is_recovery || !bypass.is_open {
-            // An open record is of one deletion, which is yet to come or came before those versions.
+            // An open record is no reason to fail. It covers a single deletion, which has either
+            // not happened yet or happened before those versions.
             return Err(StorageError::Refused(format!(
                 "keys from {} on may have been lost or deleted without a commit after timestamp \
                  {}, by an unsafe recovery or a range deletion: watch again with a snapshot",

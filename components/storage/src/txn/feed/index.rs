@@ -1,4 +1,4 @@
-//! An interval tree that finds the ranges which contain a key. It is built at once, and never changed.
+//! An immutable interval tree that finds the ranges which contain a key.
 
 use bytes::Bytes;
 use esker_model::KeyRange;
@@ -6,11 +6,11 @@ use esker_model::KeyRange;
 struct Node {
     range: KeyRange,
     id: u64,
-    /// The highest end in its subtree; `None` if a range there has none.
+    /// The highest end in the node's subtree, or `None` if a range there is unbounded.
     max_end: Option<Bytes>,
 }
 
-/// Nodes in the order of their starts. The middle of each slice is the root of that slice.
+/// Nodes sorted by start key. The middle of each slice is the root of that slice's subtree.
 #[derive(Default)]
 pub(super) struct IntervalTree(Vec<Node>);
 

@@ -1,9 +1,12 @@
-//! A poll: it takes from its session's queue, and then goes on with catch-up scans.
+//! A poll: it takes changes from its session's queue, and then continues the catch-up scans.
 //!
-//! The queue and a scan may both have a key, and the client must not see it go back in time.
+//! The queue and a scan may both contain a key, and the client must not see that key go back in
+//! time.
 //!
-//! - A queued version of a key that the scan has not passed is dropped. The scan's later view has it.
-//! - A queued raw change is always sent, and the scan leaves its key out. So the scan's end is
+//! - A queued version of a key that the scan has not passed is dropped, because the scan's later
+//!   view has it.
+//! - A queued raw change is always sent, and the scan omits its key. So the end of the scan is
+//!   reported after the queued changes.
 //!   reported behind the queue.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -30,10 +33,11 @@ use crate::txn::clock::with_placement_timeout;
 use crate::txn::key;
 use crate::{Storage, StorageError};
 
-/// The spans that one poll scans.
+/// The maximum number of spans that one poll scans.
 const MAX_SCANNED_SPANS: usize = 64;
 
-/// A poll in flight. If it ends without a response, what it took is lost, and so is its session.
+/// A poll in flight. If it ends without a response, the changes that it took are lost, so its
+/// session is dropped.
 struct Polling {
     feeds: Arc<Feeds>,
     name: Name,
@@ -63,9 +67,10 @@ struct Builder {
     locks: Vec<LockInfo>,
     /// Items that were taken from the queue, and are not in the response yet.
     taken: VecDeque<Item>,
-    /// The session's range, of stored keys.
+    /// The session's range, in stored keys.
     range: KeyRange,
-    /// For each span whose versions were read in a view: the safe point that the view must not be past.
+    /// For each span whose versions were read from a view: the highest safe point at which that
+    /// read is still valid.
     read_since: BTreeMap<u64, Timestamp>,
 }
 
@@ -85,7 +90,8 @@ pub(super) async fn poll(
         (session.news.clone(), session.options)
     };
     let mut polling = Polling { feeds, name, has_responded: false };
-    // A poll that waits does not keep a stopping store's directory in use.
+    // Hold only a weak reference while waiting, so that the poll does not keep a stopping store's
+    // directory open.
     let shared = Arc::downgrade(&storage.shared);
     drop(storage);
     let deadline = Instant::now() + POLL_WAIT;
@@ -109,7 +115,7 @@ pub(super) async fn poll(
     let mut safe_point = Timestamp::ZERO;
     if !builder.read_since.is_empty() {
         safe_point = storage.safe_point(RegionId(0)).await.map_err(status)?;
-        // Ends the spans whose data had left before a view was taken.
+        // This ends any span whose data left the store before the view was taken.
         storage.dispatch_changes().await;
     }
     let response = polling.with_session(|session| builder.finish(session, scanned, safe_point))?;
@@ -119,8 +125,8 @@ pub(super) async fn poll(
     Ok((response, permit))
 }
 
-/// The scans that can go on. One of versions waits for a resolved timestamp, up to which the client
-/// need not remember what it has seen.
+/// The scans that can continue. A scan of versions waits for the span's first resolved timestamp,
+/// so that the client need not remember the versions up to it.
 fn due_scans(session: &mut Session) -> Vec<Scan> {
     let is_over = |id: &u64| session.spans.get(id).is_none_or(|span| span.cursor.is_none());
     while session.unscanned.front().is_some_and(is_over) {
@@ -196,7 +202,7 @@ async fn scan(
     };
     let (builder, mut scanned) = storage.read_long(RegionId(0), read).await.map_err(status)?;
     if builder.decoder.keys == Keys::Raw {
-        // The queue must have every change that the view showed.
+        // Wait until the queue has every change that the view showed.
         if timeout(POLL_WAIT, storage.store().delegates().tap().settle()).await.is_err() {
             scanned.clear();
         }
@@ -205,7 +211,8 @@ async fn scan(
     Ok((builder, scanned))
 }
 
-/// A small response needs no permit, but a poll is repeated only after one that has it.
+/// Reserves the response's quota. A small response normally needs no permit, but a poll is repeated
+/// only after a response that has one.
 async fn reserve(
     storage: &Storage,
     caller: Caller,
@@ -223,7 +230,7 @@ async fn reserve(
     Ok(reservation.finish(bytes))
 }
 
-/// Whether a record belongs in the response, which a span that has ended cannot vouch for.
+/// Whether a queued record belongs in the response. It never does if its span has ended.
 fn is_news(span: Option<&Span>, record: &Bytes) -> bool {
     span.is_some_and(|span| {
         span.cursor.as_ref().is_none_or(|cursor| *record < cursor.key)
@@ -241,7 +248,7 @@ impl Builder {
         *least = since.min(*least);
     }
 
-    /// Takes about as much from the queue as the response can hold.
+    /// Takes about as many items from the queue as the response can hold.
     fn take(&mut self, session: &mut Session) {
         let mut bytes = 0;
         while bytes < MAX_RESPONSE_BYTES
@@ -275,7 +282,7 @@ impl Builder {
         })
     }
 
-    /// Moves what was taken into the response, until that is full.
+    /// Moves the taken items into the response, until it is full.
     fn decode(&mut self, view: Option<&KvSnapshot>) -> Result<(), StorageError> {
         while !self.decoder.is_full()
             && let Some(item) = self.taken.pop_front()
@@ -324,7 +331,7 @@ impl Builder {
                 bare(kind, key.clone(), Bytes::new())
             }
             Tapped::DeleteRange { range, .. } => {
-                // A tenant learns no key outside of its range.
+                // Clip the deletion, so that a tenant learns no key outside its range.
                 let Some(range) = range.intersection(&self.range) else { return Ok(None) };
                 let keys = self.decoder.keys;
                 let end = range.end().and_then(|end| keys.first_from(end));
@@ -339,7 +346,7 @@ impl Builder {
         })
     }
 
-    /// Checks what was read in views, and moves the cursors.
+    /// Validates the data that was read from views, advances the cursors, and builds the response.
     fn finish(
         &mut self,
         session: &mut Session,
@@ -370,7 +377,7 @@ impl Builder {
                 let taken = update.changes.iter().filter(is_of_key).map(|change| &change.key);
                 let changed: FnvHashSet<&Bytes> = queued.chain(taken).collect();
                 changes.retain(|change| !changed.contains(&change.key));
-                // The present state comes first.
+                // The scanned values go before the queued changes.
                 std::mem::swap(&mut changes, &mut update.changes);
             }
             update.changes.append(&mut changes);

@@ -1,10 +1,11 @@
-//! The resolver: it gives spans their resolved timestamps, and ends those that are not led here.
+//! The resolver: it gives spans their resolved timestamps, and ends the spans that this store no
+//! longer leads.
 //!
-//! A round does what a read of all watched keys at a fresh timestamp does. It raises `max_ts`, waits
-//! for memory locks, checks the leases and takes a view. Whatever commits at that timestamp or before
-//! then has its version or its lock in the view. So a span is resolved up to the timestamp, or up to
-//! the start of its oldest lock, and below the memory locks that were not waited out. That is queued
-//! after every change that the view shows.
+//! A round acts like a read of all watched keys at a fresh timestamp. It raises `max_ts`, waits for
+//! memory locks, checks the leases and takes a view. Every commit at or before that timestamp then
+//! has its version or its lock in the view. So a span is resolved up to the timestamp, but not past
+//! the start of its oldest lock, and it stays below any memory lock that outlasted the wait. The
+//! result is queued after every change that the view shows.
 //!
 //! A quiescent leader keeps its lease, so a round wakes no region. A leader without one is confirmed by
 //! ReadIndex in each round: after a failed transfer it has none for the rest of its term.
@@ -39,33 +40,37 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest pause between two rounds, when new spans wait for one.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 
-/// A pause is so many times as long as the scan of locks took, up to [`RESOLVE_INTERVAL`].
+/// The pause after a round, as a multiple of the time that the scan of locks took. It is at most
+/// [`RESOLVE_INTERVAL`].
 const PAUSE_FACTOR: u32 = 25;
 
 /// How long a round waits for memory locks, and for writes of the engine.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How long a round waits for leaders that have no lease, and how many it asks at a time.
+/// How long a round waits for leaders that have no lease, and how many it confirms at once.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_CONFIRMATIONS: usize = 256;
 
-/// How long a span lasts while a part of it is not led here and has no other known leader.
+/// How long a span survives while part of it has no known leader.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A lock of a transaction that started so long ago is reported, and the client asks what became of it.
+/// Locks of transactions that started at least this long ago are reported, so that the client can
+/// check their status.
 const OLD_LOCK_MS: u64 = 1_000;
 
-/// The locks that one round reports to one session, and the bytes of their keys.
+/// The maximum number of locks that one round reports to one session, and the maximum size of their
+/// keys.
 const MAX_OLD_LOCKS: usize = 4096;
 const MAX_OLD_LOCK_BYTES: usize = 512 << 10;
 
-/// The sessions of a round that may each get that much. More of them share as much as these would get.
+/// The number of sessions in a round that may each get a full report. More sessions share the same
+/// total.
 const MAX_FULL_REPORTS: usize = 16;
 
-/// The regions whose leaders here have served a linearizable read without a lease.
+/// The regions whose leaders on this store have served a linearizable read without a lease.
 type Confirmed = BTreeMap<RegionId, Epoch>;
 
-/// A replica, and its region when it was last seen.
+/// A replica, with its region's descriptor as last seen.
 #[derive(Clone)]
 pub(super) struct Replica {
     delegate: Arc<ReadDelegate>,
@@ -77,14 +82,14 @@ impl Replica {
         Replica { delegate, region }
     }
 
-    /// Whether it still has the data of that range.
+    /// Whether the replica still has the data of that descriptor's range.
     pub fn has_data(&self, engine: &KvEngine) -> bool {
         let view = self.delegate.view_here(engine);
         view.is_some_and(|(view, _)| view.descriptor().epoch.is_same_range(self.region.epoch))
     }
 
-    /// Whether it has every write to that range that was acknowledged before `now`, or before
-    /// it was confirmed.
+    /// Whether the replica has every write to its range that was acknowledged before `now`, or
+    /// before it was confirmed.
     fn leads(&self, now: Time, confirmed: &Confirmed) -> bool {
         let is_same = |epoch: &Epoch| epoch.is_same_range(self.region.epoch);
         (self.delegate.holds_lease(now) || confirmed.get(&self.region.id).is_some_and(is_same))
@@ -96,7 +101,7 @@ impl Replica {
     }
 }
 
-/// Whether these replicas, in key order, have all keys of the range and lead.
+/// Whether these replicas, which are in key order, cover the whole range and all lead.
 fn lead_all(replicas: &[Replica], range: &KeyRange, now: Time, confirmed: &Confirmed) -> bool {
     let mut ranges = replicas.iter().map(|replica| replica.region.range.clone());
     let join = |whole: KeyRange, next: KeyRange| {
@@ -111,14 +116,16 @@ fn lead_all(replicas: &[Replica], range: &KeyRange, now: Time, confirmed: &Confi
 struct Round {
     began: Instant,
     ts: Timestamp,
-    /// Stored keys of the commands that may still commit at `ts` or before, and from when on.
+    /// The commands that may still commit at or before `ts`: a stored key of each, and its minimum
+    /// commit timestamp.
     unapplied: Vec<(Bytes, Timestamp)>,
 }
 
 impl Round {
-    /// The last timestamp at which no unapplied command commits in this span.
+    /// The highest timestamp that lies below every unapplied commit in this span.
     fn limit(&self, span: &Span) -> Timestamp {
-        // The table names one key of each command, so a whole region waits for it.
+        // The lock table reports only one key of each command, so the command holds back its whole
+        // region.
         let is_here = |key: &Bytes| span.replicas.iter().any(|it| it.region.contains(key));
         let here = self.unapplied.iter().filter(|(key, _)| is_here(key));
         here.map(|(_, min_commit_ts)| min_commit_ts.previous()).fold(self.ts, Timestamp::min)
@@ -136,7 +143,7 @@ struct Due {
 }
 
 impl Storage {
-    /// Runs rounds while there are sessions, for ever.
+    /// Runs rounds while there are sessions. Never completes.
     pub(super) async fn resolve_feeds(&self) {
         let feeds = self.feeds();
         feeds.added.notified().await;
@@ -153,7 +160,7 @@ impl Storage {
             }
             self.end_unled_spans(&confirmed);
             let round = self.begin_round().await;
-            // After the round's timestamp, as for a read at it.
+            // Confirm after taking the round's timestamp, as a read at that timestamp would.
             confirmed = self.confirm_leaders().await;
             let scan_time = match round {
                 Some(round) => self.resolve_spans(round, &confirmed).await.unwrap_or_default(),
@@ -165,7 +172,8 @@ impl Storage {
         }
     }
 
-    /// Finds the replicas of spans again after splits and merges, and ends spans that are not led here.
+    /// Updates the spans' replicas after splits and merges, and ends the spans that this store no
+    /// longer leads.
     fn end_unled_spans(&self, confirmed: &Confirmed) {
         let (here, now, instant) =
             (self.store().store_id(), self.store().clock().now(), Instant::now());
@@ -194,7 +202,7 @@ impl Storage {
         }
     }
 
-    /// The store's replicas in key order. Those of a merge overlap for a moment.
+    /// The store's replicas in key order. During a merge, two of them overlap briefly.
     fn sorted_replicas(&self) -> Vec<Replica> {
         let mut replicas = Vec::new();
         self.store().delegates().for_each(|delegate| {
@@ -225,7 +233,7 @@ impl Storage {
         reads.take_until(sleep(CONFIRM_TIMEOUT)).filter_map(std::future::ready).collect().await
     }
 
-    /// Has a quorum confirm the watched leaders that hold a lease.
+    /// Asks a quorum to confirm the watched leaders that hold a lease.
     async fn confirm_leaseholders(&self) -> ReadStart {
         let mut leaders = BTreeMap::new();
         for session in self.feeds().sessions.lock().all.values() {
@@ -237,7 +245,7 @@ impl Storage {
         self.store().confirm_leaders(leaders.into_values().collect()).await
     }
 
-    /// `None` if no session is due, or placement gives no timestamp.
+    /// Begins a round. Returns `None` if no session is due, or if placement gives no timestamp.
     async fn begin_round(&self) -> Option<Round> {
         let began = Instant::now();
         if !self.feeds().sessions.lock().all.values().any(|session| is_due(session, began)) {
@@ -249,8 +257,8 @@ impl Storage {
         Some(Round { began, ts, unapplied: table.unapplied(ts) })
     }
 
-    /// Resolves the sessions that are due. Returns how long the scan of locks took; `None` where nothing
-    /// was resolved.
+    /// Resolves the sessions that are due. Returns how long the scan of locks took, or `None` if
+    /// nothing was resolved.
     async fn resolve_spans(&self, round: Round, confirmed: &Confirmed) -> Option<Duration> {
         let Round { began, ts, .. } = round;
         let start = self.confirm_leaseholders().await;
@@ -285,7 +293,8 @@ impl Storage {
         };
         let resolutions = self.read_long(RegionId(0), scan).await.ok()?;
         let scan_time = scan_began.elapsed();
-        // A lock may be missing from the view because of a commit that is not queued yet.
+        // The view may lack a lock because of a commit that is not queued yet, so queue such
+        // commits first.
         timeout(WRITE_TIMEOUT, self.store().delegates().tap().settle()).await.ok()?;
         self.dispatch_changes().await;
         let mut sessions = sessions.lock();
@@ -300,8 +309,8 @@ impl Storage {
     }
 }
 
-/// Resolves spans, which are in key order, by the locks in a view that was taken for `ts`. So many
-/// `sharers` divide the bounds on old locks among them.
+/// Resolves spans, which are in key order, from the locks in a view that was taken for `ts`. The
+/// limits on reported old locks are divided by `sharers`.
 fn resolve(
     view: &KvSnapshot,
     spans: &[(u64, KeyRange, Timestamp)],

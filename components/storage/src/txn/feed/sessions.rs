@@ -1,6 +1,6 @@
 //! The sessions of a store's change feed. Tapped changes flow in, and wait in the queue of each
-//! session that has a span for them. A session whose queue meets a bound is dropped whole, which its
-//! client learns at its next request.
+//! session that has a span for them. A session whose queue reaches a limit is dropped entirely, and
+//! its client learns of that at its next request.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Included, Unbounded};
@@ -26,19 +26,20 @@ use super::resolver::Replica;
 
 const MAX_SESSIONS: usize = 4096;
 
-/// Each poll takes one of the connection's concurrent calls, and must leave most for other requests.
+/// Each poll uses one of the connection's concurrent calls, so this limit leaves most of them for
+/// other requests.
 const MAX_SESSIONS_PER_CONNECTION: usize = 1024;
 
-/// What a span takes beside its keys.
+/// The memory of a span, apart from its keys.
 const SPAN_OVERHEAD_BYTES: usize = 256;
 
-/// The queue of one session. It holds the largest entry of a log.
+/// The maximum size of one session's queue. It is large enough for the largest log entry.
 const MAX_SESSION_QUEUE_BYTES: usize = 16 << 20;
 
 /// The capacity that an empty queue keeps.
 const IDLE_QUEUE_ITEMS: usize = 64;
 
-/// How a request names its session. Its range is that of the client's keys.
+/// The identity of a session, as each request states it. The range is in the client's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Name {
     pub id: u64,
@@ -58,24 +59,25 @@ impl Drop for SharedChange {
     }
 }
 
-/// One round of the resolver, for one session.
+/// The result of one resolver round for one session.
 #[derive(Default)]
 pub(super) struct Resolution {
     pub spans: Vec<(u64, Timestamp)>,
     pub old_locks: Vec<LockInfo>,
 }
 
-/// What waits in a queue. The numbers are ids of spans.
+/// An item in a session's queue. The numbers are span ids.
 pub(super) enum Item {
     Change(u64, Arc<SharedChange>),
     Resolved(Box<Resolution>),
-    /// The scan of a raw span is over. The changes of the keys that it left out come before this.
+    /// The scan of a raw span has finished. The changes of the keys that it omitted precede this
+    /// item.
     Scanned(u64),
     Ended(u64),
 }
 
 impl Item {
-    /// The memory that no other queue shares.
+    /// The item's memory that is not shared with other queues.
     fn own_bytes(&self) -> usize {
         let Item::Resolved(resolution) = self else { return 2 * size_of::<Item>() };
         let lock_bytes = |lock: &LockInfo| size_of::<LockInfo>() + lock.encoded_len();
@@ -93,16 +95,16 @@ impl Item {
 }
 
 pub(super) struct Span {
-    /// Of stored keys.
+    /// The span's range, in stored keys.
     pub range: KeyRange,
     pub since: Timestamp,
-    /// Where the catch-up scan goes on; `None` after it.
+    /// The position at which the catch-up scan continues, or `None` once it has finished.
     pub cursor: Option<Cursor>,
     /// The last resolved timestamp that a poll has returned.
     pub resolved: Option<Timestamp>,
-    /// The replicas that had its keys when it was last checked.
+    /// The replicas that held the span's keys at the last check.
     pub replicas: Vec<Replica>,
-    /// Since when one of them has been found not to lead.
+    /// The time since which one of those replicas has not been leading.
     pub unled_since: Option<Instant>,
 }
 
@@ -121,18 +123,18 @@ pub(super) struct Session {
     pub options: Open,
     connection: Option<Arc<ConnectionQuota>>,
     pub spans: BTreeMap<u64, Span>,
-    /// The spans by their starts. No two overlap.
+    /// Span ids by start key. Spans never overlap.
     pub starts: BTreeMap<Bytes, u64>,
-    /// The spans whose scans have not ended, oldest first. Some may be gone.
+    /// The spans with unfinished scans, oldest first. Some may have ended already.
     pub unscanned: VecDeque<u64>,
     span_bytes: usize,
     pub queue: VecDeque<Item>,
     queued_bytes: usize,
     own_bytes: usize,
-    /// Wakes its poll.
+    /// Wakes the session's poll.
     pub news: Arc<Notify>,
     pub is_polled: bool,
-    /// When the resolver is to turn to it.
+    /// When the resolver should next resolve this session.
     pub resolve_at: Instant,
     used_at: Instant,
 }
@@ -200,15 +202,15 @@ impl Session {
 #[derive(Default)]
 pub(super) struct Sessions {
     pub all: BTreeMap<u64, Session>,
-    /// The raw and the transactional sessions by their stored ranges. Some may be gone.
+    /// The raw and the transactional sessions, indexed by stored range. Some entries may be stale.
     raw: IntervalTree,
     transactional: IntervalTree,
     /// Whether the trees and the tap have ranges of sessions that are gone.
     has_stale_ranges: bool,
     shared_bytes: Arc<AtomicUsize>,
-    /// The memory of all spans. A MiB admits about 3,000 with short keys.
+    /// The memory limit of all spans. One MiB holds about 3,000 spans with short keys.
     max_span_bytes: usize,
-    /// The memory of all queues. A change that several hold counts once.
+    /// The memory limit of all queues. A change that several queues hold counts once.
     max_queued_bytes: usize,
 }
 
@@ -217,7 +219,7 @@ pub(super) fn no_session() -> Status {
 }
 
 impl Sessions {
-    /// Sessions whose spans and queues take so many bytes together.
+    /// Creates sessions whose spans and queues may use `bytes` in total.
     pub fn new(bytes: usize) -> Self {
         Sessions { max_span_bytes: bytes / 3, max_queued_bytes: bytes / 3 * 2, ..Self::default() }
     }
@@ -227,7 +229,7 @@ impl Sessions {
         *self = Sessions::new(self.max_span_bytes + self.max_queued_bytes);
     }
 
-    /// Adds a session. The caller updates the tap.
+    /// Adds a session. The caller must update the tap.
     pub fn open(
         &mut self,
         name: Name,
@@ -274,7 +276,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// The session of a request, which keeps it alive.
+    /// Finds a request's session, and keeps it alive.
     pub fn touch(&mut self, name: &Name) -> Result<&mut Session, Status> {
         let session = self.all.get_mut(&name.id).filter(|session| session.name == *name);
         let session = session.ok_or_else(no_session)?;
@@ -300,7 +302,7 @@ impl Sessions {
             ));
         }
         if span.cursor.is_some() {
-            // Spans that end before their scans must not gather.
+            // Drop the ids of spans that ended before their scans, so that they do not accumulate.
             if session.unscanned.len() > 2 * session.spans.len() {
                 session.unscanned.retain(|id| session.spans.contains_key(id));
             }
@@ -314,7 +316,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Makes the tap and the trees follow the sessions.
+    /// Rebuilds the tap's ranges and the trees from the current sessions.
     pub fn update_tap(&mut self, tap: &Tap) {
         let ranges = |keys: Keys| -> Vec<(KeyRange, u64)> {
             let names = self.all.values().map(|session| &session.name);
@@ -331,7 +333,7 @@ impl Sessions {
         self.has_stale_ranges = false;
     }
 
-    /// Drops the sessions whose clients are gone or too slow, and ceases to tap their ranges.
+    /// Drops the sessions whose clients are gone or too slow, and stops tapping their ranges.
     pub fn prune(&mut self, tap: &Tap) {
         let (count, now) = (self.all.len(), Instant::now());
         self.all.retain(|_, session| now < session.used_at + SESSION_TIMEOUT);
@@ -439,7 +441,7 @@ mod tests {
         sessions.subscribe(&name, 7, span(7)).unwrap();
     }
 
-    /// tikv#9996.
+    /// A regression test for tikv#9996.
     #[test]
     fn the_longest_queue_is_dropped_when_all_together_are_too_long() {
         let mut sessions = Sessions::new(96 * MIB);

@@ -1,8 +1,9 @@
 //! `Export`: a chunk of the values of a range at a timestamp, or of all its versions between two timestamps.
 //!
-//! It begins as any read at the later timestamp: `max_ts` is raised, and memory locks are awaited. So no version
-//! at or below that timestamp appears after the view, except by a lock that the view shows. A chunk ends before
-//! the first such lock, which its client resolves. Rollbacks and versions without data are left out.
+//! It begins like any read at the later timestamp: `max_ts` is raised, and memory locks are
+//! awaited. So a version at or below that timestamp can appear after the view only through a lock
+//! that the view shows. A chunk ends before the first such lock, which the client resolves.
+//! Rollbacks and versions without data are left out.
 
 use bytes::Bytes;
 use esker_engine::{Cf, KvIter, KvSnapshot};
@@ -24,26 +25,27 @@ use crate::txn::reader::Reader;
 use crate::txn::record::{Lock, Write, WriteKind};
 use crate::{Storage, StorageError};
 
-/// Records that are passed one by one. Past more of them a seek is faster.
+/// How many records are skipped one by one. Beyond that, a seek is faster.
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// Locks that one response names.
+/// The maximum number of locks in one response.
 const MAX_REPORTED_LOCKS: usize = 256;
 
-/// Where an export goes on.
+/// The position at which an export continues.
 struct Position {
     key: Bytes,
-    /// The newest version of the key that is still wanted, if newer ones have been looked at.
+    /// The newest version of the key that remains to be read, if newer ones have been read already.
     from: Option<Timestamp>,
 }
 
-/// The reading of one chunk.
+/// The read of one chunk.
 struct Export {
     data: KvSnapshot,
-    /// In stored keys, within the region. It begins with the key of the request.
+    /// The range in stored keys, clipped to the region. It begins at the request's start key.
     range: KeyRange,
     reading: ReadContext,
-    /// `None` for the values at the timestamp of the read.
+    /// Only versions after this timestamp are exported. With `None`, the values at the read's
+    /// timestamp are.
     after: Option<Timestamp>,
     /// The `from` of the first key.
     resume: Option<Timestamp>,
@@ -65,7 +67,7 @@ pub(crate) async fn export(
         max_bytes,
         passed,
     } = request;
-    // Nothing but a snapshot read at the leader is complete.
+    // Only a snapshot read at the leader is guaranteed to be complete.
     let context = context.map(|asked| Context {
         stale_read: false,
         replica_read: false,
@@ -78,11 +80,13 @@ pub(crate) async fn export(
         let why = "an export needs timestamps from placement, the earlier one first";
         return Err(StorageError::Refused(why.into()));
     }
-    // No key is empty, so this start stands for the first key, and its client routes by it.
+    // No key is empty, so an encoded empty start means the first key. The client routes by that
+    // form too.
     let start = memcomparable::encode(&start_key);
     let end = (!end_key.is_empty()).then(|| memcomparable::encode(&end_key));
     let Ok(range) = KeyRange::new(start, end) else { return Ok(Default::default()) };
-    // Writers in other regions are no reason to wait. A region that is not known so is not read.
+    // Wait only for writers in this region. If the store knows another range for the region, the
+    // view below fails anyway.
     let known = storage.store().delegates().get(target.region).map(|known| known.descriptor());
     let part = match known.filter(|known| known.epoch.is_same_range(target.context.epoch)) {
         Some(known) => range.intersection(&known.range),
@@ -127,7 +131,8 @@ pub(crate) async fn export(
 }
 
 impl Export {
-    /// Fills the chunk. Returns where the export goes on within the region, and the locks in its way.
+    /// Fills the chunk. Returns the position at which the export continues within the region, and
+    /// the locks that block it.
     fn read(&self, chunk: &mut Chunk) -> Result<(Option<Position>, Vec<LockInfo>), StorageError> {
         let next = self.read_versions(chunk)?;
         let locks = self.blocking_locks(next.as_ref())?;
@@ -143,7 +148,7 @@ impl Export {
         let ((start, end), until) = (bounds(&self.range), self.reading.ts);
         let mut records = self.data.iter_uncached(Cf::Write, start, end);
         let mut long_values = None;
-        // The present key in both forms, and the newest of its versions that is still wanted.
+        // The current key in both forms, and the newest of its versions that remains to be read.
         let (mut stored, mut plain) = (start.to_vec(), Key::of_stored(start)?.plain.to_vec());
         let (mut wanted, mut steps) = (self.resume.map_or(until, |from| from.min(until)), 0);
         records.seek(&key::at(start, wanted));
@@ -197,7 +202,7 @@ impl Export {
         Ok(None)
     }
 
-    /// Reads by an iterator, because a lookup would fill the block cache.
+    /// Reads a long value with an iterator, because a point lookup would fill the block cache.
     fn long_value<'a>(
         &self,
         values: &'a mut Option<KvIter>,
@@ -206,7 +211,7 @@ impl Export {
     ) -> Result<&'a [u8], StorageError> {
         let ((start, end), wanted) = (bounds(&self.range), key::at(stored, start_ts));
         let is_at = |values: &KvIter| values.valid().map(|valid| valid && values.key() == wanted);
-        // As a rule it is the next one.
+        // It is usually the iterator's next value.
         let is_next = match values {
             Some(values) => {
                 values.next();
@@ -219,14 +224,14 @@ impl Export {
             values.seek(&wanted);
         }
         if !is_at(values)? {
-            // This reports the missing value as every read does.
+            // Report the missing value with the same error as every other read.
             Reader::new(&self.data).with_value(stored, start_ts, None, |_| ())?;
             return Err(key::no_key(stored));
         }
         Ok(values.value())
     }
 
-    /// The locks that may become versions of the keys which were looked at, up to `next`.
+    /// The locks that may still become versions of the keys read so far, up to `next`.
     fn blocking_locks(&self, next: Option<&Position>) -> Result<Vec<LockInfo>, StorageError> {
         let mut blocking = Vec::new();
         if bug!(ExportPastLocks) {
@@ -243,7 +248,8 @@ impl Export {
             let key = Key::of_stored(locks.key())?;
             let lock = Lock::decode(locks.key(), locks.value())?;
             if !matches!(self.reading.check_lock(&key.plain, &lock)?, LockCheck::Passed) {
-                // Its secondaries may be many, and a resolver gets them from the primary.
+                // Omit the secondaries: there may be many, and a resolver gets them from the
+                // primary.
                 let lock = Lock { secondaries: Vec::new(), ..lock }.info(&key.plain);
                 let is_own = |txn: &TxnId| {
                     txn.start_ts == lock.lock_version && txn.primary == lock.primary_lock

@@ -1,7 +1,8 @@
 //! `KvGet` and `KvBatchGet`: the values of keys at a timestamp.
 //!
-//! A key without a value is left out of a batch. A key that is locked is a pair with an error, and the others are
-//! returned. A memory lock that does not go fails the whole request, so that no key goes missing (tikv#9069).
+//! A batch omits keys without a value. A locked key becomes a pair with an error, and the other
+//! keys are still returned. A memory lock that outlasts the wait fails the whole request, so that
+//! no key goes missing (tikv#9069).
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::txn::reader::Reader;
 use crate::txn::record::{Lock, LockKind, WriteKind};
 use crate::{Storage, StorageError};
 
-/// Lends the value of a key, and its commit timestamp, to `visit`.
+/// Calls `visit` with a key's value and its commit timestamp.
 fn find<T>(
     view: &RegionSnapshot,
     reading: &ReadContext,
@@ -34,7 +35,7 @@ fn find<T>(
 ) -> Result<Option<T>, StorageError> {
     key.check_in(view.descriptor())?;
     let reader = Reader::new(view.uncounted());
-    // This one is counted, for placement's picture of the load.
+    // Only this lookup counts towards the region's load, as reported to placement.
     let lock =
         view.get_with(esker_engine::Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?;
     if let Some(lock) = lock.transpose()? {
@@ -96,7 +97,7 @@ pub(crate) async fn get(
         if reservation.try_reserve(size) {
             permit = reservation.finish(size);
         } else {
-            // The value holds no quota while its request waits for some.
+            // Drop the value while waiting, because no quota covers it yet.
             drop(found.take());
             let mut pairs;
             (pairs, permit) = Box::pin(read_all(
@@ -120,13 +121,14 @@ pub(crate) async fn get(
     Ok((GetResponse { value, not_found, commit_ts, ..Default::default() }, permit))
 }
 
-/// Up to so many keys of a batch are encoded ahead. An encoded key takes four times the memory.
+/// The keys of a batch up to this size are encoded in advance. An encoded key takes four times the
+/// memory.
 const MAX_ENCODED_KEYS: usize = 1_024;
 
 /// The keys of a batch.
 enum Keys {
     Encoded(Vec<Key>),
-    /// As their client knows them. Each is encoded when it is read.
+    /// Keys in the client's form. Each is encoded when it is read.
     Plain(Target, Vec<Bytes>),
 }
 
@@ -141,12 +143,12 @@ impl Keys {
     }
 }
 
-/// Gets that are in flight.
+/// A batch get in progress.
 struct Gets {
     view: RegionSnapshot,
     reading: Arc<ReadContext>,
     keys: Arc<Keys>,
-    /// The key that is next.
+    /// The index of the next key to read.
     next: usize,
     found: Pairs,
     /// The size at which the [page](esker_rpc::page) ends.
@@ -212,7 +214,8 @@ pub(crate) async fn batch_get(
         let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
         (reading, Keys::Encoded(keys))
     } else {
-        // The read waits for the writers of all keys between its own, as a scan does.
+        // Like a scan, a large batch waits for the writers of all keys between its first and its
+        // last.
         let (first, last) = (plain.iter().min(), plain.iter().max());
         let end = last.map(|last| Bytes::from([last, &[0][..]].concat()));
         let range = first.zip(end).and_then(|(first, end)| key::range(first, &end));

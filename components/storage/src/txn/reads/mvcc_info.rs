@@ -1,4 +1,4 @@
-//! `MvccGetByKey` and `MvccGetByStartTs`: all that is stored of one key, for an operator.
+//! `MvccGetByKey` and `MvccGetByStartTs`: all stored records of one key, for an operator.
 
 use bytes::Bytes;
 use esker_engine::Cf;
@@ -16,7 +16,7 @@ use crate::txn::reader::{Reader, Version};
 use crate::txn::record::{Lock, Write, WriteKind};
 use crate::{Storage, StorageError};
 
-/// Of a key with more records, the newest ones are shown. The same for its long values.
+/// The limits on the records and the long values that are shown for one key. The newest come first.
 const MAX_RECORDS_SHOWN: usize = 10_000;
 const MAX_VALUE_BYTES_SHOWN: usize = 16 << 20;
 

@@ -1,8 +1,8 @@
 //! `ReadIndex`: the leader's part of a read on another replica.
 //!
-//! The leader does what it would do before a read of its own, and then confirms that it leads. Every async commit
-//! that it proposed at that timestamp or before is applied by then, and every later one, also of a later leader,
-//! commits after it.
+//! The leader prepares as it would for a read of its own, and then confirms that it leads. By then,
+//! every async commit that it proposed at or before that timestamp is applied. Every later one
+//! commits above the timestamp, even under a later leader.
 
 use esker_model::Timestamp;
 use esker_raftstore::config::RETRY_TIMEOUT;
@@ -38,7 +38,7 @@ pub(crate) async fn read_index(
 }
 
 impl Storage {
-    /// Has the region's leader do its part of a read on this replica.
+    /// Asks the region's leader to do its part of a read on this replica.
     pub(super) async fn announce_read(
         &self,
         target: Target,
@@ -62,7 +62,8 @@ impl Storage {
             Some(ReadIndexResponse { region_error: None, locked, .. }) => {
                 Err(KeyError { locked, ..KeyError::default() }.into())
             }
-            // This replica may know better what is wrong with the request than that it failed.
+            // Prefer this replica's own error, which may say more precisely what is wrong with the
+            // request.
             _ => Err(self
                 .view(target)
                 .await

@@ -1,8 +1,8 @@
-//! `KvScan`: the pairs of a range at a timestamp, upwards or downwards, as far as it lies in the region.
+//! `KvScan`: the pairs of a range at a timestamp, forwards or backwards, within one region.
 //!
-//! A key that is locked is a pair with an error, and the scan goes on. A scan reads a chunk of
-//! versions first, and then the locks of that chunk alone. Locks come and go all the time: to look
-//! for the next one behind the last pair could mean to pass very many that are deleted.
+//! A locked key becomes a pair with an error, and the scan continues. A scan first reads a chunk of
+//! versions, and then only the locks within that chunk. Locks are written and deleted constantly,
+//! so a search for the next lock after the last pair could have to skip very many deleted ones.
 
 use std::sync::Arc;
 
@@ -26,14 +26,15 @@ use crate::txn::reader::{Reader, Version};
 use crate::txn::record::{Lock, LockKind, Write, WriteKind};
 use crate::{Storage, StorageError};
 
-/// Records of one key that are passed one by one. Past more of them a seek is faster.
+/// How many records of one key are skipped one by one. Beyond that, a seek is faster.
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// Pairs of one chunk. Where only samples are wanted, that bounds what is read and dropped.
+/// The maximum number of pairs in one chunk. For a sampling scan, it bounds the pairs that are read
+/// and then dropped.
 const MAX_CHUNK_PAIRS: usize = 1 << 10;
 
 struct ScanOptions {
-    /// What was asked for; `None` for a range without keys.
+    /// The requested range, or `None` if it is empty.
     range: Option<KeyRange>,
     reading: ReadContext,
     limit: usize,
@@ -41,26 +42,26 @@ struct ScanOptions {
     max_bytes: usize,
     key_only: bool,
     is_reverse: bool,
-    /// Every so many pairs one is returned.
+    /// The sampling interval: one pair in this many is returned.
     step: usize,
 }
 
-/// A scan that is in flight.
+/// A scan in progress.
 struct Scan {
     view: RegionSnapshot,
     options: Arc<ScanOptions>,
-    /// What is not read yet.
+    /// The unread remainder of the current part.
     remaining: Option<KeyRange>,
     /// The later parts of the range, between the keys of other owners.
     parts: std::vec::IntoIter<KeyRange>,
     found: Vec<KvPair>,
-    /// Of the keys and values in `found`.
+    /// The size of the keys and values in `found`.
     found_bytes: usize,
-    /// Pairs that were seen, also those that are no samples.
+    /// The number of pairs seen, including those that were not sampled.
     seen: usize,
-    /// The pairs of the present chunk.
+    /// The pairs of the current chunk.
     chunk: Pairs,
-    /// The present key, as it is stored and as its client knows it.
+    /// The current key in stored form. `plain` has it in the client's form.
     stored: Vec<u8>,
     plain: Vec<u8>,
 }
@@ -101,11 +102,13 @@ impl Read for Scan {
     }
 }
 
-/// Checks that a reverse scan does not begin above the region. Its client would take this region's keys for the
-/// highest of the range. client-go's `IterReverse` asks the first region when it has no upper bound.
+/// Checks that a reverse scan does not begin above the region, because its client would mistake
+/// this region's keys for the highest of the range. client-go's `IterReverse` asks the first region
+/// when it has no upper bound.
 fn check_reverse_start(range: &KeyRange, region: &Region) -> Result<(), StorageError> {
     let Some(end) = region.range.end().filter(|end| end[..] < KEYS_TOP[..]) else { return Ok(()) };
-    // A client cannot name a boundary that is no key, and sends the next key above it.
+    // A client cannot express a boundary that is not a valid key, so it sends the next key above
+    // it.
     let is_above = |upper: &Bytes| upper > end && *upper > memcomparable::ceiling(end);
     if range.end().is_none_or(is_above) {
         return Err(StorageError::Refused(format!(
@@ -117,7 +120,8 @@ fn check_reverse_start(range: &KeyRange, region: &Region) -> Result<(), StorageE
     Ok(())
 }
 
-/// The part of a range that is read when a key is done, and the remainder.
+/// Splits a range after the key `stored`, in scan order, into the part that has been read and the
+/// remainder.
 fn split_after(
     range: &KeyRange,
     stored: &[u8],
@@ -138,8 +142,8 @@ impl Scan {
             .or_else(|| if options.is_reverse { parts.next_back() } else { parts.next() })
     }
 
-    /// Reads the versions of the next keys. Returns the range that it has covered, and whether the
-    /// time slice is over.
+    /// Reads the versions of the next keys. Returns the range that it covered, and whether the time
+    /// slice is over.
     fn read_versions(
         &mut self,
         slice: &mut TimeSlice,
@@ -179,7 +183,7 @@ impl Scan {
         Ok((range.clone(), false))
     }
 
-    /// The timestamp of the record here, if it is one of the present key.
+    /// The timestamp of the current record, if it belongs to the current key.
     fn here(&self, records: &RegionIter) -> Result<Option<Timestamp>, StorageError> {
         if !records.valid()? {
             return Ok(None);
@@ -188,7 +192,8 @@ impl Scan {
         Ok((stored == self.stored).then_some(ts))
     }
 
-    /// Goes from newer records to older ones, until one says what the key has. Returns the bytes that it read.
+    /// Moves from newer to older records until one determines the key's value. Returns the number
+    /// of bytes read.
     fn read_forward(
         &mut self,
         slice: &mut TimeSlice,
@@ -204,7 +209,8 @@ impl Scan {
                 from = match write.kind {
                     WriteKind::Lock { last_change } => last_change.min(ts.previous()),
                     WriteKind::Rollback { last_commit: Some(last), .. } => {
-                        // The next step might pass the tombstones of collapsed rollbacks.
+                        // Force a seek, because the next step might have to skip the tombstones of
+                        // collapsed rollbacks.
                         steps = STEPS_BEFORE_SEEK;
                         last.min(ts.previous())
                     }
@@ -221,7 +227,7 @@ impl Scan {
         Ok(0)
     }
 
-    /// Goes on to the first record of the next key.
+    /// Moves to the first record of the next key.
     fn pass_key(&self, records: &mut RegionIter) -> Result<(), StorageError> {
         for _ in 0..STEPS_BEFORE_SEEK {
             if self.here(records)?.is_none() {
@@ -233,7 +239,8 @@ impl Scan {
         Ok(())
     }
 
-    /// The same from the oldest record of the key. Afterwards it is at the oldest record of the key before.
+    /// Like `read_forward`, but starts at the key's oldest record. It ends at the oldest record of
+    /// the preceding key.
     fn read_backward(
         &mut self,
         slice: &mut TimeSlice,
@@ -260,7 +267,8 @@ impl Scan {
         Ok(short.map_or(0, |short| short.len()))
     }
 
-    /// Adds the pair that a record of the present key stands for. Returns whether no older record matters.
+    /// Adds the pair that a record of the current key represents. Returns whether older records are
+    /// irrelevant.
     fn take(
         &mut self,
         slice: &mut TimeSlice,
@@ -295,8 +303,8 @@ impl Scan {
         )?
     }
 
-    /// The pairs of a chunk as its locks leave them. Where the time slice is over or the page is full
-    /// before all locks are read, these are the pairs up to the key that is returned.
+    /// Merges a chunk's locks into its pairs. If the time slice ends or the page fills before all
+    /// locks are read, it returns only the pairs up to some key, and that key.
     fn with_locks(
         &mut self,
         slice: &mut TimeSlice,
@@ -318,7 +326,7 @@ impl Scan {
         if !locks.valid()? {
             return Ok((pairs, None));
         }
-        // With as many the scan is done, whatever else the chunk has.
+        // With this many pairs the scan is complete, whatever else the chunk has.
         let enough = (limit - self.found.len()).saturating_mul(*step);
         let (mut pairs, merged) = (pairs.into_iter().peekable(), &mut self.chunk);
         while merged.len() < enough && locks.valid()? {
@@ -388,14 +396,16 @@ pub(crate) async fn scan(
     } else {
         key::range(&request.start_key, &request.end_key)
     };
-    // Writers in other regions are no reason to wait. A region that is not known so is not read.
+    // Wait only for writers in this region. If the store knows another range for the region, the
+    // read below fails anyway.
     let known = storage.store().delegates().get(target.region).map(|known| known.descriptor());
     let part = match known.filter(|known| known.epoch.is_same_range(target.context.epoch)) {
         Some(known) => range.as_ref().and_then(|range| range.intersection(&known.range)),
         None => range.clone(),
     };
     if request.esker_is_probe {
-        // Without a part, the region's view is still taken, because the client's route may be outdated.
+        // Take the region's view even if there is nothing to search, because the client's route may
+        // be outdated.
         let found = match part {
             Some(part) => storage.find_txn_key(target, part).await?,
             None => storage.view(target).await.map(|_| None)?,

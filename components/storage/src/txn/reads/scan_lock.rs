@@ -1,7 +1,8 @@
-//! `KvScanLock`: the locks of transactions that started at a timestamp or before, of every kind, in key order.
+//! `KvScanLock`: the locks, of every kind, of transactions that started at or before a timestamp,
+//! in key order.
 //!
-//! Whoever collects garbage resolves these first. So no lock that it has missed may commit at that timestamp or
-//! before: the scan is a read at it, on the leader.
+//! Garbage collection resolves these locks first, so no lock that the scan misses may commit at or
+//! before that timestamp. The scan is therefore a read at the timestamp, on the leader.
 
 use std::sync::Arc;
 
@@ -21,10 +22,10 @@ use crate::txn::lock_table::Span;
 use crate::txn::record::Lock;
 use crate::{Storage, StorageError};
 
-/// A search for locks that is in flight.
+/// A search for locks in progress.
 struct Locks<F> {
     view: RegionSnapshot,
-    /// What is not read yet.
+    /// The unread remainder of the current part.
     remaining: Option<KeyRange>,
     /// The later parts of the range, between the keys of other owners.
     parts: std::vec::IntoIter<KeyRange>,
@@ -66,7 +67,8 @@ impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
 }
 
 impl Storage {
-    /// The first locks that are `wanted` in the part of a range that lies in the region, and is the request's own.
+    /// The first `wanted` locks in the part of `range` that lies in the region and that the request
+    /// may use.
     pub(in crate::txn) async fn locks(
         &self,
         target: Target,

@@ -1,4 +1,4 @@
-//! Commit timestamps that are computed, and the reads that they must come after.
+//! Computed commit timestamps, and the reads that they must exceed.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -6,7 +6,7 @@ use esker_model::Timestamp;
 
 use crate::harness::*;
 
-/// Commits a key in one phase, and returns when.
+/// Commits a key in one phase, and returns the commit timestamp.
 #[track_caller]
 fn commit_at(leader: &Endpoint, t: &Txn, key: &str) -> u64 {
     leader.ok(t.with_primary(key).one_phase(&[put(key, "1")])).one_pc_commit_ts
@@ -134,7 +134,7 @@ fn tidb_24384_a_transaction_of_which_a_part_fell_back_can_be_resolved() {
     assert_eq!(s.ok(t.status(MAX)).action(), Action::TtlExpireRollback);
     s.ok(t.resolve(0));
 
-    // And where it was the secondary.
+    // Repeat with the key as a secondary.
     let t = c.begin("a");
     s.ok(t.prewrite_async(&[put("a", "1")], &["b"]));
     s.ok(falling_back(t.prewrite_async(&[put("b", "1")], &[])));
@@ -150,13 +150,14 @@ fn tidb_24384_a_transaction_of_which_a_part_fell_back_can_be_resolved() {
 fn tidb_21900_a_reader_sees_all_of_a_transfer_in_one_phase_or_nothing() {
     let (c, s) = Stores::three();
     s.ok(c.begin("a").one_phase(&[put("a", "50"), put("b", "50")]));
-    // It is committed between the reader's two reads.
+    // The transaction commits between the reader's two reads.
     let (t, read) = (c.begin("a"), c.ts());
     assert_eq!(s.value("a", read), "50");
     s.ok(t.one_phase(&[put("a", "40"), put("b", "60")]));
     assert_eq!(s.value("b", read), "50");
 
-    // It has its timestamp before the first, and is applied after that has begun.
+    // The transaction gets its timestamp before the first read, and is applied after that read has
+    // begun.
     c.env.hold(1);
     let transfer = s.propose(c.begin("a").one_phase(&[put("a", "30"), put("b", "70")]));
     let read = c.ts();
@@ -199,12 +200,12 @@ fn a_commit_is_acknowledged_only_when_new_transactions_see_it() {
     c.env.clock.skip(std::time::Duration::from_secs(2));
     s.aborts(get("other", c.ts() + Timestamp::new(1_500, 0).0), "ahead of placement's clock");
 
-    // A read that is ahead within the millisecond.
+    // This read is ahead of placement, within the same millisecond.
     s.value("other", c.ts() + 1_000);
     s.ok(c.begin("k").one_phase(&[put("k", "1")]));
     assert_eq!(s.value("k", c.ts()), "1");
 
-    // The store has seen the time advance, and admits a read by an estimate that is wrong.
+    // The store has seen the time advance, and admits a read on a wrong estimate.
     c.env.pass_ms(1);
     s.value("k", c.ts());
     c.env.clock.skip(std::time::Duration::from_secs(1));

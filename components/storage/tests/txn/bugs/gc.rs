@@ -1,4 +1,4 @@
-//! Collection, the engine, and updates that get lost.
+//! Garbage collection, the engine, and lost updates.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::harness::*;
 #[test]
 fn tikv_8339_a_delete_goes_after_all_that_it_hides() {
     let (c, s) = Stores::one();
-    // So many versions of so long a key take several commands.
+    // This many versions of such a long key take several commands.
     let key = "k".repeat(8_000);
     for _ in 0..50 {
         c.put(&key, "deleted");
@@ -102,7 +102,7 @@ fn tikv_10468_what_was_decided_before_another_store_led_is_not_written_afterward
     let (c, s) = Stores::three();
     let t = c.begin("list");
     assert_eq!(s.value("list", t.start), NONE);
-    // It has its view, and waits for placement.
+    // The request has taken its view, and waits for placement.
     let (sender, delay) = oneshot::channel();
     *c.env.delay.lock() = Some(delay);
     let append = s.start(t.one_phase(&[put("list", "first")]));

@@ -1,4 +1,4 @@
-//! Pessimistic locks that are stale, left over or lost, and the search for deadlocks.
+//! Stale, leftover and lost pessimistic locks, and deadlock detection.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
@@ -33,7 +33,7 @@ fn tidb_43243_an_abandoned_primary_decides_nothing_when_gc_resolves_locks() {
     s.ok(t.prewrite(&[put("new", "1"), put("old", "1")]));
     let status = s.ok(t.commit(&["new"], c.ts())).commit_version;
 
-    // The collector meets the lock that is left over first.
+    // The collector meets the leftover lock first.
     assert_eq!(s.locks()[0].primary_lock, "old");
     s.fails(before.status(MAX), "primary_mismatch");
     assert_eq!(s.ok(t.status(MAX)).commit_version, status);
@@ -86,9 +86,10 @@ fn tikv_7980_a_transaction_whose_lock_was_lost_aborts() {
     s.ok(t.unlock(&["a", "b"]));
     c.put("a", "other");
     s.aborts(t.prewrite(&[put("a", "own")]), "PessimisticLockNotFound");
-    // Also where a later statement has a timestamp after that write.
+    // The prewrite fails even if a later statement has a timestamp after that write.
     s.aborts(t.at(c.ts()).prewrite(&[put("a", "own")]), "PessimisticLockNotFound");
-    // And where nobody has: whoever has ended the lock may have rolled back other keys.
+    // It also fails if nobody has written the key, because whoever removed the lock may have rolled
+    // back other keys.
     s.aborts(t.prewrite(&[put("b", "own")]), "PessimisticLockNotFound");
 }
 

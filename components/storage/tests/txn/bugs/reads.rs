@@ -1,8 +1,8 @@
-//! Reads that return what is old.
+//! Reads that could return stale data.
 
 use crate::harness::*;
 
-/// A read that is served at all has this value.
+/// Asserts that a read is either refused or returns `value`.
 #[track_caller]
 fn assert_refused_or(response: GetResponse, value: &str) {
     assert!(response.region_error.is_some() || response.value == value, "{response:?}");

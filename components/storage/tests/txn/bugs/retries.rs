@@ -1,4 +1,4 @@
-//! Requests that come again.
+//! Retried requests.
 
 use crate::harness::*;
 

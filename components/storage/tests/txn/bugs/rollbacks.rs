@@ -8,10 +8,11 @@ fn tikv_7364_the_rollback_that_decided_a_transaction_is_not_collapsed() {
     let t = c.pessimistic("p");
     assert_eq!(s.ok(t.status(c.ts())).action(), Action::LockNotExistRollback);
     s.ok(c.begin("x").rollback(&["p"]));
-    // With this lock it would commit its primary, although its other keys are rolled back.
+    // With this lock, the transaction would commit its primary although its other keys are rolled
+    // back.
     s.aborts(t.lock(&["p"]), "is rolled back");
 
-    // The same where a rollback was there before somebody relied on it.
+    // Repeat with a rollback that existed before anyone relied on it.
     let t = c.pessimistic("q");
     s.ok(t.rollback(&["q"]));
     assert_eq!(s.ok(t.status(c.ts())).action(), Action::NoAction);
@@ -65,7 +66,7 @@ fn gc_fence_a_rollback_at_a_collected_commit_revives_no_value() {
     let (c, s) = Stores::three();
     let failed = Txn { start: c.put("k", "deleted"), ..c.begin("k") };
     let deleted = c.commit(&[op(Op::Del, "k")]);
-    // The rollback has read the put, and is not applied, when collection comes.
+    // The rollback has read the put, and is not yet applied when collection starts.
     c.env.hold(1);
     let rollback = s.propose(failed.status(c.ts()));
     c.env.set_safe_point(deleted);
@@ -74,7 +75,7 @@ fn gc_fence_a_rollback_at_a_collected_commit_revives_no_value() {
     c.env.heal();
     rollback.ok();
     collection.ok();
-    // And one comes afterwards.
+    // Another rollback arrives after the collection.
     s.ok(failed.status(c.ts()));
     for store in 1..=3 {
         assert_eq!(s.replica(store).value("k", c.ts()), NONE);

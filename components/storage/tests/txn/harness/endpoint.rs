@@ -26,7 +26,7 @@ use super::environment::Environment;
 use super::requests::*;
 use super::{TIMEOUT, until};
 
-/// A response, and what it says of failures. A text counts as `abort`.
+/// A response's errors. An error message counts as `abort`.
 pub trait HasErrors: Debug {
     fn region_error(&self) -> Option<&errorpb::Error>;
     fn errors(&self) -> Vec<KeyError>;
@@ -89,7 +89,7 @@ pub fn kind(error: &KeyError) -> &'static str {
     set[0].1
 }
 
-/// One replica, as a client knows it at one time.
+/// One replica, as a client knows it at one moment.
 #[derive(Clone)]
 pub struct Endpoint {
     runtime: Rc<Runtime>,
@@ -133,7 +133,7 @@ impl<P: Procedure<Response: HasErrors>> Pending<P> {
         response
     }
 
-    /// Its first error, which is of this [`kind`].
+    /// The response's first error, which must be of this [`kind`].
     #[track_caller]
     pub fn fails(self, expected: &str) -> KeyError {
         let response = self.response();
@@ -142,7 +142,7 @@ impl<P: Procedure<Response: HasErrors>> Pending<P> {
         error.unwrap()
     }
 
-    /// Its region error.
+    /// The response's region error.
     #[track_caller]
     pub fn refused(self) -> errorpb::Error {
         let response = self.response();
@@ -163,7 +163,7 @@ impl Endpoint {
         Endpoint { runtime, env, store, region, context, quirk: ScanQuirk::default() }
     }
 
-    /// The same region on another store.
+    /// The endpoint of this region on another store.
     pub fn on(&self, store: u64) -> Endpoint {
         Endpoint { store, ..self.clone() }
     }
@@ -174,17 +174,18 @@ impl Endpoint {
         other
     }
 
-    /// For reads on this store that ask the leader.
+    /// An endpoint for replica reads on a store, which ask the leader.
     pub fn replica(&self, store: u64) -> Endpoint {
         self.on(store).with(|context| context.replica_read = true)
     }
 
-    /// For reads on this store that do not.
+    /// An endpoint for stale reads on a store, which do not ask the leader.
     pub fn stale(&self, store: u64) -> Endpoint {
         self.on(store).with(|context| context.stale_read = true)
     }
 
-    /// For the requests of `tikv-client` 0.4, which a store knows by their headers.
+    /// An endpoint that sends requests as `tikv-client` 0.4, which a store recognises by its
+    /// headers.
     pub fn of_version_0_4(&self) -> Endpoint {
         Endpoint { quirk: ScanQuirk::StopsOrWraps, ..self.clone() }
     }
@@ -202,7 +203,7 @@ impl Endpoint {
         self.runtime.block_on(async { storage.store().status(self.region.id).await.ok() })
     }
 
-    /// The last entry of its log.
+    /// The index of the replica's last log entry.
     pub fn last(&self) -> LogIndex {
         self.status().expect("the region is there").last
     }
@@ -230,8 +231,8 @@ impl Endpoint {
         Pending(self.runtime.clone(), self.spawn(request.into(), connection), PhantomData)
     }
 
-    /// Runs a request for as long as it can, and then no more, as a stream does whose client has stopped reading.
-    /// It ends when the result is dropped.
+    /// Polls a request until it is pending and then stops, as a stream does whose client has
+    /// stopped reading. Dropping the result ends the request.
     pub fn stall<P: Procedure>(&self, mut request: P) -> ResponseFuture {
         request.set_context(self.context.clone());
         let _inside = self.runtime.enter();
@@ -241,7 +242,8 @@ impl Endpoint {
         pending
     }
 
-    /// The response to a client that does not read it. It keeps its permit until that is dropped.
+    /// A response that its client does not read. Its quota stays reserved until the permit is
+    /// dropped.
     #[track_caller]
     pub fn unread<P: Procedure>(
         &self,
@@ -272,7 +274,7 @@ impl Endpoint {
         pending
     }
 
-    /// Which transactions wait on this store, and for which.
+    /// The transactions that wait on this store, each with the one that it waits for.
     pub fn waits(&self) -> Vec<(u64, u64)> {
         let entries = self.ok(GetLockWaitInfoRequest::default()).entries;
         entries.iter().map(|entry| (entry.txn, entry.wait_for_txn)).collect()
@@ -288,7 +290,7 @@ impl Endpoint {
         self.start(request).ok()
     }
 
-    /// It succeeds, and writes nothing.
+    /// Asserts that a request succeeds, and writes nothing.
     #[track_caller]
     pub fn idle<P: Procedure<Response: HasErrors>>(&self, request: P) -> P::Response {
         let (before, response) = (self.last(), self.ok(request));
@@ -296,7 +298,7 @@ impl Endpoint {
         response
     }
 
-    /// It gets an error of this [`kind`], and writes nothing.
+    /// Asserts that a request gets an error of this [`kind`], and writes nothing.
     #[track_caller]
     pub fn fails<P: Procedure<Response: HasErrors>>(&self, request: P, kind: &str) -> KeyError {
         let (before, error) = (self.last(), self.start(request).fails(kind));
@@ -304,14 +306,14 @@ impl Endpoint {
         error
     }
 
-    /// It is aborted with these words, and writes nothing.
+    /// Asserts that a request is aborted with these words, and writes nothing.
     #[track_caller]
     pub fn aborts<P: Procedure<Response: HasErrors>>(&self, request: P, words: &str) {
         let message = self.fails(request, "abort").abort;
         assert!(message.contains(words), "{message}");
     }
 
-    /// It meets a conflict for this reason, and writes nothing.
+    /// Asserts that a request meets a conflict for this reason, and writes nothing.
     #[track_caller]
     pub fn conflicts<P: Procedure<Response: HasErrors>>(
         &self,
@@ -321,7 +323,7 @@ impl Endpoint {
         assert_eq!(self.fails(request, "conflict").conflict.unwrap().reason(), why);
     }
 
-    /// Its region error.
+    /// The region error that a request gets.
     #[track_caller]
     pub fn refuses<P: Procedure<Response: HasErrors>>(&self, request: P) -> errorpb::Error {
         self.start(request).refused()

@@ -51,12 +51,13 @@ impl Clock for SkippingClock {
     }
 }
 
-/// What becomes of the messages of Raft from one store to another.
+/// The fault on the Raft messages from one store to another.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum LinkFault {
-    /// They arrive when the network heals. Requests between stores pass, and so do confirmations of reads.
+    /// The messages arrive when the network heals. Requests between stores pass, and so do read
+    /// confirmations.
     Held,
-    /// Requests are lost, too.
+    /// The messages are lost, and so are requests.
     Lost,
 }
 
@@ -76,18 +77,21 @@ pub struct Environment {
     safe_point: AtomicU64,
     ids: AtomicU64,
     pub placement_is_down: AtomicBool,
-    /// Whether confirmations of reads pass where all else is lost, as if the fault began just after them.
+    /// Whether read confirmations pass while everything else is lost, as if the fault began just
+    /// after them.
     pub spares_confirmations: AtomicBool,
-    /// What the response to the next store that asks for a timestamp waits for.
+    /// Delays the response to the next store that asks for a timestamp.
     pub delay: Mutex<Option<oneshot::Receiver<()>>>,
-    /// What the last round of a split at many keys waits for, before it gets its ids.
+    /// Delays the ids for the last round of a split at many keys.
     pub second_split: Mutex<Option<oneshot::Receiver<()>>>,
-    /// The lock of an async commit that a store wants to have ended, and how it hears that it is.
+    /// The lock of an async commit that a store has asked to resolve, and the channel that tells
+    /// the store it is done.
     pub to_end: Mutex<Option<(LockInfo, oneshot::Sender<()>)>>,
-    /// Requests that stores have sent each other, and snapshots that have arrived.
+    /// The numbers of requests that stores have sent each other, and of snapshots that have
+    /// arrived.
     pub asked: AtomicU64,
     pub snapshots: AtomicU64,
-    /// What stores have reported of deleted ranges.
+    /// The stores' reports of deleted ranges.
     pub bypasses: Mutex<Vec<Bypass>>,
 }
 
@@ -117,7 +121,8 @@ impl Environment {
         self.network.lock().faults.insert((from, to), fault);
     }
 
-    /// Holds the messages from and to this store. What a leader proposes is not applied, and a follower lags.
+    /// Holds the messages from and to this store. A leader's proposals are then not applied, and a
+    /// follower lags.
     pub fn hold(&self, store: u64) {
         self.isolate(store, LinkFault::Held);
     }
@@ -137,7 +142,7 @@ impl Environment {
         self.release();
     }
 
-    /// Lets the messages pass that are held, and none that are lost.
+    /// Delivers the held messages. Lost ones stay lost.
     pub fn release(&self) {
         let mut network = self.network.lock();
         network.faults.retain(|_, fault| *fault == LinkFault::Lost);
@@ -206,7 +211,7 @@ impl Environment {
     }
 }
 
-/// The world as one store sees it.
+/// One store's connection to the environment.
 pub(super) struct Link {
     pub env: Arc<Environment>,
     pub store: u64,

@@ -48,7 +48,7 @@ pub fn batch_get(asked: &[&str], version: u64) -> BatchGetRequest {
     BatchGetRequest { keys: keys(asked), version, ..Default::default() }
 }
 
-/// Of all keys.
+/// A scan of all keys.
 pub fn scan(version: u64) -> ScanRequest {
     ScanRequest { version, limit: u32::MAX, ..Default::default() }
 }
@@ -70,13 +70,13 @@ pub fn shown(pairs: &[KvPair]) -> String {
 #[derive(Clone)]
 pub struct Txn {
     pub start: u64,
-    /// Zero in an optimistic one.
+    /// Zero in an optimistic transaction.
     pub for_update: u64,
     pub primary: Bytes,
 }
 
 impl Txn {
-    /// In a later statement.
+    /// The transaction in a later statement.
     pub fn at(&self, for_update: u64) -> Txn {
         Txn { for_update, ..self.clone() }
     }
@@ -115,7 +115,7 @@ impl Txn {
         PrewriteRequest { try_one_pc: true, ..self.prewrite(mutations) }
     }
 
-    /// Without a wait.
+    /// A lock request that does not wait.
     pub fn lock(&self, keys: &[&str]) -> PessimisticLockRequest {
         PessimisticLockRequest {
             mutations: keys.iter().map(|key| op(Op::PessimisticLock, key)).collect(),
@@ -128,7 +128,7 @@ impl Txn {
         }
     }
 
-    /// With the longest wait.
+    /// A lock request with the longest wait.
     pub fn wait_for(&self, key: &str) -> PessimisticLockRequest {
         PessimisticLockRequest { wait_timeout: 0, ..self.lock(&[key]) }
     }
@@ -166,7 +166,7 @@ impl Txn {
         TxnHeartBeatRequest { primary_lock, start_version, advise_lock_ttl, ..Default::default() }
     }
 
-    /// Asked by a reader whose timestamp is also the time.
+    /// A status check by a reader whose timestamp is also the current time.
     pub fn status(&self, now: u64) -> CheckTxnStatusRequest {
         CheckTxnStatusRequest {
             primary_key: self.primary.clone(),
@@ -183,7 +183,8 @@ impl Txn {
         CheckSecondaryLocksRequest { start_version: self.start, keys: keys(asked), context: None }
     }
 
-    /// All its locks in a region; 0 rolls them back.
+    /// Resolves all of the transaction's locks in a region. A `commit_version` of 0 rolls them
+    /// back.
     pub fn resolve(&self, commit_version: u64) -> ResolveLockRequest {
         ResolveLockRequest { start_version: self.start, commit_version, ..Default::default() }
     }
