@@ -1,7 +1,7 @@
 //! Region snapshots: a region's whole data, for a follower that the log cannot bring up to date.
 //!
-//! A leader tracks its [`targets`] and streams the data within the [`limiter`]. The follower's
-//! [`installer`] puts it in place, and redoes that after a crash.
+//! A leader tracks its [`targets`], and streams the data as the [`limiter`] permits. The follower's
+//! [`installer`] installs it, and repeats that after a crash.
 
 pub(crate) mod incoming;
 pub(crate) mod installation;

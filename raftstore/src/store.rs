@@ -1,8 +1,8 @@
 //! The assembly of a store: its engines, workers, log writer and apply workers.
 //!
-//! [`Store::open`] restores every region from disk and returns the parts without
-//! running them. [`Store::start`] gives each a thread; a test that wants to decide
-//! what happens when takes the parts and calls their `turn`s itself.
+//! [`Store::open`] restores every region from disk, and returns the components without running
+//! them. [`Store::start`] gives each a thread. A test that wants to control the order of events
+//! takes the components and calls their `turn`s itself.
 
 mod assembly;
 pub mod config;
@@ -41,19 +41,19 @@ use crate::store::threads::RunningStore;
 use crate::store::usage::UsageChecker;
 use crate::worker::Worker;
 
-/// What a store is made of, before it runs.
+/// The inputs from which a store is built.
 pub struct Parts {
     pub store: StoreId,
     pub kv: KvEngine,
     pub log: LogEngine,
-    /// Where received snapshots wait; must be empty of all but what the journal names.
+    /// The directory for received snapshots. It must hold only the files that the journal names.
     pub snapshots: PathBuf,
     pub config: StoreConfig,
     pub outbox: Arc<dyn Outbox>,
     pub clock: Arc<dyn Clock>,
 }
 
-/// A store whose parts do not run yet.
+/// A store whose components are not running yet.
 pub struct Store {
     pub handle: StoreHandle,
     pub workers: Vec<Worker>,
@@ -74,34 +74,34 @@ impl Store {
     /// Restores the store from its engines.
     ///
     /// # Errors
-    /// When the disk fails, or what is on it contradicts itself.
+    /// If the disk fails, or its data is inconsistent.
     pub fn open(parts: Parts) -> Result<Store, StoreError> {
         assembly::assemble(parts)
     }
 
-    /// Bytes that wait for the log writer, and for all apply workers.
+    /// The bytes queued for the log writer, and for all apply workers.
     pub fn backlog_bytes(&self) -> (usize, usize) {
         let apply = self.shared.apply.backlogs().iter().map(|backlog| backlog.bytes());
         (self.shared.logs.backlog().bytes(), apply.sum())
     }
 
-    /// Bytes of the regions' logs that are in memory, as of each region's last turn.
+    /// The bytes of log entries cached in memory, as of each region's last turn.
     pub fn log_cache_bytes(&self) -> u64 {
         self.shared.logs.cache_quota().bytes()
     }
 
-    /// Bytes that the log takes on the disk.
+    /// The log's size on disk.
     ///
     /// # Errors
-    /// When the log cannot tell.
+    /// If the log cannot report its size.
     pub fn log_disk_bytes(&self) -> Result<u64, StoreError> {
         Ok(self.shared.log.disk_bytes()?)
     }
 
-    /// Gives every part a thread.
+    /// Gives every component a thread.
     ///
     /// # Errors
-    /// When the system refuses a thread.
+    /// If the system refuses to start a thread.
     pub fn start(self) -> Result<RunningStore, StoreError> {
         RunningStore::start(self)
     }

@@ -1,29 +1,30 @@
 //! Unsafe recovery of a region that has permanently lost the majority of its voters.
 //!
-//! Such a group decides nothing any more, not even that the lost peers are no longer its members.
-//! Only an operator can know that they never come back, so nothing here runs by itself. One of the
-//! survivors is told what a leader would tell it, in the name of a lost peer ([`recovery_message`]): that
-//! its whole log is committed, and then, in further entries, that the lost peers are removed.
+//! Such a group can no longer decide anything, not even to remove the lost peers. Only a user can
+//! know that they will never return, so nothing here runs automatically. One survivor is sent what
+//! a leader would send it, in the name of a lost peer ([`recovery_message`]): first that its whole
+//! log is committed, and then further entries that remove the lost peers.
 //!
-//! Everything else is what happens in every region. The entries are synced before they are applied.
-//! Splits and changes of members that were in the log already take effect in their order. When the
-//! lost peers are gone, the group elects a leader, and the other survivors get its log. So a crash
-//! at any moment leaves a region that has come no further, or a part of the way, and the operator
-//! asks again.
+//! Everything else follows the normal paths. The entries are synced before they are applied. Splits
+//! and membership changes that were already in the log take effect in order. Once the lost peers
+//! are gone, the group elects a leader, and the other survivors get its log. So a crash at any
+//! moment leaves the region unchanged or partly recovered, and the user repeats the request.
 //!
-//! This is right only if the callers ensure three things:
+//! This is correct only if the callers ensure three things:
 //!
-//! - **Only one survivor is told.** Of those that have every entry which any survivor has applied, it
-//!   is the one whose log ends last ([`LogEnd`]). The others' logs may lack acknowledged entries.
-//! - **The lost peers never speak again.** Two of them that came back together could elect a leader
-//!   of their own. So their stores are taken out of the cluster first, and placement lets none of
-//!   them start.
-//! - **No majority is left.** A region that has one needs no help, and has a leader soon.
+//! - **Only one survivor is told.** Among those that have every entry which any survivor has
+//!   applied, it is the one with the greatest [`LogEnd`]. The others' logs may lack acknowledged
+//!   entries.
+//! - **The lost peers never return.** Two of them that came back together could elect their own
+//!   leader. So their stores are first removed from the cluster, and placement lets none of them
+//!   start.
+//! - **No majority is left.** A region that has one needs no help, and will soon have a leader.
 //!
-//! A witness may be the survivor that is told, if its log ends last. It then brings the others up to date.
-//! One of them must have data: a region of which only witnesses are left is lost with all its keys. A witness
-//! that has forgotten what all of them lack is removed first, and is no survivor. So is a new one whose log has
-//! yet to reach its descriptor: it would skip the entries that remove the lost peers.
+//! The chosen survivor may be a witness, if its log is the most complete. It then brings the others
+//! up to date. One of them must have data, because a region with only witnesses left is lost with
+//! all its keys. A witness that has truncated entries which all of them lack is removed first, and
+//! does not count as a survivor. Neither does a new witness whose log has not reached its
+//! descriptor, because it would skip the entries that remove the lost peers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -50,16 +51,16 @@ use crate::snapshot::ReceivedSnapshot;
 use crate::state::{decode_entry, descriptor_index, raft_state};
 use crate::store::recovery::term_at;
 
-/// How long one region may take. Most take milliseconds.
+/// The timeout for recovering one region. Most take milliseconds.
 const TIMEOUT: Duration = Duration::from_secs(8);
-/// How often the region is checked meanwhile.
+/// How often the region is polled meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// How much higher each message's term is than the last that the survivor knows. No lost peer has
-/// been in such a term. So none of its entries is taken for one of these, and should a single one
-/// come back after all, it gets no vote.
+/// How far each message's term exceeds the last term that the survivor knows. No lost peer has
+/// reached such a term. So none of its entries can be mistaken for a recovery entry, and if a
+/// single lost peer does return, it gets no vote.
 const TERM_GAP: u64 = 1 << 16;
-/// A region is recovered by one caller at a time: two could tell it different things in one term.
-/// Regions whose ids are equal modulo the length share a lock.
+/// Only one caller at a time may recover a region, because two could send it different entries in
+/// one term. Regions whose ids are equal modulo the array's length share a lock.
 static REGION_LOCKS: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
 
 /// Where a replica's log ends. The replica with the greatest end has the most complete log, as in
@@ -91,15 +92,15 @@ pub enum RecoverError {
     Store(#[from] StoreError),
 }
 
-/// What the survivor with this status is to hear next, in the name of a lost peer; `None` if all
-/// peers of its region are on the stores of `survivors`. To be asked when the survivor has applied
-/// all that it knows to be committed.
+/// The next message for the survivor with this status, in the name of a lost peer. `None` if all
+/// peers of its region are on the stores in `survivors`. Call this only when the survivor has
+/// applied everything that it knows to be committed.
 ///
-/// First the survivor hears that its log is committed up to `end`. Then it gets the entries that
-/// remove the lost peers, and before them one with the `writes`.
+/// The first message commits the survivor's log up to `end`. The next one carries an entry with the
+/// `writes`, followed by the entries that remove the lost peers.
 ///
 /// # Errors
-/// When the region's members contradict themselves.
+/// If the region's membership is inconsistent.
 fn recovery_message(
     status: &RegionStatus,
     end: LogEnd,
@@ -109,7 +110,8 @@ fn recovery_message(
     let RegionStatus { region, peer: me, .. } = status;
     let is_lost = |peer: &&Peer| peer.id != me.id && !survivors.contains(&peer.store);
     let mut lost: Vec<Peer> = region.peers.iter().filter(is_lost).copied().collect();
-    // Witnesses go first. Otherwise they could be a majority in between.
+    // Remove witnesses first. Otherwise they could be the majority of an intermediate
+    // configuration.
     lost.sort_by_key(|peer| !peer.witness);
     let Some(&from) = lost.first() else { return Ok(None) };
     let term = next_term(status);
@@ -139,9 +141,9 @@ fn next_term(status: &RegionStatus) -> Term {
     Term(status.term.0.saturating_add(TERM_GAP))
 }
 
-/// The entries after which `lost` are no members any more, and `me` is a voter. If that is a witness, so are
-/// all survivors with data: any of them may be the only one to which it can give its log. Each entry changes one
-/// member, so that none needs a joint configuration.
+/// The entries that remove the `lost` peers and make `me` a voter. If `me` is a witness, all
+/// survivors with data become voters too, because any of them may be the only one that its log can
+/// catch up. Each entry changes one member, so that none needs a joint configuration.
 fn removal_entries(
     region: &Region,
     me: PeerId,
@@ -158,7 +160,7 @@ fn removal_entries(
         payloads.push(Payload::Change(Box::default()));
         region = left_joint(&region);
     }
-    // A witness that was being exchanged has left then.
+    // An outgoing witness has left with the joint configuration, and may be `me`.
     let gone = ChangeError::NoSuchPeer { region: region.id, peer: me };
     let me = region.peer(me).ok_or(gone)?;
     let is_left = |peer: &&Peer| !lost.iter().any(|lost| lost.id == peer.id);
@@ -179,16 +181,16 @@ fn removal_entries(
     Ok(payloads)
 }
 
-/// The store of the region's leader, if that is not lost.
+/// The store of the region's leader, unless that store is lost.
 fn living_leader(status: &RegionStatus, living: &[StoreId]) -> Option<StoreId> {
     let leader = status.region.peer(status.leader?)?;
     (leader.id == status.peer.id || living.contains(&leader.store)).then_some(leader.store)
 }
 
 impl StoreHandle {
-    /// Where the log of the replica here ends. An entry that is not known to be committed and would
-    /// remove this very replica does not count, nor does what follows it: the data would go with
-    /// the replica. Reads the disk.
+    /// The end of the local replica's log. An entry that is not known to be committed and would
+    /// remove this very replica is excluded, with everything after it, because the data would be
+    /// deleted with the replica. Reads the disk.
     ///
     /// # Errors
     /// When the disk fails, or the log is corrupt.
@@ -219,7 +221,7 @@ impl StoreHandle {
         Ok(end)
     }
 
-    /// The term of the last entry that was dropped from a region's log here. Reads the disk.
+    /// The term of the last entry that was truncated from a region's local log. Reads the disk.
     ///
     /// # Errors
     /// When the log cannot be read.
@@ -227,8 +229,8 @@ impl StoreHandle {
         Ok(raft_state(&self.log, region)?.map_or(Term(0), |stored| stored.truncated.1))
     }
 
-    /// The last entry that has taken effect on the replica here. A new witness gets its descriptor first, and the
-    /// log that leads up to it later, so this entry may lie beyond its log. Reads the disk.
+    /// The last entry that has taken effect on the local replica. A new witness gets its descriptor
+    /// before the entries that lead to it, so this entry may lie beyond its log. Reads the disk.
     ///
     /// # Errors
     /// When the disk fails, or the record is corrupt.
@@ -239,7 +241,7 @@ impl StoreHandle {
         Ok(status.applied.max(descriptor_index(&self.kv, status.region.id)?))
     }
 
-    /// The term of an entry of a region's log here, or of the last that was dropped from it. Reads the disk.
+    /// The term of an entry in a region's local log, or of the last truncated one. Reads the disk.
     ///
     /// # Errors
     /// When the log cannot be read.
@@ -252,12 +254,13 @@ impl StoreHandle {
         }
     }
 
-    /// Has a region go on from the replica here, without its replicas on other stores than the
-    /// `survivors`, which are lost permanently. `living` are all stores that are not lost: where
-    /// one of them leads the region, nothing is done. `writes` are applied before the lost ones are
-    /// removed. Returns the region as it is then. Its leader is elected a little later. See the
-    /// module for what the caller has to ensure. Must run to its end. After an error the call may
-    /// be repeated.
+    /// Recovers a region from the local replica, by removing its permanently lost replicas: those
+    /// on stores other than the `survivors`. `living` lists all stores that are not lost, and
+    /// nothing is done if one of them leads the region. `writes` are applied before the lost
+    /// replicas are removed. Returns the resulting region, whose leader is elected a little later.
+    ///
+    /// The module's documentation lists what the caller must ensure. The future must run to
+    /// completion. After an error, the call may be repeated.
     ///
     /// # Errors
     /// See [`RecoverError`].
@@ -271,8 +274,8 @@ impl StoreHandle {
         self.run_recovery(id, survivors, living, Some(writes)).await
     }
 
-    /// The first step of [`recover_region`](Self::recover_region): has the replica here apply its whole log. For a
-    /// caller whose `writes` depend on the region's data.
+    /// The first step of [`recover_region`](Self::recover_region): makes the local replica apply
+    /// its whole log. It is for a caller whose `writes` depend on the region's data.
     ///
     /// # Errors
     /// See [`RecoverError`].
@@ -285,7 +288,7 @@ impl StoreHandle {
         self.run_recovery(id, survivors, living, None).await.map(drop)
     }
 
-    /// Without `writes`, stops before the lost peers are removed.
+    /// Runs the recovery. Without `writes`, it stops before the lost peers are removed.
     async fn run_recovery(
         &self,
         id: RegionId,
@@ -298,7 +301,8 @@ impl StoreHandle {
         let mut told = Term(0);
         while began.elapsed() < TIMEOUT {
             let status = self.status(id).await?;
-            // Nothing is said twice. The same entries at another index would contradict the first.
+            // Never send a message twice. The same entries at another index would contradict the
+            // first ones.
             if status.term >= told && status.applied >= status.commit {
                 let end = self.log_end(&status)?;
                 let message =
@@ -324,10 +328,9 @@ impl StoreHandle {
         Err(RecoverError::Late(id))
     }
 
-    /// Makes a region that holds nothing, whose only replica is here, for keys of which no replica
-    /// is left in the cluster. The store takes it as it takes a snapshot. `spare` is the peer that
-    /// the snapshot is said to come from. Its id is new, lower than that of the replica, and will
-    /// never be another peer's.
+    /// Creates an empty region whose only replica is here, for keys that have no replica left in
+    /// the cluster. The store receives it like a snapshot. `spare` is the nominal sender of that
+    /// snapshot: a new id, lower than the replica's, that no peer will ever have.
     ///
     /// # Errors
     /// See [`RecoverError`].
@@ -363,12 +366,12 @@ impl StoreHandle {
         Ok(())
     }
 
-    /// Removes the witnesses here of regions that have no replica with data left which could use their logs. They
-    /// would be in the way of the regions that go on with these keys. Each is told that it is no member any more,
-    /// in the name of a lost peer.
+    /// Removes the local witnesses of regions that have no replica with data left to use their
+    /// logs. They would block the regions that take over these keys. Each is told, in the name of a
+    /// lost peer, that it is no longer a member.
     ///
     /// # Errors
-    /// [`RecoverError::Late`] for one that is still here after a while. The call may be repeated.
+    /// [`RecoverError::Late`] if one is still here after the timeout. The call may be repeated.
     pub async fn remove_witnesses(&self, regions: &[RegionId]) -> Result<(), RecoverError> {
         let mut removed = Vec::new();
         for id in regions {

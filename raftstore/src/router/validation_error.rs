@@ -1,4 +1,4 @@
-//! The reasons for which a message of another store is refused.
+//! The reasons for refusing a message from another store.
 
 use esker_model::{PeerId, StoreId};
 use esker_raft::{DecodeError, LogIndex};

@@ -1,5 +1,5 @@
-//! A peer's incoming snapshot, from its arrival until it is installed, and the message that goes
-//! with an outgoing one.
+//! A peer's incoming snapshot, from its arrival until it is installed, and the message that
+//! accompanies an outgoing one.
 
 use bytes::Bytes;
 use esker_model::RegionId;
@@ -12,20 +12,20 @@ use crate::log::reader::GroupLog;
 use crate::message::ApplyTask;
 use crate::snapshot::{ReceivedSnapshot, RegionSnapshotSource};
 
-/// A snapshot for this peer, of which there is one at a time.
+/// A peer's incoming snapshot. There is at most one at a time.
 pub struct IncomingSnapshot {
     region: RegionId,
     incoming: Incoming,
 }
 
-/// While a snapshot is installed no other is received: the worker refuses it.
+/// The stage of an incoming snapshot. While one is being installed, the worker refuses others.
 enum Incoming {
     Nothing,
-    /// Its files are on the disk, and the group is being asked whether it wants them. It says so
-    /// within the same call of the worker: then they are installed or removed.
+    /// The files are on disk, and the group is deciding whether it wants them. It decides within
+    /// the same call of the worker, and the files are then installed or deleted.
     Received(ReceivedSnapshot),
-    /// The group wanted it, and the apply worker has it, until the worker hears that it is in
-    /// place. The engine may hold no data of the region meanwhile: nothing is read from it.
+    /// The group accepted the snapshot, and the worker has not yet heard that it is installed.
+    /// Meanwhile the engine may hold none of the region's data, so nothing is read from it.
     Installing,
 }
 
@@ -38,7 +38,7 @@ impl IncomingSnapshot {
         matches!(self.incoming, Incoming::Installing)
     }
 
-    /// Takes a snapshot whose files are on this store's disk.
+    /// Records a snapshot whose files are on this store's disk.
     pub fn received(&mut self, files: ReceivedSnapshot) {
         let before = std::mem::replace(&mut self.incoming, Incoming::Received(files));
         if let Incoming::Received(earlier) = before {
@@ -46,7 +46,7 @@ impl IncomingSnapshot {
         }
     }
 
-    /// The group did not want the snapshot that was received: its files go.
+    /// Deletes the files of a received snapshot that the group ignored.
     pub fn drop_unused(&mut self) {
         if let Incoming::Received(unused) = &self.incoming {
             unused.discard();
@@ -54,7 +54,7 @@ impl IncomingSnapshot {
         }
     }
 
-    /// The group wants the snapshot that was received. Returns the task that installs it.
+    /// Returns the task that installs the received snapshot, which the group has accepted.
     pub fn install(
         &mut self,
         generation: u64,
@@ -81,13 +81,13 @@ impl IncomingSnapshot {
         })
     }
 
-    /// The snapshot's data is in place.
+    /// Records that the snapshot has been installed.
     pub fn installed(&mut self) {
         self.incoming = Incoming::Nothing;
     }
 }
 
-/// The message that goes with a snapshot to a follower.
+/// The message that accompanies a snapshot to a follower.
 pub fn message(group: &Group<GroupLog>, to: PeerId, taken: &RegionSnapshotSource) -> Consensus {
     let message = Message {
         group: group.identity().group,

@@ -1,7 +1,7 @@
-//! The replacement of a region's data: by a snapshot, or by nothing.
+//! The operations that replace a region's data by a snapshot, or delete it.
 //!
-//! It may take long, so no apply worker does it: see [`crate::snapshot::installer`]. All of it can be done again
-//! after it was interrupted anywhere. The store's journal says so, and by whom.
+//! They may take long, so no apply worker runs them: see [`crate::snapshot::installer`]. Each can
+//! be repeated after an interruption at any point. The store's journal records which ones must be.
 
 use esker_engine::{Cf, KvBatch, KvEngine};
 use esker_model::{KeyRange, Region, RegionId, StoreId};
@@ -15,7 +15,7 @@ use crate::merge::apply::MergedSource;
 use crate::snapshot::ReceivedSnapshot;
 use crate::state::{self, Applied, RegionState, bounds};
 
-/// A snapshot that takes the place of a region's data.
+/// A snapshot that replaces a region's data.
 pub(crate) struct Installation<'a> {
     pub descriptor: &'a Region,
     pub applied: Applied,
@@ -24,9 +24,9 @@ pub(crate) struct Installation<'a> {
 }
 
 impl Installation<'_> {
-    /// Puts the snapshot in place. `before` is what `store` held of the region, and `unread_since` as for
-    /// [`remove_data`]. Returns the regions that this one has taken over meanwhile, and which end here with
-    /// their data.
+    /// Installs the snapshot. `before` is the region as `store` held it, and `unread_since` is as
+    /// for [`remove_data`]. Returns the merge sources that the snapshot has absorbed, whose local
+    /// replicas and data are removed.
     pub fn carry_out(
         &self,
         kv: &KvEngine,
@@ -56,7 +56,8 @@ impl Installation<'_> {
             0 => state::delete_descriptor_index(&mut batch, id),
             shaped => state::put_descriptor_index(&mut batch, id, LogIndex(shaped)),
         }
-        // A merge that this replica waited for was given up, or it would have got no snapshot.
+        // Any merge that this replica was waiting for has been rolled back, or it would have been
+        // sent no snapshot.
         state::delete_merge(&mut batch, id);
         let mut ended = Vec::with_capacity(merged_sources.len());
         for source in merged_sources {
@@ -70,16 +71,16 @@ impl Installation<'_> {
     }
 }
 
-/// Removes the data of a range that is no region's any more, or whose region gets other data. Nobody has
-/// begun to read the range since the engine had seen so many changes.
+/// Deletes the data of a range that no region owns any more, or whose region is getting new data.
+/// No reader has started on the range since the engine's sequence number was `unread_since`.
 fn remove_data(
     kv: &KvEngine,
     batch: &mut KvBatch,
     range: &KeyRange,
     unread_since: u64,
 ) -> Result<(), StoreError> {
-    // Whole files go at once, and their space is free. But a reader that began before would miss what was
-    // in them: then they stay until they are compacted.
+    // Deleting whole files frees their space at once. But a reader that started earlier would lose
+    // their contents, so if there is one, the files stay until they are compacted.
     if !kv.has_snapshot_up_to(unread_since)? {
         let (start, end) = bounds(range);
         for cf in Cf::DATA {
@@ -89,8 +90,8 @@ fn remove_data(
     delete_keys(kv, batch, range)
 }
 
-/// Deletes the keys of a range. Where there are none, the batch stays as it is: files that came into the
-/// range later would land above the deletion, and not where they stay.
+/// Deletes the keys of a range. An empty range gets no range deletion, because that would force
+/// files that are ingested later into a level above it, rather than their final one.
 fn delete_keys(kv: &KvEngine, batch: &mut KvBatch, range: &KeyRange) -> Result<(), StoreError> {
     let (start, end) = bounds(range);
     let view = kv.snapshot();
@@ -104,8 +105,8 @@ fn delete_keys(kv: &KvEngine, batch: &mut KvBatch, range: &KeyRange) -> Result<(
     Ok(())
 }
 
-/// Removes the data of a region's `range` and leaves a tombstone of `peer`. `unread_since` as for
-/// [`remove_data`].
+/// Deletes the data of the region `range`, and writes a tombstone for `peer`. `unread_since` is as
+/// for [`remove_data`].
 pub(crate) fn write_tombstone(
     kv: &KvEngine,
     range: &Region,
@@ -129,7 +130,8 @@ pub(crate) fn write_tombstone(
     Ok(kv.write(&batch)?)
 }
 
-/// Removes what a split left to no region of the store. A crash may take the split back, so no file goes.
+/// Deletes the data of a range that a split left unowned on this store. No file is deleted
+/// directly, because a crash may undo the split.
 pub(crate) fn clear_range(kv: &KvEngine, range: &KeyRange) -> Result<(), StoreError> {
     let mut batch = KvBatch::new();
     delete_keys(kv, &mut batch, range)?;

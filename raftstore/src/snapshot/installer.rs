@@ -1,12 +1,13 @@
-//! The installer: it replaces regions' data by snapshots, and deletes the data of removed replicas.
+//! The installer: replaces regions' data by snapshots, and deletes the data of removed replicas.
 //!
-//! Both may take long: files are taken in and deleted, memtables are flushed for them, and each
-//! step is noted durably before. So an apply worker passes such a region to the installer, after it
-//! has written what it had of it, and goes on with its other regions. What comes for the region
-//! meanwhile waits there, in its order, until the region is back.
+//! Both may take long: files are ingested and deleted, memtables are flushed for them, and each
+//! step is journalled first. So an apply worker writes what it has for such a region, hands the
+//! region to the installer, and continues with its other regions. It queues the region's further
+//! tasks, in order, until the region is returned.
 //!
-//! Nobody else touches the keys in question: the store's [`RangeIndex`] keep them for the region until its
-//! worker has heard that all is done. In: [`Job`]s of the apply workers. Out: the regions, back to them.
+//! Nothing else touches the affected keys, because the store's [`RangeIndex`] reserves them for the
+//! region until its worker has heard that the job is done. The inputs are the apply workers'
+//! [`Job`]s, and the outputs are the regions that are returned to them.
 
 use std::sync::Arc;
 
@@ -29,27 +30,28 @@ use crate::worker::range_index::RangeIndex;
 use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
 
-/// What an apply worker leaves to the installer.
+/// A job that an apply worker hands to the installer.
 #[derive(Debug)]
 pub(crate) enum Job {
     Install(Box<Install>),
     Destroy(Box<Destroy>),
-    /// Removes what a split of the region left to no region of the store, and flushes. The region itself goes on.
+    /// Deletes the data of a range that a split of the region left unowned, and flushes. The region
+    /// itself keeps running.
     Clear {
         region: RegionId,
         range: KeyRange,
     },
-    /// The store ends.
+    /// The store is stopping.
     Stop,
 }
 
-/// A snapshot for a region.
+/// The job of installing a snapshot.
 #[derive(Debug)]
 pub(crate) struct Install {
-    /// The apply worker that has the region.
+    /// The apply worker that owns the region.
     pub applier: usize,
     pub generation: u64,
-    /// The region as it was, without a range where it had no data.
+    /// The region before the snapshot. It is uninitialized if it had no data.
     pub before: Region,
     pub meta: SnapshotMeta,
     pub descriptor: Region,
@@ -58,20 +60,20 @@ pub(crate) struct Install {
     pub files: ReceivedSnapshot,
 }
 
-/// A region whose peer leaves.
+/// The job of removing a peer and its data.
 #[derive(Debug)]
 pub(crate) struct Destroy {
     pub applier: usize,
     pub generation: u64,
     pub peer: PeerId,
-    /// The tombstone refuses messages of this membership and all before it.
+    /// The tombstone refuses messages up to and including this membership version.
     pub tombstone_conf_ver: u64,
-    /// The region as it was last.
+    /// The region's last descriptor.
     pub last: Region,
     pub applied: Applied,
 }
 
-/// See the module.
+/// Runs the apply workers' jobs, one at a time.
 pub struct Installer {
     store: StoreId,
     kv: KvEngine,
@@ -99,10 +101,10 @@ impl Installer {
         }
     }
 
-    /// Does what comes next. Returns whether there was anything.
+    /// Runs the next job. Returns whether there was one.
     ///
     /// # Errors
-    /// When the disk fails, or the regions contradict each other: the store must stop.
+    /// If the disk fails, or the regions contradict each other. The store must then stop.
     pub fn turn(&mut self) -> Result<bool, StoreError> {
         match self.jobs.try_recv() {
             Ok(job) => self.carry_out(job),
@@ -110,7 +112,7 @@ impl Installer {
         }
     }
 
-    /// The same when there is something. Returns whether more can come.
+    /// Waits for the next job, and runs it. Returns false once no more jobs can come.
     pub(crate) fn wait(&self) -> Result<bool, StoreError> {
         match self.jobs.recv() {
             Ok(job) => self.carry_out(job),
@@ -124,8 +126,9 @@ impl Installer {
             Job::Destroy(destroy) => self.destroy(*destroy)?,
             Job::Clear { region, range } => {
                 clear_range(&self.kv, &range)?;
-                // The split must be durable before another region takes the range. Its replay would not know of a
-                // later peer that was only in memory, and would create the child.
+                // The split must be durable before another region takes the range. A replay of the
+                // split would not know of a later peer that existed only in memory, and would
+                // create the child.
                 self.kv.persist()?;
                 self.notify(region, Event::Cleared { range });
             }
@@ -135,11 +138,12 @@ impl Installer {
     }
 
     fn notify(&self, region: RegionId, event: Event) {
-        // A worker that is gone is stopping, and so is this one.
+        // This fails only if the worker has stopped, and then the installer is stopping too.
         let _ = self.events[self.routing.of(region)].send(event);
     }
 
-    /// The region's apply worker tells its worker, and goes on with the region.
+    /// Returns a region to its apply worker, which notifies the region's worker and resumes its
+    /// tasks.
     fn give_back(&self, applier: usize, returned: Returned) {
         let _ = self.appliers[applier].send(vec![ApplyTask::Return(Box::new(returned))]);
     }
@@ -147,10 +151,11 @@ impl Installer {
     fn install(&self, install: Install) -> Result<(), StoreError> {
         let Install { applier, generation, before, meta, descriptor, dedup, files } = install;
         let region = descriptor.id;
-        // The region's worker lets nobody begin to read here since it gave the order.
+        // The region's worker has allowed no new reads since it submitted the job.
         let unread_since = self.kv.sequence();
         self.require_durable_splits(&before)?;
-        // Others need not wait where no region is about to be taken over.
+        // Take the merge lock only if the snapshot absorbs a region, so that others do not wait
+        // needlessly.
         let displaced = self.ranges.displaced_by(region);
         let _alone = (!displaced.is_empty()).then(|| self.merges.lock());
         self.require_merging_into(region, displaced)?;
@@ -174,24 +179,26 @@ impl Installer {
     fn destroy(&self, destroy: Destroy) -> Result<(), StoreError> {
         let Destroy { applier, generation, peer, tombstone_conf_ver, mut last, applied } = destroy;
         let region = last.id;
-        // Its readers see that it has left.
+        // New readers already see that the region has left.
         let unread_since = self.kv.sequence();
-        // This may take long, and apply workers wait where regions are merged meanwhile.
+        // Flush before taking the lock. The flush may take long, and apply workers that merge
+        // regions wait for the lock.
         self.require_durable_splits(&last)?;
         let _alone = self.merges.lock();
-        // A neighbour may have taken the region over meanwhile. Then the data is the neighbour's.
+        // A neighbour may have taken the region over meanwhile, and then owns the data.
         let range = match state::region_state(&self.kv, region)? {
             Some(RegionState::Tombstone { .. }) => Region::uninitialized(region),
             _ => last.clone(),
         };
-        // The region goes on without it.
+        // The region continues without this peer.
         last.peers.retain(|member| member.id != peer);
         if last.epoch.conf_ver < tombstone_conf_ver {
-            // Others said so; which members there were then is not known here.
+            // The removal was reported by other stores, so the members at that version are unknown
+            // here.
             last.epoch.conf_ver = tombstone_conf_ver;
             last.peers.clear();
         }
-        // Before anything is removed: a crash does not bring files back.
+        // Journal the removal before deleting anything, because a crash does not bring files back.
         let (ranged, tombstone) = (range.clone(), last.clone());
         let record = JournalRecord::Removed { region: ranged, peer, tombstone, applied };
         let intent = self.journal.intend(record)?;
@@ -201,8 +208,8 @@ impl Installer {
         Ok(())
     }
 
-    /// A region's log is about to go. The regions that were split off it begin with data that came
-    /// from there, so the splits must be durable in the key-value engine.
+    /// Makes a region's splits durable in the key-value engine before its log is deleted. The
+    /// regions that were split off it start with data that only this log could restore.
     fn require_durable_splits(&self, region: &Region) -> Result<(), StoreError> {
         let durable = match state::durable_region_state(&self.kv, region.id)? {
             Some(RegionState::Normal(durable)) => durable.epoch.version,
@@ -214,15 +221,15 @@ impl Installer {
         Ok(())
     }
 
-    /// Regions that were displaced by a snapshot of this one must still wait to be merged into it,
-    /// because their data goes.
+    /// Checks that the regions displaced by a snapshot of `target` are still waiting to be merged
+    /// into it, because their data is about to be deleted.
     fn require_merging_into(
         &self,
         target: RegionId,
         displaced: Vec<RegionId>,
     ) -> Result<(), StoreError> {
         for source in displaced {
-            // The entries before the snapshot may have taken it over already.
+            // The entries before the snapshot may already have merged it.
             let is_here =
                 matches!(state::region_state(&self.kv, source)?, Some(RegionState::Normal(_)));
             if is_here && state::merge(&self.kv, source)?.is_none_or(|merge| merge.into != target) {

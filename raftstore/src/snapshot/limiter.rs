@@ -1,9 +1,9 @@
-//! The limiter of outgoing snapshots: how many are in flight, how far each is, and which are
-//! cancelled.
+//! The limiter of outgoing snapshots. It tracks how many are in flight, the progress of each, and
+//! which are cancelled.
 //!
-//! A leader asks for a permit here before it has a snapshot taken. So no snapshot waits for others
-//! with a view of the engine, which keeps deleted data on the disk, while the log grows from where
-//! it ends.
+//! A leader gets a permit here before its snapshot is taken. So no snapshot waits in a queue while
+//! it holds a view of the engine, which would keep deleted data on disk while the log grew beyond
+//! the snapshot's index.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,15 +13,14 @@ use esker_model::StoreId;
 use esker_rpc::transport::{MAX_CONCURRENT_SNAPSHOTS, MAX_CONCURRENT_SNAPSHOTS_PER_STORE};
 use parking_lot::Mutex;
 
-/// The permits of all snapshots that a store sends.
+/// The permits for all snapshots that a store sends.
 #[derive(Debug, Default)]
 pub struct SnapshotLimiter {
-    /// How many each store gets. Stores that get none are not in it.
+    /// The number of snapshots in flight to each store. Stores with none have no entry.
     to_stores: Mutex<HashMap<StoreId, usize>>,
 }
 
-/// The permit of one snapshot, which is on its way. To drop this releases the permit, and ends the
-/// snapshot where it is.
+/// The permit of one snapshot in flight. Dropping it releases the permit, and cancels the snapshot.
 #[derive(Debug)]
 pub struct Transfer {
     all: Arc<SnapshotLimiter>,
@@ -29,26 +28,26 @@ pub struct Transfer {
     state: Arc<TransferState>,
 }
 
-/// What is known of a snapshot that is on its way: by its leader, and by whoever reads its data.
+/// The state of a snapshot in flight, shared between its leader and the reader of its data.
 #[derive(Debug, Default)]
 pub struct TransferState {
-    /// Bytes of keys and values that were read for the receiver.
+    /// The bytes of keys and values that have been read for the receiver.
     sent: AtomicU64,
-    /// About how many there are.
+    /// The estimated total of those bytes.
     total: AtomicU64,
     is_over: AtomicBool,
 }
 
-/// How far a snapshot is that a follower gets. In bytes of keys and values.
+/// The progress of a snapshot to a follower, in bytes of keys and values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotProgress {
     pub sent: u64,
-    /// About how many there are.
+    /// The estimated total.
     pub total: u64,
 }
 
 impl SnapshotLimiter {
-    /// A permit for a snapshot to this store, if there is one. One store never gets all permits.
+    /// A permit for a snapshot to this store, if one is free. No single store gets all permits.
     pub fn begin(self: &Arc<Self>, to: StoreId) -> Option<Transfer> {
         let mut to_stores = self.to_stores.lock();
         let all: usize = to_stores.values().sum();
@@ -81,7 +80,7 @@ impl Drop for Transfer {
 }
 
 impl TransferState {
-    /// Whether nobody waits for the rest of the snapshot.
+    /// Whether the snapshot has ended or been cancelled, so that the rest is not needed.
     pub fn is_over(&self) -> bool {
         self.is_over.load(Ordering::Relaxed)
     }
@@ -96,7 +95,7 @@ impl TransferState {
 
     pub fn progress(&self) -> SnapshotProgress {
         let sent = self.sent.load(Ordering::Relaxed);
-        // The estimate is of compressed data.
+        // The bytes sent may exceed the estimate, which is of compressed data.
         SnapshotProgress { sent, total: self.total.load(Ordering::Relaxed).max(sent) }
     }
 }

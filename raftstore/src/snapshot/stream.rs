@@ -1,10 +1,9 @@
-//! The snapshot stream: a region's data on its way to another store.
+//! The snapshot stream: the transfer of a region's data to another store.
 //!
-//! The sender reads a view of its engine as of one applied index and streams it
-//! as blocks of sorted pairs, straight from the engine: nothing is written on its
-//! disk. The receiver writes the pairs into SST files of its own, makes them
-//! durable, and hands them to the apply worker, which puts them in the place of
-//! whatever the range held before.
+//! The sender reads a view of its engine as of one applied index, and streams it as blocks of
+//! sorted pairs, without writing anything to its own disk. The receiver writes the pairs into SST
+//! files, makes them durable, and hands them to the apply worker, which has them installed in place
+//! of the range's previous data.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -24,28 +23,28 @@ use crate::state::bounds;
 /// Pairs are gathered up to this many bytes before they are sent as one block.
 pub const SNAPSHOT_BLOCK_BYTES: usize = 512 << 10;
 
-/// After so many bytes a sender reads on with a new iterator. An iterator keeps the memtables and files of
-/// when it was made, and a snapshot may take many minutes.
+/// After this many bytes, the sender continues with a new iterator. An iterator pins the memtables
+/// and files that existed when it was created, and a snapshot may take many minutes.
 const ITERATOR_BYTES: usize = 64 << 20;
 
-/// A file of a received snapshot that has so many bytes is finished, and the next one begins. What the
-/// engine rewrites later, it rewrites by whole files.
+/// A received snapshot starts a new file once the current one has this size, because the engine
+/// later compacts whole files at a time.
 const FILE_BYTES: u64 = 64 << 20;
 
-/// A sorted run of one column family's pairs, each with its length before it.
+/// A sorted run of one column family's pairs. Each key and value is prefixed with its length.
 #[derive(Clone, Debug)]
 pub struct SnapshotBlock {
     pub cf: Cf,
     pub pairs: Bytes,
-    /// How many pairs these are.
+    /// The number of pairs.
     pub count: u64,
 }
 
-/// Why a snapshot is not read to its end.
+/// Why a snapshot could not be read to its end.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// Its receiver is no member any more, the store does not lead the region any more, or the log that
-    /// follows the snapshot is gone.
+    /// The snapshot was cancelled: its receiver is no longer a member, this store no longer leads
+    /// the region, or the log after the snapshot has been truncated.
     #[error("nobody waits for it any more")]
     Unwanted,
     #[error(transparent)]
@@ -56,17 +55,16 @@ pub enum SourceError {
 pub struct RegionSnapshotSource {
     pub descriptor: Region,
     pub meta: SnapshotMeta,
-    /// What the message that goes with the pairs carries: the descriptor, and the tagged commands
-    /// in the region's deduplication table.
+    /// The data of the accompanying message: the descriptor, and the region's deduplication table.
     pub data: Bytes,
     kv: KvSnapshot,
     /// Column families still to be sent.
     remaining: &'static [Cf],
-    /// Where in the first of them the stream is: at this iterator or, where there is none, at this key or
-    /// at the beginning.
+    /// The stream's position in the first remaining family: this iterator, or else `next_key`, or
+    /// else the beginning.
     iter: Option<KvIter>,
     next_key: Option<Vec<u8>>,
-    /// Bytes that came from this iterator.
+    /// The bytes read from the current iterator.
     read: usize,
     transfer: Arc<TransferState>,
 }
@@ -98,16 +96,16 @@ impl RegionSnapshotSource {
         }
     }
 
-    /// For a witness: there will be no pairs.
+    /// Omits all pairs, for a snapshot to a witness.
     pub fn leave_out_pairs(&mut self) {
         self.remaining = &[];
     }
 
-    /// The next sorted run of pairs, at most about `SNAPSHOT_BLOCK_BYTES` and never
-    /// empty; nothing after the last. Reads the disk.
+    /// The next sorted run of pairs, or `None` after the last. A block is never empty, and has at
+    /// most about `SNAPSHOT_BLOCK_BYTES`. Reads the disk.
     ///
     /// # Errors
-    /// When nobody waits for the snapshot any more, or the disk fails.
+    /// If the snapshot was cancelled, or the disk fails.
     pub fn next_block(&mut self) -> Result<Option<SnapshotBlock>, SourceError> {
         if self.transfer.is_over() {
             return Err(SourceError::Unwanted);
@@ -160,14 +158,14 @@ impl RegionSnapshotSource {
     }
 }
 
-/// A snapshot whose data lies in durable SST files beside the engine.
+/// A received snapshot, whose data is in durable SST files outside the engine.
 #[derive(Clone, Debug)]
 pub struct ReceivedSnapshot {
     stem: String,
     files: Vec<SstFile>,
 }
 
-/// The path of a family's file with this number.
+/// The path of a column family's file with this number.
 fn file_path(directory: &Path, stem: &str, cf: Cf, number: usize) -> PathBuf {
     match number {
         0 => directory.join(format!("{stem}-{cf}.sst")),
@@ -180,13 +178,13 @@ impl ReceivedSnapshot {
         &self.files
     }
 
-    /// Pairs in all files together.
+    /// The total number of pairs in all files.
     pub fn pairs(&self) -> u64 {
         self.files.iter().map(|file| file.entries).sum()
     }
 
-    /// How the journal names the files, so that an interrupted installation is resumed: by the numbers of
-    /// their families, and how many files each has where there are several.
+    /// The journal's description of the files, from which an interrupted installation is resumed.
+    /// It lists each column family's number, with its count of files if there are several.
     pub fn record(&self) -> String {
         let families = Cf::ALL.into_iter().filter_map(|cf| {
             let files = self.files.iter().filter(|file| file.cf == cf).count();
@@ -199,7 +197,7 @@ impl ReceivedSnapshot {
         format!("{}:{}", self.stem, families.collect::<Vec<_>>().join(","))
     }
 
-    /// The files that an interrupted installation names.
+    /// The files that the journal record of an interrupted installation names.
     pub fn from_record(directory: &Path, record: &str) -> Result<Self, StoreError> {
         let corrupt = || StoreError::Corrupt {
             what: "the record of a snapshot under installation".into(),
@@ -219,10 +217,10 @@ impl ReceivedSnapshot {
         Ok(ReceivedSnapshot { stem: stem.to_owned(), files })
     }
 
-    /// Whether the files of an interrupted installation are still there.
+    /// Checks that the files of an interrupted installation still exist.
     ///
     /// # Errors
-    /// Which one is not.
+    /// The first missing file.
     pub fn require(&self, kv: &KvEngine) -> Result<(), StoreError> {
         match self.files.iter().find(|file| kv.is_on_disk() && !file.path.exists()) {
             None => Ok(()),
@@ -235,11 +233,11 @@ impl ReceivedSnapshot {
         }
     }
 
-    /// Removes the files; for a snapshot that was installed, or is not wanted.
+    /// Deletes the files of a snapshot that has been installed, or is not wanted.
     pub fn discard(&self) {
         for file in &self.files {
-            // An in-memory environment has no such path, and what is left on a
-            // disk is removed when the store opens.
+            // Ignore errors. An in-memory environment has no such path, and leftovers on a disk are
+            // deleted when the store opens.
             let _ = std::fs::remove_file(&file.path);
         }
     }
@@ -252,12 +250,12 @@ pub struct SnapshotReceiver {
     stem: String,
     builder: Option<(Cf, SstBuilder)>,
     files: Vec<SstFile>,
-    /// The last column family of which something came.
+    /// The column family of the last block.
     began: Option<Cf>,
     check: PairCheck,
     /// See [`FILE_BYTES`].
     file_bytes: u64,
-    /// Its permit among the snapshots that the store receives, given back when this is dropped.
+    /// This snapshot's permit among the store's incoming snapshots. It is released on drop.
     _permit: Permit,
 }
 
@@ -277,26 +275,26 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Holds this permit until all is here, or nothing more comes.
+    /// Holds this permit until the snapshot is complete or abandoned.
     #[must_use]
     pub(crate) fn holding(mut self, permit: Permit) -> Self {
         self._permit = permit;
         self
     }
 
-    /// Takes no pairs outside of `range`.
+    /// Refuses pairs outside `range`.
     #[must_use]
     pub fn within(mut self, range: KeyRange) -> Self {
         self.check = PairCheck::within(range);
         self
     }
 
-    /// Takes one block. Column families come one after another, keys ascending.
+    /// Writes one block. Column families must arrive one after another, with ascending keys.
     ///
     /// # Errors
-    /// When the block is malformed or out of order, or the disk refuses it.
+    /// If the block is malformed or out of order, or the disk fails.
     pub fn block(&mut self, cf: Cf, mut pairs: Bytes) -> Result<(), StoreError> {
-        // A column family that came before would write its files again.
+        // A column family that reappeared would overwrite its earlier files.
         if self.began.is_some_and(|began| cf < began) || cf == Cf::Meta {
             return Err(refused("its column families are out of order"));
         }
@@ -325,11 +323,11 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// All blocks are here: makes the files durable.
+    /// Makes the files durable, once all blocks have arrived.
     pub fn finish(mut self) -> Result<ReceivedSnapshot, StoreError> {
         self.finish_file()?;
         if self.kv.is_on_disk() && !self.files.is_empty() {
-            // The files' names, too, before anything durable speaks of them.
+            // Sync the directory too, before any durable record refers to the files.
             let synced = File::open(&self.directory).and_then(|directory| directory.sync_all());
             synced.map_err(|error| StoreError::Corrupt {
                 what: self.directory.display().to_string(),
@@ -370,7 +368,7 @@ mod tests {
 
     use super::*;
 
-    /// Pairs with values that are larger than a block of an SST file.
+    /// Pairs whose values are larger than a block of an SST file.
     fn block(keys: &[&str]) -> Bytes {
         let mut block = BytesMut::new();
         for key in keys {

@@ -1,12 +1,12 @@
-//! Snapshot targets: followers that get the whole region, because the log no longer has what they
-//! lack.
+//! Snapshot targets: followers that are sent the whole region, because the log no longer has the
+//! entries that they lack.
 //!
-//! Each waits for a permit among the snapshots that the store sends. It gets a snapshot, and then
-//! the log from where the snapshot ends. Until it has caught up, its leader keeps the log from
-//! there on. Without that, a large region that is written to would never get its new replica: when
-//! a snapshot had arrived, the entries behind it would be gone. The log is not kept for a follower
-//! that does not come along, nor for longer than a while, nor when there is no quota left for it.
-//! Then the follower begins anew, after a pause that grows with each attempt.
+//! Each target waits for one of the store's snapshot permits. It then gets a snapshot, and
+//! afterwards the log from the snapshot's index on. Its leader retains that part of the log until
+//! the target has caught up. Otherwise a large region under write load would never get its new
+//! replica, because the following entries would be gone by the time each snapshot arrived. The log
+//! is not retained for a follower that makes no progress, beyond a time limit, or when there is no
+//! quota left for it. The follower then starts again, after a delay that grows with each attempt.
 
 use std::time::Duration;
 
@@ -15,44 +15,44 @@ use esker_raft::{LogIndex, PeerId, Time};
 
 use crate::snapshot::limiter::{SnapshotProgress, Transfer};
 
-/// How long a follower waits after an attempt that came to nothing, at first and at most.
+/// The delay after a failed attempt.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
-/// How often a permit is requested again where there was none.
+/// The delay before a permit is requested again when none was free.
 const PERMIT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Those of one region. Most have none.
+/// The snapshot targets of one region. Most regions have none.
 #[derive(Default)]
 pub struct SnapshotTargets(Vec<SnapshotTarget>);
 
 struct SnapshotTarget {
     peer: PeerId,
-    /// The pause after the next failed attempt.
+    /// The delay after the next failed attempt.
     backoff: Backoff,
-    /// A snapshot was given up here, and what became of it is yet to be heard. It would be taken for the
-    /// end of the next one, so that waits.
+    /// Whether a snapshot was abandoned, and its outcome has not been reported yet. The next
+    /// snapshot waits for that report, which would otherwise be mistaken for its own outcome.
     is_ending: bool,
     stage: Stage,
 }
 
 enum Stage {
-    /// A snapshot may begin at that time, if the group wants one.
+    /// A snapshot may begin at `until`, if the group wants one.
     Waits { until: Time, is_wanted: bool },
-    /// A snapshot is being taken, or is on its way. The log is needed from behind `from`, which is known
-    /// when the snapshot is taken.
+    /// A snapshot is being taken or sent. The entries after `from` must be retained, and `from` is
+    /// known once the snapshot is taken.
     Receives { transfer: Transfer, from: Option<LogIndex>, since: Time },
-    /// It has arrived. The follower puts it in place, and then gets the log from behind `from`.
+    /// The snapshot has arrived. The follower installs it, and then gets the entries after `from`.
     Follows { received: SnapshotProgress, from: LogIndex, since: Time },
 }
 
 impl SnapshotTarget {
-    /// The present attempt came to nothing.
+    /// Abandons the current attempt, and backs off.
     fn fail(&mut self, now: Time) {
         let pause = self.backoff.step_exact();
         self.give_up(now + pause);
     }
 
-    /// The next attempt does not begin before that time.
+    /// Abandons the current attempt. The next one does not begin before `until`.
     fn give_up(&mut self, until: Time) {
         self.is_ending |= matches!(self.stage, Stage::Receives { .. });
         self.stage = Stage::Waits { until, is_wanted: false };
@@ -72,7 +72,7 @@ impl SnapshotTargets {
         self.0.iter_mut().find(|target| target.peer == peer)
     }
 
-    /// The group wants a snapshot for this follower.
+    /// Records that the group wants a snapshot for this follower.
     pub fn want(&mut self, now: Time, peer: PeerId) {
         let Some(target) = self.find(peer) else {
             let stage = Stage::Waits { until: now, is_wanted: true };
@@ -80,7 +80,7 @@ impl SnapshotTargets {
             return;
         };
         if !matches!(target.stage, Stage::Waits { .. }) {
-            // It did not take the one that was sent.
+            // The follower did not accept the snapshot that was sent.
             target.fail(now);
         }
         if let Stage::Waits { is_wanted, .. } = &mut target.stage {
@@ -94,7 +94,7 @@ impl SnapshotTargets {
         self.0.iter().find(is_due).map(|target| target.peer)
     }
 
-    /// When a snapshot may begin that is wanted.
+    /// The earliest time at which a wanted snapshot may begin.
     pub fn deadline(&self) -> Option<Time> {
         self.0.iter().filter_map(SnapshotTarget::due).min()
     }
@@ -103,29 +103,29 @@ impl SnapshotTargets {
         self.0.is_empty()
     }
 
-    /// There is no permit for its snapshot.
+    /// Delays a follower's snapshot because no permit is free.
     pub fn postpone(&mut self, now: Time, peer: PeerId) {
         if let Some(SnapshotTarget { stage: Stage::Waits { until, .. }, .. }) = self.find(peer) {
             *until = now + PERMIT_RETRY_INTERVAL;
         }
     }
 
-    /// Its snapshot has a permit.
+    /// Records that a follower's snapshot has its permit.
     pub fn begin(&mut self, now: Time, peer: PeerId, transfer: Transfer) {
         if let Some(target) = self.find(peer) {
             target.stage = Stage::Receives { transfer, from: None, since: now };
         }
     }
 
-    /// Its snapshot is taken, and has everything up to this entry.
+    /// Records that a follower's snapshot has been taken at `index`.
     pub fn taken(&mut self, peer: PeerId, index: LogIndex) {
         if let Some(SnapshotTarget { stage: Stage::Receives { from, .. }, .. }) = self.find(peer) {
             *from = Some(index);
         }
     }
 
-    /// Its snapshot has arrived, or not. Returns whether the group is to hear of that: not if it was an
-    /// earlier one, and the group wants another by now.
+    /// Records whether a follower's snapshot was delivered. Returns whether to tell the group,
+    /// which is not done for an earlier snapshot if the group already wants another.
     pub fn sent(&mut self, now: Time, peer: PeerId, delivered: bool) -> bool {
         let Some(target) = self.find(peer) else { return true };
         if std::mem::take(&mut target.is_ending) {
@@ -145,8 +145,9 @@ impl SnapshotTargets {
         true
     }
 
-    /// Up to which entry the log may go for a follower of these: one whose snapshot is yet to be taken needs
-    /// nothing of what there is. `None` for any other follower.
+    /// The last entry that may be truncated as far as this target is concerned. One whose snapshot
+    /// is yet to be taken needs none of the current entries. `None` for a follower that is not an
+    /// active target.
     pub fn retained_after(&self, peer: PeerId) -> Option<LogIndex> {
         let target = self.0.iter().find(|target| target.peer == peer)?;
         match &target.stage {
@@ -156,7 +157,7 @@ impl SnapshotTargets {
         }
     }
 
-    /// How far the snapshot of a follower is.
+    /// The progress of a follower's snapshot.
     pub fn progress(&self, peer: PeerId) -> Option<SnapshotProgress> {
         let target = self.0.iter().find(|target| target.peer == peer)?;
         match &target.stage {
@@ -166,8 +167,8 @@ impl SnapshotTargets {
         }
     }
 
-    /// How many hundredths are sent of the snapshot that is least far; 100 where none is on its way that has
-    /// any data. That of a witness has none.
+    /// The progress, in percent, of the least advanced snapshot. It is 100 if no snapshot with data
+    /// is in flight. A witness's snapshot has no data.
     pub fn percent(&self) -> u64 {
         let percent = self.0.iter().filter_map(|target| match &target.stage {
             Stage::Receives { transfer, .. } => {
@@ -179,8 +180,8 @@ impl SnapshotTargets {
         percent.min().unwrap_or(100)
     }
 
-    /// Checks each follower. One that has caught up is like any other from now on. One for which
-    /// the log is kept no longer begins anew.
+    /// Checks each target. One that has caught up becomes an ordinary follower. One for which the
+    /// log can no longer be retained starts again.
     pub fn poll(
         &mut self,
         now: Time,
@@ -202,12 +203,12 @@ impl SnapshotTargets {
         });
     }
 
-    /// Forgets followers that are no members any more. What they are being sent ends.
+    /// Forgets the followers that are no longer members, and cancels their snapshots.
     pub fn retain(&mut self, is_member: impl Fn(PeerId) -> bool) {
         self.0.retain(|target| is_member(target.peer));
     }
 
-    /// Another peer leads: what is being sent ends.
+    /// Cancels all snapshots, because this peer no longer leads.
     pub fn forget(&mut self) {
         self.0.retain_mut(|target| {
             target.give_up(Time(0));
@@ -247,7 +248,7 @@ mod tests {
             assert_eq!(snapshot_targets.next_due(now), Some(FOLLOWER));
             snapshot_targets.begin(now, FOLLOWER, transfer(&limiter));
             snapshot_targets.taken(FOLLOWER, LogIndex(70));
-            // Every second one arrives, and is not taken.
+            // Every second snapshot is delivered, but not accepted.
             snapshot_targets.sent(now, FOLLOWER, attempt % 2 == 1);
         }
         assert_eq!(pauses[0], Duration::ZERO);
@@ -287,7 +288,7 @@ mod tests {
         assert!(!snapshot_targets.sent(START, FOLLOWER, false), "the group awaits the next one");
         assert_eq!(snapshot_targets.next_due(START), Some(FOLLOWER));
         snapshot_targets.begin(START, FOLLOWER, transfer(&limiter));
-        // The group does not know yet that this one is given up.
+        // The group does not know yet that this snapshot has been abandoned.
         snapshot_targets.poll(START + HOUR, HOUR, |_| false, |_| false);
         assert!(snapshot_targets.sent(START + HOUR, FOLLOWER, false));
     }

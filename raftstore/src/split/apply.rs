@@ -1,8 +1,8 @@
-//! The application of a split entry.
+//! Applies a split entry.
 //!
-//! In: a committed [`Split`]. Out: the descriptors of the parent and its children, in one write with
-//! the applied index, and an [`Effect::Split`] from which the worker creates the new peers. No data
-//! moves. Every replica accepts or refuses a split alike.
+//! The input is a committed [`Split`]. The outputs are the descriptors of the parent and its
+//! children, written together with the applied index, and an [`Effect::Split`] from which the
+//! worker creates the new peers. No data moves. Every replica accepts or refuses a split alike.
 
 use esker_model::{Epoch, Peer, Region};
 use esker_mutants::bug;
@@ -31,8 +31,8 @@ impl Applier {
             self.respond_admin(waiters, Err(error));
             return Ok(());
         }
-        // Was checked when it was proposed. Should that ever fail, every replica
-        // refuses alike what would leave regions that overlap or have no peer.
+        // The split was validated when it was proposed. Should that check ever miss something,
+        // every replica refuses a split that would leave regions overlapping or without peers.
         if !split_fits(&progress.region, split) {
             outcome.effects.push(Effect::SplitRefused { index: at.index });
             let reason = "its keys or its new ids do not fit the region".into();
@@ -66,9 +66,9 @@ impl Applier {
         Ok(())
     }
 
-    /// Whether a region that a split creates gets its peer on this store. A store that got the
-    /// parent by a snapshot from before the split may have had the child already: made by a
-    /// message, filled by its leader, and removed or followed by a later peer.
+    /// Decides whether a split's child gets its peer on this store. A store that received the
+    /// parent in a snapshot from before the split may already have had the child: created by a
+    /// message, initialized by its leader, and then removed or replaced by a later peer.
     fn claim_child(&self, child: &Region) -> Result<bool, StoreError> {
         let Some(me) = child.peer_on(self.store) else { return Ok(false) };
         self.ranges.fill(child.id, me.id, || {
@@ -77,15 +77,16 @@ impl Applier {
                 Some(RegionState::Normal(_)) => false,
                 None => state::collected(&self.kv)? >= me.id,
             };
-            // The vote of a later peer that has no data, and was emptied by a restart.
+            // The log may hold the vote of a later, still empty peer that a restart dropped from
+            // memory.
             let promised = state::raft_state(&self.log, child.id)?;
             Ok(has_left || promised.is_some_and(|later| later.peer > me.id))
         })
     }
 }
 
-/// The parent and its new neighbours, in key order. The keys were checked when the split was
-/// proposed, against the epoch that was just compared.
+/// The descriptors of the parent, and of its children in key order. The keys were validated at
+/// proposal, against the epoch that was just compared.
 fn split_descriptors(region: &Region, split: &Split) -> (Region, Vec<Region>) {
     let mut epoch = region.epoch;
     epoch.version += split.keys.len() as u64;

@@ -1,11 +1,11 @@
-//! Load tracking: a region's request rate, and the key at which to split one that has most of its
+//! Load tracking: a region's request rate, and the split key for a region that carries most of its
 //! store's requests.
 //!
-//! The [`RegionLoad`] of a region counts its requests where they are served, on many threads. The
-//! [`LoadWatch`] checks the counts of all regions every few seconds. Of a region that has most of
-//! the store's requests it has some kept, for a few seconds. By these it decides at which key the
-//! region is to be split, if at any (`split_key.rs`). Only then does a request take a lock, and few
-//! do. A request of any other region costs an addition and a comparison.
+//! A region's [`RegionLoad`] counts its requests on the many threads that serve them. The
+//! [`LoadWatch`] checks the counts of all regions every few seconds. If a region carries most of
+//! the store's requests, the watch samples them for a few seconds, and chooses a split key from the
+//! sample, if a good one exists (`split_key.rs`). Only a sampled request takes a lock. A request to
+//! any other region costs one addition and one comparison.
 
 mod split_key;
 mod watch;
@@ -26,32 +26,32 @@ pub(crate) use watch::LoadWatch;
 /// A count that is never reached.
 const NEVER: u64 = u64::MAX;
 
-/// The requests of one region on this store. A key that is read or written is one, and so is a scan.
-/// Each counts for one more with every [`LARGE_REQUEST_BYTES`].
+/// The request load of one region on this store. Each key that is read or written counts as one
+/// request, and so does a scan. A request counts once more for every [`LARGE_REQUEST_BYTES`].
 #[derive(Debug)]
 pub struct RegionLoad {
-    /// So far.
+    /// The weighted number of requests so far.
     requests: AtomicU64,
-    /// The part of `requests` that large ones have added for their size.
+    /// The part of `requests` that large requests have added for their size.
     extra_weight: AtomicU64,
-    /// The first request that reaches this count is kept. [`NEVER`] while none are.
+    /// The count at which the next request is sampled. [`NEVER`] while sampling is off.
     keep_at: AtomicU64,
     kept: Mutex<Samples>,
     /// The count at the last check. [`NEVER`] before the first.
     seen: AtomicU64,
-    /// On average over the last checks. [`NEVER`] while that is not known.
+    /// The average rate over the last checks. [`NEVER`] while it is unknown.
     per_second: AtomicU64,
-    /// Placement hears of the region seldom, because there are none.
+    /// Whether the region is idle, and so is rarely reported to placement.
     is_reported_seldom: AtomicBool,
-    /// Placement wants the region split where its requests balance, however few they are.
+    /// Whether placement has asked for a split by load, however few requests the region has.
     split_requested: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct Samples {
-    /// One of so many is kept.
+    /// One request in this many is sampled.
     one_of: u64,
-    /// The keys of each, in the order in which they came.
+    /// The keys of each sampled request, in order of arrival.
     requests: Vec<KeyRange>,
 }
 
@@ -70,45 +70,47 @@ impl RegionLoad {
         }
     }
 
-    /// Has the region checked next, whether it has most of its store's requests or not. What was
-    /// asked for holds until the next check, so that nothing is split long after it was wanted.
+    /// Asks for the region to be sampled next, even if it does not carry most of its store's
+    /// requests. The request lasts only until the next check, so that no region is split long after
+    /// that was wanted.
     pub fn request_split(&self) {
         self.split_requested.store(true, Relaxed);
     }
 
-    /// Whether that was asked for since the last check.
+    /// Whether a split was requested since the last check. Clears the request.
     fn take_split_request(&self) -> bool {
         self.split_requested.load(Relaxed) && self.split_requested.swap(false, Relaxed)
     }
 
-    /// Notes how placement hears of the region, from the last report on.
+    /// Records whether the region is rarely reported to placement, as of its last report.
     pub fn set_reported_seldom(&self, seldom: bool) {
         self.is_reported_seldom.store(seldom, Relaxed);
     }
 
-    /// Whether placement hears of the region seldom. From now on it does not.
+    /// Whether the region is rarely reported to placement. Clears the flag.
     fn take_reported_seldom(&self) -> bool {
         self.is_reported_seldom.load(Relaxed) && self.is_reported_seldom.swap(false, Relaxed)
     }
 
-    /// Another range, or another leader: its load is not known for two checks.
+    /// Discards the rate after a change of range or leader. It is then unknown for two checks.
     pub fn forget(&self) {
         self.seen.store(NEVER, Relaxed);
         self.per_second.store(NEVER, Relaxed);
     }
 
-    /// Requests a second, on average over about the last ten seconds; `None` where that is not known
-    /// yet.
+    /// The requests per second, averaged over about the last ten seconds. `None` if that is not
+    /// known yet.
     pub fn per_second(&self) -> Option<u64> {
         Some(self.per_second.load(Relaxed)).filter(|requests| *requests != NEVER)
     }
 
-    /// The requests so far, counted once each however large they are.
+    /// The number of requests so far, each counted once regardless of its size.
     pub fn served(&self) -> u64 {
         self.requests.load(Relaxed).saturating_sub(self.extra_weight.load(Relaxed))
     }
 
-    /// Counts a request that read or wrote so many bytes. Few requests are asked for their `keys`.
+    /// Counts a request that read or wrote `bytes`. `keys` is called only if the request is
+    /// sampled.
     pub fn count(&self, bytes: u64, keys: impl FnOnce() -> KeyRange) {
         let weight = 1 + bytes / LARGE_REQUEST_BYTES;
         let count = self.requests.fetch_add(weight, Relaxed) + weight;
@@ -122,13 +124,14 @@ impl RegionLoad {
 
     #[cold]
     fn keep(&self, count: u64, keys: impl FnOnce() -> KeyRange) {
-        // While another thread keeps one, the next request will do as well.
+        // If another thread holds the lock, sampling the next request will do just as well.
         let Some(mut kept) = self.kept.try_lock() else { return };
         if count < self.keep_at.load(Relaxed) {
             return;
         }
         if kept.requests.len() == MAX_SAMPLED_REQUESTS {
-            // As if fewer had been kept from the beginning, so that they are spread over all the time.
+            // Drop every other sample and halve the rate, so that the samples stay spread over the
+            // whole period.
             let mut number = 0_usize;
             kept.requests.retain(|_| {
                 number += 1;
@@ -137,27 +140,27 @@ impl RegionLoad {
             kept.one_of *= 2;
         }
         kept.requests.push(keys());
-        // Not after as many each time: clients have a rhythm, too.
+        // Vary the gap between samples, because clients' requests may be periodic.
         let pause = kept.one_of / 2 + (mix::fibonacci(count) >> 32) % kept.one_of;
         self.keep_at.store(count + pause, Relaxed);
     }
 
-    /// Some requests are kept from now on.
+    /// Starts sampling requests.
     fn begin_keeping(&self) {
         let mut kept = self.kept.lock();
         *kept = Samples { one_of: 1, requests: Vec::with_capacity(MAX_SAMPLED_REQUESTS) };
         self.keep_at.store(0, Relaxed);
     }
 
-    /// None is kept from now on. Returns the keys of those that were, in the order in which they came.
+    /// Stops sampling. Returns the keys of the sampled requests, in order of arrival.
     fn end_keeping(&self) -> Vec<KeyRange> {
         let mut kept = self.kept.lock();
         self.keep_at.store(NEVER, Relaxed);
         std::mem::take(&mut kept.requests)
     }
 
-    /// Checks the count, the last time so long ago. Returns the requests a second as they are known
-    /// then.
+    /// Updates the rate, given the time `since` the last check. Returns the requests per second, if
+    /// they are known.
     fn poll(&self, since: Duration) -> Option<u64> {
         let count = self.requests.load(Relaxed);
         let seen = self.seen.swap(count, Relaxed);
@@ -165,14 +168,14 @@ impl RegionLoad {
             return None;
         }
         let now = (count.saturating_sub(seen) as f64 / since.as_secs_f64()) as u64;
-        // So that a burst is not taken for load that lasts.
+        // Smooth the rate, so that a burst is not mistaken for sustained load.
         let average = self.per_second().map_or(now, |before| (3 * before + now) / 4);
         self.per_second.store(average, Relaxed);
         Some(average)
     }
 }
 
-/// The range that holds this key alone.
+/// The range that contains only this key.
 pub fn only(key: &[u8]) -> KeyRange {
     let next = [key, &[0]].concat();
     KeyRange::new(Bytes::copy_from_slice(key), Some(next.into())).expect("a key is below the next")
@@ -192,7 +195,7 @@ mod tests {
         let load = RegionLoad::unknown();
         load.count(0, || panic!("nobody wants its key"));
         load.begin_keeping();
-        // A client that asks for the same ten keys over and over.
+        // A client that requests the same ten keys over and over.
         (0..REQUESTS).for_each(|number| load.count(0, || key(number % 10)));
         let kept = load.end_keeping();
         load.count(0, || panic!("nobody wants its key any more"));

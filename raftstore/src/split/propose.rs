@@ -23,11 +23,12 @@ impl Peer {
         match split {
             Ok(split) => {
                 let command = self.command(Body::Split(split));
-                // Before the message leaves: see `Writes::splitting`.
+                // Withdraw the lease before the entry is sent: see `Writes::splitting`.
                 self.delegate.withdraw_lease();
                 if let Some(index) = self.propose(now, command, Waiters::Admin(reply)) {
                     self.writes.split_proposed(index);
-                    // The new regions' first elections wait for it on every store.
+                    // Announce the commit at once, because the new regions' first elections wait
+                    // for it on every store.
                     self.group.announce_commit(index);
                 }
             }
@@ -45,7 +46,8 @@ impl Peer {
         if self.group.configuration().is_joint() {
             return Err(refused("its members are being changed; try again"));
         }
-        // The check would replace only this part's replica, and the corruption may lie in another part.
+        // The check would replace only this part's replica, while the corruption may lie in another
+        // part.
         if self.is_being_checked() {
             let reason = format!("region {}: its replicas are being compared", self.id);
             return Err(RequestError::ServerIsBusy { reason });
@@ -56,7 +58,7 @@ impl Peer {
         Ok(())
     }
 
-    /// A split of this region is applied with this entry, of which this is the part that keeps the id.
+    /// Handles the split applied at `index`. `descriptor` is the part that keeps the region's id.
     pub fn on_split(&mut self, index: LogIndex, descriptor: Region, children: &[Region]) {
         self.was_split(index, children);
         self.delegate.size().forget();
@@ -65,7 +67,7 @@ impl Peer {
     }
 }
 
-/// A split of the region as it is, if it can be split so.
+/// Validates a split against the region's current descriptor.
 fn checked_split(
     region: &Region,
     keys: Vec<Bytes>,
@@ -105,7 +107,7 @@ fn checked_split(
     if regions.iter().any(|region| region.peers.len() != peers) {
         return Err(refused(format!("every new region needs ids for {peers} peers")));
     }
-    // The old id stays with the right part: appends at the end of the key
-    // space, the commonest cause of splits, then stay where they are.
+    // The right part keeps the old id. Appends at the end of the key space are the commonest cause
+    // of splits, and so stay in the same region.
     Ok(Split { keys, regions, right_derive: true })
 }

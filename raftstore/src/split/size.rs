@@ -1,29 +1,31 @@
 //! The size estimate of a region on this store.
 //!
-//! The engine's estimate costs little. It counts values that were written over until they are
-//! compacted, and is coarse for what is still in memory. So it only says when the region's pairs are
-//! worth counting. From then on what is written is added to the count, until that says the same.
+//! The engine's estimate is cheap, but it includes overwritten values until they are compacted, and
+//! is coarse for data that is still in memory. So it decides only when the region's pairs are worth
+//! counting exactly. After that, written bytes are added to the count, until the sum calls for
+//! another count.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::config::RegionSizes;
 
-/// The size of one region. In bytes unless it is of keys, and none of it exact while the region is written to.
+/// The size of one region, in bytes except for the key counts. No field is exact while the region
+/// is being written to.
 #[derive(Debug)]
 pub struct RegionSize {
-    /// By the engine. Zero where it was not asked yet: it says at least one.
+    /// The engine's estimate. It is at least one, and zero means that there is none yet.
     estimate: AtomicU64,
-    /// The keys and values when they were counted last. Zero where they were not.
+    /// The size of the keys and values at the last count. Zero if they have not been counted.
     counted: AtomicU64,
-    /// What was written since then, or since the region has been here.
+    /// The bytes written since that count, or since the region arrived on this store.
     written: AtomicU64,
-    /// What was written before that.
+    /// The bytes written before that.
     written_earlier: AtomicU64,
-    /// So much is to be written before they are counted again.
+    /// The bytes that must be written before the next count.
     recount_after: AtomicU64,
-    /// How many keys it has by the engine's average, which holds until they are counted.
+    /// The number of keys estimated from the engine's average, used until they are counted.
     guessed_keys: AtomicU64,
-    /// One more than how many keys it had when they were counted last. Zero where they were not.
+    /// The number of keys at the last count, plus one. Zero if they have not been counted.
     counted_keys: AtomicU64,
 }
 
@@ -41,7 +43,7 @@ impl RegionSize {
         }
     }
 
-    /// Another range, or other data.
+    /// Discards all sizes, after the region's range or data has been replaced.
     pub fn forget(&self) {
         self.take_written(u64::MAX);
         let RegionSize { estimate, counted, recount_after, guessed_keys, counted_keys, .. } = self;
@@ -58,7 +60,7 @@ impl RegionSize {
         self.estimate.store(bytes.max(1), Relaxed);
     }
 
-    /// About how many keys the region has. Zero where that is not known yet.
+    /// The approximate number of keys in the region. Zero if it is not known yet.
     pub fn keys(&self) -> u64 {
         self.counted_keys().unwrap_or_else(|| self.guessed_keys.load(Relaxed))
     }
@@ -79,7 +81,8 @@ impl RegionSize {
         self.written.load(Relaxed)
     }
 
-    /// All that was written since the replica has been here. No count and no split resets it.
+    /// The total bytes written since the replica arrived on this store. Neither a count nor a split
+    /// resets it.
     pub(crate) fn total_written(&self) -> u64 {
         self.written_earlier.load(Relaxed) + self.written()
     }
@@ -88,11 +91,12 @@ impl RegionSize {
         self.written.fetch_add(bytes, Relaxed);
     }
 
-    /// The pairs were counted, and the region is not split. So much had been written when that
-    /// began.
+    /// Records a count that did not lead to a split. `written_before` is the value of `written`
+    /// when the count began.
     pub fn set_counted(&self, bytes: u64, written_before: u64, sizes: &RegionSizes) {
         let before = self.counted.swap(bytes.max(1), Relaxed);
-        // Where the same keys are written again and again, to count costs more than it tells.
+        // Back off if the writes did not grow the region. When the same keys are overwritten,
+        // counting costs more than it tells.
         let has_grown = before == 0 || bytes.saturating_sub(before) >= written_before / 2;
         let recount_after = if has_grown { 0 } else { self.recount_after.load(Relaxed) * 2 };
         let recount_after = recount_after.clamp(sizes.target / 2, sizes.target.saturating_mul(2));
@@ -100,13 +104,13 @@ impl RegionSize {
         self.take_written(written_before);
     }
 
-    /// Takes up to `bytes` off [`written`](Self::written), but not off the total.
+    /// Subtracts up to `bytes` from [`written`](Self::written), without changing the total.
     fn take_written(&self, bytes: u64) {
         let before = self.written.update(Relaxed, Relaxed, |written| written.saturating_sub(bytes));
         self.written_earlier.fetch_add(before.min(bytes), Relaxed);
     }
 
-    /// Whether the region may have outgrown its size, and is to be counted.
+    /// Whether the region may have outgrown the maximum size, and so should be counted.
     pub fn may_be_too_large(&self, sizes: &RegionSizes) -> bool {
         let RegionSizes { max, .. } = *sizes;
         let (counted, written) = (self.counted.load(Relaxed), self.written());
@@ -114,7 +118,8 @@ impl RegionSize {
             return written >= self.recount_after.load(Relaxed) && counted + written >= max;
         }
         let estimate = self.estimate().unwrap_or(0);
-        // An idle region is not counted because a store starts.
+        // Require some writes, so that an idle region is not counted merely because its store has
+        // started.
         let has_grown = written >= sizes.growth();
         estimate.max(written) >= max || has_grown && estimate >= max / 2
     }
@@ -126,7 +131,7 @@ mod tests {
 
     const SIZES: RegionSizes = RegionSizes { target: 96, max: 144 };
 
-    /// The usage checker would take a busy region for idle, and compact it.
+    /// Otherwise the usage checker would mistake a busy region for an idle one, and compact it.
     #[test]
     fn the_total_of_the_writes_survives_a_count_and_a_split() {
         let size = RegionSize::unknown();
@@ -152,7 +157,8 @@ mod tests {
         assert!(!size.may_be_too_large(&SIZES), "its values may have been written over");
         size.add_written(1);
         assert!(size.may_be_too_large(&SIZES));
-        // Half of what was written had grown the region, then nothing: the next count comes later.
+        // The last writes did not grow the region by even half their size, so the next count comes
+        // later.
         size.set_counted(140, 48, &SIZES);
         size.add_written(95);
         assert!(!size.may_be_too_large(&SIZES));

@@ -3,10 +3,10 @@
 //! [`StoreHandle::checksum`], [`StoreHandle::middle_keys`] and [`StoreHandle::size_keys`] read a great
 //! deal and block the calling thread meanwhile.
 //!
-//! The size is also in each report to placement. To find it may take reads of the disk, for which the
-//! workers must not wait. So the [`SizeScanner`] finds it on a thread of its own, and leaves it where the
-//! region's worker sees it. It also says which regions have outgrown their size, and which have too
-//! many requests (`load.rs`).
+//! Each report to placement also includes the size. Estimating it may read the disk, which workers
+//! must not wait for. So the [`SizeScanner`] does that on its own thread, and publishes the result
+//! for the region's worker. It also reports regions that have outgrown the maximum size, and those
+//! that have too many requests (`load.rs`).
 
 use std::sync::Arc;
 
@@ -26,23 +26,23 @@ use crate::state::{applied_in, bounds};
 use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
 
-/// The most parts that one request may split a region into.
+/// The maximum number of parts into which one request may split a region.
 pub const MAX_PARTS: u32 = 128;
 
-/// The sum over all that a replica holds of a region. Equal on every replica that has applied the
+/// The checksum of all of a replica's data. It is the same on every replica that has applied the
 /// same entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RegionChecksum {
-    /// The entry that the replica had applied last.
+    /// The last entry that the replica had applied.
     pub applied: LogIndex,
     /// CRC-32 (IEEE) over column families, keys and values, each with its length.
     pub crc32: u32,
     pub pairs: u64,
-    /// Of keys and values.
+    /// The total size of the keys and values.
     pub bytes: u64,
 }
 
-/// The checksum of a region, as its data is read.
+/// Computes a region's checksum as its data is read.
 #[derive(Default)]
 pub(crate) struct ChecksumBuilder {
     hash: crc32fast::Hasher,
@@ -61,7 +61,7 @@ impl ChecksumBuilder {
         self.pairs += 1;
     }
 
-    /// Adds something that is no pair of the region.
+    /// Adds bytes to the hash without counting them as a pair.
     pub fn add_part(&mut self, part: &[u8]) {
         self.hash.update(&(part.len() as u64).to_be_bytes());
         self.hash.update(part);
@@ -74,7 +74,8 @@ impl ChecksumBuilder {
     }
 }
 
-/// Finds the sizes of regions, for their next reports, and those that are to be split.
+/// Estimates the sizes of regions for their next reports, and finds the regions that should be
+/// split.
 pub struct SizeScanner {
     pub(crate) kv: KvEngine,
     pub(crate) asked: Receiver<Arc<ReadDelegate>>,
@@ -87,10 +88,11 @@ pub struct SizeScanner {
 }
 
 impl SizeScanner {
-    /// Checks all regions that wait for it, and at the loads of all. Returns whether any waited.
+    /// Estimates the size of every queued region, and checks the loads of all regions. Returns
+    /// whether any was queued.
     ///
     /// # Errors
-    /// When the engine cannot tell: the store must stop.
+    /// If the engine cannot estimate a size. The store must then stop.
     pub fn turn(&mut self) -> Result<bool, StoreError> {
         let mut any = false;
         while let Ok(region) = self.asked.try_recv() {
@@ -106,7 +108,7 @@ impl SizeScanner {
             self.outbox.region_hot(hot);
         }
         for region in self.loads.take_used() {
-            // A worker that is gone is stopping, and so is this part.
+            // This fails only if the worker has stopped, and then the scanner is stopping too.
             let _ = self.events[self.routing.of(region)].send(Event::Used { region });
         }
     }
@@ -127,20 +129,20 @@ impl SizeScanner {
 }
 
 impl StoreHandle {
-    /// Bytes of the region on this store's disk, roughly.
+    /// The region's approximate size on this store's disk, in bytes.
     ///
     /// # Errors
-    /// When the engine cannot tell.
+    /// If the engine cannot estimate it.
     pub fn approximate_size(&self, region: &Region) -> Result<u64, EngineError> {
         let (start, end) = bounds(&region.range);
         self.kv.approximate_size(start, end)
     }
 
-    /// Keys that split the region into so many parts of about equal size, in ascending order. Fewer
-    /// where the region has too few keys.
+    /// The keys that split the region into `parts` parts of about equal size, in ascending order.
+    /// There are fewer if the region has too few keys.
     ///
     /// # Errors
-    /// When that many parts are not possible, or the region holds too few keys to be split at all.
+    /// If `parts` is out of range, or the region has too few keys to be split at all.
     pub fn middle_keys(&self, region: &Region, parts: u32) -> Result<Vec<Bytes>, SizeScanError> {
         let refused = |reason: String| RequestError::Split { region: region.id, reason };
         if !(2..=MAX_PARTS).contains(&parts) {
@@ -155,14 +157,14 @@ impl StoreHandle {
         Ok(keys.into_iter().map(Bytes::from).collect())
     }
 
-    /// Keys that split a region which this store leads and which has outgrown its size. None where
-    /// it has not, and where it has too few keys.
+    /// The split keys for a region that this store leads and that has outgrown the maximum size.
+    /// Empty if it has not, or if it has too few keys.
     ///
     /// # Errors
-    /// When the engine cannot tell.
+    /// If the engine cannot read the region.
     pub fn size_keys(&self, region: &ReadDelegate) -> Result<Vec<Bytes>, EngineError> {
         let (sizes, size) = (&self.region_sizes, region.size());
-        // It may have waited for its turn.
+        // Check again, because the request may have waited in a queue.
         if !region.leads() || !size.may_be_too_large(sizes) {
             return Ok(Vec::new());
         }
@@ -173,7 +175,7 @@ impl StoreHandle {
         };
         let keys = match spread.bytes() {
             bytes if bytes < sizes.max => Vec::new(),
-            // Each of so many is split again.
+            // Cap the number of parts. Each of them will be split again.
             bytes if bytes / sizes.target.max(1) >= MAX_PARTS.into() => {
                 spread.split_keys_by_count(MAX_PARTS)
             }
@@ -195,7 +197,7 @@ impl StoreHandle {
     /// The checksum of the region's data on this store.
     ///
     /// # Errors
-    /// When the disk fails, or holds what cannot be.
+    /// If the disk fails, or holds corrupt data.
     pub fn checksum(&self, region: &Region) -> Result<RegionChecksum, StoreError> {
         let view = self.kv.snapshot();
         let applied = applied_in(&view, region.id)?;
@@ -212,12 +214,12 @@ impl StoreHandle {
         Ok(sum.finish(applied.map_or(LogIndex(0), |applied| applied.index)))
     }
 
-    /// Splits a region that this store leads at keys that lie inside it, in any order, and returns
-    /// the regions that cover the old range then, in key order. `ids` is asked for as many ids of
-    /// new regions as there are keys, once it is known that the region is led here.
+    /// Splits a region that this store leads at `keys`, which may be in any order. Returns the
+    /// regions that then cover the old range, in key order. `ids` is called for one new region per
+    /// key, once the region is known to be led here.
     ///
     /// # Errors
-    /// When the region is not led here, has changed, or cannot be split there.
+    /// If the region is not led here, has changed, or cannot be split at these keys.
     pub async fn split(
         &self,
         region: RegionId,

@@ -1,8 +1,9 @@
-//! Fail-stop: the latch that records why a node must not go on.
+//! Fail-stop: the latch that records why a node must stop.
 //!
-//! A node shares its process with a program, so it cannot abort. Its parts share one latch instead. From the
-//! moment it is set, their stores acknowledge nothing, serve no read and send no message, so other nodes and
-//! clients see a crash. Whoever runs the stores waits for the latch, and then releases their resources.
+//! A node may share its process with another program, so it cannot abort. Its components share one
+//! latch instead. Once the latch is set, their stores acknowledge nothing, serve no read and send
+//! no message, so other nodes and clients see a crash. The code that runs the stores waits for the
+//! latch, and then releases their resources.
 
 use std::any::Any;
 use std::error::Error;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 
 use tokio::sync::SetOnce;
 
-/// Why a node must not go on.
+/// Why a node must stop.
 #[derive(Debug, thiserror::Error)]
 #[error("{part} stops: {cause}")]
 pub struct Failure {

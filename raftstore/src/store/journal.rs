@@ -1,16 +1,15 @@
-//! The admin journal: changes of region metadata that a store has acted on, and its key-value
+//! The admin journal: changes of region metadata that a store has acted on, but that its key-value
 //! engine may still lose.
 //!
-//! The key-value engine has no WAL, so a crash takes its newest writes back. What was data comes
-//! back from the Raft log. But a split, a change of members, an installed snapshot and a removed
-//! peer are acted on: new peers vote, messages are acknowledged, logs are dropped. A crash must not
-//! take those back, so each has a [`JournalRecord`] in the log engine, which is synced before anybody acts.
-//! That costs the fsync of one small record, and no flush of the key-value engine.
+//! The key-value engine has no WAL, so a crash undoes its newest writes. Data is restored from the
+//! Raft log. But the store acts on a split, a membership change, an installed snapshot or a removed
+//! peer: new peers vote, messages are acknowledged, and logs are deleted. A crash must not undo
+//! those, so each has a [`JournalRecord`] in the log engine, which is synced before anything acts
+//! on it. That costs the fsync of one small record, instead of a flush of the key-value engine.
 //!
-//! After a crash the key-value engine holds the state after some prefix of its writes, and perhaps
-//! files that were ingested later. [`crate::store::recovery`] carries out again, in their order,
-//! the records that are not in that state. A record is dropped when a flush has made durable what
-//! it speaks of.
+//! After a crash, the key-value engine holds the state after some prefix of its writes, and perhaps
+//! files that were ingested later. [`crate::store::recovery`] redoes, in order, the records that
+//! this state lacks. A record is dropped once a flush has made its change durable.
 
 use std::collections::BTreeSet;
 
@@ -31,20 +30,20 @@ const FORMAT: u8 = 1;
 const COMMITTED: u8 = 0;
 const INSTALLING: u8 = 1;
 const REMOVED: u8 = 2;
-/// The same as [`INSTALLING`], of a region with witnesses, which a release that does not know them must not
-/// carry out.
+/// Like [`INSTALLING`], for a region with witnesses. It is a separate kind, so that a release
+/// without witnesses refuses it.
 const INSTALLING_WITH_WITNESSES: u8 = 3;
 
-/// Records that may wait for a flush before one is asked for.
+/// The number of records at which a flush is forced.
 pub const MAX_JOURNAL_RECORDS: u64 = 1 << 10;
 
-/// What happened to the metadata of a store's regions.
+/// One change to the metadata of a store's regions.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JournalRecord {
-    /// The region's metadata changed with this entry, which is committed and in the log. What leads
-    /// there is in the log, too.
+    /// The region's metadata changed with this entry. It is committed, and both it and the entries
+    /// that lead to it are in the log.
     Committed { region: RegionId, index: LogIndex },
-    /// A snapshot takes the place of the region's data. Its files stay until the record is dropped.
+    /// A snapshot replaces the region's data. Its files are kept until the record is dropped.
     Installing {
         region: Region,
         applied: Applied,
@@ -54,10 +53,10 @@ pub enum JournalRecord {
     },
     /// The region's peer left the store.
     Removed {
-        /// The range that the peer had.
+        /// The region with the range that the peer held.
         region: Region,
         peer: PeerId,
-        /// The region as the tombstone has it.
+        /// The region as the tombstone records it.
         tombstone: Region,
         applied: Applied,
     },
@@ -157,7 +156,8 @@ impl JournalRecord {
     }
 }
 
-/// The store's journal. The apply workers and the installer write it, the flusher shortens it.
+/// The store's journal. The apply workers and the installer append to it, and the flusher truncates
+/// it.
 pub struct Journal {
     log: LogEngine,
     inner: Mutex<Inner>,
@@ -167,24 +167,24 @@ pub struct Journal {
 struct Inner {
     /// The number of the next record.
     next: u64,
-    /// The first record that was not dropped.
+    /// The number of the first record that has not been dropped.
     first: u64,
-    /// Records that are not written yet, or whose changes of the key-value engine are not all made
-    /// yet. No flush makes them durable.
+    /// The records that are not written yet, or whose changes to the key-value engine are
+    /// incomplete. No flush can cover them.
     open: BTreeSet<u64>,
-    /// Files of installed snapshots, by the record of the installation.
+    /// The files of installed snapshots, each with the number of its record.
     files: Vec<(u64, ReceivedSnapshot)>,
 }
 
-/// A record whose change of the key-value engine is yet to be made.
+/// A record whose change to the key-value engine has yet to be made.
 #[must_use]
 pub struct Intent(u64);
 
 impl Journal {
-    /// The journal as it is on the disk, with what it holds.
+    /// Opens the journal, and returns it with its stored records.
     ///
     /// # Errors
-    /// When the disk fails, or a record cannot be read.
+    /// If the disk fails, or a record cannot be read.
     pub fn open(log: LogEngine) -> Result<(Journal, Vec<JournalRecord>), StoreError> {
         let mut stored = Vec::new();
         log.journal_records(|number, record| {
@@ -214,14 +214,14 @@ impl Journal {
         Ok(self.log.write(&batch)?)
     }
 
-    /// Records what was written to the key-value engine before this call, durably.
+    /// Durably records changes that have already been written to the key-value engine.
     pub fn write(&self, records: &[JournalRecord]) -> Result<(), StoreError> {
         let numbers = {
             let mut inner = self.inner.lock();
             let first = inner.next;
             inner.next += records.len() as u64;
             let numbers = first..inner.next;
-            // A record that is yet to be written must not be dropped before.
+            // Mark the records as open, so that they are not dropped before they are written.
             inner.open.extend(numbers.clone());
             numbers
         };
@@ -230,7 +230,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Records durably what is about to be done to the key-value engine.
+    /// Durably records a change that is about to be made to the key-value engine.
     pub fn intend(&self, record: JournalRecord) -> Result<Intent, StoreError> {
         let number = {
             let mut inner = self.inner.lock();
@@ -243,8 +243,8 @@ impl Journal {
         Ok(Intent(number))
     }
 
-    /// What was intended is in the key-value engine. If it came from files, these are needed until it is
-    /// durable.
+    /// Records that an intended change is in the key-value engine. If it came from files, they are
+    /// kept until it is durable.
     pub fn done(&self, intent: Intent, files: Option<ReceivedSnapshot>) {
         let mut inner = self.inner.lock();
         inner.open.remove(&intent.0);
@@ -255,19 +255,19 @@ impl Journal {
         inner.files.push((intent.0, files));
     }
 
-    /// The records below this number speak of what a flush that begins now makes durable.
+    /// The number below which all records would be made durable by a flush that began now.
     pub fn covered(&self) -> u64 {
         let inner = self.inner.lock();
         inner.open.first().copied().unwrap_or(inner.next)
     }
 
-    /// How many records wait for a flush, and whether files wait with them.
+    /// How many records are waiting for a flush, and whether any files are.
     pub fn waiting(&self) -> (u64, bool) {
         let inner = self.inner.lock();
         (inner.next - inner.first, !inner.files.is_empty())
     }
 
-    /// Drops the records below a number, and the files that they needed.
+    /// Drops the records below `covered`, and deletes their files.
     pub fn forget(&self, covered: u64) -> Result<(), StoreError> {
         let (first, files) = {
             let mut inner = self.inner.lock();
@@ -327,7 +327,7 @@ mod tests {
         let (again, left) = Journal::open(log.clone()).unwrap();
         assert_eq!(left, [committed(7), committed(8)]);
         assert_eq!(again.waiting().0, 2);
-        // The files go with the record that needs them.
+        // The files are deleted with the record that needs them.
         assert!(journal.waiting().1);
         journal.forget(journal.covered()).unwrap();
         assert_eq!(journal.waiting(), (0, false));

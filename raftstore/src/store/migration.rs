@@ -1,7 +1,8 @@
-//! The conversion of a store's engines from format 1, which release `1db0ae6` wrote.
+//! The conversion of a store's engines from format 1, which the first release wrote.
 //!
-//! In: the old log, and a copy of the key-value engine. Out: that copy converted, and a new log. The
-//! caller discards both after an error, so no step here has to survive a crash.
+//! The inputs are the old log, and a copy of the key-value engine. The outputs are that copy,
+//! converted, and a new log. The caller discards both after an error, so no step here has to
+//! survive a crash.
 //!
 //! Every replica keeps its term, its vote and its entries, whether they are applied, committed or
 //! neither. An entry is converted without regard to the replica's state, so all replicas convert it alike.
@@ -25,26 +26,26 @@ use crate::error::StoreError;
 use crate::snapshot::ReceivedSnapshot;
 use crate::state::{self, Applied, RaftState, RegionState};
 
-/// About the bytes that are read and written at a time.
+/// The approximate size of each batch that is read or written.
 const MAX_BATCH_BYTES: usize = 4 << 20;
 
-/// How far a conversion has come.
+/// The progress of a conversion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
-    /// Replicas and tombstones in all.
+    /// The total number of replicas and tombstones.
     pub regions: usize,
-    /// Those that are converted.
+    /// How many of them have been converted.
     pub regions_done: usize,
-    /// Log entries that are converted.
+    /// The number of converted log entries.
     pub entries: u64,
-    /// Those of them that the key-value engine had not applied.
+    /// How many of those entries the key-value engine had not applied.
     pub unapplied_entries: u64,
-    /// Raw keys that have moved out of the families `lock` and `write`.
+    /// The number of raw keys moved out of the column families `lock` and `write`.
     pub moved_keys: u64,
 }
 
-/// Why a conversion did not end.
+/// Why a conversion did not finish.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConversionError {
@@ -60,8 +61,9 @@ impl From<EngineError> for ConversionError {
     }
 }
 
-/// Converts `staged.kv` in place, and fills `staged.log` from `old_log`. `snapshots` has the files of
-/// unfinished installations. `report` is called after each batch, and returns whether to go on.
+/// Converts `staged.kv` in place, and fills `staged.log` from `old_log`. `snapshots` has the files
+/// of unfinished installations. `report` is called after each batch, and returns whether to
+/// continue.
 ///
 /// # Errors
 /// When the disk fails, a record cannot be read, or `report` returns `false`.
@@ -111,7 +113,8 @@ pub fn convert(
     Ok(conversion.progress)
 }
 
-/// Replaces the region's data by a snapshot's, from wherever the first attempt ended.
+/// Replaces the region's data by a snapshot's, regardless of where the first attempt was
+/// interrupted.
 fn install(kv: &KvEngine, region: &Region, files: &ReceivedSnapshot) -> Result<(), StoreError> {
     files.require(kv)?;
     let (start, end) = state::bounds(&region.range);
@@ -128,14 +131,14 @@ struct Conversion<'a> {
     old_log: &'a LogEngine,
     kv: &'a KvEngine,
     log: &'a LogEngine,
-    /// Shared by many regions, because each write is an fsync.
+    /// One batch serves many regions, because each write costs an fsync.
     log_batch: LogBatch,
     progress: Progress,
     report: &'a mut dyn FnMut(&Progress) -> bool,
 }
 
 impl Conversion<'_> {
-    /// Writes the log's batch if it is full, and reports.
+    /// Writes the log's batch if it is full, and reports the progress.
     fn checkpoint(&mut self) -> Result<(), ConversionError> {
         if self.log_batch.bytes() >= MAX_BATCH_BYTES {
             self.log.write(&self.log_batch)?;
@@ -152,7 +155,8 @@ impl Conversion<'_> {
     ) -> Result<(), ConversionError> {
         let id = region.id;
         let mut log_has_applied = false;
-        // Without a peer here it has applied its own removal, and the start deletes its data.
+        // A region without a peer here has applied its own removal. The next start deletes its
+        // data.
         if let Some((me, raft)) = region.peer_on(self.store).zip(raft) {
             log_has_applied = self.copy_log(id, &RaftState { peer: me.id, ..raft }, applied)?;
         }
@@ -169,7 +173,8 @@ impl Conversion<'_> {
         Ok(self.kv.write(&batch)?)
     }
 
-    /// Returns whether the log has the applied entry, or begins after it.
+    /// Copies a region's log. Returns whether it contains the applied entry, or begins just after
+    /// it.
     fn copy_log(
         &mut self,
         id: RegionId,
@@ -195,7 +200,8 @@ impl Conversion<'_> {
         Ok(has_applied)
     }
 
-    /// Format 1 did not record which peer was removed, so the tombstone keeps it out by its epoch alone.
+    /// Converts a tombstone. Format 1 did not record which peer was removed, so the tombstone keeps
+    /// that peer out by its epoch alone.
     fn tombstone(
         &mut self,
         mut region: Region,
@@ -203,12 +209,12 @@ impl Conversion<'_> {
         raft: Option<RaftState>,
     ) -> Result<(), ConversionError> {
         let id = region.id;
-        // Format 1 refused messages of the tombstone's own epoch, which are admitted now. That matters
-        // where the removed peer may still have been a member at that epoch.
+        // Format 1 refused messages of the tombstone's own epoch, which are admitted now. So raise
+        // the epoch if the removed peer may still have been a member at it.
         if region.peers.is_empty() || region.peer_on(self.store).is_some() {
             region.epoch.conf_ver += 1;
         }
-        // A state without a log is that of a later peer, which has no data yet.
+        // A state without entries belongs to a later peer, which has no data yet.
         if let Some(raft) = raft.filter(|raft| raft.last == LogIndex(0)) {
             self.promise(id, &raft);
         }
@@ -220,7 +226,8 @@ impl Conversion<'_> {
 
     /// Keeps the term and the vote of a peer that has no data yet.
     fn promise(&mut self, id: RegionId, raft: &RaftState) {
-        // Its id is unknown. The lowest one binds every peer that comes, and outlives a tombstone of peer 0.
+        // The peer's id is unknown. The lowest id binds every future peer, and outlives a tombstone
+        // of peer 0.
         let mut promise = RaftState::empty(PeerId(1));
         promise.hard_state.term = raft.hard_state.term;
         promise.hard_state.vote = raft.hard_state.vote;
@@ -242,12 +249,12 @@ impl Conversion<'_> {
             }
             pairs.next();
         }
-        // Its snapshot would keep the old pairs through the compaction.
+        // Drop the iterator, whose snapshot would keep the old pairs through the compaction.
         drop(pairs);
         if self.progress.moved_keys > moved_before {
             batch.delete_range(from, b"", None);
             self.kv.write(&batch)?;
-            // Transactions are not to read past the deleted pairs.
+            // Compact now, so that transactions do not have to skip the deleted pairs.
             self.kv.compact(from, b"", None)?;
         }
         Ok(())

@@ -1,8 +1,10 @@
-//! What a worker's thread does between two turns: it sleeps, and reads its peer streams.
+//! The poller: what a worker's thread does between two turns. It sleeps, and reads its peer
+//! streams.
 //!
-//! In: the streams that the port has accepted for this worker. Out: their validated messages, in
-//! the inboxes of the regions' workers, usually its own. Streams are read in rotation and within a
-//! budget, so neither a flood nor a huge frame delays the next turn or another store's heartbeats.
+//! The inputs are the streams that the port has accepted for this worker. Their validated messages
+//! go to the inboxes of the regions' workers, which is usually this one. Streams are read in
+//! rotation and within a budget, so neither a flood nor a huge frame delays the next turn or
+//! another store's heartbeats.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,42 +23,46 @@ use crate::config::MAX_INPUTS_PER_TURN;
 use crate::router::StoreHandle;
 use crate::worker::wakeup::{Wakeup, WorkerSender};
 
-/// Bytes that are read or decoded between two turns, except that the last frame is decoded whole.
+/// The bytes that may be read or decoded between two turns. The last frame is always decoded in
+/// full.
 const MAX_BYTES_PER_POLL: usize = 2 << 20;
 
-/// The same for messages. With the last frame, they are what one turn takes.
+/// The messages that may be read between two turns. Together with the last frame, they fit in one
+/// turn.
 const MAX_MESSAGES_PER_POLL: usize = MAX_INPUTS_PER_TURN - MAX_BATCH_MESSAGES;
 
-/// Readiness events that one system call returns. The next call returns the others.
+/// How many readiness events one system call returns. The next call returns the rest.
 const MAX_EVENTS: usize = 256;
 
 /// How long a busy worker goes without checking its sockets, which costs a system call.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// The same for the first [`WOKEN_TURNS`] after a sleep.
+/// The longer interval that applies for the first [`WOKEN_TURNS`] after a sleep.
 const WOKEN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// As a rule, a woken worker takes what woke it, then what it has applied, then finds nothing and sleeps.
+/// A woken worker typically takes three turns: one for what woke it, one for what it has applied,
+/// and an empty one before it sleeps.
 const WOKEN_TURNS: usize = 3;
 
 const WAKER: Token = Token(usize::MAX);
 
-/// Gives accepted peer streams to a store's workers. Cheap to clone.
+/// Hands accepted peer streams to a store's workers. It is cheap to clone.
 #[derive(Clone)]
 pub struct StreamIngress {
-    /// Bounded by the port's limit of connections.
+    /// These queues are bounded by the port's connection limit.
     workers: Arc<[WorkerSender<InboundStream>]>,
 }
 
 impl StreamIngress {
-    /// Has a worker read the stream from now on. If the store has stopped, the stream is closed.
+    /// Assigns the stream to a worker. If the store has stopped, the stream is closed.
     pub fn accept(&self, stream: InboundStream) {
         let _ = self.workers[reader_of(stream.hello(), self.workers.len())].send(stream);
     }
 }
 
-/// The worker that reads a lane. If both stores have as many workers, it owns the lane's regions.
-/// Where several workers share a lane, they take the lanes of different stores.
+/// The worker that reads a lane. If both stores have the same number of workers, that worker owns
+/// the lane's regions. If several workers share a lane number, each reads the lanes of different
+/// stores.
 fn reader_of(hello: &Hello, workers: usize) -> usize {
     let (first, lanes) = (usize::from(hello.lane) % workers, usize::from(hello.lanes));
     let candidates = (workers - first).div_ceil(lanes);
@@ -83,24 +89,25 @@ struct Slot {
     is_ready: bool,
 }
 
-/// The sockets and the sleep of one worker.
+/// Waits on one worker's sockets and wake-ups.
 pub(super) struct Poller {
     store: StoreHandle,
     wakeup: Arc<Wakeup>,
     poll: Poll,
     events: Events,
     polled_at: Instant,
-    /// Turns since the last sleep.
+    /// The number of turns since the last sleep.
     turns: usize,
     accepted: Receiver<InboundStream>,
-    /// By token.
+    /// The streams, indexed by token.
     slots: Vec<Option<Slot>>,
     /// The streams that may have more to read, in the order in which they are read.
     ready: VecDeque<usize>,
 }
 
 impl Poller {
-    /// A poller for each worker of the store, and the way by which streams reach them.
+    /// Creates a poller for each of the store's workers, and the handle that passes streams to
+    /// them.
     pub fn all(store: &StoreHandle) -> io::Result<(Vec<Poller>, StreamIngress)> {
         let wakeups: Vec<_> = store.events.iter().map(|events| events.wakeup().clone()).collect();
         let (mut pollers, mut senders) = (Vec::new(), Vec::new());
@@ -148,7 +155,8 @@ impl Poller {
         let polled = self.poll.poll(&mut self.events, timeout);
         self.polled_at = Instant::now();
         match polled {
-            // The process was paused. What came meanwhile precedes the timers that are overdue.
+            // The process was paused. Poll again, so that messages which arrived meanwhile are
+            // handled before the overdue timers.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {
                 return if timeout == Some(Duration::ZERO) {
                     Ok(())
@@ -169,7 +177,8 @@ impl Poller {
         Ok(())
     }
 
-    /// A stream replaces an earlier one of its lane, whose remaining messages would be out of order.
+    /// Adds a stream. It replaces an earlier stream of its lane, whose remaining messages would be
+    /// out of order.
     fn add(&mut self, stream: InboundStream) {
         let lane_of = |stream: &InboundStream| (stream.hello().from_store, stream.hello().lane);
         let is_earlier = |slot: &Option<Slot>| {

@@ -6,7 +6,7 @@ use esker_raft::prefetch::{Prefetch, prefetch_all};
 
 /// A thread with fewer regions finds them in the processor's caches.
 const MIN_REGIONS: usize = 16;
-/// More visits would push the first ones out of the caches again.
+/// Prefetching more would evict the first ones from the caches again.
 pub const MAX_PREFETCHED_VISITS: usize = 256;
 
 /// Prefetches what `find` returns for the first of the `visits`, on a thread that has `regions` regions.
@@ -21,7 +21,7 @@ pub fn prefetch_regions<T: Prefetch>(
     let mut visits: Vec<_> = visits.take(MAX_PREFETCHED_VISITS).collect();
     visits.sort_unstable();
     visits.dedup();
-    // A loop of nothing but lookups, so that their misses overlap too.
+    // Do all lookups in one tight loop, so that their cache misses overlap too.
     let found: Vec<_> = visits.iter().map(find).collect();
     prefetch_all(&found);
 }

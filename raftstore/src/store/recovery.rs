@@ -1,9 +1,9 @@
-//! Crash recovery: a store that opens brings its two engines and its journal into agreement.
+//! Crash recovery: on opening, a store reconciles its two engines and its journal.
 //!
-//! The key-value engine holds the state after some prefix of its writes. First the records of the
-//! [journal](crate::store::journal) that it lacks are carried out again, in their order, so that no
-//! region is behind what this store acted on. Then every region's descriptor, applied index and
-//! Raft state are compared. What does not fit, and cannot be the work of a crash, stops the store.
+//! The key-value engine holds the state after some prefix of its writes. First the
+//! [journal](crate::store::journal) records that it lacks are redone, in order, so that no region
+//! is behind what this store has acted on. Then every region's descriptor, applied index and Raft
+//! state are compared. An inconsistency that a crash cannot explain stops the store.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -28,17 +28,18 @@ use crate::state::{self, Applied, RaftState, RegionState, decode_entry};
 use crate::store::journal::JournalRecord;
 use crate::store::shared::Shared;
 
-/// Carries out again what the records say and the key-value engine has lost. Afterwards all of it
-/// is durable there, and the journal is empty.
+/// Redoes the journalled changes that the key-value engine has lost. Afterwards they are all
+/// durable there, and the journal is empty.
 fn redo(shared: &Shared, records: Vec<JournalRecord>, snapshots: &Path) -> Result<(), StoreError> {
     if records.is_empty() {
         return Ok(());
     }
     let kv = &shared.kv;
-    // Where a region's log was dropped later, the log no longer leads to an earlier record, and the
-    // key-value engine has the splits of that region.
+    // The last record that deleted each region's log. Earlier `Committed` records of that region
+    // cannot be replayed, and need not be, because the key-value engine already has its splits.
     let mut dropped: HashMap<RegionId, usize> = HashMap::new();
-    // The positions of each region's snapshots, and how far they bring the region.
+    // For each region, the position of each snapshot record, and the index to which it brings the
+    // region.
     let mut installed: HashMap<RegionId, Vec<(usize, LogIndex)>> = HashMap::new();
     for (position, record) in records.iter().enumerate() {
         if !matches!(record, JournalRecord::Committed { .. }) {
@@ -82,9 +83,9 @@ fn redo(shared: &Shared, records: Vec<JournalRecord>, snapshots: &Path) -> Resul
             JournalRecord::Removed { region, peer, tombstone, applied } => {
                 let is_done = match state::region_state(kv, region.id)? {
                     Some(RegionState::Tombstone { peer: tombstoned, .. }) => tombstoned >= peer,
-                    // The data may be a later peer's, which got it by a later snapshot. The
-                    // descriptor does not say whose the data is: one change can remove a peer of
-                    // this store and add the next.
+                    // The data may belong to a later peer, which got it from a later snapshot. The
+                    // descriptor cannot tell, because one change can remove this store's peer and
+                    // add the next.
                     Some(RegionState::Normal(_)) => {
                         let has = state::brought(kv, region.id)?;
                         let later = installed.get(&region.id).into_iter().flatten();
@@ -109,26 +110,28 @@ fn redo(shared: &Shared, records: Vec<JournalRecord>, snapshots: &Path) -> Resul
     Ok(())
 }
 
-/// The entry as of which a snapshot brings the region. That of a witness may be later than what the witness
-/// has applied then.
+/// The index as of which a snapshot describes the region. For a witness it may be later than the
+/// applied index.
 fn brings(applied: Applied, carried: &SnapshotData) -> LogIndex {
     applied.index.max(LogIndex(carried.shaped))
 }
 
-/// Whether the key-value engine has lost that the region's peer got this snapshot.
+/// Whether the key-value engine has lost the installation of this snapshot.
 fn must_install(shared: &Shared, region: &Region, snapshot: Applied) -> Result<bool, StoreError> {
     let kv = &shared.kv;
     let me = |region: &Region| region.peer_on(shared.store).map(|me| me.id);
     Ok(match state::region_state(kv, region.id)? {
-        // A peer gets no snapshot of what it has applied. What the descriptor is as of says less: a witness
-        // may get two snapshots with the same one, and its log begins at a later entry with the second.
+        // Compare applied indexes, because a peer gets no snapshot of what it has already applied.
+        // The descriptor's index would not do: a witness may get two snapshots with the same one,
+        // of which the second starts its log at a later entry.
         Some(RegionState::Normal(here)) if me(&here) == me(region) => {
             let applied = state::applied(kv, region.id)?;
             applied.is_none_or(|applied| applied.index < snapshot.index)
         }
-        // Otherwise it has left since, and perhaps a later one is here.
+        // Another peer is here. Install only if it is earlier than the snapshot's; otherwise the
+        // snapshot's peer has left since.
         Some(RegionState::Normal(here)) => me(&here).is_some_and(|here| Some(here) < me(region)),
-        // Whether the snapshot came before the removal, or was a later peer's.
+        // Install only if the snapshot is for a later peer than the removed one.
         Some(RegionState::Tombstone { peer, .. }) => me(region).is_some_and(|me| me > peer),
         None => true,
     })
@@ -154,7 +157,7 @@ fn catch_up(
     loop {
         let region = match state::region_state(kv, id)? {
             Some(RegionState::Normal(region)) => region,
-            // The peer of the record left, and what it did is durable.
+            // The record's peer has left, and its changes are durable.
             Some(RegionState::Tombstone { .. }) => return Ok(()),
             None => return Err(corrupt("the journal has it, and the data has not".into())),
         };
@@ -181,10 +184,10 @@ fn catch_up(
     }
 }
 
-/// Every peer that this store holds, its log and its data brought into agreement.
+/// Reconciles the log and the data of every peer that this store holds, and returns those peers.
 ///
 /// # Errors
-/// When the disk fails, or what is on it contradicts itself.
+/// If the disk fails, or its data is inconsistent.
 pub fn restore(
     shared: &Shared,
     records: Vec<JournalRecord>,
@@ -200,8 +203,8 @@ pub fn restore(
         let descriptor = match found {
             RegionState::Normal(descriptor) => descriptor,
             RegionState::Tombstone { peer, .. } => {
-                // What a later peer of the region has promised stays, although nobody has
-                // filled it yet: an empty voter that forgot its vote could vote twice.
+                // Keep the Raft state of a later peer of the region, even if it is still empty. An
+                // empty voter that forgot its vote could vote twice.
                 if state::raft_state(log, id)?.is_some_and(|left| left.peer <= peer) {
                     obsolete.remove(id.0);
                 }
@@ -210,7 +213,7 @@ pub fn restore(
             }
         };
         if descriptor.peer_on(shared.store).is_none() {
-            // The removal was applied, and the crash came before the data went.
+            // The removal was applied, and the crash came before the data was deleted.
             let applied = state::applied(kv, id)?.unwrap_or(Applied::INITIAL);
             let peer = state::raft_state(log, id)?.map_or(PeerId(0), |left| left.peer);
             write_tombstone(kv, &descriptor, peer, descriptor.clone(), applied, kv.sequence())?;
@@ -221,7 +224,7 @@ pub fn restore(
         seeds.push(restore_peer(shared, id, descriptor, &mut obsolete)?);
     }
     if tombstoned {
-        // Before the logs go.
+        // The tombstones must be durable before the logs are deleted.
         kv.persist()?;
     }
     if !obsolete.is_empty() {
@@ -231,21 +234,22 @@ pub fn restore(
     Ok(seeds)
 }
 
-/// Of too many tombstones, removes those of the peers that were made first. One number takes their
-/// place: ids are given one after another, so no peer up to that id is a new peer, and none is let
-/// in again.
+/// Deletes excess tombstones, starting with the lowest peer ids. A single number replaces them. Ids
+/// are allocated in increasing order, so no peer up to that id can be new, and none is admitted
+/// again.
 ///
-/// This is the moment for it, because the journal is empty, the logs of these peers are gone, and
-/// no other thread checks the records.
+/// Start-up is the safe moment for this, because the journal is empty, the logs of these peers are
+/// gone, and no other thread reads the records.
 fn collect_tombstones(
     shared: &Shared,
     mut tombstones: Vec<(PeerId, RegionId)>,
     here: &[PeerSeed],
 ) -> Result<(), StoreError> {
-    // A region that waits to be merged learns from its neighbour's tombstone what became of the merge.
+    // Keep the tombstone of a merge target, from which a waiting source learns the outcome of the
+    // merge.
     let awaited: HashSet<RegionId> =
         here.iter().filter_map(|seed| Some(seed.merge?.into)).collect();
-    // The number cannot stand for a peer whose id is not known.
+    // The number cannot stand in for a peer whose id is unknown.
     tombstones.retain(|(peer, region)| *peer != PeerId(0) && !awaited.contains(region));
     tombstones.sort_unstable();
     let kept = shared.config.kept_tombstones * shared.config.workers;
@@ -283,8 +287,8 @@ fn restore_peer(
         )));
     }
     if term_at(log, id, &raft, applied.index)? != Some(applied.term) {
-        // Entries are applied when they are durable in the log, so the log has them. Only
-        // a split or a snapshot puts data in place before the log is told.
+        // Entries are applied only once they are durable in the log, so the log should have this
+        // one. Only a split or a snapshot writes data before it updates the log.
         let came_whole = applied == Applied::INITIAL
             || state::installed(kv, id)?.is_some_and(|installed| installed == applied);
         if !came_whole {
@@ -293,8 +297,8 @@ fn restore_peer(
                 applied.index, raft.last
             )));
         }
-        // Everything up to the applied index is in the data; what the log has beyond it
-        // contradicts a committed entry.
+        // Reset the log. The data holds everything up to the applied index, and any later entries
+        // contradict a committed one.
         repairs.delete_entries(id.0, 0, raft.last.0.saturating_add(1));
         raft.truncated = (applied.index, applied.term);
         raft.last = applied.index;
@@ -321,8 +325,8 @@ fn restore_peer(
         last_term,
         applied,
         generation: 0,
-        // Even without a record: it may have acknowledged a heartbeat, and so promised its leader
-        // not to vote for another, before its first record was written.
+        // Even a peer without a record is not fresh. It may have acknowledged a heartbeat, and so
+        // promised its leader not to vote for another, before its first record was written.
         fresh: false,
         merge,
     })

@@ -25,11 +25,11 @@ use crate::worker::range_index::RangeIndex;
 use crate::worker::routing::WorkerRouting;
 use crate::worker::wakeup::WorkerSender;
 
-/// What a store's workers have in common.
+/// The state that a store's workers share.
 pub(crate) struct Shared {
     pub store: StoreId,
     pub config: StoreConfig,
-    /// The settings of all groups.
+    /// The settings of all Raft groups.
     pub raft: Arc<esker_raft::Config>,
     pub kv: KvEngine,
     pub log: LogEngine,
@@ -37,15 +37,15 @@ pub(crate) struct Shared {
     pub delegates: Arc<ReadDelegates>,
     pub ranges: Arc<RangeIndex>,
     pub routing: Arc<WorkerRouting>,
-    /// Where writes wait that were refused for a reason that is over soon.
+    /// Holds the writes that were refused for a transient reason.
     pub held: Arc<RetryPools>,
-    /// Regions whose sizes are to be found.
+    /// The queue of regions whose sizes should be estimated.
     pub size_scans: Sender<Arc<ReadDelegate>>,
-    /// Regions whose checksums are to be computed.
+    /// The queue of regions whose checksums should be computed.
     pub checksums: Sender<ChecksumTask>,
     pub events: Vec<WorkerSender<Event>>,
     pub journal: Arc<Journal>,
-    /// See [`crate::apply::Applier`].
+    /// The lock that serialises merge decisions: see [`crate::apply::Applier`].
     pub merges: Arc<Mutex<()>>,
     pub logs: RaftLogs,
     pub apply: ApplyQueues,
@@ -55,7 +55,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// What waits for the apply worker of a region that this worker has.
+    /// The backlog of the apply worker for a region that `worker` owns.
     pub fn apply_backlog(&self, worker: usize, region: RegionId) -> &Backlog {
         &self.apply.backlogs()[self.routing.applier_of(worker, region)]
     }

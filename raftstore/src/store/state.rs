@@ -1,29 +1,30 @@
 //! The durable state of a store's regions, and its encoding.
 //!
-//! In the `kv` engine, column family `meta`, beside the data it describes:
+//! These records are in the `kv` engine's column family `meta`, next to the data that they
+//! describe:
 //!
 //! ```text
-//! 'r' region  → format, state, descriptor      what the region is
-//! 'a' region  → format, applied index and term how far the data is
-//! 'i' region  → the same                       the snapshot that was installed last
-//! 'm' region  → format, see below              into which region it is to be merged
-//! 'w' region  → format, index                  of which entry a witness has the region's shape
-//! 'c'         → format, peer                   up to which peer tombstones were collected
-//! 'g' applier → format, timestamp              up to which GC safe point versions were removed
+//! 'r' region  → format, state, descriptor      the region's descriptor
+//! 'a' region  → format, applied index and term the data's applied position
+//! 'i' region  → as for 'a'                     the last installed snapshot
+//! 'm' region  → format, see below              the pending merge and its target
+//! 'w' region  → format, index                  the entry as of which a witness has the descriptor
+//! 'c'         → format, peer                   the last peer whose tombstone was collected
+//! 'g' applier → format, timestamp              the GC safe point up to which versions were removed
 //! ```
 //!
-//! In the `log` engine, one record a group beside its entries: whose it is, term, vote, an index that
-//! is committed, and the end of the truncated prefix. It is written when one of them but the commit
-//! index changes. Where the log ends, its entries say, and each of them how far the group was known
-//! to be committed when it was written: a peer that has a change of members in its log must know
-//! that the one before is committed (see `components/raft/src/group/membership.rs`).
+//! The `log` engine holds one record per group, next to its entries: the peer, term, vote, a
+//! committed index, and the end of the truncated prefix. It is written when any of them other than
+//! the commit index changes. The end of the log is recovered from the entries. Each entry also
+//! records the commit index at the time it was written, because a peer with a membership change in
+//! its log must know that the previous one is committed (see
+//! `components/raft/src/group/membership.rs`).
 //!
-//! The `kv` engine may lose what it was last told; what is left is a consistent
-//! earlier state, and the log holds all that is needed to redo the rest. Three
-//! rules make that true. The applied index is written with the data it speaks of.
-//! A change of the regions themselves (split, membership, snapshot, removal) is in
-//! the journal (`journal.rs`) before anything acts on it. And the log is shortened
-//! only behind an applied index that is durable.
+//! The `kv` engine may lose its latest writes. What remains is a consistent earlier state, and the
+//! log holds everything needed to redo the rest. Three rules ensure that. The applied index is
+//! written together with the data that it describes. A change to the regions themselves (split,
+//! membership, snapshot, removal) is in the journal (`journal.rs`) before anything acts on it. And
+//! the log is truncated only up to an applied index that is durable.
 
 use bytes::{Buf, BufMut, Bytes};
 use esker_engine::{Cf, KvBatch, KvEngine, KvSnapshot, LogBatch, LogEngine};
@@ -37,10 +38,10 @@ use crate::error::StoreError;
 use crate::merge::Merge;
 
 const FORMAT: u8 = 2;
-/// Of the descriptor of a region with witnesses. A release that does not know them would serve keys from a
-/// replica that has none.
+/// The format of the descriptor of a region with witnesses. A release without witnesses must refuse
+/// it, or it would serve keys from a replica that has none.
 const WITNESS_FORMAT: u8 = 3;
-/// Of a group's record in the log.
+/// The format of a group's record in the log.
 const RAFT_FORMAT: u8 = 3;
 const REGION_PREFIX: u8 = b'r';
 const APPLY_PREFIX: u8 = b'a';
@@ -81,21 +82,21 @@ fn check_format(
     }
 }
 
-/// A range's bounds as the engine takes them.
+/// A range's bounds in the form that the engine takes.
 pub fn bounds(range: &KeyRange) -> (&[u8], Option<&[u8]>) {
     (range.start(), range.end().map(|end| &end[..]))
 }
 
-/// What a store holds of a region.
+/// The stored state of a region on this store.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RegionState {
     Normal(Region),
-    /// The peer was removed. The record outlives the data, so that a message that was long in
-    /// flight does not bring the peer back, and so that a peer which waits for the vote of this one
-    /// learns how far it knew to be committed.
+    /// The peer was removed. The record outlives the data, so that a delayed message cannot bring
+    /// the peer back, and so that a candidate which waits for this peer's vote can learn its commit
+    /// index.
     Tombstone {
         region: Region,
-        /// The peer that was removed. A region's peers on one store have ever larger ids.
+        /// The removed peer. Successive peers of a region on one store have increasing ids.
         peer: PeerId,
         applied: Applied,
     },
@@ -150,7 +151,7 @@ impl RegionState {
     }
 }
 
-/// How far a region's data is.
+/// The last entry that is applied to a region's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Applied {
     pub index: LogIndex,
@@ -158,7 +159,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// What a region starts with.
+    /// The applied position of a new region.
     pub const INITIAL: Applied =
         Applied { index: LogIndex(INITIAL_INDEX), term: Term(INITIAL_TERM) };
 
@@ -185,39 +186,40 @@ pub fn put_applied(batch: &mut KvBatch, id: RegionId, applied: Applied) {
     batch.put(Cf::Meta, &key(APPLY_PREFIX, id), &applied.encode());
 }
 
-/// The region's data came whole, as of `applied`: the log need not have what led there.
+/// Records that the region's data was installed as a whole at `applied`, so that the log need not
+/// have the earlier entries.
 pub fn put_installed(batch: &mut KvBatch, id: RegionId, applied: Applied) {
     batch.put(Cf::Meta, &key(INSTALLED_PREFIX, id), &applied.encode());
     put_applied(batch, id, applied);
 }
 
-/// Where the snapshot was that was installed last, if ever one was.
+/// The position of the last installed snapshot, if there has been one.
 pub fn installed(kv: &KvEngine, id: RegionId) -> Result<Option<Applied>, StoreError> {
     let stored = kv.get(Cf::Meta, &key(INSTALLED_PREFIX, id))?;
     stored.map(|stored| Applied::decode(id, &stored)).transpose()
 }
 
-/// How far the last snapshot brought the region stays known: a region that was to be merged into this one may
-/// ask.
+/// Deletes the applied index. The position of the last snapshot is kept, because a merge source of
+/// this region may still need it.
 pub fn delete_applied(batch: &mut KvBatch, id: RegionId) {
     batch.delete(Cf::Meta, &key(APPLY_PREFIX, id));
 }
 
-/// The replica here is a witness that got the region's descriptor as of this entry, and a log that begins
-/// earlier: what the entries up to there did to the region is in the descriptor.
+/// Records that this replica is a witness whose descriptor is as of `index`, although its log
+/// begins earlier. The descriptor already reflects the entries up to `index`.
 pub fn put_descriptor_index(batch: &mut KvBatch, id: RegionId, index: LogIndex) {
     let mut stored = vec![FORMAT];
     stored.put_u64(index.0);
     batch.put(Cf::Meta, &key(DESCRIPTOR_INDEX_PREFIX, id), &stored);
 }
 
-/// The replica got its data with the descriptor.
+/// Clears that record, because the replica's data and descriptor arrived together.
 pub fn delete_descriptor_index(batch: &mut KvBatch, id: RegionId) {
     batch.delete(Cf::Meta, &key(DESCRIPTOR_INDEX_PREFIX, id));
 }
 
-/// The last entry whose effect on the region is in the descriptor although it may not be applied; zero
-/// where there is none.
+/// The last entry that the descriptor reflects, although it may not be applied yet. Zero if there
+/// is no such record.
 pub fn descriptor_index(kv: &KvEngine, id: RegionId) -> Result<LogIndex, StoreError> {
     const WHAT: &str = "shape";
     let Some(stored) = kv.get(Cf::Meta, &key(DESCRIPTOR_INDEX_PREFIX, id))? else {
@@ -228,14 +230,14 @@ pub fn descriptor_index(kv: &KvEngine, id: RegionId) -> Result<LogIndex, StoreEr
     stored.try_get_u64().map(LogIndex).map_err(|e| corrupt(WHAT, id, e))
 }
 
-/// As of which entry the store has had the region by its last snapshot, if ever one came. That only rises, also
-/// from one replica of the region here to the next.
+/// The index as of which the last snapshot described the region, if there has been one. It never
+/// decreases, even from one replica of the region on this store to the next.
 pub fn brought(kv: &KvEngine, id: RegionId) -> Result<Option<LogIndex>, StoreError> {
     let shaped = descriptor_index(kv, id)?;
     Ok(installed(kv, id)?.map(|installed| installed.index.max(shaped)))
 }
 
-/// The region is to be merged into another.
+/// Records that the region is waiting to be merged into another.
 pub fn put_merge(batch: &mut KvBatch, id: RegionId, merge: &Merge) {
     let Merge { into, epoch, prepared, target_applied } = merge;
     let mut stored = vec![FORMAT];
@@ -245,7 +247,7 @@ pub fn put_merge(batch: &mut KvBatch, id: RegionId, merge: &Merge) {
     batch.put(Cf::Meta, &key(MERGE_PREFIX, id), &stored);
 }
 
-/// It was merged, or will not be.
+/// Clears the pending merge, because it was committed or rolled back.
 pub fn delete_merge(batch: &mut KvBatch, id: RegionId) {
     batch.delete(Cf::Meta, &key(MERGE_PREFIX, id));
 }
@@ -262,13 +264,13 @@ fn decode_merge(id: RegionId, mut stored: &[u8]) -> Result<Merge, StoreError> {
     })
 }
 
-/// The merge that the region waits for, if it does.
+/// The merge that the region is waiting for, if any.
 pub fn merge(kv: &KvEngine, id: RegionId) -> Result<Option<Merge>, StoreError> {
     let stored = kv.get(Cf::Meta, &key(MERGE_PREFIX, id))?;
     stored.map(|stored| decode_merge(id, &stored)).transpose()
 }
 
-/// The regions here that are to be merged into `target`.
+/// The local regions that are waiting to be merged into `target`.
 pub fn sources_of(kv: &KvEngine, target: RegionId) -> Result<Vec<RegionId>, StoreError> {
     let mut sources = Vec::new();
     for (id, stored) in records(kv, MERGE_PREFIX)? {
@@ -279,35 +281,35 @@ pub fn sources_of(kv: &KvEngine, target: RegionId) -> Result<Vec<RegionId>, Stor
     Ok(sources)
 }
 
-/// Removes all that is left of a region whose peer has gone.
+/// Deletes all remaining records of a region whose peer has been removed.
 pub fn delete_tombstone(batch: &mut KvBatch, id: RegionId) {
     for prefix in [REGION_PREFIX, INSTALLED_PREFIX, DESCRIPTOR_INDEX_PREFIX] {
         batch.delete(Cf::Meta, &key(prefix, id));
     }
 }
 
-/// The tombstones of this peer, and of those with lower ids, may be gone.
+/// Records that the tombstones of this peer, and of those with lower ids, may have been deleted.
 pub fn put_collected(batch: &mut KvBatch, peer: PeerId) {
     let mut stored = vec![FORMAT];
     stored.put_u64(peer.0);
     batch.put(Cf::Meta, COLLECTED_KEY, &stored);
 }
 
-/// The highest id of a peer whose tombstone was collected; zero where there is none.
+/// The highest id of a peer whose tombstone was collected, or zero if there is none.
 pub fn collected(kv: &KvEngine) -> Result<PeerId, StoreError> {
     let Some(stored) = kv.get(Cf::Meta, COLLECTED_KEY)? else { return Ok(PeerId(0)) };
     decode_number("the record of collected tombstones", &stored).map(PeerId)
 }
 
-/// Versions up to `safe_point` are removed with this batch. Each applier has its own record, because the
-/// batches of two are written in any order.
+/// Records that this batch removes versions up to `safe_point`. Each applier has its own record,
+/// because the batches of two appliers may be written in either order.
 pub(crate) fn put_safe_point(batch: &mut KvBatch, applier: usize, safe_point: Timestamp) {
     let mut stored = vec![FORMAT];
     stored.put_u64(safe_point.0);
     batch.put(Cf::Meta, &key(SAFE_POINT_PREFIX, RegionId(applier as u64)), &stored);
 }
 
-/// The highest safe point for which versions were removed; zero where there is none.
+/// The highest safe point for which versions were removed, or zero if there is none.
 pub(crate) fn safe_point(kv: &KvEngine) -> Result<Timestamp, StoreError> {
     records(kv, SAFE_POINT_PREFIX)?.iter().try_fold(Timestamp::ZERO, |highest, (_, stored)| {
         Ok(highest.max(Timestamp(decode_number("the record of the GC safe point", stored)?)))
@@ -326,7 +328,7 @@ pub fn region_state(kv: &KvEngine, id: RegionId) -> Result<Option<RegionState>, 
     stored.map(|stored| RegionState::decode(id, &stored)).transpose()
 }
 
-/// What a crash now would leave of a region.
+/// The region's state that would survive a crash now.
 pub fn durable_region_state(
     kv: &KvEngine,
     id: RegionId,
@@ -369,23 +371,23 @@ fn records(kv: &KvEngine, prefix: u8) -> Result<Vec<(RegionId, Vec<u8>)>, StoreE
     Ok(found)
 }
 
-/// A group's record in the log, and where that log ends.
+/// A group's record in the log, and the end of that log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftState {
-    /// Whose state this is: a store may hold one peer of a region after another, and what
-    /// the one promised must neither be forgotten nor be taken for the other's.
+    /// The peer to which this state belongs. A store may hold successive peers of a region, and one
+    /// peer's promises must be neither forgotten nor attributed to another.
     pub peer: PeerId,
-    /// The commit index on the disk is that of the last append.
+    /// On disk, the commit index is the one recorded with the last append.
     pub hard_state: HardState,
     /// The last entry of the prefix that is no longer in the log.
     pub truncated: (LogIndex, Term),
-    /// The last entry, or the truncated one. It is not in the record, which would have to be written
-    /// with every append.
+    /// The last entry, or the end of the truncated prefix. It is not in the record, which would
+    /// otherwise have to be written with every append.
     pub last: LogIndex,
 }
 
 impl RaftState {
-    /// What the first replicas of a region start with.
+    /// The initial state of a region's first replicas.
     pub fn initial(peer: PeerId) -> Self {
         RaftState {
             peer,
@@ -399,7 +401,7 @@ impl RaftState {
         }
     }
 
-    /// What a replica that is yet to receive everything starts with.
+    /// The initial state of a replica that has yet to receive its data.
     pub fn empty(peer: PeerId) -> Self {
         RaftState {
             peer,
@@ -425,7 +427,8 @@ impl RaftState {
         out
     }
 
-    /// Reads the record of a log with this last entry, and what was committed when that was written.
+    /// Decodes the record. `last_entry` is the index of the log's last entry, and the commit index
+    /// stored with it.
     fn decode(
         id: RegionId,
         mut stored: &[u8],
@@ -461,8 +464,8 @@ pub fn raft_state(log: &LogEngine, id: RegionId) -> Result<Option<RaftState>, St
     RaftState::decode(id, &stored, last_entry).map(Some)
 }
 
-/// Appends an entry to `out` as the log stores it: its term, what was known to be committed when it
-/// was written, then its payload.
+/// Appends an entry to `out` in its stored form: its term, the commit index at the time of writing,
+/// and its payload.
 pub fn encode_entry(entry: &Entry, commit: LogIndex, out: &mut Vec<u8>) {
     out.put_u64(entry.term.0);
     out.put_u64(commit.0);
@@ -486,8 +489,8 @@ fn decode_logged(
     Ok((Entry { term, index: LogIndex(index), payload }, commit))
 }
 
-/// Writes the first replica of a region that comes into being with `region`, as `store`
-/// holds it, durably in both engines. For the bootstrap of a cluster and of a placement group.
+/// Durably writes the first replica of a new region on `store`, in both engines. It is used to
+/// bootstrap a cluster and a placement group.
 ///
 /// # Errors
 /// When the disk fails, or the region has no peer on the store.

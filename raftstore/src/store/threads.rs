@@ -1,4 +1,4 @@
-//! The threads of a store. The only place in this crate that has any.
+//! The threads of a store. No other module of this crate starts any.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::store::usage::USAGE_CHECK_INTERVAL;
 use crate::worker::Worker;
 use crate::worker::wakeup::{Wakeup, WorkerSender};
 
-/// A store whose parts run. Dropping it stops them.
+/// A store whose components are running. Dropping it stops them.
 pub struct RunningStore {
     handle: StoreHandle,
     events: Vec<WorkerSender<Event>>,
@@ -35,7 +35,7 @@ pub struct RunningStore {
     kv: KvEngine,
 }
 
-/// A store by name, and whether its data was found corrupt.
+/// A store's name and handle, by which its threads decide whether to continue.
 #[derive(Clone)]
 struct Watched {
     name: String,
@@ -43,17 +43,20 @@ struct Watched {
 }
 
 impl Watched {
-    /// The engines know first; those that they tell may not have been told yet.
+    /// Whether the store's data is corrupt. It asks the engines, because they know before anything
+    /// that they notify.
     fn is_corrupt(&self) -> bool {
         let StoreHandle { kv, log, .. } = &self.handle;
         kv.corruption_latch().found().is_some() || log.corruption_latch().found().is_some()
     }
 
-    /// Nothing when the part must end, because the store's data is corrupt: the whole store is
-    /// being stopped then, and the node lives on to say so. Or because the store was told to stop
-    /// while the part waited for space on the disk: what it had to write was promised to nobody.
-    /// Any other error fails the whole node: a store that could not write, or that found what cannot
-    /// be, must not go on to promise anything. All parts end after a failure.
+    /// Unwraps a component's result, or returns `None` if the component must end.
+    ///
+    /// Two errors end only the component. If the store's data is corrupt, the whole store is being
+    /// stopped, and the node stays up to report it. If the store was told to stop while the
+    /// component waited for disk space, the pending write had been promised to no one. Any other
+    /// error fails the whole node, because a store that could not write, or found an inconsistency,
+    /// must make no further promises. All components end after a failure.
     fn must_go_on<T>(&self, outcome: Result<T, StoreError>) -> Option<T> {
         let store = &self.name;
         match outcome {
@@ -91,7 +94,7 @@ impl RunningStore {
             shared,
             clock,
         } = store;
-        // From now on a full disk holds writes up, and ends nothing.
+        // From now on, a full disk delays writes instead of failing them.
         handle.await_space(true);
         let name = format!("store {}", handle.store_id());
         let watched = Watched { name: name.clone(), handle: handle.clone() };
@@ -101,11 +104,13 @@ impl RunningStore {
             let (store, scope) = (name.clone(), metrics::Scope::current());
             let failure = handle.failure.clone();
             let guarded = move || {
-                // A part that is gone would leave a store that still leads and serves nobody.
+                // Fail the node on a panic. With a component gone, the store would keep leading but
+                // serve nothing.
                 if let Err(panic) = catch_unwind(AssertUnwindSafe(|| scope.run(&mut body))) {
                     failure.set_panic(store, &*panic);
                 }
-                // Only now is the part dropped, which releases the latches of its undecided writes.
+                // Drop the component only now, because that releases the latches of its undecided
+                // writes.
                 scope.run(|| drop(body));
             };
             let thread = Builder::new().name(role).spawn(guarded).map_err(StoreError::Thread)?;
@@ -221,22 +226,22 @@ impl RunningStore {
         &self.handle
     }
 
-    /// Where the peer streams for this store go.
+    /// The handle that takes this store's incoming peer streams.
     pub fn streams(&self) -> &StreamIngress {
         &self.streams
     }
 
-    /// Stops the parts one after another, and makes the data durable so that the next start has
-    /// nothing to redo. Returns when the directory can be opened again: requests that were in
-    /// flight hold the engines until they have been served.
+    /// Stops the components one after another, and makes the data durable so that the next start
+    /// has nothing to redo. Returns once the directory can be opened again, which means waiting for
+    /// requests in flight, because they hold the engines.
     pub fn stop(mut self) {
-        /// How long they may take, and how often it is checked.
+        /// How long to wait for those requests, and how often to check.
         const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
         const POLL_INTERVAL: Duration = Duration::from_millis(2);
         self.shut_down();
         let store = self.handle.store_id();
         if let Err(error) = self.kv.persist() {
-            // The log has everything; only the next start takes longer.
+            // The log has everything, so the only effect is a slower next start.
             tracing::warn!("store {store}: final flush: {error}");
         }
         let (kv, log) = (self.kv.clone(), self.handle.log.clone());
@@ -257,15 +262,15 @@ impl RunningStore {
         for worker in &self.events {
             let _ = worker.send(Event::Stop);
         }
-        // What it has not begun is begun again after the next start. Apply workers end after it, because it
-        // could give them something.
+        // Jobs that the installer has not begun are repeated after the next start. The apply
+        // workers end after it, because it could still send them a task.
         let _ = self.installs.send(Job::Stop);
         self.handle.log.cancel_compactions();
         self.kv.cancel_compactions();
-        // The workers go and take the senders of the other parts' queues with
-        // them: those end when their queues are empty.
+        // The workers' exit drops the senders of the other components' queues, and those components
+        // end when their queues are empty.
         for thread in self.threads.drain(..) {
-            // The flusher waits for nothing but the time.
+            // Wake threads that only sleep on a timer, such as the flusher.
             thread.thread().unpark();
             if thread.join().is_err() {
                 tracing::error!("a thread of store {} had panicked", self.handle.store_id());

@@ -1,14 +1,14 @@
-//! The usage checker: it counts the keys of each replica, and compacts those whose files hold much
+//! The usage checker: counts the keys of each replica, and compacts replicas whose files hold much
 //! dead data.
 //!
-//! Both take a scan of the replica. A replica is scanned after the store has started, and again when it
-//! has changed. All scans together get one part in [`SCAN_TIME_SHARE`] of a thread's time, so a small store
-//! is up to date within seconds and a large one takes hours or days. A scan that frees space is not
-//! counted: after a mass deletion, one replica is compacted after the other. Under load a smaller gain is
-//! paced, and the scans wait for it.
+//! Both need a scan of the replica. A replica is scanned after the store has started, and again
+//! when it has changed. All scans together get one part in [`SCAN_TIME_SHARE`] of a thread's time,
+//! so a small store is up to date within seconds, and a large one takes hours or days. A scan that
+//! frees space is not charged, so after a mass deletion the replicas are compacted back to back.
+//! Under load, a compaction with a smaller gain is paced, and the scans wait for it.
 //!
-//! Only a quiet store scans ahead of that share. One that takes many writes keeps to it from scan to scan,
-//! and leaves a burst of writes alone.
+//! Only a quiet store may scan ahead of that share. A store under write load keeps to it after
+//! every scan, and does not scan during a short burst of writes.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -25,52 +25,54 @@ use crate::state::bounds;
 
 /// How often the store looks for replicas that have changed.
 pub(crate) const USAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A scan owes a pause that is so many times as long.
+/// Each scan incurs a pause of this many times its duration.
 const SCAN_TIME_SHARE: u32 = 100;
-/// Under load, a compaction that frees less than half of a replica's files is paced for so long.
+/// Under load, a compaction that frees less than half of a replica's files is paced, for up to this
+/// long.
 const PACING_TIMEOUT: Duration = Duration::from_secs(600);
-/// It mostly waits, so it counts as at most so many times the scan before it.
+/// A paced compaction mostly waits, so it is charged as at most this many times the scan before it.
 const MAX_SCANS_PER_COMPACTION: u32 = 10;
-/// Scans go on until they owe so much.
+/// A quiet store keeps scanning until its accumulated pause reaches this.
 const MAX_OWED_PAUSE: Duration = Duration::from_secs(200);
-/// A store whose engine takes more changes than this in a second is under load.
+/// A store is under load if its engine takes more changes per second than this.
 const LOAD_CHANGES_PER_SECOND: u64 = 500;
-/// Scans wait until a load has ended, or has lasted so long.
+/// Scans wait until a load has ended, or has lasted this long.
 const LOAD_GRACE: Duration = Duration::from_secs(30);
 /// Less dead data than this is not worth a flush and a compaction.
 const MIN_DEAD_BYTES: u64 = 4 << 20;
-/// Dead data is left to RocksDB if the replica gets as many new bytes within this time: so many writes
-/// bring compactions of their own.
+/// Dead data is left to RocksDB if the replica receives as many new bytes within this time, because
+/// that many writes trigger compactions anyway.
 const BUSY_WINDOW: Duration = Duration::from_secs(60);
-/// Placement is told early of a number of keys that has changed by one part in so many.
+/// Placement is told early if the number of keys has changed by more than the old number divided by
+/// this.
 const REPORTED_CHANGE_SHARE: u64 = 20;
 
 /// A replica's last scan.
 #[derive(Clone, Copy)]
 struct Scan {
     at: Time,
-    /// What the replica was.
+    /// The replica's epoch and applied index at the scan.
     state: (Epoch, LogIndex),
-    /// What had been written to it.
+    /// The total bytes that had been written to it.
     written_bytes: u64,
-    /// When the pause that this scan owes is over. The replica is not scanned for dead data alone before.
+    /// When this scan's pause ends. Before then, the replica is not rescanned for dead data alone.
     paid_at: Time,
-    /// Whether it is to be scanned again, changed or not.
+    /// Whether the replica should be scanned again even if it is unchanged.
     has_dead_data: bool,
 }
 
-/// See the module.
+/// Scans replicas within a time budget, to count their keys and compact their dead data.
 pub struct UsageChecker {
     store: StoreHandle,
-    /// At most one for each replica of the store.
+    /// The last scan of each of the store's replicas.
     scans: HashMap<RegionId, Scan>,
     /// The replicas that this round has yet to scan.
     round: Vec<RegionId>,
     next_round: Time,
-    /// An idle store does not check its replicas.
+    /// Tracks whether the store is idle, in which case its replicas are not checked.
     idle: Idle,
     load: Load,
-    /// When the pauses that scans owe are over.
+    /// When the pauses incurred by all scans end.
     paid_at: Time,
     started_at: Time,
 }
@@ -93,7 +95,7 @@ impl UsageChecker {
     /// Scans one replica if one is due. Returns whether it did.
     ///
     /// # Errors
-    /// When the disk fails: the store must stop.
+    /// If the disk fails. The store must then stop.
     pub fn turn(&mut self) -> Result<bool, StoreError> {
         let now = self.store.clock.now();
         self.load.measure(now, self.store.kv.sequence());
@@ -137,8 +139,8 @@ impl UsageChecker {
         self.idle = Idle { sequence, rounds: if is_idle { self.idle.rounds + 1 } else { 0 } };
     }
 
-    /// Counts the replica's keys, and compacts it if that is worth it. Returns how long after `now` the next
-    /// scan is due.
+    /// Counts the replica's keys, and compacts it if that is worthwhile. Returns the pause before
+    /// the next scan.
     fn scan(&mut self, now: Time, replica: &ReadDelegate) -> Result<Duration, StoreError> {
         let (state, descriptor) = (state_of(replica), replica.descriptor());
         let (start, end) = bounds(&descriptor.range);
@@ -182,7 +184,7 @@ impl UsageChecker {
                 has_freed |= after.dead_bytes() < dead_bytes / 2;
                 usage = after;
             }
-            // What is dead in a memtable may reach a file with no further write to the replica.
+            // Dead data in a memtable may reach a file without any further write to the replica.
             let all_bytes = usage.file_bytes + usage.memtable_bytes;
             is_clean &= !is_wasteful(all_bytes.saturating_sub(usage.live_bytes), &usage);
         }
@@ -191,7 +193,7 @@ impl UsageChecker {
         let paid_at = now + pause;
         let scan = Scan { at: now, state, written_bytes, paid_at, has_dead_data: !is_clean };
         self.scans.insert(descriptor.id, scan);
-        // After a split or a merge meanwhile, the count is of another range.
+        // After a concurrent split or merge, the count would be for a different range.
         if replica.descriptor().epoch.is_same_range(descriptor.epoch) {
             self.publish(replica, keys);
         }
@@ -202,27 +204,29 @@ impl UsageChecker {
         let before = replica.size().keys();
         replica.size().set_counted_keys(keys);
         if replica.leads() && keys.abs_diff(before) > before / REPORTED_CHANGE_SHARE {
-            // An idle region would be reported only minutes later. A worker that is gone is stopping.
+            // Trigger a report, because an idle region would be reported only minutes later. The
+            // send fails only if the worker has stopped.
             let region = replica.descriptor().id;
             let _ = self.store.events[self.store.routing.of(region)].send(Event::Used { region });
         }
     }
 }
 
-/// How many rounds in a row had nothing to scan while the engine stayed at one sequence number. A
-/// replica publishes its applied index a moment after the engine was written, so one round is not enough.
+/// Counts the consecutive rounds that had nothing to scan while the engine's sequence number was
+/// unchanged. One round is not enough, because a replica publishes its applied index a moment after
+/// the engine is written.
 #[derive(Clone, Copy, Default)]
 struct Idle {
     sequence: u64,
     rounds: u8,
 }
 
-/// Whether the engine takes many writes.
+/// Tracks whether the engine is under write load.
 struct Load {
     measured_at: Time,
-    /// The engine's sequence number then.
+    /// The engine's sequence number at that time.
     sequence: u64,
-    /// When the present load was first seen.
+    /// When the current load was first seen. `None` if there is none.
     since: Option<Time>,
 }
 

@@ -1,8 +1,8 @@
-//! Validation of an append's entries: each must be one that the apply worker can carry out.
+//! Validation of an append's entries: the apply worker must be able to apply each one.
 //!
-//! An entry that reached the log is applied by every start of the store from then
-//! on. What the apply worker could not read would stop the store, and stop it again
-//! each time; so it is read here, once more, before it gets there.
+//! Once an entry is in the log, every later start of the store applies it. An entry that the apply
+//! worker cannot read would stop the store, and stop it again at each restart. So each entry is
+//! decoded an extra time here, before it reaches the log.
 
 use std::ops::RangeInclusive;
 
@@ -16,33 +16,33 @@ use crate::command::{Body, Command, CommandError, Keys, MergeStep, Mutation, Pla
 use crate::message::Admin;
 use crate::region::conf_change;
 
-/// The largest command in an entry: the largest that a client may give, and what
-/// describes it.
+/// The maximum size of an entry's command: the largest that a client may send, plus its encoding
+/// overhead.
 const MAX_ENTRY_BYTES: usize = MAX_COMMAND_BYTES + (1 << 20);
 
 const IDS: RangeInclusive<u64> = 1..=MAX_ID;
 
-/// The keys that the entries of one message speak of.
+/// The span of the keys in the entries of one message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeySpan(Option<Keyed>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Keyed {
-    /// The oldest and the newest version of the region that one of the entries was made for.
+    /// The lowest and the highest region version at which the entries were proposed.
     versions: (u64, u64),
     lowest: Bytes,
     highest: Bytes,
-    /// The highest end of a range, which lies in no range itself.
+    /// The highest end of a key range. It is exclusive, unlike `highest`.
     end: Bytes,
-    /// A range without an end is among them.
+    /// Whether any of the ranges is unbounded.
     is_open: bool,
 }
 
 impl KeySpan {
-    /// Checks all entries.
+    /// Validates all entries, and returns the span of their keys.
     ///
     /// # Errors
-    /// What cannot be applied.
+    /// If an entry cannot be applied.
     pub(super) fn of(entries: &Entries) -> Result<KeySpan, ValidationError> {
         let mut span = KeySpan::default();
         for entry in entries {
@@ -54,8 +54,9 @@ impl KeySpan {
         Ok(span)
     }
 
-    /// Whether all keys lie in `region`, as far as that can be told: if all entries are of its present
-    /// version. What is older is not carried out anyway, and at a later version it may be larger.
+    /// Whether all keys lie in `region`. That can be decided only if all entries have its current
+    /// version, and otherwise the result is true: older entries are skipped at apply anyway, and at
+    /// a later version the region may be larger.
     pub(crate) fn lies_in(&self, region: &Region) -> bool {
         let Some(keys) = &self.0 else { return true };
         let version = region.epoch.version;
@@ -128,7 +129,7 @@ fn check_entry(entry: &Entry, span: &mut KeySpan) -> Result<(), ValidationError>
                 }
                 Body::Checksum => Ok(()),
                 Body::Merge(step) => check_merge(&step),
-                // Travels in a change of members, not by itself.
+                // This command is valid only as the context of a configuration change.
                 Body::ChangePeers(_) => {
                     Err(ValidationError::Missing("kind of command that is known here"))
                 }
@@ -178,7 +179,7 @@ fn check_mutations(
     Ok(())
 }
 
-/// The same for the plain write in `stored`.
+/// Validates the keys of the plain write in `stored`, and adds them to `span`.
 fn check_plain(
     stored: &Bytes,
     write: &PlainWrite<'_>,
@@ -223,7 +224,7 @@ fn check_split(split: &Split) -> Result<(), ValidationError> {
     check_ids(split.regions.iter().flat_map(|new| new.peers.iter().map(|peer| peer.0)))
 }
 
-/// Each must be possible, and there only once.
+/// Checks that each id is in the valid range, and occurs only once.
 fn check_ids(ids: impl Iterator<Item = u64>) -> Result<(), ValidationError> {
     let mut ids: Vec<u64> = ids.collect();
     if let Some(id) = ids.iter().find(|id| !IDS.contains(id)) {
@@ -238,14 +239,14 @@ fn check_ids(ids: impl Iterator<Item = u64>) -> Result<(), ValidationError> {
     }
 }
 
-/// Whether a request to change a region makes a command that every store takes.
+/// Checks that an admin request would produce a command that every store accepts.
 ///
 /// # Errors
-/// What no entry may hold.
+/// If the request holds something that no entry may.
 pub(crate) fn check_request(admin: &Admin) -> Result<(), ValidationError> {
     match admin {
         Admin::Split { regions, .. } => {
-            // The keys are compared with the region's, where the region is.
+            // The keys are checked later, by the peer, against the region's range.
             check_ids(regions.iter().map(|new| new.id.0))?;
             check_ids(regions.iter().flat_map(|new| new.peers.iter().map(|peer| peer.0)))
         }
@@ -269,7 +270,7 @@ fn check_peers(changes: &[PeerChange]) -> Result<(), ValidationError> {
     Ok(())
 }
 
-/// Whether a split can be carried out on `region`; decided alike on every replica.
+/// Whether a split can be applied to `region`. Every replica decides this alike.
 pub(crate) fn split_fits(region: &Region, split: &Split) -> bool {
     check_split(split).is_ok()
         && region.range.split_at(&split.keys).is_some()
@@ -280,8 +281,8 @@ pub(crate) fn split_fits(region: &Region, split: &Split) -> bool {
 }
 
 fn check_change(index: LogIndex, change: &ConfChange) -> Result<(), ValidationError> {
-    // Stores leave joint configurations by themselves: another wish would make the
-    // group's configuration differ from what the descriptor can say.
+    // Stores always leave joint configurations automatically. With any other mode, the group's
+    // configuration could be one that the descriptor cannot express.
     if change.leave != LeaveJoint::Auto {
         return Err(ValidationError::Impossible {
             what: "way out of a joint configuration",

@@ -1,4 +1,4 @@
-//! Validation of a snapshot: the region that it describes, and the pairs that it brings.
+//! Validation of a snapshot: the region that it describes, and the pairs that it carries.
 
 use bytes::Bytes;
 use esker_engine::Cf;
@@ -10,8 +10,8 @@ use super::{ValidationError, check_key};
 use crate::apply::decode_snapshot;
 use crate::region::configuration;
 
-/// The region that a snapshot describes: what this store would keep as its own. And whether it is for a
-/// witness.
+/// Validates a snapshot's region descriptor, which this store would adopt. Returns it, and whether
+/// the snapshot is for a witness.
 pub(super) fn check_region(
     data: Bytes,
     meta: &SnapshotMeta,
@@ -20,7 +20,7 @@ pub(super) fn check_region(
     if region.peers.is_empty() {
         return Err(ValidationError::Impossible { what: "number of peers", value: 0 });
     }
-    // The descriptor is what a restart makes the group's configuration from.
+    // They must agree, because a restart derives the group's configuration from the descriptor.
     if configuration(&region) != meta.configuration || meta.configuration.validate().is_err() {
         return Err(ValidationError::Contradiction("the members of the region and of the group"));
     }
@@ -34,7 +34,7 @@ pub(super) fn check_region(
     Ok((region, is_for_witness))
 }
 
-/// Sees that the pairs of a snapshot are what a region can hold, in their order.
+/// Checks that a snapshot's pairs are valid for its region, and arrive in order.
 #[derive(Debug, Default)]
 pub(crate) struct PairCheck {
     range: KeyRange,
@@ -46,10 +46,10 @@ impl PairCheck {
         PairCheck { range, last: None }
     }
 
-    /// The next pair.
+    /// Checks the next pair.
     ///
     /// # Errors
-    /// Why it cannot be the next one of this region.
+    /// If the pair is too large, outside the region, or out of order.
     pub fn next(&mut self, cf: Cf, key: &Bytes, value: &[u8]) -> Result<(), ValidationError> {
         check_key(key)?;
         if value.len() > MAX_COMMAND_BYTES {

@@ -26,7 +26,7 @@ fn entry(index: u64, epoch: Epoch, mutations: Vec<Mutation>) -> Entry {
     Entry { term: Term(5), index: LogIndex(index), payload }
 }
 
-/// From the peer on store 1 to the one on store 2.
+/// An append from the peer on store 1 to the peer on store 2.
 fn append(prev_index: u64, entries: Vec<Entry>) -> RaftMessage {
     let body = MessageBody::Append {
         prev_index: LogIndex(prev_index),
@@ -47,7 +47,7 @@ fn append(prev_index: u64, entries: Vec<Entry>) -> RaftMessage {
     address.with(Content::Consensus(Box::new(consensus)))
 }
 
-/// Entries of puts.
+/// An append with one put entry for each key.
 fn puts(keys: &[&'static [u8]]) -> RaftMessage {
     let entries = keys.iter().zip(6..).map(|(key, index)| {
         let (key, value) = (Bytes::from_static(key), Bytes::from_static(b"v"));
@@ -57,7 +57,7 @@ fn puts(keys: &[&'static [u8]]) -> RaftMessage {
     append(5, entries.collect())
 }
 
-/// The part of a message that is for the group.
+/// The Raft part of a message.
 fn inside(message: &mut RaftMessage) -> &mut esker_rpc::proto::esker::Consensus {
     match &mut message.content {
         Some(raft_message::Content::Consensus(consensus)) => consensus,
@@ -65,12 +65,12 @@ fn inside(message: &mut RaftMessage) -> &mut esker_rpc::proto::esker::Consensus 
     }
 }
 
-/// A peer as the wire may have it.
+/// A peer in its unvalidated wire form.
 fn raw(id: u64, store_id: u64) -> Option<metapb::Peer> {
     Some(metapb::Peer { id, store_id, ..Default::default() })
 }
 
-/// A range up to a key of this length; without an end where that is none.
+/// A range that ends at a key of this length, or is unbounded if the length is zero.
 fn bounds(length: usize) -> esker_rpc::proto::esker::KeyBounds {
     let end_key = vec![0; length].into();
     esker_rpc::proto::esker::KeyBounds { end_key, ..Default::default() }
@@ -96,7 +96,7 @@ fn a_valid_message_is_accepted_with_its_key_span() {
     assert!(!span.lies_in(&region(b"d", b"q", 3)));
     assert!(!span.lies_in(&region(b"", b"p", 3)));
     assert!(span.lies_in(&region(b"", b"", 3)));
-    // Made for what the region was before: not carried out, wherever it lies.
+    // Entries for an older version of the region are skipped at apply, so their keys do not matter.
     assert!(span.lies_in(&region(b"x", b"", 4)));
 }
 
@@ -156,8 +156,8 @@ fn another_region_follows_with_a_part_of_the_range_or_with_all_of_it() {
 }
 
 proptest! {
-    /// Whatever bytes come, they are read without a panic, and those that pass hold entries
-    /// that the apply worker can read.
+    /// Arbitrary bytes never cause a panic, and the apply worker can read every entry that passes
+    /// validation.
     #[test]
     fn any_bytes_are_refused_or_can_be_applied(
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
@@ -204,7 +204,7 @@ fn snapshot_head(region: &Region, data: Bytes) -> RaftMessage {
     address.with(Content::Consensus(Box::new(consensus)))
 }
 
-/// Bytes to put in the place of one: none, another, or several.
+/// Edits that each replace one byte by none, another, or several.
 type Edits = Vec<(prop::sample::Index, Vec<u8>)>;
 
 fn edits() -> impl Strategy<Value = Edits> {
@@ -261,8 +261,8 @@ proptest! {
     }
 }
 
-/// What validation costs beside the rest of what a follower does with an append. To print it:
-/// `cargo test -p esker-raftstore the_door_costs -- --ignored --nocapture`.
+/// Measures the cost of validation relative to the rest of a follower's work on an append. To print
+/// it: `cargo test -p esker-raftstore validation_costs -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement, which shows nothing on a busy machine"]
 fn validation_costs_a_follower_little() {

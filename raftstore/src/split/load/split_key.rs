@@ -4,24 +4,26 @@ use bytes::Bytes;
 use esker_model::KeyRange;
 use esker_mutants::bug;
 
-/// With fewer requests chance would decide.
+/// With a smaller sample, the choice would be mostly chance.
 const MIN_SAMPLED_REQUESTS: usize = 128;
 
-/// The key at which to split a region, if both parts get a fair share of its requests. Of these
-/// there are some, in the order in which they came, each as the range of its keys.
+/// The key at which to split a region so that both parts get a fair share of its requests, if there
+/// is one. `requests` is a sample of their key ranges, in order of arrival.
 ///
-/// No part may have more than two thirds. A scan over the split counts for both parts, since it
-/// becomes two requests. So one key with more than that is left alone, and so is a region that is
-/// always scanned as a whole.
+/// Neither part may get more than two thirds. A scan across the split key counts for both parts,
+/// since it becomes two requests. So a region is not split if one key has more than two thirds of
+/// the requests, or if it is always scanned as a whole.
 pub fn split_key(requests: &[KeyRange]) -> Option<Bytes> {
     if requests.len() < MIN_SAMPLED_REQUESTS {
         return None;
     }
-    // No key between two of these balances better than the upper one.
+    // Only the requests' start keys are candidates, because no key between two of them balances
+    // better than the upper one.
     let keys = requests.iter().map(KeyRange::start);
     let best = keys.min_by_key(|key| larger_part(requests, key))?;
-    // Where the load moves on, as with keys that rise with the time, the earlier requests are on one
-    // side and the later ones on the other. All that are to come would be in one part.
+    // Check the earlier and the later half of the sample separately. With a moving load, such as
+    // keys that increase with time, they lie on different sides, and all future requests would go
+    // to one part.
     let (earlier, later) = requests.split_at(requests.len() / 2);
     let is_fair = |some: &[KeyRange]| larger_part(some, best) * 3 <= some.len() * 2;
     let divides = is_fair(earlier) && is_fair(later);
@@ -29,7 +31,7 @@ pub fn split_key(requests: &[KeyRange]) -> Option<Bytes> {
     divides.then(|| best.clone())
 }
 
-/// How many of the requests the busier part has after a split at this key.
+/// The number of requests in the busier part after a split at `key`.
 fn larger_part(requests: &[KeyRange], key: &[u8]) -> usize {
     let left = requests.iter().filter(|request| **request.start() < *key).count();
     let right = requests.iter().filter(|request| request.is_above(key)).count();

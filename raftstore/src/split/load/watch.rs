@@ -1,4 +1,5 @@
-//! Hot-region detection: which region has most of its store's requests, and whether that lasts.
+//! Hot-region detection: finds a region that carries most of its store's requests for a sustained
+//! time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,49 +15,49 @@ use crate::config::{
 };
 use crate::read::{ReadDelegate, ReadDelegates};
 
-/// A region with most of its store's requests, and where they balance.
+/// A region that carries most of its store's requests, and the key that balances them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HotRegion {
     pub region: RegionId,
-    /// The region's when its requests were checked.
+    /// The region's epoch when its requests were sampled.
     pub epoch: Epoch,
-    /// Where to split it.
+    /// The split key.
     pub key: Bytes,
-    /// In a second.
+    /// The region's requests per second.
     pub requests: u64,
-    /// What part of the store's requests these are.
+    /// The region's share of the store's requests.
     pub percent: u64,
 }
 
-/// Finds the regions of a store that are to be split because of their load, one at a time.
+/// Finds the regions of a store that should be split by load, one at a time.
 pub(crate) struct LoadWatch {
     delegates: Arc<ReadDelegates>,
     limits: LoadLimits,
-    /// The last check.
+    /// The time of the last check.
     sampled_at: Time,
-    /// The region of which requests are kept.
+    /// The region whose requests are being sampled.
     watched: Option<Watched>,
-    /// No region is watched before that.
+    /// No region is sampled before this time.
     next: Time,
-    /// Regions whose requests had no balanced split key, and until when they are left alone. Each
-    /// was watched for some time, so there are few.
+    /// The regions that had no balanced split key, each with the end of its cooldown. There are
+    /// few, because each took some time to sample.
     skipped: Vec<(RegionId, Time)>,
-    /// Samples in a row at which no region had any requests to speak of.
+    /// The number of consecutive checks in which no region had a measurable load.
     quiet: u32,
-    /// Regions that have requests again, and of which placement hears seldom.
+    /// The rarely reported regions that have requests again.
     used: Vec<RegionId>,
 }
 
 struct Watched {
     region: Arc<ReadDelegate>,
     epoch: Epoch,
-    /// It is decided then.
+    /// When the sampling ends.
     until: Time,
-    /// Placement has asked for it.
+    /// Whether placement requested the split.
     is_asked: bool,
 }
 
-/// A region over both limits, or one that placement wants split.
+/// A region that exceeds both limits, or that placement wants to split.
 struct Hot {
     region: Arc<ReadDelegate>,
     requests: u64,
@@ -78,15 +79,15 @@ impl LoadWatch {
         }
     }
 
-    /// The regions that have requests again since the last call, after they had none for long.
+    /// The regions that have become active since the last call, after a long idle period.
     pub fn take_used(&mut self) -> Vec<RegionId> {
         std::mem::take(&mut self.used)
     }
 
-    /// Checks the loads when it is time. Returns a region that is to be split.
+    /// Checks the loads if that is due. Returns a region that should be split, if any.
     pub fn turn(&mut self, now: Time) -> Option<HotRegion> {
         let since = now - self.sampled_at;
-        // There may be many thousands of regions to check.
+        // Check an idle store less often, because it may have many thousands of regions.
         let every = if self.quiet < IDLE_AFTER_SAMPLES {
             LOAD_SAMPLE_INTERVAL
         } else {
@@ -106,12 +107,12 @@ impl LoadWatch {
         }
     }
 
-    /// The regions that are led here and have so many requests, and such a part of the store's; and
-    /// those of which placement wants to know whether they balance.
+    /// The regions led here that exceed both limits, the rate and the share of the store's
+    /// requests, and those that placement wants to split.
     fn poll(&mut self, since: Duration) -> Vec<Hot> {
         let LoadLimits { requests: least, percent: least_percent } = self.limits;
         let (mut all, mut busy) = (0_u64, Vec::new());
-        // It is checked to the end, also if placement does not ask again.
+        // A requested region is sampled to the end, even if placement does not ask again.
         let asked = self.watched.as_ref().filter(|watched| watched.is_asked);
         let asked = asked.map(|watched| watched.region.clone());
         let used = &mut self.used;
@@ -135,7 +136,7 @@ impl LoadWatch {
         hot.filter(|hot| hot.percent >= least_percent || hot.is_asked).collect()
     }
 
-    /// Begins to keep requests of the hottest region that may be split.
+    /// Starts sampling the hottest region that may be split.
     fn choose(&mut self, now: Time, hot: Vec<Hot>) {
         self.skipped.retain(|(_, until)| now < *until);
         if now < self.next {
@@ -153,12 +154,12 @@ impl LoadWatch {
         });
     }
 
-    /// Decides by the requests that were kept, when it is time.
+    /// Chooses a split key from the sample, once the sampling time is over.
     fn decide(&mut self, now: Time, watched: Watched, hot: &[Hot]) -> Option<HotRegion> {
         let (load, region) = (watched.region.load(), watched.region.descriptor());
         let found = hot.iter().find(|hot| Arc::ptr_eq(&hot.region, &watched.region));
         let Some(hot) = found.filter(|_| region.epoch == watched.epoch) else {
-            // It has cooled down, or is led elsewhere, or its range or its members have changed.
+            // The region has cooled down, is led elsewhere, or has changed its range or members.
             load.end_keeping();
             return None;
         };
@@ -176,7 +177,8 @@ impl LoadWatch {
             self.skipped.push((region, now + SKIPPED_SPLIT_COOLDOWN));
             return None;
         };
-        // Its parts may go to other stores, and then this one has another load.
+        // Pause after a split, because its parts may move to other stores and change this store's
+        // load.
         self.next = now + LOAD_SPLIT_COOLDOWN;
         Some(HotRegion { region, epoch: watched.epoch, key, requests, percent })
     }

@@ -24,14 +24,15 @@ use crate::command::Command;
 use crate::error::StoreError;
 use crate::state::{Applied, RaftState};
 
-/// The families that held raw keys and belong to transactions now, and where those keys live today.
+/// The column families that held raw keys and now belong to transactions, each with the family to
+/// which its raw keys move.
 pub(super) const RAW_FAMILIES: [(Cf, Cf); 2] = [(Cf::Lock, Cf::RawLock), (Cf::Write, Cf::RawWrite)];
 
 const FORMAT: u8 = 1;
 
 type Malformed = Box<dyn std::error::Error>;
 
-/// What a store held of a region.
+/// A region's state in format 1.
 pub(super) enum OldRegion {
     Normal(Region),
     Installing { region: Region, applied: Applied, files: String },
@@ -117,7 +118,7 @@ pub(super) fn raft_states(log: &LogEngine) -> Result<BTreeMap<RegionId, RaftStat
     states.into_iter().collect()
 }
 
-/// An entry, with its command addressed to today's families.
+/// Reads an entry, and readdresses its command to the current column families.
 pub(super) fn entry(id: RegionId, index: LogIndex, stored: Bytes) -> Result<Entry, StoreError> {
     read_entry(index, stored).map_err(|why| corrupt(&format!("entry {index}"), id)(why))
 }
@@ -147,7 +148,7 @@ fn readdress(stored: Bytes) -> Result<Bytes, Malformed> {
         }
     }
     let converted = Bytes::from(command.encode_to_vec());
-    // An entry that cannot be applied is found now, while the old directory is still whole.
+    // Detect an entry that cannot be applied now, while the old directory is still intact.
     Command::decode(converted.clone())?;
     Ok(converted)
 }

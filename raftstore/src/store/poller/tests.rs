@@ -1,5 +1,5 @@
-//! A poller on pairs of sockets. The store responds to liveness heartbeats without a worker's turn,
-//! which shows what was read.
+//! Tests of a poller on socket pairs. The store answers liveness heartbeats without a worker's
+//! turn, which shows what was read.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -35,7 +35,7 @@ impl Outbox for Responses {
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
 }
 
-/// A socket. If `flood` is not empty, reads return those bytes again and again.
+/// A socket. If `flood` is not empty, reads return those bytes endlessly.
 struct Socket {
     socket: UnixStream,
     flood: io::Cursor<Vec<u8>>,
@@ -109,7 +109,7 @@ impl Bench {
         sender
     }
 
-    /// Waits as an idle worker does, and returns the stores that were responded to.
+    /// Waits as an idle worker does, and returns the stores that got a response.
     fn wait(&mut self) -> Vec<u64> {
         self.poller.wait(Some(Duration::from_secs(30))).expect("it can wait");
         std::mem::take(&mut *self.responses.0.lock())
@@ -130,7 +130,7 @@ fn heartbeat(from: u64) -> Vec<u8> {
 
 /// Whether the store closes the stream. A test that waits for the timeout has failed.
 fn is_closed(mut sender: UnixStream) -> bool {
-    // It fails on some systems if the other end is closed.
+    // This fails on some systems if the other end is closed.
     let _ = sender.set_read_timeout(Some(Duration::from_secs(30)));
     match sender.read_to_end(&mut Vec::new()) {
         Ok(_) => true,
@@ -159,7 +159,7 @@ fn a_worker_that_is_busy_after_a_sleep_checks_its_sockets_again() {
     sender.write_all(&heartbeat(1)).expect("it is open");
     assert_eq!(bench.wait(), [1]);
     sender.write_all(&heartbeat(1)).expect("it is open");
-    // After these, the shorter interval counts.
+    // After these turns, the shorter interval applies.
     for _ in 0..WOKEN_TURNS {
         bench.poller.polled_at -= BUSY_POLL_INTERVAL;
         bench.poller.wait(Some(Duration::ZERO)).expect("it can wait");
