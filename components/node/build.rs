@@ -8,7 +8,8 @@ use std::process::Command;
 
 /// `git archive` puts the commit here: see `.gitattributes`.
 const ARCHIVED: &str = "$Format:%H$";
-/// Fixed, because the length that git chooses differs between clones.
+/// The length of the abbreviated commit. It is fixed, because git's own choice differs between
+/// clones.
 const COMMIT_DIGITS: usize = 7;
 /// The longest value of `ESKER_COMMIT`. Placement refuses a store with a very long one.
 const MAX_COMMIT_BYTES: usize = 64;
@@ -37,7 +38,8 @@ fn found_commit() -> Option<String> {
 fn head() -> Option<String> {
     let commit = git(&["rev-parse", "--verify", "HEAD"])?;
     let branch = git(&["symbolic-ref", "--quiet", "HEAD"]);
-    // A packed branch has no file, but its next commit is logged. A missing file would rerun every build.
+    // Watch only files that exist, because a missing one would rerun every build. A packed branch
+    // has no file, but its next commit changes `logs/HEAD`.
     for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
         let path = git(&["rev-parse", "--git-path", name]);
         if let Some(path) = path.filter(|path| Path::new(path).exists()) {
@@ -47,7 +49,8 @@ fn head() -> Option<String> {
     Some(commit)
 }
 
-/// Asks this workspace's own repository. A tarball may be unpacked inside another one.
+/// Runs git on this workspace's own repository, and never on an enclosing one into which a tarball
+/// was unpacked.
 fn git(arguments: &[&str]) -> Option<String> {
     let output = Command::new("git").arg("--git-dir=../../.git").args(arguments).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;

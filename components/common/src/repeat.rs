@@ -1,9 +1,9 @@
 //! Log rate limiting for repeated failures.
 //!
-//! When a store is away, every attempt to reach it fails, many times a second. The log gets the
-//! first failure, then one line a minute with the number of failures that it stands for, and one
-//! line when all is well again. The code that can fail owns a [`Repeated`] and reports to it. The
-//! time is an argument: an [`Instant`], or the time of another clock.
+//! When a store is down, every attempt to reach it fails, many times a second. The log gets the
+//! first failure, then one line a minute with the number of failures since the last line, and one
+//! line on recovery. The code that can fail owns a [`Repeated`] and reports to it. The time is an
+//! argument: an [`Instant`], or the time of another clock.
 
 use std::ops::Sub;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ pub struct Repeated<T = Instant> {
     outage: Option<Outage<T>>,
 }
 
-/// Failures without a success between them.
+/// A run of consecutive failures.
 #[derive(Debug, Clone)]
 struct Outage<T> {
     began: T,
@@ -29,7 +29,7 @@ struct Outage<T> {
     logged: bool,
 }
 
-/// The failures that are over, for the line about their end.
+/// A run of failures that has ended, for the log line about the recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recovery {
     pub times: u64,
@@ -49,14 +49,14 @@ impl<T> Default for Repeated<T> {
 }
 
 impl<T: Copy + Sub<Output = Duration>> Repeated<T> {
-    /// Counts a failure. Returns the number of failures for the line that is due now, this one
-    /// included; `None` when no line is due.
+    /// Counts a failure. If a log line is due, it returns the number of failures since the last
+    /// line, including this one.
     pub fn failed(&mut self, now: T) -> Option<u64> {
         let outage = self.outage.get_or_insert(Outage { began: now, times: 0, logged: false });
         outage.times += 1;
         self.unlogged += 1;
-        // This holds across recoveries, too: a thing that breaks and heals twice a second gets one
-        // line a minute.
+        // The limit also holds across recoveries, so something that fails and recovers twice a
+        // second still gets one line a minute.
         if self.logged.is_some_and(|logged| now - logged < REPEAT_INTERVAL) {
             return None;
         }
@@ -65,8 +65,7 @@ impl<T: Copy + Sub<Output = Duration>> Repeated<T> {
         Some(std::mem::take(&mut self.unlogged))
     }
 
-    /// Counts a success. Returns the failures that are over if there was a line about them; `None`
-    /// otherwise.
+    /// Counts a success. Returns the run of failures that it ends, if that run was logged.
     pub fn recovered(&mut self, now: T) -> Option<Recovery> {
         let outage = self.outage.take()?;
         outage.logged.then(|| Recovery { times: outage.times, lasted: now - outage.began })
@@ -119,7 +118,7 @@ mod tests {
         assert_eq!(repeated.failed(Second(0)), Some(1));
         assert!(repeated.recovered(Second(1)).is_some());
         assert_eq!(repeated.failed(Second(30)), None);
-        // The failure goes on, so it gets its line, late.
+        // The failure continues, so it is logged once the interval has passed.
         assert_eq!(repeated.failed(Second(61)), Some(2));
         let over = Recovery { times: 2, lasted: Duration::from_secs(40) };
         assert_eq!(repeated.recovered(Second(70)), Some(over));

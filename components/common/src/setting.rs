@@ -13,12 +13,12 @@ use jiff::{Span, SpanRelativeTo};
 /// The most characters of a rejected value that its error repeats.
 const MAX_ECHOED_CHARS: usize = 64;
 
-/// What a setting's value counts, and so what may be typed in place of a bare number.
+/// The unit of a setting's value. It decides which forms are accepted besides a bare number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
-    /// Things: only a number.
+    /// A count, which is always a bare number.
     Count,
-    /// Hundredths: also with `%`.
+    /// A percentage, optionally with `%`.
     Percent,
     /// 1 or 0: also `true`, `yes`, `on` and their opposites.
     Bool,
@@ -33,7 +33,8 @@ pub enum Unit {
 }
 
 impl Unit {
-    /// The value of `text` in this unit; `None` if it is malformed or no whole number of the unit.
+    /// Parses `text` in this unit. Returns `None` if it is malformed, or not a whole number of the
+    /// unit.
     pub fn parse(self, text: &str) -> Option<u64> {
         let exactly = |amount: u128, unit: u128| {
             u64::try_from(amount / unit).ok().filter(|_| amount.is_multiple_of(unit))
@@ -49,7 +50,8 @@ impl Unit {
         })
     }
 
-    /// What may be typed in place of a bare number, to follow a range in an error.
+    /// Describes the forms that are accepted besides a bare number. In an error, it follows the
+    /// range.
     pub fn other_forms(self) -> &'static str {
         match self {
             Unit::Count | Unit::Percent => "",
@@ -65,12 +67,13 @@ impl Unit {
 /// One setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spec {
-    /// As operators type it. Its end names the unit of a bare number: `-mib`, `-ms`, `-percent`.
+    /// The name that operators type. Its suffix gives the unit of a bare number: `-mib`, `-ms` or
+    /// `-percent`.
     pub name: &'static str,
     pub unit: Unit,
     /// The supported values.
     pub range: RangeInclusive<u64>,
-    /// For the manual, in one sentence.
+    /// A description in one sentence, for the manual.
     pub description: &'static str,
 }
 
@@ -82,7 +85,7 @@ pub struct Spec {
 )]
 pub struct OutOfRange {
     pub name: &'static str,
-    /// As it was typed, but short and on one line.
+    /// The value as it was typed, truncated and on one line.
     pub value: String,
     pub low: u64,
     pub high: u64,
@@ -115,7 +118,7 @@ pub fn canonical_name(typed: &str) -> String {
         name.push(if character == '_' { '-' } else { character.to_ascii_lowercase() });
         previous = character;
     }
-    // The capital of the unit `MiB` begins no word.
+    // The capital `B` in the unit `MiB` does not begin a new word.
     name.replace("-mi-b", "-mib")
 }
 
@@ -130,7 +133,7 @@ impl Spec {
         Spec { name, unit, range, description }
     }
 
-    /// The value of `text`.
+    /// Parses `text` as a value of this setting.
     ///
     /// # Errors
     /// When it is malformed or outside the range.

@@ -1,8 +1,8 @@
 //! The printable form of bytes: readable text that reads back as the same bytes.
 //!
-//! Printable text stands for itself, in any language. Unprintable parts are `\xNN` for each of
-//! their bytes: control characters, characters that turn the direction of writing, joiners with
-//! nothing to join, unassigned characters, and bytes that are not UTF-8. A backslash is `\\`.
+//! Printable text is shown unchanged, in any language. Everything else is shown as `\xNN` for each
+//! byte: control characters, characters that change the direction of writing, joiners with nothing
+//! to join, unassigned characters, and bytes that are not UTF-8. A backslash is shown as `\\`.
 
 use std::fmt::{self, Write};
 
@@ -16,7 +16,7 @@ pub struct Printable<'a>(pub &'a [u8]);
 
 impl fmt::Display for Printable<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The visible character on which a combining character can stand, if there is one.
+        // The preceding visible character, to which a combining character can attach.
         let mut base = None;
         for chunk in self.0.utf8_chunks() {
             let mut characters = chunk.valid().chars().peekable();
@@ -47,8 +47,9 @@ impl fmt::Display for Printable<'_> {
     }
 }
 
-/// A text that cannot act on a terminal or begin a line. Unlike [`Printable`] it leaves backslashes
-/// as they are, so it suits a sentence of which parts are escaped already.
+/// Text that is displayed so that it cannot control a terminal or start a new line. Unlike
+/// [`Printable`], it leaves backslashes unchanged, so it suits a sentence whose parts are already
+/// escaped.
 #[derive(Clone, Copy, Debug)]
 pub struct Inert<'a>(pub &'a str);
 
@@ -66,8 +67,8 @@ pub fn without_bom(bytes: &[u8]) -> &[u8] {
     bytes.strip_prefix("\u{FEFF}".as_bytes()).unwrap_or(bytes)
 }
 
-/// Whether a joiner between these characters is visible by its effect: as in an emoji of several
-/// characters, or within a word of a script that joins its letters.
+/// Whether a joiner between these characters has a visible effect, as in a composed emoji, or
+/// within a word of a script that joins its letters.
 fn joins(before: Option<char>, after: Option<char>) -> bool {
     let is_joined = |character: char| {
         !character.is_ascii() && matches!(kind(character), Kind::Printable | Kind::Combining)
@@ -81,19 +82,20 @@ fn escape(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
 
 enum Kind {
     Printable,
-    /// It changes the look of the character before it.
+    /// A character that modifies the one before it, such as an accent.
     Combining,
-    /// It joins its neighbours, or keeps them apart, and is invisible by itself.
+    /// An invisible character that joins its neighbours or keeps them apart.
     Joiner,
     Hidden,
     Backslash,
 }
 
-/// The space of scripts whose characters are as wide as they are high. It is visible.
+/// The ideographic space. Unlike other non-ASCII spaces, it is wide enough to be seen, and so is
+/// not escaped.
 pub const WIDE_SPACE: char = '\u{3000}';
 
-/// Control, format, private and unassigned characters, and separators. What the standard library
-/// escapes is no guide: it changes between releases of Rust.
+/// The characters that are escaped: control, format, private and unassigned ones, and separators.
+/// The standard library's escaping is not used, because it changes between releases of Rust.
 const HIDDEN: GeneralCategoryGroup =
     GeneralCategoryGroup::Other.union(GeneralCategoryGroup::Separator);
 
@@ -118,7 +120,7 @@ pub fn display_key(key: &[u8]) -> String {
     if key.len() <= MAX_SHOWN_BYTES {
         return Printable(key).to_string();
     }
-    // Not in the middle of a character, if the key is text there.
+    // Truncate at a character boundary, if the key is UTF-8 there.
     let is_inside = |at: &usize| (0x80..0xC0).contains(&key[*at]);
     let end = (MAX_SHOWN_BYTES - 3..=MAX_SHOWN_BYTES)
         .rev()
@@ -168,7 +170,7 @@ mod tests {
                 "\u{200D}👩\u{200D}\u{200D}👧".as_bytes(),
                 "\\xE2\\x80\\x8D👩\\xE2\\x80\\x8D\\xE2\\x80\\x8D👧",
             ),
-            // An accent needs something to stand on.
+            // An accent is escaped unless it follows a visible character.
             ("\u{301}e\u{301}\n\u{301}".as_bytes(), "\\xCC\\x81e\u{301}\\x0A\\xCC\\x81"),
         ] {
             assert_eq!(printed(bytes), text);

@@ -33,24 +33,26 @@ use crate::{Error, ErrorKind};
 pub const MAX_STORES: u32 = 32;
 /// The folder of a secure playground's certificates, in its data directory.
 pub const CERTS_FOLDER: &str = "certs";
-/// The file in a node's folder that keeps the port at which the node listened last.
+/// The file in a node's folder that records the port on which the node last listened.
 pub(crate) const PORT_FILE: &str = "PORT";
 
 /// The size and the settings of a cluster. By default it has three stores and one placement member,
-/// keeps nothing, and takes free ports.
+/// keeps its data in a temporary directory, and listens on free ports.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Nodes, each with a store: at least one, and usually at most [`MAX_STORES`]. If the directory
-    /// holds a cluster, a higher number than before adds stores. A region has three replicas, or as many as there are stores.
+    /// The number of nodes, each with a store: at least one, and usually at most [`MAX_STORES`]. If
+    /// the directory already holds a cluster, a higher number adds stores. A region has three
+    /// replicas, or one on each store if there are fewer.
     pub stores: u32,
-    /// Members of the placement driver, on the first nodes: usually 1, 3 or 5. It is clamped to between
-    /// one and the number of stores. The same number as before if the directory holds a cluster.
+    /// The number of placement members, which run on the first nodes: usually 1, 3 or 5. It is
+    /// clamped to between one and the number of stores. It cannot change once the directory holds a
+    /// cluster.
     pub placements: u32,
     /// Where the data is kept, a folder for each node. Without a directory, the data is temporary,
     /// and is deleted when the cluster has stopped.
     pub data_dir: Option<PathBuf>,
-    /// The port of the first placement member. 0 takes the one of last time, or any free port. The
-    /// other nodes always do.
+    /// The port of the first placement member. With 0, it reuses its previous port if that is free,
+    /// and otherwise takes any free port. The other nodes always do this.
     pub port: u16,
     /// The settings of all nodes. `schedule_interval_ms` is 100 unless it is set, so that a test
     /// need not wait for replicas. Only the first node opens `probe_listen`.
@@ -70,7 +72,7 @@ impl Default for ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Checks that there can be such a cluster, and that nothing else is in its directory.
+    /// Checks that the options are valid, and that they fit any cluster already in the directory.
     fn check(&self) -> Result<Size, Error> {
         let stores = self.stores.max(1);
         let placements = self.placements.clamp(1, stores);
@@ -99,8 +101,8 @@ impl ClusterOptions {
 
 /// A running cluster, whose nodes listen on 127.0.0.1. Stop it with [`Cluster::stop`].
 ///
-/// It is what `esker playground` runs: real nodes that their clients reach over sockets, in one
-/// process. What [`Node`] says of programs that embed a node holds here, too.
+/// This is what `esker playground` runs: real nodes in one process, which clients reach over
+/// sockets. The notes on embedding in [`Node`] apply here too.
 ///
 /// ```no_run
 /// # use esker_node as esker;
@@ -127,9 +129,10 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts all nodes and waits until every region has all its replicas: see
-    /// [`ready`](Self::ready). A cluster that has run before comes back as operators have left it. It is
-    /// ready when its regions are served, and a node whose store was removed stays out.
+    /// Starts all nodes, and waits until every region has all its replicas: see
+    /// [`ready`](Self::ready). A cluster that has run before keeps the changes that operators made.
+    /// It is ready as soon as its regions are served, and a node whose store was removed is not
+    /// started.
     ///
     /// # Errors
     /// `InvalidInput` for an impossible size, `IdentityMismatch` or `DataLoss` if the directory holds
@@ -139,12 +142,12 @@ impl Cluster {
         Cluster::start_with(options, |_, node| node).await
     }
 
-    /// As [`start`](Self::start), with what [`ClusterOptions`] has no field for. `customize` gets
-    /// each node's number, from 0, and its builder, and may add labels or settings. It must leave
-    /// the node's directory, addresses and roles as they are.
+    /// Like [`start`](Self::start), but lets the caller configure each node. `customize` gets the
+    /// node's number, from 0, and its builder, and may add labels or settings. It must not change
+    /// the node's directory, addresses or roles.
     ///
-    /// With a node certificate for 127.0.0.1 the cluster speaks mutual TLS. Its own clients present
-    /// that certificate, and others bring theirs:
+    /// With a node certificate for 127.0.0.1, the cluster uses mutual TLS. Its own clients present
+    /// that certificate, and other clients need their own:
     ///
     /// ```no_run
     /// # mod esker { pub use {esker_client::PlacementClient, esker_node::*, esker_rpc::tls::*}; }
@@ -221,7 +224,8 @@ impl Cluster {
             tag: tag_of(format!("playground of {placements}")),
             may_move: true,
         };
-        // All nodes at once, so that a refusal or a full disk changes none of them.
+        // Migrate all nodes together, so that a refusal or a full disk leaves all of them
+        // unchanged.
         let folder = |number: usize, part| node_folder(&directory, number + 1).join(part);
         let store_folders = (0..stores).map(|number| Folder::Store(folder(number, STORE_FOLDER)));
         let member_folders = (0..placements).map(|number| Folder::Member {
@@ -261,15 +265,15 @@ impl Cluster {
                         if number >= placements
                             && is_removed_store(&error, dialer.clone(), join).await =>
                     {
-                        tracing::info!("node {} stays out: {error}", number + 1);
+                        tracing::info!("node {} is not started: {error}", number + 1);
                         Ok(None)
                     }
                     started => started.map(|node| Some((number, node))),
                 }
             }
         });
-        // The first failure ends all nodes, because the others might wait for the failed one for
-        // ever.
+        // The first failure stops all nodes, because the others might wait for the failed one
+        // forever.
         let (numbers, nodes): (Vec<usize>, Vec<Node>) =
             try_join_all(starts).await?.into_iter().flatten().unzip();
         for (number, node) in numbers.into_iter().zip(&nodes) {
@@ -282,8 +286,8 @@ impl Cluster {
         let is_own =
             |name: &str| [SIZE_FILE, CERTS_FOLDER].contains(&name) || name.starts_with("node-");
         make_private_if_dedicated(&directory, is_own);
-        // If some node's store did not come up, the cluster is not complete. It may be started
-        // again as it is.
+        // Record the size only if every store has started. An incomplete cluster can then be
+        // started again as it is.
         if nodes.iter().all(|node| node.store_id().is_some()) {
             size.persist(&directory)?;
         }
@@ -301,18 +305,19 @@ impl Cluster {
         Ok(Cluster { nodes, placement, placement_address, _temporary: temporary })
     }
 
-    /// `host:port` of the placement driver's first member at the start, which any client of this cluster may be
-    /// given.
+    /// The `host:port` of the first placement member. Any client can connect to the cluster with
+    /// it.
     pub fn placement_address(&self) -> &str {
         &self.placement_address
     }
 
-    /// The first node's client of the placement driver. [`Node::placement`] shows what it is for.
+    /// The first node's client of the placement driver: see [`Node::placement`].
     pub fn placement(&self) -> &PlacementClient {
         &self.placement
     }
 
-    /// The nodes that were not taken out. The placement members are on the first ones.
+    /// The nodes that have not been [taken](Self::take_node). The placement members are on the
+    /// first ones.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
@@ -328,8 +333,8 @@ impl Cluster {
         Ok(KvClient::new(placement, []))
     }
 
-    /// A client whose requests are function calls, whichever of the nodes leads the region. Requests
-    /// to a node that was taken out use the network.
+    /// A client that reaches every node of the cluster by function calls. Requests to a node that
+    /// was taken out use the network.
     ///
     /// # Errors
     /// None at present. Later versions may return errors.
@@ -355,9 +360,9 @@ impl Cluster {
         self.local_client().await.map(TxnClient::new)
     }
 
-    /// Takes a node out of the cluster, so that the caller can stop it on its own. It runs on until
-    /// then. `number` is its place in [`nodes`](Self::nodes), from 0, and the nodes after it move
-    /// up by one.
+    /// Takes a node out of the cluster, so that the caller can stop it separately. It keeps running
+    /// until then. `number` is its index in [`nodes`](Self::nodes), and the later nodes' indexes
+    /// decrease by one.
     ///
     /// # Panics
     /// When there is no node of that number.
@@ -365,8 +370,9 @@ impl Cluster {
         self.nodes.remove(number)
     }
 
-    /// Waits until every region has a leader and all its replicas: three, or as many as there are
-    /// stores. Where an operator has set rules or chosen replicas, any number of replicas will do.
+    /// Waits until every region has a leader and all its replicas: three, or one on each store if
+    /// there are fewer. If an operator has set rules or chosen replicas, the number of replicas is
+    /// not checked.
     ///
     /// # Errors
     /// `Unavailable` when that takes more than 60 s.
@@ -382,7 +388,8 @@ impl Cluster {
         }
     }
 
-    /// Completes with the cause when one of the nodes has stopped itself: see [`Node::failed`]. The others go on.
+    /// Completes with the cause when one of the nodes has stopped itself: see [`Node::failed`]. The
+    /// other nodes keep running.
     pub async fn failed(&self) -> Error {
         let mut failures: FuturesUnordered<_> = self.nodes.iter().map(Node::failed).collect();
         match failures.next().await {
@@ -401,11 +408,12 @@ async fn connect(dialer: Dialer, members: Vec<String>) -> Result<PlacementClient
     PlacementClient::connect_with_dialer(dialer, members, None, CONNECT_DEADLINE).await
 }
 
-/// Whether a store that did not start has left the cluster anyway. `join` lists placement's members.
+/// Whether a store that failed to start has been removed from the cluster, so that its failure does
+/// not matter. `join` lists placement's members.
 async fn is_removed_store(error: &Error, dialer: Dialer, join: &[String]) -> bool {
     match error.source_as::<DirError>() {
-        // A corrupt store is refused before it has asked placement, and may have been declared
-        // lost.
+        // A store that has lost data is refused before it asks placement, so ask here whether it
+        // was declared lost.
         Some(DirError::NotWhole { owner, .. }) => {
             let Ok(placement) = connect(dialer, join.to_vec()).await else { return false };
             let is_left_out = |stores: Vec<Store>| stores.iter().all(|it| it.id != owner.store_id);
@@ -420,8 +428,8 @@ fn node_folder(directory: &Path, number: usize) -> PathBuf {
     directory.join(format!("node-{number}"))
 }
 
-/// Binds the port that the node had when it ran last, if it is still free. The other nodes know the
-/// node by that port, and the old port of another node must not become this node's.
+/// Binds the node's previous port if it is still free, and otherwise any port. Keeping the port
+/// matters because the other nodes know the node by it.
 async fn listen_again(folder: &Path) -> Result<(TcpListener, String), Error> {
     let last = std::fs::read_to_string(folder.join(PORT_FILE)).ok();
     if let Some(port) = last.and_then(|port| port.trim().parse().ok())

@@ -3,9 +3,9 @@
 //! Placement's map and the stores' request counts flow in. Read-only JSON views under
 //! `/console/api/` flow out, and with the feature `console` the files that draw them.
 //!
-//! Placement's leader computes the views of the cluster, and every other node forwards to it.
-//! Without a leader a node reports what it knows itself. Every response, history and list is
-//! bounded, equal requests share one computation, and the map's lock is held for one batch of
+//! Placement's leader computes the cluster-wide views, and every other node forwards requests to
+//! it. Without a leader, a node reports what it knows itself. Every response, history and list is
+//! bounded, and equal requests share one computation. The map's lock is held for only one batch of
 //! regions at a time, because heartbeats need it too.
 
 mod activity;
@@ -49,14 +49,14 @@ use self::traffic::{ClusterTraffic, NodeTraffic, SLOT_MS};
 use crate::placement_member::join::MemberSlot;
 use crate::store::store_slot::StoreSlot;
 
-/// Views that a node computes or forwards at once, beside the status.
+/// The most views that a node computes or forwards at once. The status does not count.
 const MAX_CONCURRENT_VIEWS: usize = 8;
 /// How often the leader samples the heat map, unless a sample takes long.
 const HEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// A sample of the heat map is followed by a pause of at least so many times its duration.
+/// The pause after a sample of the heat map is at least this many times the sample's duration.
 const HEAT_PAUSE_FACTOR: u32 = 100;
-/// How often the leader of a busy cluster collects the stores' request counts unasked, so that the
-/// history keeps the share of a store that dies.
+/// How often the leader of a busy cluster collects the stores' request counts even if no console is
+/// open. Otherwise a store that dies would take its part of the history with it.
 const TRAFFIC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The parts of a node that its console reads.
@@ -67,14 +67,14 @@ pub struct Parts {
     pub join: Vec<String>,
     /// The node's settings, with the values in effect.
     pub settings: BTreeMap<String, u64>,
-    /// Those of its security, which are text.
+    /// The security settings, whose values are text.
     pub security: BTreeMap<String, String>,
     pub tls: Option<Tls>,
     pub store: Arc<StoreSlot>,
     pub member: Option<(Arc<MemberSlot>, PlacementServer)>,
     /// Set when the node has found placement.
     pub client: Arc<OnceLock<PlacementClient>>,
-    /// How the node reaches the others.
+    /// Connects to the other nodes.
     pub dialer: Dialer,
     pub scope: metrics::Scope,
 }
@@ -85,12 +85,13 @@ pub struct Console {
     started: Instant,
     cache: Cache,
     views: Semaphore,
-    /// One scan of the locks at a time. It goes on when its caller has given up.
+    /// Allows one scan of the locks at a time. A scan holds its permit even after its caller has
+    /// given up.
     lock_scan: Arc<Semaphore>,
     traffic: Mutex<NodeTraffic>,
-    /// The members in the last status, for a node that is none itself.
+    /// The members in the last status, for a node that is not a member itself.
     last_members: Mutex<Vec<MemberAddress>>,
-    /// The last that were found, and when.
+    /// The certificate faults that were last found, and when.
     certificate_faults: tokio::sync::Mutex<Option<(Instant, CertificateFaults)>>,
     term: Mutex<Option<Arc<Term>>>,
 }
@@ -134,7 +135,7 @@ impl Console {
         router
     }
 
-    /// Keeps the histories. Never completes.
+    /// Samples the traffic and the heat map. It never completes.
     pub async fn run(self: Arc<Self>) {
         tokio::join!(self.sample_node(), self.sample_cluster());
     }
@@ -192,7 +193,7 @@ fn wall_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Text that others chose, with control characters escaped.
+/// Escapes the control characters in untrusted text.
 fn printable(text: impl AsRef<[u8]>) -> String {
     esker_common::text::Printable(text.as_ref()).to_string()
 }

@@ -1,8 +1,8 @@
-//! What a node shows to monitoring: its metrics, and whether it is ready.
+//! A node's metrics and readiness, for monitoring.
 //!
-//! Counters and distributions are recorded where things happen, in the node's registry. State is
-//! sampled from the store, the placement member and the process when somebody asks. Neither needs a
-//! quorum, and a disk that hangs only costs the samples that are read from it.
+//! Counters and distributions are recorded in the node's registry as events happen. State is
+//! sampled from the store, the placement member and the process at each scrape. Neither needs a
+//! quorum, and a disk that hangs costs only the samples that are read from it.
 
 mod store;
 
@@ -28,9 +28,10 @@ pub struct Monitor {
     registry: Registry,
     health: Health,
     store: Arc<StoreSlot>,
-    /// While the node runs a placement member. It holds the member's directory.
+    /// Set only while the node runs a placement member, because it keeps the member's directory in
+    /// use.
     placement: RwLock<Option<PlacementServer>>,
-    /// Held for a whole scrape, so that many scrapers take no more than one thread.
+    /// Held for a whole scrape, so that concurrent scrapers use no more than one thread.
     scraping: Mutex<()>,
     /// Held by the thread that samples, which may outlast its scrape.
     disk: Arc<Mutex<DiskSampler>>,
@@ -98,7 +99,8 @@ impl Monitor {
         self.registry.render(&samples)
     }
 
-    /// `None` if it takes too long, or still does for an earlier scrape.
+    /// Takes the samples that may block. Returns `None` on a timeout, or while an earlier scrape's
+    /// sampling still runs.
     async fn sample_blocking(&self) -> Option<Samples> {
         let mut disk = Arc::clone(&self.disk).try_lock_owned().ok()?;
         let store = Arc::clone(&self.store);

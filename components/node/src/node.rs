@@ -1,8 +1,7 @@
 //! One node: a store, a placement member, or both, behind one port.
 //!
-//! A [`NodeBuilder`] flows in. A [`Node`] that serves flows out, or one [`Error`], after which
-//! nothing keeps running. The types beside it are what a builder is given, and why it is refused:
-//! [`Roles`], the settings in [`NodeSettings`], and an [`Address`] as it was typed.
+//! A [`NodeBuilder`] starts a [`Node`], or fails with one [`Error`] and leaves nothing running. The
+//! builder takes the node's [`Roles`], its [`NodeSettings`], and its [addresses](Address).
 
 pub(crate) mod address;
 mod catch_up;
@@ -53,19 +52,20 @@ pub use security::MANAGED_STEM;
 pub(crate) const STORE_FOLDER: &str = "store";
 pub(crate) const PLACEMENT_FOLDER: &str = "placement";
 
-/// Which parts a node runs. At least one.
+/// The parts that a node runs. It must run at least one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Roles {
     /// A member of the placement driver. A node whose address is not among those of
     /// [`NodeBuilder::join`] waits until an operator adds it: `esker placement add`.
     pub placement: bool,
-    /// A store of data. A node without one has a client, too, whose requests all use the network.
+    /// A data store. A node without one still offers a client, whose requests all use the network.
     pub store: bool,
 }
 
-/// What a node is started with. [`Node::builder`] returns one, and [`start`](Self::start) takes it.
+/// The configuration of a node. [`Node::builder`] returns one, and [`start`](Self::start) starts
+/// the node.
 ///
-/// One of three machines that are a cluster together. On the others, only `advertise` and the
+/// This starts one of three machines that form a cluster. On the others, only `advertise` and the
 /// labels differ:
 ///
 /// ```no_run
@@ -108,9 +108,9 @@ pub struct NodeBuilder {
     local_transport: LocalTransport,
 }
 
-/// A node that runs in this process. Stop it with [`Node::stop`]. A node that is dropped without
-/// that stops, too, but without waiting for the last flush. That loses no write that was
-/// acknowledged, and makes the next start slower.
+/// A node that runs in this process. Stop it with [`Node::stop`]. Dropping it also stops it, but
+/// does not wait for the last flush. That loses no acknowledged write, but makes the next start
+/// slower.
 ///
 /// ```no_run
 /// # use esker_node as esker;
@@ -133,12 +133,12 @@ pub struct NodeBuilder {
 ///
 /// - A node is started and used within a tokio runtime whose time and I/O are enabled. Besides
 ///   tasks of that runtime it has threads of its own: see [`NodeSettings`].
-/// - It never ends the process. A node that must not go on stops itself: see [`Node::failed`].
-///   On a full disk the store waits for free space, and the node lives on. A store whose data does
-///   not match its checksums is another matter: it stops serving, the node lives on to report that,
-///   and other nodes take over.
-/// - It logs by the crate `tracing` and counts by the crate `metrics`. Both go where the program
-///   sends them. The node also keeps metrics of its own: see [`Node::metrics`].
+/// - It never ends the process. A node that cannot continue safely stops itself: see
+///   [`Node::failed`]. On a full disk, the node keeps running and its store waits for free space.
+///   If a store's data fails its checksums, the store stops serving and other nodes take over,
+///   while the node keeps running to report the corruption.
+/// - It logs with the `tracing` crate and records metrics with the `metrics` crate, so the program
+///   decides where both go. The node also keeps its own metrics: see [`Node::metrics`].
 /// - Without [certificates](NodeBuilder::certs_dir), whoever reaches the port can read and write
 ///   everything. With them, the node's own clients still have all rights.
 pub struct Node {
@@ -147,24 +147,24 @@ pub struct Node {
     placement: PlacementClient,
     oracle: Option<Arc<dyn LocalOracle>>,
     store_service: Arc<StoreSlot>,
-    /// The same for requests, which are counted.
+    /// The store's service, wrapped so that its requests are counted.
     requests: Arc<Metered<StoreSlot>>,
     monitor: Arc<Monitor>,
     health: Health,
     ingress: Arc<RaftIngress>,
     tasks: shutdown::Tasks,
     shutdown: Arc<shutdown::Shutdown>,
-    /// Stops the node when it fails. It begins when the start is complete.
+    /// The task that stops the node when it fails. It is spawned when the start is complete.
     supervisor: Option<JoinHandle<()>>,
     is_member: bool,
-    /// Whether the store was emptied and has left the cluster.
+    /// Whether the store was drained and has left the cluster.
     departed: watch::Sender<bool>,
     store_failure: Option<Error>,
 }
 
 impl Node {
-    /// A node of a cluster of its own on a free port of 127.0.0.1, unless the builder's methods
-    /// change that. Only [`NodeBuilder::data_dir`] must be called.
+    /// Returns a builder whose defaults start a single-node cluster on a free port of 127.0.0.1.
+    /// Only [`NodeBuilder::data_dir`] is required.
     pub fn builder() -> NodeBuilder {
         NodeBuilder {
             data_dir: None,
@@ -185,8 +185,8 @@ impl Node {
         }
     }
 
-    /// `host:port`, where this node serves everything: the address that others reach it by, with
-    /// the port that was bound.
+    /// The `host:port` at which others reach all of this node's services, with the port that was
+    /// actually bound.
     pub fn address(&self) -> &str {
         &self.address
     }
@@ -197,15 +197,16 @@ impl Node {
         self.store_id
     }
 
-    /// Why this node's store did not start although it should. The node's placement member runs
-    /// without it, because its group may need it. A node without a placement member, or with one
-    /// that nobody needs yet, does not start at all then.
+    /// Why this node's store failed to start, if it did. The node's placement member then runs
+    /// without the store, because its group may need it. A node with no member, or with one that no
+    /// group needs yet, fails to start instead.
     pub fn store_failure(&self) -> Option<&Error> {
         self.store_failure.as_ref()
     }
 
-    /// Completes when this node has nothing left to do: an operator had its store emptied, the store has left the
-    /// cluster, and the node has no placement member. Then stop the node. Its directory is of no use any more.
+    /// Completes when this node has nothing left to do: its store was drained and has left the
+    /// cluster, and it has no placement member. The caller should then stop the node. Its directory
+    /// is no longer needed.
     pub async fn finished(&self) {
         let mut departed = self.departed.subscribe();
         // The sender is a field of `self`, so the wait ends only with a value.
@@ -219,9 +220,9 @@ impl Node {
     /// write to its disk failed, one of its threads or tasks panicked, or placement refused its store as a
     /// duplicate or as removed.
     ///
-    /// From the failure on the node acknowledges and serves nothing, whether or not anybody waits here. When
-    /// this completes, its port and its directory are free, unless the disk hangs. A node that starts on the
-    /// directory has everything that was acknowledged.
+    /// From the moment of the failure, the node acknowledges and serves nothing, whether or not
+    /// this future is awaited. When it completes, the node's port and directory are free, unless
+    /// the disk hangs. A node that starts on the directory has every acknowledged write.
     ///
     /// ```no_run
     /// # use esker_node as esker;
@@ -243,9 +244,9 @@ impl Node {
         &self.placement
     }
 
-    /// A client whose requests to regions that are led on this node are function calls. All others
-    /// use the network. Its cache of regions is its own: clone a client rather than making a
-    /// second. After the node has stopped, the client works as long as other nodes serve.
+    /// A client that reaches the regions led on this node by function calls, and all others over
+    /// the network. Each client has its own region cache, so clone a client instead of creating a
+    /// second. After the node has stopped, the client keeps working as long as other nodes serve.
     ///
     /// # Errors
     /// None at present. Later versions may return errors.
@@ -287,16 +288,17 @@ impl Node {
         self.store_id.map(|_| self.requests.clone() as Arc<dyn StoreService>)
     }
 
-    /// The same of its placement member.
+    /// The node's timestamp oracle, for clients in this process.
     pub(crate) fn local_oracle(&self) -> Option<Arc<dyn LocalOracle>> {
         self.oracle.clone()
     }
 
-    /// Transfers the leadership of what is led here, so that clients hardly notice. Then stops the
-    /// node, and waits until its data is on disk and its directory is free. Calls that are in
-    /// flight get half a second to end.
+    /// Transfers this node's leaderships to other nodes, so that clients hardly notice the stop.
+    /// Then stops the node, and waits until its data is on disk and its directory is free. Calls in
+    /// flight get half a second to finish.
     pub async fn stop(self) {
-        // Watching clients turn to other nodes while calls still succeed.
+        // Report the stop first, so that clients that watch the health turn to other nodes while
+        // calls still succeed.
         self.health.stop().await;
         let store = self.shutdown.store.lock().as_ref().map(|store| store.handle().clone());
         let member =
@@ -310,7 +312,7 @@ impl Node {
         self.stop_without_transfer().await;
     }
 
-    /// The same where nobody is left to take over: the other nodes stop, too.
+    /// Stops the node without transferring leaderships, for when all other nodes stop too.
     pub(crate) async fn stop_without_transfer(self) {
         self.shutdown.run().await;
     }
@@ -351,33 +353,34 @@ impl NodeBuilder {
         self
     }
 
-    /// The members of the placement driver: one, three or five `host:port`. A node whose own
-    /// address is among them is a member. Without any, this node is a cluster of its own. At the first
-    /// start of a cluster, give the same list, in the same spelling, to every node. Later starts need
-    /// those that are members then.
+    /// The `host:port` addresses of the placement members, usually one, three or five. A node whose
+    /// own address is among them is a member. With an empty list, this node is a cluster of its
+    /// own. At a cluster's first start, give every node the same list, in the same spelling. At
+    /// later starts, list the current members.
     pub fn join<A: Into<String>>(mut self, members: impl IntoIterator<Item = A>) -> Self {
         self.join = members.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Which parts the node runs. By default it has a store, and a placement member if
-    /// [`join`](Self::join) lists it or is empty, or if it was one before.
+    /// The parts that the node runs. By default it has a store. It also has a placement member if
+    /// [`join`](Self::join) lists the node or is empty, or if the node was a member before.
     pub fn roles(mut self, roles: Roles) -> Self {
         self.roles = Some(roles);
         self
     }
 
-    /// What the node is like, as pairs such as `zone` and `a`. At most 64, each part of at most 256 bytes.
-    /// Placement keeps the replicas of a region in different zones, racks and hosts by them, and rules may ask for
-    /// others. A label that an operator has set of the store wins over the one here.
+    /// The store's labels, such as `("zone", "a")`: at most 64, with keys and values of at most 256
+    /// bytes. Placement uses them to keep a region's replicas in different zones, racks and hosts,
+    /// and placement rules can refer to any label. A label that an operator has set on the store
+    /// overrides the one given here.
     pub fn labels(mut self, labels: Vec<(String, String)>) -> Self {
         self.labels = labels;
         self
     }
 
-    /// Turns on mutual TLS for the connections that the node accepts and opens. The certificate needs
-    /// the role of a node, and must name the host of its address. Keep a clone to
-    /// [`replace`](Tls::replace) credentials that are bytes.
+    /// Turns on mutual TLS for the connections that the node accepts and opens. The certificate
+    /// must have the node role, and must name the host of the node's address. If the credentials
+    /// were given as bytes, keep a clone of `tls` to [`replace`](Tls::replace) them later.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = Some(tls);
         self
@@ -418,19 +421,18 @@ impl NodeBuilder {
         self
     }
 
-    /// How many file descriptors this node may use. From that number a node bounds its connections
-    /// and the files that its engines hold open, so that neither takes the descriptors of the
-    /// other.
+    /// How many file descriptors this node may use. The node derives separate limits for its
+    /// connections and for its engines' open files from this, so that neither can starve the other.
     ///
-    /// Without it, a node assumes all that this process may have at the start (the soft limit,
-    /// `RLIMIT_NOFILE`). A node never changes that limit. Set fewer if the process has other uses
-    /// for descriptors, or other nodes. Raise the process's limit if it is the usual 1,024.
+    /// By default, a node assumes that it may use the process's whole soft limit (`RLIMIT_NOFILE`),
+    /// which it never changes. Set a lower number if the process needs descriptors for other
+    /// things, or runs other nodes. Raise the process's limit if it is the usual 1,024.
     pub fn max_descriptors(mut self, descriptors: u64) -> Self {
         self.max_descriptors = Some(descriptors);
         self
     }
 
-    /// Derives the defaults from an equal share of the machine for so many nodes.
+    /// Sizes the default settings for an equal share of the machine among `nodes` nodes.
     pub(crate) fn nodes_in_process(mut self, nodes: usize) -> Self {
         self.nodes_in_process = nodes;
         self
@@ -448,7 +450,8 @@ impl NodeBuilder {
         self
     }
 
-    /// The placement members, under ids of their own that stay when the addresses change.
+    /// Sets the placement members explicitly, with ids that stay the same when their addresses
+    /// change.
     pub(crate) fn members(mut self, members: Members, join: Vec<String>) -> Self {
         self.members = Some(members);
         self.join = join;
@@ -457,9 +460,9 @@ impl NodeBuilder {
 
     /// Starts the node. Returns when its store is open and known to placement.
     ///
-    /// It waits without a limit for others: the first start of a cluster for all placement members,
-    /// later starts for a majority of them. It logs what it waits for. To give up, drop the future,
-    /// which stops what was started.
+    /// It waits for other nodes without a timeout, and logs what it waits for. A cluster's first
+    /// start needs all placement members, and later starts need a majority. To give up, drop the
+    /// future, which stops whatever has started.
     ///
     /// # Errors
     /// `InvalidInput` for a wrong address, role or setting, before anything is written to disk, and
@@ -482,7 +485,8 @@ impl NodeBuilder {
         listener.local_addr().map_err(failed)
     }
 
-    /// The placement members, if this node, at `address`, is one of them, `was_member`, or is to be added.
+    /// The placement members, or `None` if this node runs no member. It runs one if its `address`
+    /// is listed, if it `was_member`, or if its roles ask for one that an operator will add.
     fn placement_members(&self, address: &str, was_member: bool) -> Option<Members> {
         if let Some(members) = &self.members {
             return Some(members.clone());
@@ -508,7 +512,8 @@ impl NodeBuilder {
             (_, Some(me)) => me,
             (None, None) if !was_member => return None,
             (_, None) => {
-                // Nobody bootstraps a group with another list than all others.
+                // An unlisted node gets a tag of its own, so that it never bootstraps a group with
+                // the others.
                 text = format!("{text}+{address}");
                 let (id, address) = (MemberId(0), address.to_owned());
                 all.push(MemberInfo { id, name: address.clone(), address });
@@ -523,7 +528,7 @@ impl NodeBuilder {
 
 /// A number that distinguishes sets of members: FNV-1a, which is the same in every build.
 pub(crate) fn tag_of(text: impl AsRef<[u8]>) -> u64 {
-    // Not `Hash`, which would append a terminator to the text.
+    // `Hash` would append a terminator to the text, so write the bytes directly.
     let mut hasher = FnvHasher::default();
     hasher.write(text.as_ref());
     hasher.finish()

@@ -18,13 +18,14 @@ const FIRST_REGIONS: usize = 2;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// What is waited for.
+/// The state to wait for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Goal {
-    /// Every region that can have a leader has one. Nothing that an operator may have done to the cluster
-    /// keeps it from this: which replicas a region has does not matter, nor do stores that do not run here.
+    /// Every region that can have a leader has one. No action of an operator can make this
+    /// unreachable, because it ignores the placement of replicas, and stores outside this process.
     Available,
-    /// Every region has a leader and, unless an operator wants others, the usual replicas.
+    /// Every region has a leader, and has the default number of replicas unless an operator has
+    /// chosen otherwise.
     Replicated,
 }
 
@@ -50,13 +51,14 @@ pub(super) async fn wait(
     }
 }
 
-/// What the cluster lacks.
+/// Returns the first reason why the cluster has not reached the goal, if any.
 async fn missing(
     placement: &PlacementClient,
     stores: &[StoreId],
     goal: Goal,
 ) -> Result<Option<String>, Error> {
-    // Until a region has reported, placement lists it as its last leader persisted it.
+    // Until a region has reported, placement lists it as the previous placement leader persisted
+    // it, which may be outdated.
     let is_current = placement.check_region_map().await?.holes.is_empty();
     let regions = AdminClient::new(placement.clone()).regions().await?;
     if regions.len() < FIRST_REGIONS {
@@ -84,8 +86,8 @@ async fn missing(
     Ok(regions.iter().filter(is_awaited).find_map(|info| missing_in(info, stores, goal, replicas)))
 }
 
-/// Whether the region can elect a leader on these stores. Others joined from outside, and cannot come back
-/// before this cluster is up.
+/// Whether the region can elect a leader on these stores alone. Any other stores joined from
+/// outside the process, and cannot come back before this cluster is up.
 fn has_quorum_on(info: &RegionInfo, stores: &[StoreId]) -> bool {
     let voters = || info.region.peers.iter().filter(|peer| peer.role != Role::Learner);
     voters().filter(|peer| stores.contains(&peer.store)).count() * 2 > voters().count()
@@ -112,7 +114,7 @@ fn missing_in(
     is_behind.then(|| format!("a replica of region {id} is catching up"))
 }
 
-/// Whether every region is to have the usual replicas.
+/// Whether the rules give every region the default replicas.
 fn is_default(rules: &RulesResponse) -> bool {
     let usual =
         |part: &RulePart| part.kind() == ReplicaKind::Voter && part.count as usize == REPLICAS;

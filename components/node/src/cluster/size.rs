@@ -1,9 +1,9 @@
 //! The persisted size of the cluster in a playground's directory.
 //!
-//! A cluster that is started again with fewer stores would wait for replicas that never come back,
-//! and one with another number of placement members would be another group. So its size is written
-//! beside the nodes' folders when the nodes run, and compared at each start. More stores than before
-//! join the cluster.
+//! A cluster that restarts with fewer stores would wait for replicas that never come back, and one
+//! with a different number of placement members would be a different group. So its size is written
+//! beside the nodes' folders once the nodes run, and checked at each start. Additional stores are
+//! allowed, and join the cluster.
 
 use std::fs;
 use std::io;
@@ -58,7 +58,8 @@ impl Size {
             let what = "placement members";
             return other(what, "--placements", found.placements, self.placements);
         }
-        // The file was written when all nodes ran. A majority of the members can admit the others.
+        // The size was recorded when all nodes ran, so a missing directory has been lost. Only a
+        // minority of the members may be missing, because the majority can replace them.
         if is_exact {
             let missing = |count: u32, part: &str| -> Vec<PathBuf> {
                 let folders = (1..=count).map(|number| node_folder(directory, number as usize));
@@ -84,7 +85,7 @@ impl Size {
         Ok(())
     }
 
-    /// Whether this size gives the regions in the directory more replicas than they can have now.
+    /// Whether growing to this size gives the existing regions more replicas.
     pub(super) fn adds_replicas(self, directory: &Path) -> bool {
         let found = Size::written(directory).ok().flatten();
         found.is_some_and(|found| found.stores < self.stores.min(REPLICAS as u32))
@@ -102,7 +103,7 @@ impl Size {
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            // It is not a directory at all. The first node reports that.
+            // The path is not a directory. The first node to start reports that.
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => return Ok(None),
             Err(source) => return Err(Error::file("cannot read", path, source)),
         };
@@ -112,10 +113,10 @@ impl Size {
         }
     }
 
-    /// The number of the last node whose first start was completed, for a directory whose record of the
-    /// size is absent or behind. There may have been meant to be more.
+    /// The size according to the node folders whose first start has completed, for when the
+    /// recorded size is missing or outdated. The intended size may have been larger.
     fn counted(directory: &Path) -> Size {
-        // The folders of its store and its member have this file when they have an owner.
+        // A store's or member's folder has this file once it has an identity.
         let has = |part: &'static str| move |node: &PathBuf| node.join(part).join(IDENT).is_file();
         let nodes =
             || (1..).map(|number| node_folder(directory, number)).take_while(|node| node.is_dir());

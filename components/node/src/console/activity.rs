@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{Leader, printable};
 
-/// Operators that are listed: of those that run, and of those that have ended.
+/// The most running operators that are listed, and the most finished ones.
 const MAX_LISTED_OPERATORS: usize = 100;
 
 pub fn running(operator: &Operator, now: Time) -> Value {

@@ -22,8 +22,8 @@ use super::cache::Reply;
 use super::status::Status;
 use super::{Console, Leader, activity, heat, node, peers, regions, status, traffic, transactions};
 
-/// The views that every node serves of itself, and those of the cluster. Each has the parameters
-/// that it takes.
+/// The views, each with the parameters that it takes. The first three describe one node, and the
+/// others the cluster.
 const VIEWS: [(&str, &[&str]); 10] = [
     ("node", &[]),
     ("node-traffic", &["after"]),
@@ -37,9 +37,10 @@ const VIEWS: [(&str, &[&str]); 10] = [
     ("transactions", &[]),
 ];
 
-/// Marks a forwarded request. Its query is its body, because a long key exceeds HTTP/2's headers.
+/// Marks a forwarded request. Such a request carries its query in the body, because a long key
+/// would exceed HTTP/2's header limit.
 const FORWARDED_HEADER: &str = "esker-forwarded";
-/// The longest query: that of the longest URL.
+/// The longest query, which matches the longest URL that the port accepts.
 const MAX_QUERY_BYTES: usize = 64 << 10;
 /// How long the leader may take for a view.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +49,7 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const NO_LEADER: &str = "placement has no leader";
 
-/// A view's content, or the status and the sentence of an error.
+/// A view's content, or an error's status and message.
 pub type ViewResult = Result<Value, (StatusCode, String)>;
 
 /// The parameters of a request.
@@ -73,7 +74,7 @@ impl Query {
         self.0.iter().find(|(known, _)| *known == name).map(|(_, value)| &value[..])
     }
 
-    /// A whole number. One that is too large for 64 bits counts as the largest.
+    /// Parses a parameter as a whole number. A value beyond 64 bits saturates.
     pub fn number(&self, name: &str) -> Result<Option<u64>, (StatusCode, String)> {
         let Some(digits) = self.bytes(name) else { return Ok(None) };
         if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
@@ -206,7 +207,7 @@ async fn status_reply(console: &Console, leader: Option<Leader>) -> Reply {
     reply
 }
 
-/// The leader's response, or why there is none.
+/// Forwards a request to placement's leader, and returns its response.
 async fn forward(console: &Console, view: &str, query: &str) -> Result<Reply, String> {
     let leader = find_leader(console).await.ok_or(NO_LEADER)?;
     let request = Request::get(format!("/console/api/{view}")).header(FORWARDED_HEADER, "1");

@@ -1,5 +1,5 @@
-//! The console's files, which are part of the binary. They load nothing from elsewhere, and the
-//! content security policy forbids that, inline scripts, and markup made of strings.
+//! The console's static files, which are compiled into the binary. The content security policy
+//! forbids external resources, inline scripts, and markup that is built from strings.
 
 use std::hash::Hasher;
 use std::sync::LazyLock;

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-/// How long a response is served again.
+/// How long a response is reused.
 const TTL: Duration = Duration::from_millis(500);
-/// Requests with a query whose responses are kept. Those without one are always kept: there is one
-/// for each view.
+/// The most cached responses to requests with a query. Requests without a query are always cached,
+/// because there is only one for each view.
 const MAX_ENTRIES: usize = 64;
 
 /// A status and a body of JSON.
@@ -25,7 +25,7 @@ type Entry = Arc<OnceCell<(Instant, Reply)>>;
 pub struct Cache(Mutex<HashMap<(&'static str, String), Entry>>);
 
 impl Cache {
-    /// The recent response to this request, or else that of `compute`.
+    /// Returns the cached response to this request, or else runs `compute`.
     pub async fn get(
         &self,
         view: &'static str,
@@ -48,7 +48,7 @@ impl Cache {
         entry.get_or_init(|| timed).await.1.clone()
     }
 
-    /// Drops old responses, and the entries whose callers have all gone.
+    /// Drops expired responses, and unfinished entries that no caller waits for any more.
     pub fn remove_expired(&self) {
         self.0.lock().retain(|_, entry| match entry.get() {
             Some((at, _)) => at.elapsed() < TTL,

@@ -1,5 +1,5 @@
-//! The census: one pass over all regions, which counts the faulty ones and keeps the first of them.
-//! Its result serves all requests for a time that grows with its cost.
+//! The census: one pass over all regions, which counts the faulty ones and lists the first few. Its
+//! result is reused for a time that grows with its cost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use super::hosts::Hosts;
 use super::status::RegionCounts;
 use super::{Leader, printable};
 
-/// Regions that are examined while heartbeats wait for the map.
+/// The number of regions that are examined under one lock of the map, while heartbeats wait.
 const BATCH_REGIONS: usize = 256;
-/// Regions that are kept of each fault.
+/// The most regions that are listed for each kind of fault.
 const MAX_LISTED_REGIONS: usize = 50;
-/// How often one census compares all stores for a region that violates its rule.
+/// The most times that one census searches all stores for a place that satisfies a region's rule.
 const MAX_RULE_SEARCHES: usize = 64;
-/// A census is served for so many times its duration, which bounds its share of a thread.
+/// A census is reused for this many times its duration, which bounds its share of a thread.
 const REUSE_FACTOR: u32 = 20;
-/// The longest time for which it is served, however long it took.
+/// The longest time for which a census is reused, however long it took.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
-/// What is wrong with a region, the gravest first.
+/// The faults of a region, the most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
@@ -40,12 +40,13 @@ pub enum Fault {
 
 pub struct Census {
     pub counts: RegionCounts,
-    /// Some faulty regions, the gravest first.
+    /// Some of the faulty regions, the most severe first.
     pub faulty: Vec<RegionId>,
-    /// How many there are in all.
+    /// The total number of faulty regions.
     pub faulty_count: usize,
-    /// The stores whose replicas of under-replicated regions are reported as down. Leaders report that
-    /// before placement misses a store, and also of a store that reaches only placement.
+    /// The stores whose replicas of under-replicated regions are reported as down. Leaders report
+    /// this before placement misses the store's heartbeats, and also for a store that can reach
+    /// only placement.
     pub reported_down: BTreeSet<StoreId>,
     pub misplaced: Misplaced,
     pub suspects: Suspects,
@@ -55,12 +56,12 @@ pub struct Census {
 /// The regions that have all their replicas, but on the wrong stores.
 #[derive(Clone, Debug, Default)]
 pub struct Misplaced {
-    /// How many regions have a majority of their voters on each host.
+    /// For each host, the number of regions that have a majority of their voters on it.
     pub majorities: BTreeMap<String, usize>,
     pub host_count: usize,
-    /// One region that violates its rule, and that no store could mend.
+    /// One region that violates its rule, and for which no store would satisfy the rule.
     pub unmet_rule: Option<RegionId>,
-    /// How often all stores were compared to find that one.
+    /// How many searches over all stores this census has made.
     searches: usize,
 }
 
@@ -80,16 +81,16 @@ impl Misplaced {
     }
 }
 
-/// What a region's report does not show.
+/// Suspected failures that the regions' reports do not show yet.
 pub struct Suspects {
-    /// The stores that are dead although placement does not miss them yet.
+    /// The stores that refuse connections, although placement has not missed their heartbeats yet.
     pub unreachable: BTreeSet<StoreId>,
-    /// Whether placement has found a region without a leader. It lists only the first of them.
+    /// Whether placement has found any region without a leader. Its own list of them is truncated.
     has_leaderless: bool,
 }
 
 /// Calls `visit` for all regions in key order, a batch at a time. A region that is split or merged
-/// meanwhile may be met twice.
+/// meanwhile may be visited twice.
 pub async fn scan(state: &LeaderState, mut visit: impl FnMut(&Cluster, &[Arc<RegionReport>])) {
     let mut remaining = Some(KeyRange::all());
     while let Some(range) = remaining {
@@ -103,7 +104,7 @@ pub async fn scan(state: &LeaderState, mut visit: impl FnMut(&Cluster, &[Arc<Reg
     }
 }
 
-/// Whether no leader has reported the region when one should have.
+/// Whether the region's next report is overdue, which suggests that it has no leader.
 fn is_overdue(view: &View<'_>, report: &RegionReport) -> bool {
     let max_silence_ms = if view.is_silent(report.leader.store) {
         view.config.stores.disconnected_after_ms
@@ -116,7 +117,7 @@ fn is_overdue(view: &View<'_>, report: &RegionReport) -> bool {
     history.is_some_and(|history| view.now.millis_since(history.heard) >= max_silence_ms)
 }
 
-/// Placement's judgement of a region, made graver by what is suspected.
+/// A region's fault: placement's own judgement, made more severe by the suspected failures.
 pub fn fault(view: &View<'_>, report: &RegionReport, suspects: &Suspects) -> Option<Fault> {
     let Suspects { unreachable, has_leaderless } = suspects;
     let availability = view.availability(report);
@@ -137,8 +138,8 @@ pub fn fault(view: &View<'_>, report: &RegionReport, suspects: &Suspects) -> Opt
     }
 }
 
-/// A recent census. `unreachable` is `None` if the caller has not tried the stores' ports: then the
-/// last result of that holds.
+/// Returns a recent census. `unreachable` is `None` if the caller has not probed the stores' ports,
+/// and the last probe's result is then used.
 pub async fn get(leader: &Leader, unreachable: Option<&BTreeSet<StoreId>>) -> Arc<Census> {
     let mut last = leader.term.census.lock().await;
     let unreachable = unreachable.or(last.as_ref().map(|last| &last.suspects.unreachable));

@@ -1,5 +1,5 @@
-//! What is wrong with the nodes' certificates. Addresses flow in, each node is asked on a new
-//! connection, and faults flow out. A node that does not respond has none here.
+//! Finds faults in the nodes' certificates by asking each node on a new connection. A node that
+//! does not respond at all is not reported here.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
@@ -16,10 +16,10 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 /// A certificate with less time left is reported, as by the alert `EskerCertificateExpiring`.
 const EXPIRY_NOTICE_MS: u64 = 14 * 86_400_000;
 
-/// What a node knows of its own certificate.
+/// The state of a node's own certificate.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct OwnCertificate {
-    /// Until it or its CA expires.
+    /// The time until the certificate or its CA expires.
     pub valid_for_ms: u64,
     pub is_reload_failing: bool,
 }
@@ -32,12 +32,12 @@ impl OwnCertificate {
     }
 }
 
-/// Each list is in the order of the nodes' addresses.
+/// The faults that were found. Each list is sorted by the nodes' addresses.
 #[derive(Clone, Debug, Default)]
 pub struct CertificateFaults {
-    /// The nodes whose certificates have expired, or that this one refuses, each with the cause.
+    /// The nodes whose certificates have expired or are refused by this node, each with the cause.
     pub untrusted: Vec<(String, String)>,
-    /// With the milliseconds that are left.
+    /// The nodes whose certificates expire soon, each with the milliseconds that remain.
     pub expiring: Vec<(String, u64)>,
     pub not_reloaded: Vec<String>,
 }
@@ -67,7 +67,7 @@ pub(super) async fn faults(console: &Console, addresses: BTreeSet<String>) -> Ce
     for (address, response) in responses {
         match response.map(|node| node.certificate) {
             Ok(None) => {}
-            // Without TLS between the nodes, only clients refuse it.
+            // An expired node still responds if the nodes talk without TLS, but clients refuse it.
             Ok(Some(OwnCertificate { valid_for_ms: 0, .. })) => {
                 faults.untrusted.push((address, "its certificate or CA has expired".to_owned()));
             }

@@ -1,9 +1,9 @@
 //! The heat map: traffic by key range over time.
 //!
-//! The leader samples the regions' measured rates into columns. A column is by key range, because
-//! regions split and merge. Its segments are single busy regions, or runs of quiet ones, and idle
-//! keys have none. A view lays the columns of a period on common rows. The history is in memory, and
-//! starts anew with each leader.
+//! The leader samples the regions' measured rates into columns. A column is indexed by key range,
+//! because regions split and merge. Each of its segments is one busy region or a run of quiet ones,
+//! and idle keys have no segment. A view aligns the columns of a period on common rows. The history
+//! is kept in memory, and restarts with each leader.
 
 mod grid;
 
@@ -23,20 +23,20 @@ use super::api::{Query, ViewResult, invalid};
 use super::regions::{MAX_LISTED_KEY_BYTES, bound};
 use super::{Leader, census, wall_ms};
 
-/// The figures of a segment, as a request names them.
+/// The metrics of a segment, by the names that requests use.
 const METRICS: [&str; 5] = ["requests", "read_bytes", "written_bytes", "read_keys", "written_keys"];
-/// A segment ends when it has this part of the regions in use, or of the traffic.
+/// A segment ends when it has one part in this many of the active regions, or of the traffic.
 const SEGMENT_SHARE: usize = 96;
-/// Segments of a column, whatever changes while it is sampled.
+/// The most segments in a column, even if the regions change while it is sampled.
 const MAX_SEGMENTS: usize = 4 * SEGMENT_SHARE;
-/// Columns are kept for so long. Those older than [`FINE_PERIOD_MS`] are thinned to one in
+/// How long columns are kept. Those older than [`FINE_PERIOD_MS`] are thinned to one per
 /// [`COARSE_STEP_MS`].
 const MAX_AGE_MS: u64 = 6 * 60 * 60_000;
 const FINE_PERIOD_MS: u64 = 20 * 60_000;
 const COARSE_STEP_MS: u64 = 60_000;
-/// Columns that are kept, whatever the clock does.
+/// The most columns that are kept, even if the clock jumps.
 const MAX_COLUMNS: usize = 512;
-/// The columns of a view.
+/// The most columns in a view.
 const MAX_SHOWN_COLUMNS: usize = 120;
 
 type Rates = [f32; METRICS.len()];
@@ -46,7 +46,7 @@ fn rates(flow: Flow) -> Rates {
         .map(|rate| rate as f32)
 }
 
-/// The end of a range, where the empty region above all keys does not count.
+/// The end of a range, or `None` if only the empty region above all keys follows it.
 fn end_of(range: &KeyRange) -> Option<&Bytes> {
     range.end().filter(|end| end[..] != KEYS_TOP[..])
 }
@@ -75,7 +75,7 @@ impl Column {
         self.segments.iter().map(|segment| segment.rates[0]).sum()
     }
 
-    /// The segments that have some of one metric.
+    /// The segments with a non-zero rate of this metric.
     fn spans(&self, metric: usize) -> Vec<Span<'_>> {
         let used = self.segments.iter().filter(|segment| segment.rates[metric] > 0.0);
         used.map(|it| Span { start: &it.start, end: it.end.as_ref(), rate: it.rates[metric] })
@@ -88,7 +88,7 @@ struct Folder {
     totals: Rates,
     regions_per_segment: usize,
     segments: Vec<Segment>,
-    /// Of the last segment: its regions, and its share of the traffic.
+    /// The last segment's number of regions, and its share of the traffic.
     open: (usize, f32),
     /// How many more segments may end early because idle keys follow.
     gaps_left: usize,
@@ -107,7 +107,7 @@ impl Folder {
 
     fn push(&mut self, range: &KeyRange, rates: Rates) {
         let (start, last_end) = (range.start(), self.segments.last().map(|last| last.end.as_ref()));
-        // A scan meets keys twice if their regions merge meanwhile.
+        // A scan visits keys twice if their regions merge meanwhile.
         let is_repeated = last_end.is_some_and(|end| end.is_none_or(|end| start < end));
         if is_repeated || rates == Rates::default() {
             return;
@@ -191,7 +191,7 @@ impl HeatHistory {
         self.0.push_back(Arc::new(column));
     }
 
-    /// The columns from a time on, about evenly spaced. The latest is always among them.
+    /// The columns since `from_ms`, thinned to about even spacing. The latest is always included.
     fn since(&self, from_ms: u64) -> Vec<Arc<Column>> {
         let columns: Vec<_> = self.0.iter().filter(|it| it.at_ms >= from_ms).cloned().collect();
         match columns.split_last() {
@@ -204,8 +204,9 @@ impl HeatHistory {
     }
 }
 
-/// For each row, the region that has its first key now, and the first row that this region does not
-/// wholly contain. The page links by these, because a displayed key is shortened and decoded.
+/// For each row, the region that now has its first key, and the first row that this region does not
+/// wholly contain. The web page builds its links from these, because displayed keys are shortened
+/// and decoded.
 fn current_regions(regions: &RegionMap, rows: &[Bytes]) -> Vec<Option<(u64, usize)>> {
     let current = |start: &Bytes| {
         let region = &regions.by_key(start)?.region;

@@ -9,7 +9,7 @@ use esker_placement::map::{Store, StoreMap, StoreState};
 /// The host of each store that has not left the cluster.
 pub struct Hosts {
     names: BTreeMap<StoreId, String>,
-    /// How many different ones there are.
+    /// The number of distinct hosts.
     pub count: usize,
 }
 
@@ -36,7 +36,8 @@ impl Hosts {
     }
 }
 
-/// A store's location labels if `host` is among them, and otherwise the host in its address.
+/// The name of a store's host: its location labels if they include `host`, and otherwise the host
+/// in its address.
 fn name(store: &Store, location_labels: &[String]) -> String {
     let label = |key: &str| store.labels.iter().find(|label| is_same(&label.key, key));
     if label("host").is_some() && location_labels.iter().any(|key| is_same(key, "host")) {

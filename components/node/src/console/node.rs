@@ -1,4 +1,4 @@
-//! What a node knows of itself, with or without a quorum.
+//! A node's report on itself, which needs no quorum.
 
 use std::collections::BTreeMap;
 
@@ -71,8 +71,9 @@ pub(super) fn info(console: &Console) -> NodeInfo {
     }
 }
 
-/// A member knows its group. Another node knows the members of the last status, or else those that
-/// it was started with, and the leader that its client has found.
+/// The placement members that this node knows. A member uses its own group. Any other node uses the
+/// members of the last status, or else its `--join` list, plus the leader that its client has
+/// found.
 pub(super) fn known_members(console: &Console) -> Vec<MemberAddress> {
     let unnamed = |address: String| MemberAddress { name: String::new(), address };
     let parts = &console.parts;

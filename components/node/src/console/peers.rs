@@ -16,11 +16,11 @@ use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// How long a node may take to say something that it knows.
+/// How long a node may take to respond from its own state.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request to all stores may take.
 const FAN_OUT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Stores that are asked at once.
+/// The most nodes that are asked at once.
 const MAX_CONCURRENT_PEERS: usize = 32;
 /// The longest response that is read.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
@@ -37,7 +37,7 @@ pub async fn exchange(
 ) -> Result<(StatusCode, Bytes), String> {
     let read = async {
         let response = forward_http(dialer, address, request, within).await?;
-        // A port that requires TLS refuses plain HTTP/2 as gRPC does.
+        // A port that requires TLS refuses plain HTTP/2 with a gRPC status.
         let call = tonic::Status::from_header_map(response.headers());
         if let Some(refusal) = call.filter(|it| it.code() == tonic::Code::Unauthenticated) {
             return Err(format!("{address}: {}", refusal.message()));
@@ -61,7 +61,7 @@ pub async fn get(
     exchange(dialer, address, request, within).await
 }
 
-/// A view of the node at `address`, or why it has not come in time.
+/// Fetches a view from the node at `address`.
 pub(super) async fn view<T: DeserializeOwned>(
     dialer: &Dialer,
     address: &str,
@@ -75,8 +75,8 @@ pub(super) async fn view<T: DeserializeOwned>(
     serde_json::from_slice(&body).map_err(|error| format!("{address}: {error}"))
 }
 
-/// The views that come in time, of those that `requests` names: each is a tag for the response, an
-/// address and a view.
+/// Fetches several views, and returns those that arrive in time. Each request is a tag for its
+/// response, an address, and the view's name.
 pub(super) async fn views<K, T>(dialer: &Dialer, requests: Vec<(K, String, String)>) -> Vec<(K, T)>
 where
     K: Send + 'static,
@@ -98,7 +98,7 @@ pub(super) fn fan_out<T: Send + 'static>(
     results.take_until(sleep(FAN_OUT_TIMEOUT)).collect().boxed()
 }
 
-/// What the placement member at `address` says of itself; `None` if no member responds there.
+/// The status of the placement member at `address`, or `None` if no member responds there.
 pub async fn member_status(dialer: &Dialer, address: &str) -> Option<MemberStatusResponse> {
     MemberClient::new(dialer, address).ok()?.status(PEER_TIMEOUT).await.ok()
 }

@@ -21,12 +21,12 @@ use super::census::{self, Fault, Suspects};
 use super::peers::PEER_TIMEOUT;
 use super::{Leader, activity, printable};
 
-/// Regions in a list, unless the request says otherwise, and at most.
+/// The default and the largest number of regions in a list.
 const DEFAULT_LIMIT: u64 = 50;
 const MAX_LIMIT: u64 = 500;
-/// The busiest regions that are listed.
+/// How many of the busiest regions are listed.
 const MAX_BUSIEST: usize = 10;
-/// Bytes of a key that are shown in a list, and for one region.
+/// The most bytes of a key that are shown in a list, and in the view of one region.
 pub const MAX_LISTED_KEY_BYTES: usize = 96;
 const MAX_DETAILED_KEY_BYTES: usize = 1_024;
 
@@ -40,8 +40,8 @@ pub fn key_text(key: &[u8], max_bytes: usize) -> String {
     format!("{}…{}", printable(&key[..half]), printable(&key[key.len() - half..]))
 }
 
-/// A bound of a range; `None` is the end of all keys. One in the stored form of transactions is
-/// shown as the user's key.
+/// A range's bound as JSON, where `None` is the end of all keys. A bound in the transactional
+/// encoding is shown as the user's key.
 pub fn bound(bound: Option<&[u8]>, max_bytes: usize) -> Value {
     let (kind, text) = match bound {
         None => ("max", String::new()),
@@ -55,7 +55,7 @@ pub fn bound(bound: Option<&[u8]>, max_bytes: usize) -> Value {
     json!({ "kind": kind, "text": text })
 }
 
-/// All that a row shows. It is copied under the map's lock, and formatted afterwards.
+/// The data of one row. It is copied under the map's lock, and formatted afterwards.
 struct Row {
     report: Arc<RegionReport>,
     measurement: Option<Measurement>,
@@ -128,7 +128,7 @@ fn unknown(id: RegionId) -> (StatusCode, String) {
     (StatusCode::NOT_FOUND, format!("there is no region {id}; it may have been merged"))
 }
 
-/// The regions that a search finds: by the key as a raw one, as a transactional one, and as an id.
+/// The regions that match a search, read as a region id, as a raw key, and as a transactional key.
 fn matches(cluster: &Cluster, key: &[u8]) -> Vec<(&'static str, RegionId)> {
     let id = std::str::from_utf8(key).ok().and_then(|digits| digits.parse().ok());
     let found = [
@@ -149,8 +149,8 @@ fn busiest(cluster: &Cluster) -> Vec<RegionId> {
     regions
 }
 
-/// The view `regions`. The list begins at the region `from`, or else at that of `key`. It is in key
-/// order, and for a `store` in the order of ids.
+/// The view `regions`. The list begins at the region `from`, or else at the region of `key`. It is
+/// sorted by key, or by id if a `store` is given.
 pub(super) async fn list(leader: &Leader, query: &Query) -> ViewResult {
     let limit = query.number("limit")?.unwrap_or(DEFAULT_LIMIT).clamp(1, MAX_LIMIT) as usize;
     let (from, store) = (query.number("from")?.map(RegionId), query.number("store")?.map(StoreId));
@@ -201,7 +201,7 @@ pub(super) async fn list(leader: &Leader, query: &Query) -> ViewResult {
     }))
 }
 
-/// What the store at `address` says of its replica.
+/// Asks the store at `address` for the state of its replica.
 async fn ask_replica(
     dialer: &Dialer,
     address: String,
@@ -241,7 +241,7 @@ pub(super) async fn detail(leader: &Leader, query: &Query) -> ViewResult {
         calls.push(ask_replica(&leader.dialer, address.clone(), id));
     }
     let responses = join_all(calls).await;
-    // A deposed leader may not know it yet.
+    // A deposed leader may still report progress, so take that of the highest term.
     let leading = responses.iter().flatten().filter(|it| !it.progress.is_empty());
     let progress = leading.max_by_key(|it| it.term).map_or(&[][..], |it| &it.progress);
     let replicas = peers.iter().zip(&responses).map(|((peer, address), response)| {

@@ -15,10 +15,11 @@ use super::node::{self, MemberAddress, NodeInfo};
 use super::verdict::{self, Context};
 use super::{Console, Leader, census, certificates, peers, printable, transactions};
 
-/// Stores whose port is tried for one status: those that have been silent for longest.
+/// The most stores whose ports are probed for one status. Those that have been silent longest come
+/// first.
 const MAX_PROBED_STORES: usize = 64;
-/// For one status, so many stores are examined for a replica that can go nowhere, and so many regions
-/// of each.
+/// The most stores that one status examines for a replica that no other store can take, and the
+/// most regions of each.
 const MAX_EXAMINED_STORES: usize = 16;
 const MAX_EXAMINED_REGIONS: usize = 16;
 /// How long a new leader may lack regions' reports before their keys count as unavailable.
@@ -29,15 +30,15 @@ pub struct Status {
     pub verdict: Verdict,
     /// The verdict and its main cause, in one sentence.
     pub summary: String,
-    /// The gravest first.
+    /// The problems, the most severe first.
     pub problems: Vec<Problem>,
-    /// The address of the node that made this.
+    /// The address of the node that computed this status.
     pub reported_by: String,
-    /// In decimal, because JavaScript rounds such numbers.
+    /// The cluster's id as a decimal string, because JavaScript would round so large a number.
     pub cluster_id: Option<String>,
     pub cluster_version: Option<String>,
     pub members: Vec<Member>,
-    /// Without a leader: only the stores on this node and on the members that respond.
+    /// Without a leader, this has only the stores on this node and on the members that respond.
     pub stores: Vec<Store>,
     /// The disks of the stores that respond. One that several stores share is listed once.
     #[serde(default)]
@@ -61,7 +62,7 @@ pub struct Disk {
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct LastBackup {
-    /// Of its snapshot. In decimal, as the cluster's id.
+    /// The timestamp of its snapshot, as a decimal string like the cluster's id.
     pub timestamp: String,
     pub age_ms: u64,
     pub location: String,
@@ -101,7 +102,7 @@ pub enum Severity {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Problem {
     pub severity: Severity,
-    /// A name for programs.
+    /// A stable identifier of the problem, for programs.
     pub kind: String,
     /// What is wrong: a clause in lower case.
     pub message: String,
@@ -131,7 +132,7 @@ impl From<Member> for MemberAddress {
 pub enum StoreState {
     #[default]
     Up,
-    /// Its port refuses connections, and placement has not missed its heartbeats for long yet.
+    /// Its port refuses connections, but placement has not marked it as disconnected yet.
     Unreachable,
     Disconnected,
     Down,
@@ -148,7 +149,7 @@ pub struct Store {
     pub labels: BTreeMap<String, String>,
     pub replicas: usize,
     pub leaders: usize,
-    /// Bytes of its disk; 0 until it has reported.
+    /// The size of its disk in bytes; 0 until it has reported.
     pub capacity: u64,
     pub available: u64,
     /// Equal for stores that share a disk; 0 until it has reported.
@@ -168,8 +169,8 @@ pub struct Store {
     /// Whether an operator has begun its removal. `state` shows that only while it responds.
     #[serde(default)]
     pub is_leaving: bool,
-    /// A region whose replica no other store can take. It is sought only on stores that are leaving,
-    /// silent or slow.
+    /// A region whose replica no other store can take. Only stores that are leaving, silent or slow
+    /// are examined for one.
     #[serde(default)]
     pub stranded_region: Option<u64>,
 }
@@ -177,16 +178,16 @@ pub struct Store {
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 pub struct RegionCounts {
     pub total: usize,
-    /// Without a leader, or without a live majority.
+    /// Regions without a leader, or without a live majority.
     pub unavailable: usize,
     pub under_replicated: usize,
     /// Key ranges for which no region is known, counted up to 256.
     pub holes: usize,
-    /// Regions that claim keys of others, likewise.
+    /// Regions that overlap others, counted up to 256.
     pub conflicts: usize,
-    /// Bytes of one replica of each.
+    /// The size of the data in bytes, counting one replica of each region.
     pub data_bytes: u64,
-    /// Operators that run.
+    /// The number of running operators.
     pub operators: usize,
 }
 
@@ -261,7 +262,7 @@ async fn backups(leader: &Leader) -> (Option<LastBackup>, Vec<UnfinishedRestore>
     (last, restores.collect())
 }
 
-/// The status as a node knows it that gets none from a leader.
+/// The status as this node sees it, for when no leader provides one.
 pub(super) async fn without_leader(console: &Console) -> Status {
     let own = node::info(console);
     let others = own.members.iter().filter(|member| member.address != own.address);
@@ -312,7 +313,7 @@ fn own_store(node: NodeInfo) -> Option<Store> {
 fn disks(stores: &[Store]) -> Vec<Disk> {
     let mut disks = BTreeMap::new();
     for store in stores.iter().filter(|store| store.state.is_live() && store.capacity > 0) {
-        // A store that does not name its disk is taken to have its own.
+        // A store that reports no disk id is assumed to have its own disk.
         let key = (store.disk_id, (store.disk_id == 0).then_some(store.id));
         let (capacity, available) = (store.capacity, store.available);
         let disk = disks.entry(key).or_insert(Disk { stores: Vec::new(), capacity, available });
@@ -346,8 +347,8 @@ fn unreachable(stores: &[Store]) -> BTreeSet<StoreId> {
     stores.map(|store| StoreId(store.id)).collect()
 }
 
-/// The stores, of which one whose process has died shows at once, and not only when placement
-/// misses its heartbeats.
+/// The stores, with their ports probed, so that a dead process shows at once and not only after
+/// missed heartbeats.
 async fn stores(leader: &Leader) -> Vec<Store> {
     let mut stores = reported_stores(leader);
     let mut live: Vec<&mut Store> = stores.iter_mut().filter(|it| it.state.is_live()).collect();
@@ -366,7 +367,8 @@ async fn stores(leader: &Leader) -> Vec<Store> {
     stores
 }
 
-/// Examines the stores whose removal has begun, and then those whose removal the verdict may suggest.
+/// Finds replicas that no other store can take: first on the stores that are leaving, and then on
+/// those whose removal the verdict may suggest.
 fn find_stranded(leader: &Leader, stores: &mut [Store]) {
     let may_leave = |store: &&mut Store| store.state != StoreState::Up || store.is_slow;
     let mut stores: Vec<_> = stores.iter_mut().filter(may_leave).collect();

@@ -1,8 +1,8 @@
 //! Throughput and latency over the last hour.
 //!
-//! Each node keeps its own request counts and latency buckets, in slots of the wall clock, so the
-//! history outlasts a change of placement's leader. The leader fetches the slots that it lacks and
-//! adds the buckets up. Quantiles are taken of the sums.
+//! Each node keeps its own request counts and latency buckets in slots of wall-clock time, so the
+//! history survives a change of placement's leader. The leader fetches the slots that it lacks,
+//! adds up the buckets, and computes quantiles from the sums.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -90,7 +90,7 @@ pub struct NodeTraffic {
 }
 
 impl NodeTraffic {
-    /// Takes in the node's totals at the end of a slot.
+    /// Records a slot from the node's running totals at its end.
     pub fn sample(&mut self, now_ms: u64, totals: [Distribution; 2], errors: u64) {
         // A timer may fire a little before the boundary of the wall clock.
         let number = ((now_ms + SLOT_MS / 2) / SLOT_MS).saturating_sub(1);
@@ -104,7 +104,7 @@ impl NodeTraffic {
         }
     }
 
-    /// The view `node-traffic`: the slots after this one.
+    /// The view `node-traffic`: the slots whose numbers are greater than `after`.
     pub fn report(&self, after: u64) -> History {
         let slots = self.history.slots.range(after.saturating_add(1)..);
         History {
@@ -118,7 +118,7 @@ impl NodeTraffic {
 #[derive(Default)]
 pub struct ClusterTraffic {
     history: History,
-    /// The last slot that was added of each store.
+    /// For each store, the last slot that was added.
     added: HashMap<u64, u64>,
     /// The requests of each store in that slot.
     last_requests: HashMap<u64, u64>,
@@ -128,7 +128,7 @@ impl ClusterTraffic {
     fn add(&mut self, store: u64, report: &History, now: u64) {
         self.history.first = self.history.first.into_iter().chain(report.first).min();
         let added = self.added.entry(store).or_default();
-        // The slots of a store whose clock is ahead are added when their time has come.
+        // If a store's clock is ahead, its future slots are added later, when their time has come.
         for (number, slot) in report.slots.range(..=now) {
             if *number > *added {
                 self.history.slots.entry(*number).or_default().add(slot);
@@ -178,7 +178,7 @@ pub(super) async fn of_cluster(leader: &Leader) -> Value {
     view
 }
 
-/// The same of this node alone, while there is no leader.
+/// The view `traffic` for this node alone, used while there is no leader.
 pub(super) fn of_node(console: &Console) -> Value {
     console.traffic.lock().history.series(last_complete_slot(), "node")
 }

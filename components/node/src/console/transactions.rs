@@ -14,17 +14,17 @@ use super::regions::{MAX_LISTED_KEY_BYTES, key_text};
 use super::{Console, Leader, peers, printable, status};
 use crate::node::tag_of;
 
-/// Locks and barriers that are listed.
+/// The most locks, and the most barriers, that are listed.
 const MAX_LISTED: usize = 50;
-/// A safe point that is so much older than its life time gets a notice.
+/// The status shows a notice if the safe point lags its life time by more than this.
 const MAX_GC_DELAY_MS: u64 = 60 * 60_000;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 struct Lock {
     start_ts: u64,
-    /// Shortened, so that long keys may look the same.
+    /// The key, shortened. Different long keys may look the same.
     key: String,
-    /// Of the whole key.
+    /// A checksum of the whole key, which tells such keys apart.
     #[serde(default)]
     key_checksum: u64,
     primary: String,
@@ -38,7 +38,7 @@ pub(super) async fn of_node(console: &Console) -> ViewResult {
     let Ok(turn) = Arc::clone(&console.lock_scan).try_acquire_owned() else {
         return Err((
             StatusCode::SERVICE_UNAVAILABLE,
-            "the store still reads its locks".to_owned(),
+            "the store is still scanning its locks; try again".to_owned(),
         ));
     };
     let reader = storage.clone();
@@ -62,7 +62,7 @@ pub(super) async fn of_node(console: &Console) -> ViewResult {
     Ok(json!(locks.collect::<Vec<_>>()))
 }
 
-/// By how many milliseconds the safe point is long overdue, and what holds it.
+/// If the safe point is long overdue, returns its delay in milliseconds and what holds it back.
 pub(super) async fn gc_delay(leader: &Leader) -> Option<(u64, String)> {
     let gc = gc_report(&leader.state).await;
     let kept_from = gc.safe_point.max(gc.history_start);
@@ -80,7 +80,7 @@ pub(super) async fn view(leader: &Leader) -> Value {
     let responses = peers::views::<(), Vec<Lock>>(&leader.dialer, requests).await;
     let missing = stores.len() - responses.len();
     let mut locks: Vec<Lock> = responses.into_iter().flat_map(|((), locks)| locks).collect();
-    // Each replica has the lock.
+    // Every replica reports the same lock, so remove the duplicates.
     locks.sort_unstable();
     locks.dedup_by_key(|lock| (lock.start_ts, lock.key.clone(), lock.key_checksum));
     locks.truncate(MAX_LISTED);

@@ -1,5 +1,5 @@
-//! The verdict: the facts of a status flow in, and what is wrong and how to mend it flows out. It is
-//! the only place that judges a cluster, for the console and for `esker status` alike.
+//! The verdict, which turns the facts of a status into problems and their remedies. It is the only
+//! place that judges a cluster, for both the console and `esker status`.
 
 #[cfg(test)]
 mod tests;
@@ -10,36 +10,36 @@ use super::census::Misplaced;
 use super::certificates::CertificateFaults;
 use super::status::{Member, Problem, RegionCounts, Severity, Status, Store, StoreState, Verdict};
 
-/// Stores or members that one message names.
+/// The most stores or members that one message names.
 const MAX_NAMED: usize = 4;
-/// A disk with a smaller free share gets a notice, in hundredths.
+/// A disk with less than this percentage free gets a notice.
 const LOW_SPACE_PERCENT: u64 = 10;
-/// An older last backup gets a notice: a daily one has been missed.
+/// A last backup that is older than this gets a notice, because a daily backup has been missed.
 const MAX_BACKUP_AGE_MS: u64 = 26 * 3_600_000;
 /// The address that commands take without `--placement`.
 const DEFAULT_PLACEMENT: &str = "127.0.0.1:2379";
 
-/// The remedy of a failure that nodes with refused certificates may cause. They run, so no recovery
-/// is offered.
-const CERTIFICATES_FIRST: &str = "Mend the certificates first.";
+/// The remedy for a failure that refused certificates may explain. Those nodes still run, so no
+/// unsafe recovery is suggested.
+const CERTIFICATES_FIRST: &str = "Fix the certificates first.";
 
-/// What the verdict needs beside the status.
+/// The facts that the verdict needs in addition to the status.
 #[derive(Debug, Default)]
 pub struct Context {
     /// Whether the leader is so new that regions may not have reported yet.
     pub is_learning: bool,
     pub max_replicas: usize,
-    /// Stores, with those that have left.
+    /// The number of stores, including those that have left.
     pub stores_ever: usize,
     pub down_after_ms: u64,
     /// The stores with a replica that its leader reports as down.
     pub reported_down: Vec<u64>,
-    /// Whether an operator runs that may add a missing replica.
+    /// Whether a running operator may add a missing replica.
     pub is_repairing: bool,
     /// Whether `replica-schedule-limit` is 0, so that no replica is repaired or drained.
     pub are_repairs_off: bool,
     pub paused: Vec<&'static str>,
-    /// By how many milliseconds the safe point is overdue, and what holds it.
+    /// The safe point's delay in milliseconds, and what holds it back.
     pub gc_delay: Option<(u64, String)>,
     pub certificates: CertificateFaults,
     pub misplaced: Misplaced,
@@ -47,14 +47,14 @@ pub struct Context {
     pub clock_skews: Vec<(String, i64)>,
 }
 
-/// The problems that were found, with commands for one cluster.
+/// The problems found so far, and the `--placement` flag that their commands need.
 struct Findings {
     problems: Vec<Problem>,
     flag: String,
 }
 
 impl Findings {
-    /// `command` follows `esker`, and is empty where none helps.
+    /// Adds a problem. `command` is the suggested command without `esker`, or empty if none helps.
     fn add(&mut self, (severity, kind): (Severity, &str), what: String, todo: &str, command: &str) {
         self.problems.push(Problem {
             severity,
@@ -109,7 +109,8 @@ pub fn judge(mut status: Status, context: &Context) -> Status {
     status
 }
 
-/// Puts the problem first, and makes it as grave as the others, because it is their cause.
+/// Reports untrusted nodes first, and with the highest severity found, because they cause the other
+/// problems.
 fn untrusted_nodes(found: &mut Findings, faults: &CertificateFaults) {
     let Some((first, cause)) = faults.untrusted.first() else { return };
     let addresses = named(faults.untrusted.iter().map(|(address, _)| address.clone()));
@@ -167,7 +168,7 @@ fn missing_leader(found: &mut Findings, members: &[Member], context: &Context) {
             (format!("Start the members at {silent}, or check the network."), "")
         } else {
             let lost = "If they run, check the network, and ask one of them for the status. Only if \
-                        their disks are lost for good, plan an unsafe recovery:";
+                        their disks are permanently lost, plan an unsafe recovery:";
             (format!("Start the members at {silent}. {lost}"), "placement recover")
         };
         found.add((Severity::Critical, "no_quorum"), what, &todo, command);
@@ -197,7 +198,8 @@ fn member_failures(found: &mut Findings, members: &[Member], context: &Context) 
     found.add((Severity::Warning, "member_silent"), what, &todo, &command);
 }
 
-/// Comes before the other warnings, because the repairs that they promise do not happen.
+/// Reports that repairs are off. This precedes the other warnings, because the repairs that they
+/// promise will not happen.
 fn repairs_off(found: &mut Findings, context: &Context) {
     if context.are_repairs_off {
         let what =
@@ -227,7 +229,8 @@ fn store_failures(
         let addresses = named(group.0.iter().map(|store| store.address.clone()));
         let first = group.0[0];
         let (repair, command) = if regions.unavailable > 0 {
-            // A removal is refused, and an empty directory would discard data that is needed.
+            // Suggest no removal: it would be refused, and an empty directory would discard data
+            // that is needed.
             (
                 "Keep its directory: a region without a majority cannot be repaired.".to_owned(),
                 String::new(),
@@ -262,8 +265,8 @@ fn store_failures(
     }
 }
 
-/// Whether other stores can take this one's replicas. Placement takes a store for a possible target
-/// until it misses its heartbeats, so the stores that respond are counted too.
+/// Whether other stores can take this one's replicas. It also counts the stores that respond,
+/// because placement treats a dead store as a possible target until it misses its heartbeats.
 fn can_be_emptied(store: &Store, stores: &[Store], context: &Context) -> bool {
     let targets = stores.iter().filter(|it| it.id != store.id && it.state == StoreState::Up);
     store.stranded_region.is_none() && targets.count() >= context.max_replicas
@@ -293,7 +296,8 @@ fn disks(found: &mut Findings, stores: &[Store], context: &Context) {
     let live = |is_meant: fn(&Store) -> bool| {
         Group::of(stores, |store| store.state.is_live() && is_meant(store))
     };
-    let todo = "Free space, enlarge the disk or add a store. Old versions may be held back:";
+    let todo = "Free space, enlarge the disk or add a store. Check whether garbage collection is \
+                held back:";
     if let Some(group) = live(|store| store.is_full) {
         let what =
             group.says("has a full disk and takes no data", "have full disks and take no data");
@@ -336,7 +340,7 @@ fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], 
     } else if lost.is_empty() {
         ("An election takes seconds. If this lasts, inspect the regions:", "region list".to_owned())
     } else {
-        let todo = "Start the stores that do not respond. Only if their disks are lost for good, \
+        let todo = "Start the stores that do not respond. Only if their disks are permanently lost, \
                     plan an unsafe recovery:";
         (todo, format!("region recover --lost-stores {}", lost.join(",")))
     };
@@ -347,7 +351,7 @@ fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], 
     }
     if regions.holes > 0 && context.is_learning {
         let what = "placement's new leader has not heard from all regions yet".to_owned();
-        found.add((Severity::Warning, "learning"), what, "Wait some seconds.", "");
+        found.add((Severity::Warning, "learning"), what, "Wait a few seconds.", "");
     } else if regions.holes > 0 && !stores.is_empty() {
         let what = "no leader serves some of the keys".to_owned();
         found.add((Severity::Critical, "ranges_unknown"), what, todo, &command);
@@ -375,7 +379,7 @@ fn region_faults(found: &mut Findings, regions: RegionCounts, stores: &[Store], 
         let command = format!("store show {}", group.0[0].id);
         found.add(kind, format!("{what}, and {cause}"), &todo, &command);
     } else if context.stores_ever < context.max_replicas {
-        // It never had more stores, so nothing has failed.
+        // The cluster never had more stores, so nothing has failed.
         let (stores, wanted) = (context.stores_ever, context.max_replicas);
         let what =
             format!("with {}, no region has {wanted} replicas", count(stores, "store", "stores"));
@@ -429,10 +433,10 @@ fn clocks(found: &mut Findings, status: &Status, skews: &[(String, i64)]) {
     let is_alone =
         stores.chain(status.members.iter().map(|it| &it.address)).all(|it| it == address);
     let todo = if is_alone {
-        "Set the clock right, and keep it so with NTP. If it is right, restart the node: a lone clock is \
-         believed only at a start."
+        "Correct the clock, and synchronise it with NTP. If it is correct, restart the node: a single node \
+         accepts a clock jump only when it starts."
     } else {
-        "Set the clock right, and keep it so with NTP. Values do not expire by it, unless most clocks go \
+        "Correct the clock, and synchronise it with NTP. Expiry is not affected unless most clocks are \
          wrong."
     };
     found.add((Severity::Warning, "clock_skew"), what, todo, "");
@@ -452,7 +456,7 @@ fn notices(found: &mut Findings, stores: &[Store], context: &Context) {
     if let Some((delay_ms, holder)) = &context.gc_delay {
         let what =
             format!("garbage collection is {} behind, held by {holder}", duration(*delay_ms));
-        let todo = "Old versions fill the disks meanwhile. End what holds it:";
+        let todo = "Old versions fill the disks meanwhile. Find and end what holds it back:";
         found.add((Severity::Notice, "gc_held"), what, todo, "gc --show");
     }
 }
@@ -467,18 +471,18 @@ fn backups(found: &mut Findings, status: &Status) {
         };
         let todo = format!(
             "{keys} Unless it is running, run its command again to resume it, or with --abort to \
-             give it up."
+             cancel it."
         );
         found.add((Severity::Warning, "restore_unfinished"), what, &todo, "");
     }
     if let Some(last) = status.last_backup.as_ref().filter(|it| it.age_ms > MAX_BACKUP_AGE_MS) {
         let what = format!("the last backup is {} old", duration(last.age_ms));
         let command = format!("backup create {}", quoted(&last.location));
-        found.add((Severity::Notice, "backup_old"), what, "Take another:", &command);
+        found.add((Severity::Notice, "backup_old"), what, "Take a new one:", &command);
     }
 }
 
-/// Some stores, at least one.
+/// A non-empty list of stores that one message is about.
 struct Group<'a>(Vec<&'a Store>);
 
 impl<'a> Group<'a> {
@@ -508,7 +512,7 @@ fn named(names: impl Iterator<Item = String>) -> String {
     if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) }
 }
 
-/// A name as one word of a shell, because operators paste commands.
+/// Quotes a name as one shell word, because operators paste the commands.
 fn quoted(name: &str) -> String {
     if name.chars().all(|it| it.is_ascii_alphanumeric() || "-_.:".contains(it)) {
         return name.to_owned();
@@ -516,7 +520,7 @@ fn quoted(name: &str) -> String {
     format!("'{}'", name.replace('\'', r"'\''"))
 }
 
-/// A number in groups of three digits, and the words that fit it.
+/// Formats a number with thousands separators, followed by the singular or plural words.
 fn count(number: usize, one: &str, many: &str) -> String {
     let mut digits = number.to_string();
     for at in (1..digits.len()).rev().skip(2).step_by(3) {

@@ -10,8 +10,8 @@ use metrics::Samples;
 
 use crate::store::http::disk_space;
 
-/// The pause after a search for the oldest lock, in times its duration. So searches take at most
-/// 0.5 % of one core, however often the node is scraped.
+/// The pause after a search for the oldest lock, as a multiple of the search's duration. It limits
+/// searches to 0.5 % of one core, however often the node is scraped.
 const LOCK_SEARCH_PAUSE_FACTOR: u32 = 200;
 const MAX_LOCK_SEARCH_PAUSE: Duration = Duration::from_secs(60);
 
@@ -35,7 +35,8 @@ impl RegionCounts {
     }
 
     pub fn sample(&self, samples: &mut Samples) {
-        // TiKV's name, by which rolling updates wait until the leaders are gone.
+        // This is TiKV's metric name. Rolling updates watch it to wait until the leaders have moved
+        // away.
         samples.add("tikv_raftstore_region_count", &[("type", "region")], self.replicas as f64);
         samples.add("tikv_raftstore_region_count", &[("type", "leader")], self.leaders as f64);
         samples.set("esker_regions_without_leader", self.without_leader as f64);
@@ -54,7 +55,8 @@ impl DiskSampler {
         DiskSampler { directory, oldest_lock: None, next_lock_search: Instant::now() }
     }
 
-    /// Omits what cannot be read: the store reports its own failures.
+    /// Takes the samples. It omits any that cannot be read, because the store reports its own
+    /// failures.
     pub fn sample(&mut self, storage: Option<&Storage>, samples: &mut Samples) {
         // The store's folder may be a file system of its own.
         let folder = if storage.is_some() { crate::node::STORE_FOLDER } else { "" };

@@ -11,8 +11,8 @@ use esker_model::limits::MAX_PEERS;
 use esker_rpc::address::{Address, AddressError, Host};
 use futures_util::future::join_all;
 
-/// The recommended numbers of placement members. An even number tolerates the loss of no more members
-/// than one fewer does. More than five only make every write wait for more disks.
+/// The recommended numbers of placement members. An even number tolerates no more failures than the
+/// odd number below it, and more than five only make every write wait for more disks.
 pub const PLACEMENT_MEMBERS: [usize; 3] = [1, 3, 5];
 
 /// How long the look-up of a name may take before a node starts without its result.
@@ -39,9 +39,9 @@ pub enum AddressesError {
         /// `0.0.0.0` or `[::]`, with the port.
         listen: Address,
     },
-    /// No connection can be made to an address: it means all machines, or a group of them.
+    /// An address stands for all machines or for a group of them, so nothing can connect to it.
     #[error(
-        "{option} {address} is not the address of one machine, so that nobody can connect to it: \
+        "{option} {address} is not the address of one machine, so nobody can connect to it: \
          name a host, or one of its own addresses"
     )]
     Nowhere {
@@ -58,7 +58,7 @@ pub enum AddressesError {
         /// How many are listed.
         count: usize,
     },
-    /// Two names of the list lead to one address, and so to one member.
+    /// Two names in the list resolve to the same address, and so to the same member.
     #[error(
         "--join lists {first} and {second}, which are the same address: list each placement \
          member once"
@@ -69,7 +69,8 @@ pub enum AddressesError {
         /// The other one.
         second: Address,
     },
-    /// The node finds itself in the list under another name than its own. It would wait for itself.
+    /// The list has this node under a different name than its own, so the node would wait for
+    /// itself.
     #[error(
         "{listed} in --join is this node itself, whose {option} is {own}: write the same spelling \
          in both, on every node"
@@ -121,7 +122,7 @@ pub(super) struct Addresses {
     pub(super) join: Vec<Address>,
 }
 
-/// Checks what can be checked without looking anything up.
+/// Checks everything that needs no name lookup.
 pub(super) fn check(
     listen: &str,
     advertise: Option<&str>,
@@ -188,8 +189,8 @@ impl Addresses {
         self.advertise.clone().unwrap_or_else(|| self.listen.with_port(bound.port()))
     }
 
-    /// Refuses a list that has this node, or any other, under another name than its own. Such a
-    /// node would wait for itself, or count twice.
+    /// Refuses a list that has this node under a different name than its own, or one member under
+    /// two names. The node would wait for itself, or the member would count twice.
     pub(super) async fn recognise(
         &self,
         bound: SocketAddr,
@@ -208,7 +209,8 @@ impl Addresses {
                 return Err(AddressesError::OtherSpelling { listed: listed.clone(), option, own });
             }
             let earlier = looked_up[..number].iter().position(|other| share_one(sockets, other));
-            // A node that is no member only connects to the listed addresses, and does not count them.
+            // Duplicates matter only to a member. Any other node just connects to the listed
+            // addresses.
             if let Some(earlier) = earlier.filter(|_| self.join.contains(&own)) {
                 let (first, second) = (self.join[earlier].clone(), listed.clone());
                 return Err(AddressesError::Same { first, second });
@@ -222,9 +224,9 @@ fn share_one(these: &[SocketAddr], those: &[SocketAddr]) -> bool {
     these.iter().any(|this| those.iter().any(|that| are_one(*this, *that)))
 }
 
-/// Whether two sockets are the same one. 127.0.0.1 and `[::1]` are two. But an operator does not
-/// run two nodes on one port of one machine that differ in that alone, and `localhost` means
-/// either.
+/// Whether two socket addresses reach the same node. 127.0.0.1 and `[::1]` with the same port count
+/// as the same, because `localhost` means either, and no operator runs two nodes that differ only
+/// in that.
 fn are_one(this: SocketAddr, that: SocketAddr) -> bool {
     // A connection to 0.0.0.0 or `[::]` goes to loopback.
     let reached = |socket: SocketAddr| match socket.ip().to_canonical() {

@@ -27,7 +27,7 @@ pub(super) async fn begin(
 ) -> JoinHandle<()> {
     health.set_catching_up(true).await;
     let (health, placement) = (health.clone(), placement.clone());
-    // Until then placement may only have reports from before the store was away.
+    // Before this time, placement may have only reports from before the store went down.
     let reported_at = Instant::now() + report_interval + POLL_INTERVAL;
     tokio::spawn(metrics::scoped(async move {
         loop {

@@ -1,9 +1,9 @@
 //! Corruption handling: a node's reaction when the data of one of its stores is found corrupt.
 //!
-//! The store has begun to shed its leaders by itself. The node reports that it does not serve, and
-//! records the finding, so that the directory does not open again. It gives the regions a moment,
-//! and stops the store. The node itself lives on. It reports the corruption to placement and to the
-//! operator, and a placement member beside the store goes on.
+//! The store has already begun to shed its leaders. The node reports that it no longer serves, and
+//! records the finding so that the directory cannot be opened again. After a short wait for the
+//! leader transfers, it stops the store. The node itself keeps running. It reports the corruption
+//! to placement and to the operator, and its placement member continues to work.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,7 +25,8 @@ pub(super) async fn watch(
     stop: impl FnOnce() + Send + 'static,
 ) {
     let (name, corruption) = (store.store_id(), store.wait_for_corruption());
-    // The store may leave the cluster, and its directory is to be free then.
+    // Release the handle, so that it does not keep the directory in use if the store leaves the
+    // cluster.
     drop(store);
     let what = corruption.await;
     health.fail(part).await;

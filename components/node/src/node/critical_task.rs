@@ -15,7 +15,7 @@ tokio::task_local! {
     static FAILURE: FailureLatch;
 }
 
-/// Runs `future` as a part of the node with this latch.
+/// Runs `future` with this failure latch, which identifies the node that it belongs to.
 pub(super) fn scope<F: Future>(
     failure: FailureLatch,
     future: F,
@@ -23,12 +23,12 @@ pub(super) fn scope<F: Future>(
     FAILURE.scope(failure, future)
 }
 
-/// The latch of the node that the caller is a part of.
+/// The failure latch of the calling task's node.
 pub(super) fn failure() -> FailureLatch {
     FAILURE.get()
 }
 
-/// Fails the node that the caller is a part of.
+/// Fails the calling task's node.
 pub(super) fn fail(what: &str, cause: impl Error + Send + Sync + 'static) {
     failure().set(what, cause);
 }
@@ -41,7 +41,7 @@ pub(super) fn spawn(
     tokio::spawn(fail_on_panic(what, task))
 }
 
-/// Spawns a critical task that has run up to its first wait when this returns.
+/// Spawns a critical task, after polling it once so that it has run up to its first wait.
 pub(super) async fn start(
     what: &'static str,
     task: impl Future<Output = ()> + Send + 'static,

@@ -1,9 +1,9 @@
-//! File descriptors: how many this process may have, and what a node does with its share.
+//! File descriptors: the process's limit, and how a node divides its share.
 //!
-//! An engine that cannot open a file must stop its store. Any client can open connections, so these
-//! never get the descriptors that the engines need. The numbers are shares of the process's limit,
-//! which the `esker` program raises as far as it may. A program that embeds a node keeps its own
-//! limit.
+//! An engine that cannot open a file must stop its store, and any client can open connections. So
+//! connections have their own limit, and never get the descriptors that the engines need. The
+//! limits are shares of the process's limit, which the `esker` program raises as far as it can. A
+//! program that embeds a node keeps its own limit.
 
 use rustix::process::{Resource, getrlimit};
 
@@ -14,14 +14,14 @@ pub const MAX_DESCRIPTORS: u64 = 1 << 20;
 /// journals, manifests and logs of the engines, and files that flushes and compactions write.
 const FIXED_DESCRIPTORS: u64 = 96;
 
-/// What each of the store's workers needs in order to sleep: a poller and its waker.
+/// The descriptors of each store worker: a poller and its waker.
 pub(crate) const WORKER_DESCRIPTORS: u64 = 2;
 
 /// RocksDB instances of a node: `kv` and `log`, of its store and of its placement member. The member's
 /// have few files, and leave descriptors for deleted files that are still being freed.
 const ENGINES: u64 = 4;
 
-/// Data files that one engine holds open, at least and at most.
+/// The range for the number of data files that one engine holds open.
 const ENGINE_FILES: std::ops::RangeInclusive<u64> = 20..=8192;
 
 /// Connections that the node opens itself: to other stores, for snapshots, to placement.
@@ -30,7 +30,7 @@ const OUTGOING_CONNECTIONS: std::ops::RangeInclusive<u64> = 16..=1024;
 /// Connections that the node accepts. Each takes memory, too: some 20 KiB when it is idle.
 const ACCEPTED_CONNECTIONS: std::ops::RangeInclusive<u64> = 32..=16_384;
 
-/// With fewer, a node could not even have the minimum of each of the above.
+/// The fewest descriptors with which each of the uses above gets its minimum.
 pub const MIN_DESCRIPTORS: u64 = FIXED_DESCRIPTORS
     + ENGINES * *ENGINE_FILES.start()
     + *OUTGOING_CONNECTIONS.start()
@@ -43,14 +43,14 @@ pub struct Share {
     pub engine_files: i32,
     /// Connections that the port may hold.
     pub connections: usize,
-    /// Connections that the store may open to each other store for its messages.
+    /// The most connections for Raft messages that the store may open to each other store.
     pub lanes: usize,
 }
 
 impl Share {
-    /// Half for the engines, a sixteenth for the node's own connections, and the remainder for
-    /// connections of others. Below [`MIN_DESCRIPTORS`] each gets its minimum, in the hope that not all of it
-    /// is used.
+    /// Gives half of the descriptors to the engines, a sixteenth to outgoing connections, and the
+    /// rest to incoming ones. Below [`MIN_DESCRIPTORS`], each use still gets its minimum, in the
+    /// hope that not all of it is needed.
     pub fn of(descriptors: u64) -> Share {
         let within = |wanted: u64, range: std::ops::RangeInclusive<u64>| {
             wanted.clamp(*range.start(), *range.end())

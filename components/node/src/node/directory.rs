@@ -1,6 +1,6 @@
-//! What a node's guard looks up in the cluster: the ids of keyspaces, and the addresses of stores.
+//! The cluster lookups that authorization needs: the ids of keyspaces, and the addresses of stores.
 //!
-//! Addresses are cached, so that stores go on accepting each other while placement is down.
+//! Addresses are cached, so that stores keep accepting each other while placement is down.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -28,7 +28,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct ClusterDirectory {
     /// Set when placement is found.
     placement: Arc<OnceLock<PlacementClient>>,
-    /// Weak, because the member's own connections lead here.
+    /// A weak reference, because the member's own connections refer to this directory.
     member: Weak<MemberSlot>,
     addresses: Mutex<HashMap<u64, String>>,
     /// When the last query for the stores began, and whether it succeeded. Held during a query.
@@ -56,7 +56,8 @@ impl ClusterDirectory {
         self.placement.get().ok_or_else(|| unavailable("placement is not found yet"))
     }
 
-    /// Makes the addresses no older than this call. Callers that wait together share a query.
+    /// Refreshes the addresses with a query that begins after this call. Concurrent callers share
+    /// one query.
     async fn refresh(&self) -> Result<(), Status> {
         let asked = Instant::now();
         let mut refreshed = self.refreshed.lock().await;

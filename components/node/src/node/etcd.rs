@@ -1,4 +1,5 @@
-//! etcd's API on a placement member. Without the feature `etcd`, that is only what TiKV's Go clients need.
+//! etcd's API on a placement member. Without the feature `etcd`, only the few calls that TiKV's Go
+//! clients need are served.
 
 use std::sync::Arc;
 

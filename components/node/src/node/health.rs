@@ -1,8 +1,8 @@
-//! The health service, `grpc.health.v1.Health`: whether a node serves, for load balancers and for
-//! clients that ask before they come back. (Go clients do so after a call that failed.)
+//! The health service, `grpc.health.v1.Health`, which tells load balancers and clients whether a
+//! node serves. Go clients check it after a failed call, before they use the node again.
 //!
-//! The node sets what is ready, and [`Health`] publishes it through `tonic-health`. A part does not
-//! serve before it was set, and nothing serves after [`Health::stop`].
+//! The node sets the state of each part, and [`Health`] publishes it through `tonic-health`. A part
+//! does not serve until it is set to, and nothing serves after [`Health::stop`].
 
 use std::sync::Arc;
 
@@ -15,23 +15,23 @@ use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_check_response};
 use tonic_health::server::{HealthReporter, HealthService};
 
-/// The names of services by which a client may ask for one of a node's parts.
+/// The service names with which a client checks one part of a node.
 const TIKV: &str = "tikvpb.Tikv";
 const PD: &str = "pdpb.PD";
 
 /// The parts of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The store: open, and known to placement.
+    /// The store, which serves when it is open and known to placement.
     Store,
-    /// The placement member: it leads, or knows the leader.
+    /// The placement member, which serves when it leads or knows the leader.
     Placement,
 }
 
 /// Whether the parts of a node serve. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct Health {
-    /// Equals what `reporter` has published whenever it is not locked.
+    /// Whenever it is unlocked, this state equals what `reporter` has published.
     state: Arc<Mutex<State>>,
     reporter: HealthReporter,
 }
@@ -52,7 +52,7 @@ struct State {
     store: Option<Readiness>,
     placement: Option<Readiness>,
     stopped: bool,
-    /// An obstacle to readiness only, because the store serves meanwhile.
+    /// This affects only readiness, because the store serves while it catches up.
     is_catching_up: bool,
 }
 
@@ -62,9 +62,10 @@ impl State {
         let ready = match service {
             TIKV => self.store,
             PD => self.placement,
-            // Java clients use a placement leader only if this says that it serves.
+            // Java clients use a placement leader only if the unnamed service is healthy, so a
+            // removed store must not count.
             "" if self.store == Some(Readiness::Removed) => self.placement.or(self.store),
-            // For a client of the store the placement member beside it does not matter.
+            // A client of the store does not depend on the placement member beside it.
             "" => self.store.or(self.placement),
             _ => None,
         }?;
@@ -93,12 +94,13 @@ impl Health {
         self.change(part, if serving { Readiness::Ready } else { Readiness::NotYet }).await;
     }
 
-    /// Sets that a part does not serve any more. Later calls of [`Health::set`] do not change that.
+    /// Marks a part as permanently failed. Later calls of [`Health::set`] do not change that.
     pub async fn fail(&self, part: Part) {
         self.change(part, Readiness::Failed).await;
     }
 
-    /// Sets that the store has left the cluster. From now on the node is as healthy as its placement member.
+    /// Marks the store as having left the cluster. From now on the node is as healthy as its
+    /// placement member.
     pub async fn remove_store(&self) {
         self.update(|state| state.store = Some(Readiness::Removed)).await;
     }
@@ -108,7 +110,7 @@ impl Health {
         self.update(|state| state.is_catching_up = is_catching_up).await;
     }
 
-    /// Sets that nothing serves any more. Later calls do not change that.
+    /// Marks the whole node as stopped. Later calls do not change that.
     pub async fn stop(&self) {
         self.update(|state| state.stopped = true).await;
     }
@@ -175,8 +177,8 @@ impl Health {
     }
 }
 
-/// The service of `tonic-health`, corrected for unknown services: gRPC specifies that a watch of one
-/// yields `SERVICE_UNKNOWN` and stays open.
+/// The service of `tonic-health`, with one correction: gRPC specifies that a watch of an unknown
+/// service yields `SERVICE_UNKNOWN` and stays open.
 pub struct Service(HealthService);
 
 #[tonic::async_trait]

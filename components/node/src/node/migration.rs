@@ -1,12 +1,12 @@
-//! Format migration, which brings the directories of a node, or of all nodes of a playground, to a
-//! format that opens.
+//! Format migration, which converts the old directories of a node, or of all nodes of a playground,
+//! to a format that this release opens.
 //!
-//! A start calls [`run`] before it opens any directory. A format that is too new refuses the whole
-//! start. Directories of format 1 are all staged before the first is committed, so a full disk or a
-//! corrupt record leaves every one of them as its release wrote it. [`esker_engine::Migration`]
-//! handles the files, and [`esker_raftstore::migration`] the content of the engines.
+//! A start calls [`run`] before it opens any directory. If any format is too new, the whole start
+//! is refused. All directories of format 1 are staged before the first is committed, so a full disk
+//! or a corrupt record leaves all of them unchanged. [`esker_engine::Migration`] handles the files,
+//! and [`esker_raftstore::migration`] the content of the engines.
 //!
-//! Progress is logged as warnings, which a playground shows, too.
+//! Progress is logged at warning level, so that a playground shows it too.
 
 mod top_region;
 
@@ -31,7 +31,7 @@ use crate::placement_member::members::Members;
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The size of the staged engines' memtables and block cache.
 const BUFFER_BYTES: usize = 16 << 20;
-/// The free space that is advised beyond a second copy of the logs.
+/// The free space to recommend in addition to a second copy of the logs.
 const SPARE_MIB: u64 = 64;
 
 /// A directory that a start is about to open.
@@ -54,7 +54,7 @@ impl Folder {
     }
 }
 
-/// Migrates those of the folders that have format 1. Dropping the future interrupts that.
+/// Migrates the folders that have format 1. Dropping the future interrupts the migration.
 ///
 /// # Errors
 /// When a folder is too new, in use or corrupt, or the disk is full.
@@ -190,7 +190,8 @@ fn not_migrated(migration: &Migration, error: &Error, needed_mib: u64) -> Error 
     Error::new(kind, format!("cannot migrate {}: {advice}", migration.path().display()))
 }
 
-/// `BOOTSTRAP` of a store whose first start did not end. Format 1 had one region in it, without a length.
+/// Converts the `BOOTSTRAP` file of a store whose first start did not finish. In format 1 it held
+/// one region, without a length prefix.
 fn bootstrap_record(migration: &Migration) -> Result<Option<Record>, Error> {
     const NAME: &str = "BOOTSTRAP";
     Ok(migration.old_record(NAME)?.map(|region| {
@@ -201,8 +202,8 @@ fn bootstrap_record(migration: &Migration) -> Result<Option<Record>, Error> {
     }))
 }
 
-/// `MEMBERS`, which format 1 did not have. It identified a group by the hash of its list of members,
-/// which becomes the group's id.
+/// Creates the `MEMBERS` file, which format 1 did not have. That format identified a group by the
+/// hash of its member list, and this hash becomes the group's id.
 fn members_record(migration: &Migration, now: &Members, join: &[String]) -> Result<Record, Error> {
     let owner = migration.owner();
     let is_owner =

@@ -1,7 +1,7 @@
 //! The probe port: health and metrics over plain HTTP, for callers that have no certificate.
 //!
-//! It has its own router, so nothing else of the node can be reached there, and its own few
-//! connections, so it takes none from clients.
+//! It has its own router, so nothing else on the node can be reached through it. It also has its
+//! own small connection limit, so probes take no connections from clients.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::monitoring::Monitor;
 use crate::node::AddressesError;
 use crate::store::http;
 
-/// Connections that are open at once. One more closes the one that has been idle longest.
+/// The most open connections. A further one closes the connection that has been idle longest.
 const MAX_PROBE_CONNECTIONS: usize = 32;
 
 /// The socket of the probe port, bound before the node makes anything on disk.
@@ -30,7 +30,7 @@ pub(super) struct ProbePort {
 }
 
 impl ProbePort {
-    /// Binds `text` for the node that others reach at `advertised`.
+    /// Binds the address `text`. `advertised` is the address at which others reach the node.
     pub(super) async fn bind(
         text: &str,
         advertised: &str,

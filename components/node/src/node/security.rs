@@ -1,9 +1,9 @@
 //! The security settings of a node: its folder of certificates, role table, audit log and probe
 //! port.
 //!
-//! Paths flow in. The node's TLS identity and its audit log flow out. A node without certificates
-//! listens beyond loopback only if `insecure` is set. A setting that would have no effect without
-//! certificates is refused, so that nobody takes a plain node for a secure one.
+//! This module turns the settings into the node's TLS identity and audit log. A node without
+//! certificates listens beyond loopback only if `insecure` is set. A setting that has no effect
+//! without certificates is refused, so that nobody mistakes a plain node for a secure one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ pub(crate) const OFF: &str = "off";
 impl NodeBuilder {
     /// Turns on mutual TLS with the files that `esker cert` makes in this folder: `ca.crt`,
     /// `node.crt` and `node.key`, and if present `*.crl` and `roles.toml`. They are reloaded when
-    /// they change. [`tls`](Self::tls) takes other files, or bytes, and wins over this.
+    /// they change. [`tls`](Self::tls) takes other files or bytes, and overrides this.
     pub fn certs_dir(mut self, folder: impl Into<PathBuf>) -> Self {
         self.settings.certs_dir = Some(folder.into());
         self
@@ -60,7 +60,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Loads the certificates of the folder, unless the node has some.
+    /// Loads the certificates from `certs-dir`, unless the builder was given its own.
     pub(super) fn load_certificates(&mut self) -> Result<(), Error> {
         if self.tls.is_none() {
             self.tls = self.settings.load_tls()?;
@@ -71,7 +71,8 @@ impl NodeBuilder {
         Ok(())
     }
 
-    /// Refuses a socket that would serve other machines without certificates, unless that is wanted.
+    /// Refuses a socket that would serve other machines without certificates, unless `insecure` is
+    /// set.
     pub(super) fn check_exposure(&self, bound: SocketAddr) -> Result<(), Error> {
         if self.tls.is_some() || bound.ip().to_canonical().is_loopback() {
             return Ok(());
@@ -95,7 +96,8 @@ impl NodeBuilder {
         if mode.allows_plain() {
             tracing::warn!("tls-mode is {mode}: callers without TLS are served, with all rights");
         } else if self.settings.insecure {
-            // Left in place, it would open the node on the day that its certificates are left out.
+            // A forgotten `--insecure` would silently expose the node if its certificates were ever
+            // left out.
             let advice =
                 "--insecure contradicts certificates, which are required: remove one of the two";
             return Err(invalid(advice.to_owned()));
@@ -116,7 +118,7 @@ impl NodeBuilder {
         kept.map_err(|error| invalid(error.to_string()))
     }
 
-    /// How a client with this node's certificate reaches the cluster.
+    /// The dialer for a client that presents this node's certificate.
     pub(crate) fn client_dialer(&self) -> Result<Dialer, Error> {
         let tls = self.tls.clone().map_or_else(|| self.settings.load_tls(), |tls| Ok(Some(tls)))?;
         Ok(tls.map_or_else(Dialer::default, Dialer::with_tls))
@@ -133,8 +135,8 @@ impl NodeBuilder {
         self.settings.audit_log.clone().or(by_default).filter(|path| path != Path::new(OFF))
     }
 
-    /// The security settings in effect, for the log and the debug bundle. It has paths, and nothing
-    /// of their contents.
+    /// The security settings in effect, for the log and the debug bundle. They include the paths of
+    /// files, but never their contents.
     pub(super) fn effective_security(&self, directory: &Path) -> BTreeMap<String, String> {
         let settings = NodeSettings {
             tls_mode: self.tls.as_ref().map(|_| self.tls_mode),
@@ -172,9 +174,9 @@ impl NodeSettings {
     }
 }
 
-/// Makes a folder private unless it also holds something that is not Esker's, as a home directory
-/// would. The folders with data are private either way, so a failure is not reported: the root of a
-/// volume often belongs to another user.
+/// Makes a folder private, unless it also holds files that are not Esker's, as a home directory
+/// would. A failure is ignored, because the root of a volume often belongs to another user, and the
+/// data folders inside are private anyway.
 pub(crate) fn make_private_if_dedicated(folder: &Path, is_own: impl Fn(&str) -> bool) {
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     let mut names = entries.flatten().map(|entry| entry.file_name());

@@ -1,7 +1,8 @@
-//! The end of a node, which its program asks for, or which follows a failure.
+//! A node's shutdown, either on request or after a failure.
 //!
-//! Both take the same steps, once: the port closes, the tasks end, and the stores close and free their
-//! directories. After a failure the stores have ceased to serve already, and open calls get no time to end.
+//! Both take the same steps, once: the port closes, the tasks end, and the stores close and free
+//! their directories. After a failure the stores have already stopped serving, and calls in flight
+//! get no grace period.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,8 @@ use crate::Error;
 use crate::store::raft_ingress::RaftIngress;
 use crate::store::store_slot::StoreSlot;
 
-/// How long the report of a failure waits for the node's resources. A disk that hangs never releases them.
+/// How long the report of a failure waits for the node to release its resources, which never
+/// happens if the disk hangs.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tasks that end with their node. Clones share them.
@@ -62,7 +64,7 @@ pub(super) struct Shutdown {
     pub store: SharedStore,
     pub directory: Mutex<Option<DataDir>>,
     pub member: SharedMember,
-    /// Lets only one caller take the steps.
+    /// Ensures that the shutdown steps run only once.
     pub once: OnceCell<()>,
     /// Set when everything is released.
     pub done: Arc<SetOnce<()>>,
@@ -94,7 +96,8 @@ impl Shutdown {
     }
 
     async fn release(&self) {
-        // Before anything stops, so that watching clients turn to other nodes while calls still succeed.
+        // Report the stop first, so that clients that watch the health turn to other nodes while
+        // calls still succeed.
         self.health.stop().await;
         self.begin();
         if self.failure.is_set() {

@@ -50,11 +50,10 @@ use crate::{Error, ErrorKind, cluster};
 /// How long one search for placement lasts before it is logged and repeated.
 const PLACEMENT_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for the first search, so that an operator who starts a node soon sees what it waits
-/// for.
+/// The first search is shorter, so that the operator soon sees what a starting node waits for.
 const FIRST_PLACEMENT_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Starts a node in a scope of metrics of its own, which its threads and tasks inherit.
+/// Starts a node in its own metrics scope, which its threads and tasks inherit.
 pub(super) async fn start(builder: NodeBuilder) -> Result<Node, Error> {
     let registry = Registry::new().map_err(Error::runtime)?;
     let failure = FailureLatch::default();
@@ -175,9 +174,9 @@ struct Starting {
     server: Option<JoinHandle<()>>,
     member: SharedMember,
     oracle: Option<Arc<dyn LocalOracle>>,
-    /// For the console, which serves before placement is found.
+    /// The placement client, once placement is found. The console and the guard exist before that.
     client: Arc<OnceLock<PlacementClient>>,
-    /// Its task starts last, when the store can be called directly.
+    /// etcd's API. Its task starts last, when the store can be called directly.
     etcd: Option<Etcd>,
 }
 
@@ -260,7 +259,7 @@ impl Drop for Starting {
         for task in self.tasks.iter().chain(&self.server) {
             task.abort();
         }
-        // The member of a node that is up has been moved to the node.
+        // After a successful start this is empty, because the node has taken the member.
         if let Some(member) = self.member.lock().take() {
             member.watch.abort();
         }

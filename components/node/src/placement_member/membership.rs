@@ -85,7 +85,7 @@ pub async fn add(
     let is_part = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_part) {
         return Err(refused(format!(
-            "{name:?} is no name for a member: that has 1 to {MAX_NAME_BYTES} letters, digits, dashes, \
+            "{name:?} is not a valid member name: use 1 to {MAX_NAME_BYTES} letters, digits, dashes, \
              dots and underscores"
         )));
     }
@@ -499,7 +499,7 @@ async fn wait_caught_up(state: &MemberState, id: u64) -> Result<(), Refusal> {
         }
         if Instant::now() >= deadline {
             return Err(refused(format!(
-                "the new member does not hold the state within {} s; is its node running? try again",
+                "the new member has not caught up within {} s; is its node running? try again",
                 CATCH_UP_TIMEOUT.as_secs()
             )));
         }

@@ -57,9 +57,9 @@ impl MembershipService {
             Err(Refusal::Final(reason)) => Ok(Err(reason)),
             // The caller asks the next leader.
             Err(Refusal::NotLeader) => Err(not_leader()),
-            Err(Refusal::Deposed) => {
-                Err(Status::unavailable("this member has ceased to lead before it was done"))
-            }
+            Err(Refusal::Deposed) => Err(Status::unavailable(
+                "this member lost its leadership before the change was finished",
+            )),
         }
     }
 }

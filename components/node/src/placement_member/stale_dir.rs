@@ -224,7 +224,7 @@ pub async fn check(
             if !response.known.as_ref().is_none_or(|known| may_advance_to(known, durable_state)) {
                 let message = format!(
                     "the directory {} of placement member {name} is an older copy: {told_by} has \
-                     seen it later; put the newest back; if it is permanently lost, empty the \
+                     seen a later state of it; put the newest back; if it is permanently lost, empty the \
                      directory, start again, and run `esker placement replace {name}`",
                     directory.display()
                 );
@@ -243,7 +243,7 @@ pub async fn check(
             tracing::warn!(
                 times,
                 "this placement member waits for {needed} others to confirm that its directory is \
-                 no older copy; {confirmed} have responded; if the members have changed, name the present ones \
+                 up to date; {confirmed} have responded; if the members have changed, name the present ones \
                  in --join; if most are permanently lost, see `esker placement recover --help`"
             );
         }

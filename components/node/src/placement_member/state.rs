@@ -150,8 +150,8 @@ impl MemberDirectory {
         }
         let message = format!(
             "{} is the directory of member {} at {}, and this node is {}: give each member its own \
-             directory and address back; one that is to move is added at its new address by `esker \
-             placement add`, and removed",
+             directory and address back; to move a member, add one at the new address with `esker placement \
+             add`, and remove the old one",
             self.data.path().display(),
             found.name,
             found.address,
@@ -327,7 +327,7 @@ async fn log_when_removed(
         if removed.failed(Instant::now()).is_some() {
             let members: Vec<_> = members.into_iter().map(|member| member.address).collect();
             tracing::error!(
-                "this node is no placement member any more, because {} was removed or replaced: stop \
+                "this node is no longer a placement member, because {} was removed or replaced: stop \
                  it, remove {}, and start it again with a --join that lists the members, which were \
                  at {} last",
                 registry.me().1,

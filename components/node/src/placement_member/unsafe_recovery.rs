@@ -81,7 +81,7 @@ pub async fn recover(
     let (living, mut silent) = (names(living), names(silent));
     if !living.is_empty() {
         return Err(format!(
-            "{} responds, too, and only one member can go on: stop its node, ask again, then empty \
+            "{} also responds, but only one member can continue: stop its node, ask again, then empty \
              its directory and let it join again with `esker placement replace`",
             living.join(", ")
         ));
@@ -93,7 +93,8 @@ pub async fn recover(
     let mut stages = join_all(stages).await.into_iter().flatten();
     if let Some(other) = stages.find(|stage| member.is_other_member(stage)) {
         return Err(format!(
-            "{} responds, and {name} has missed that it became a member: ask that one, or stop its node",
+            "{} responds, and joined the group without the knowledge of {name}: ask that member, \
+             or stop its node",
             other.name
         ));
     }

@@ -83,7 +83,7 @@ pub fn successor(members: &[MemberStatus], leaving: u64) -> Result<Option<u64>, 
     let responsive = left.iter().filter(|member| member.is_responsive).count();
     if responsive <= left.len() / 2 {
         return Err(format!(
-            "of the {} members that would vote then, {responsive} can be heard, which is no majority: start \
+            "of the {} members that would still vote, {responsive} respond, which is no majority: start \
              the others first, or replace them",
             left.len()
         ));

@@ -199,7 +199,7 @@ async fn check_durable_state(
         Ok(())
     } else {
         let message = format!(
-            "data directory {} is an older copy of store {}: the cluster has seen more of it; put the \
+            "data directory {} is an older copy of store {}: the cluster has seen a later state of it; put the \
              newest back; if it is permanently lost, empty the directory and start with --replace",
             data.path().display(),
             ident.store_id

@@ -1,17 +1,19 @@
 //! The layout of the heat map. Each column's key ranges and their rates flow in, and rows that all
 //! columns share flow out, with each column's cells on them.
 //!
-//! A rate is never divided among rows, because nothing is known of where in a region its traffic was:
-//! a range that covers several rows is one tall cell. Only ranges with traffic make rows. Where they
-//! have too many bounds, the hottest keep theirs, and the others are rounded to rows.
+//! A rate is never divided among rows, because it is not known where in a region the traffic was. A
+//! range that covers several rows becomes one tall cell. Only ranges with traffic create rows. If
+//! they have too many bounds, the hottest ranges keep their exact bounds, and the others are
+//! rounded to rows.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-/// The rows of a view.
+/// The most rows in a view.
 const MAX_ROWS: usize = 160;
-/// The hottest ranges of the latest column, which keep their bounds however hot earlier ones were.
+/// This many of the latest column's hottest ranges keep their exact bounds, however hot earlier
+/// columns were.
 const MAX_LATEST_SPANS: usize = 5;
 
 /// The keys from `start` up to `end`, and their rate.
@@ -39,7 +41,7 @@ pub struct Grid {
 }
 
 impl Grid {
-    /// The spans of a column are in key order, and do not overlap.
+    /// Lays out the columns. The spans of each must be in key order, and must not overlap.
     pub fn of(columns: &[Vec<Span<'_>>]) -> Grid {
         let rows = rows(columns);
         Grid { cells: columns.iter().map(|spans| cells(spans, &rows)).collect(), rows }
@@ -65,7 +67,8 @@ fn rows(columns: &[Vec<Span<'_>>]) -> Vec<Bytes> {
     let others = all.iter().flat_map(|span| span.bounds()).filter(|bound| !rows.contains(bound));
     let others: Vec<_> = others.collect::<BTreeSet<_>>().into_iter().collect();
     let count = others.len().min(MAX_ROWS - rows.len());
-    // Evenly spaced from the first bound to the last, so that no traffic is drawn outside them.
+    // Pick evenly spaced bounds, including the first and the last, so that no traffic is drawn
+    // outside them.
     rows.extend((0..count).map(|at| others[at * (others.len() - 1) / (count - 1).max(1)]));
     rows.into_iter().cloned().collect()
 }
@@ -112,7 +115,7 @@ mod tests {
     #[test]
     fn among_too_many_bounds_the_hottest_are_exact_and_no_traffic_is_lost() {
         let key = |at: u32| Bytes::from(at.to_be_bytes().to_vec());
-        // Each column has other bounds, and one hot range. The latest is the least hot.
+        // Each column has different bounds, and one hot range. The latest is the least hot.
         let column = |time: u32| {
             let rate = move |at| if at == 77 { 9_000.0 - time as f32 } else { 1.0 };
             (0..200).map(move |at| (key(at * 100 + time), key(at * 100 + time + 100), rate(at)))

@@ -1,4 +1,4 @@
-//! Tests of the verdict: which problems and remedies come of which facts.
+//! Tests of the verdict: which facts lead to which problems and remedies.
 
 use super::*;
 use crate::console::status::UnfinishedRestore;
@@ -62,7 +62,7 @@ fn the_gravest_problem_decides_and_its_command_reaches_the_cluster() {
 fn a_missing_replica_is_explained_by_a_repair_a_silent_store_or_the_rules() {
     let (mut status, mut context) = cluster(3);
     let regions = status.regions.as_mut().expect("it has a leader");
-    // Transfers of leaders, which repair nothing.
+    // These operators only transfer leaders, which repairs nothing.
     (regions.under_replicated, regions.operators) = (215, 5);
     let problem = |context: &Context| judge(status.clone(), context).problems.remove(0);
     assert!(problem(&context).remedy.starts_with("No repair runs."));

@@ -14,7 +14,7 @@ import transactions from "./transactions.js";
 import { badge, empty, icon, route } from "./widgets.js";
 
 const POLL_INTERVAL_MS = 2500;
-/** Longer than a node waits for a frozen leader. */
+/** This is longer than a node waits for a frozen leader, so that the node can still respond. */
 const REQUEST_TIMEOUT_MS = 10_000;
 const THEMES = ["auto", "light", "dark"];
 
@@ -42,7 +42,7 @@ async function request(path, signal) {
 
 const canLoad = () => state.view.worksWithoutLeader || state.status?.regions;
 
-/** Refreshes the status and the view's data until `signal` ends that. A hidden tab asks for nothing. */
+/** Refreshes the status and the view's data until `signal` is aborted. A hidden tab sends no requests. */
 async function poll(signal) {
   for (let needsStatus = !state.status; !signal.aborted; needsStatus = true) {
     if (needsStatus) {
@@ -83,7 +83,7 @@ function content() {
   const message = (...parts) => h("div.card", null, empty(...parts));
   const loading = h("div.card.loading", { "aria-busy": "true" }, empty("Loading…"));
   if (!status) return failure ? message(sentence(failure), "The console keeps trying.") : loading;
-  if (!canLoad()) return message("This view needs placement's leader", "It returns by itself when the members have elected one.");
+  if (!canLoad()) return message("This view needs placement's leader", "The view returns when the members have elected a leader.");
   if (data || view.worksWithoutLeader) return view.render(data, status, parameters);
   if (!error && !failure) return loading;
   return message(sentence(error ?? failure), h("a", { href: route(view.parent ?? state.name) }, "Start over"));

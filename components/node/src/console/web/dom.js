@@ -1,7 +1,7 @@
 // Builds and updates elements. A string always becomes a text node, so keys and labels are never markup.
 
 const SVG = "http://www.w3.org/2000/svg";
-/** What is set as a property of an element, and not as an attribute. */
+/** The names that are set as properties of an element, and not as attributes. */
 const PROPERTIES = ["onclick", "onsubmit", "model"];
 
 function build(element, props, children) {
@@ -29,14 +29,14 @@ export function svg(tag, props, ...children) {
 }
 
 /**
- * Gives `parent` the children in place, so that focus, selection and scrolling outlast a refresh.
+ * Updates `parent`'s children in place, so that focus, selection and scrolling survive a refresh.
  * An element with `data-key` stays with its key when its siblings come, go or change their order.
  */
 export function update(parent, ...children) {
   const focused = parent.contains(document.activeElement) ? document.activeElement : null;
   patchChildren(parent, build(document.createDocumentFragment(), null, children));
   if (focused && !focused.isConnected) {
-    // Its row has left the list. Another list may have a link to the same place.
+    // The focused row has left the list. Another list may have a link to the same place.
     const twin = [...parent.querySelectorAll("a")].find((link) => link.href === focused.href);
     (twin ?? parent).focus({ preventScroll: true });
   }

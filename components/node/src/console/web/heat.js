@@ -15,7 +15,7 @@ const METRICS = [
   ["written_keys", "Keys written", perSecond],
 ];
 const PERIODS = [["15", "15 min"], ["60", "1 hour"], ["360", "6 hours"]];
-/** The time that the first column stands for. */
+/** The period that the first column covers. */
 const SAMPLE_MS = 10_000;
 const AXIS_HEIGHT = 24;
 const LABEL_HEIGHT = 26;

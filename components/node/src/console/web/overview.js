@@ -8,7 +8,7 @@ import { card, choice, command, diskMeter, empty, icon, memberTable, route, stor
 const PERIODS = [["5", "5 min"], ["15", "15 min"], ["60", "1 hour"]];
 /** The shortest time axis, for a cluster that has just started. */
 const MIN_SPAN_MS = 60_000;
-/** The fullest disks that are listed. */
+/** How many of the fullest disks are listed. */
 const MAX_DISKS = 5;
 
 export const TONES = { healthy: "good", degraded: "warning", unavailable: "critical" };

@@ -4,9 +4,9 @@ import { h } from "./dom.js";
 import { integer, plural, sentence } from "./format.js";
 import { badge, card, empty, operatorTable, route, table } from "./widgets.js";
 
-/** Operators that are shown before the others are asked for. */
+/** How many operators are shown until the user asks for the rest. */
 const MAX_SHOWN = 8;
-/** The problems that leave work for placement, also while no operator runs. */
+/** The problems that mean that placement still has work, even if no operator runs. */
 const UNFINISHED_WORK = [
   "regions_unavailable", "ranges_unknown", "learning", "repairs_off", "drain_blocked", "under_replicated", "rule_unmet", "shared_host", "draining",
 ];
@@ -45,8 +45,8 @@ export default {
       card({ title: "In progress", note: running_count > 0 && plural(running_count, "operator") + shown },
         running.length ? operators(running) : withoutOperators(status)),
       card({ title: "Recently finished", note: finished.length > 0 && "The latest first" },
-        finished.length ? operators(finished) : empty("No recent operator", "None has ended lately under this leader.")),
-      card({ title: "Schedulers", note: "Repairs run whatever is paused" }, table([
+        finished.length ? operators(finished) : empty("No recent operator", "No operator has finished recently under this leader.")),
+      card({ title: "Schedulers", note: "Repairs run even while schedulers are paused" }, table([
         ["Scheduler", (it) => h("span.mono", null, it.name)],
         ["State", (it) => (it.is_paused ? badge("warning", "Paused") : badge("good", "Running"))],
         ["Purpose", (it) => h("span.muted", null, sentence(it.purpose)), "grow wide"],

@@ -4,11 +4,11 @@ import { h } from "./dom.js";
 import { NONE, ago, byteRate, bytes, duration, integer, plural, sentence } from "./format.js";
 import { badge, bound, byId, card, empty, icon, keyRange, meter, operatorTable, regionLink, route, storeLink, table, tile } from "./widgets.js";
 
-/** Requests a second from which a region is hot, as in placement's HTTP API. */
+/** The request rate per second from which a region is hot, as in placement's HTTP API. */
 const HOT_REQUESTS = 1000;
-/** More than the longest key takes when each byte is written as `\xNN`. */
+/** The longest search text. It fits the longest key with every byte written as `\xNN`. */
 const MAX_SEARCH_CHARACTERS = 40_000;
-/** Of a longer search only so many bytes are sent. No stored key has as many. */
+/** A longer search is truncated to this many bytes, which is more than any stored key has. */
 const MAX_SEARCH_BYTES = 10_000;
 
 const FAULTS = {
@@ -125,7 +125,7 @@ function replicaTable(replicas) {
       const { snapshot_sent: sent, snapshot_total: total } = progress;
       return h("div.disk", null, meter(sent / total, "warning"), h("small.muted", null, `Snapshot: ${bytes(sent)} of ${bytes(total)}`));
     }
-    // A new leader has matched nothing with a replica that has not responded to it.
+    // A new leader has no match index for a replica until that replica responds.
     const has = log?.last ?? progress?.matched;
     if (!has || !newest) return h("span.muted", null, "Unknown");
     const behind = Math.max(0, newest - has);

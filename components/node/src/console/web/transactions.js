@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { NONE, ago, clock, duration, integer, plural, sentence } from "./format.js";
 import { bound, card, command, empty, icon, table, tile } from "./widgets.js";
 
-/** A lock of this age is worth a look. */
+/** A lock older than this gets a hint on how to resolve it. */
 const OLD_LOCK_MS = 60_000;
 
 const key = (text) => bound({ kind: "raw", text });
@@ -16,7 +16,7 @@ function collection({ life_time_ms: lifeTime, safe_point: point, held_by: holder
   return point ? "Collected automatically" : "Collection has not begun";
 }
 
-/** What an empty list of locks means. */
+/** The text to show when the list of locks is empty. */
 const noLocks = ({ stores_missing }) => (stores_missing ? "None on the stores that respond" : "No key is locked");
 
 function lockCard(view, { members }) {

@@ -3,7 +3,7 @@
 import { h, svg } from "./dom.js";
 import { NONE, ago, boundText, duration, sentence } from "./format.js";
 
-/** Strokes on a grid of 24. */
+/** Icons, as SVG paths on a 24 by 24 grid. */
 const CIRCLE = "M12 3a9 9 0 1 0 0 18a9 9 0 0 0 0-18z";
 const ICONS = {
   overview: "M3 12h4l3-8l4 16l3-8h4",
@@ -61,7 +61,7 @@ export function meter(share, tone = "") {
   return h(`span.meter.${tone}`, { role: "img", "aria-label": `${percent} %` }, h("span", { style: `width:${percent}%` }));
 }
 
-/** Links of which one is current. `options` are `[value, label]`. */
+/** A row of links, one of which is selected. `options` are `[value, label]`. */
 export function choice(label, options, current, href) {
   const link = ([value, text]) => h("a", { href: href(value), "aria-current": value === current && "true" }, text);
   return h("div.choice", { role: "group", "aria-label": label }, options.map(link));
@@ -92,7 +92,7 @@ export const storeLink = (id) => h("a.id", { href: route("regions", { store: id 
 
 export const usedShare = ({ capacity, available }) => (capacity ? 1 - available / capacity : 0);
 
-/** `stores` are those on the disk. */
+/** `stores` lists the stores that share the disk. */
 export function diskMeter(disk, stores = [disk]) {
   const share = usedShare(disk);
   const isLow = share > 0.9 || stores.some((it) => it.is_low_on_space);

@@ -1,5 +1,5 @@
-//! The last step of a migration, which gives a cluster of format 1 the empty region above all keys,
-//! with which later clusters begin.
+//! The last step of a migration. Newer clusters start with an empty region above all keys, and this
+//! step splits that region off in a cluster of format 1.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ fn spans_top(region: &Region) -> bool {
     region.is_initialized() && region.range.end().is_none() && !is_top(region)
 }
 
-/// Splits the last region at [`KEYS_TOP`] if this store comes to lead it. Returns when the cluster has
-/// that boundary, which is at once in any other cluster.
+/// Splits the last region at [`KEYS_TOP`] if this store becomes its leader. Returns when the
+/// cluster has that boundary, which a cluster that was never migrated has from the start.
 pub(crate) async fn split_off(
     store: StoreHandle,
     placement: PlacementClient,
@@ -42,7 +42,8 @@ pub(crate) async fn split_off(
             // The rightmost part of a split keeps the id.
             split_when_leading(&store, &split_checker, last.id).await;
         } else {
-            // A replica of the last region may move here before any store has split it.
+            // Keep checking until the split is made, because a replica of the last region may still
+            // move here.
             let found = placement.region_by_key(Bytes::from_static(&KEYS_TOP)).await;
             if matches!(found, Ok(Some(last)) if is_top(&last.region)) {
                 return;

@@ -19,7 +19,7 @@ use crate::placement_member::members::Members;
 use crate::placement_member::stale_dir::{self, SeenStamps};
 use crate::placement_member::state::{MemberDirectory, MemberStore};
 
-/// The member's store, when it is open. A node that stops takes it out.
+/// The member's store while it is open. The shutdown takes it out.
 pub(in crate::node) type SharedMember = Arc<Mutex<Option<RunningMember>>>;
 
 /// A member's store, and the task that watches it for corruption.
@@ -37,14 +37,14 @@ pub(super) struct StartingMember {
     pub is_used: bool,
     /// Whether another process may have known this node's address before it started.
     pub is_findable: bool,
-    /// For errors after [`StartingMember::start`] has returned.
+    /// Receives an error that occurs after [`StartingMember::start`] has returned.
     pub failed: oneshot::Sender<Error>,
 }
 
 impl StartingMember {
-    /// Starts the member. If its directory belongs to a group, this returns when the member is up,
-    /// after a check that the member may go on. Otherwise the member comes up when it has learned
-    /// from the other members what it is, which may take until an operator replaces it.
+    /// Starts the member. If its directory belongs to a group, this checks the directory with the
+    /// other members, and returns when the member runs. Otherwise it returns at once, and a task
+    /// starts the member when it has bootstrapped or joined a group. That may need an operator.
     pub async fn start(self, starting: &mut Starting) -> Result<(), Error> {
         let StartingMember { members, member, member_slot, is_used, is_findable, failed } = self;
         let open = opener(starting, member_slot.clone());
@@ -62,7 +62,8 @@ impl StartingMember {
         member_slot.mark_empty(lost, is_used);
         let mut listen_until = Instant::now();
         if is_findable {
-            // A group that has grown from this member works without it, so no store asks here. But its leader does.
+            // If the group has grown beyond this member, it works without it, and no store asks for
+            // the cluster here. The group's leader still connects, which also reveals the loss.
             let slot = Arc::downgrade(&member_slot);
             starting.ingress.observe_unknown_stores(move |group, store| {
                 if let Some(slot) = slot.upgrade().filter(|_| is_member_store(store)) {
@@ -76,8 +77,8 @@ impl StartingMember {
             let members = &members;
             let directory = &folder;
             let candidate = PendingMember { members, dialer, nonce, directory, listen_until };
-            // The member announces itself only after it has listened, because of several members it
-            // may be the only one that is asked.
+            // The member announces itself only after it has listened, because it may be the only
+            // member that receives a request for an earlier group.
             let announce = async {
                 tokio::time::sleep_until(listen_until).await;
                 member_slot.announce(nonce);
@@ -114,7 +115,7 @@ async fn check_with_group(
         declared_lost: member.declared_lost(),
         newest_member: member.newest_member(),
     });
-    // There is no placement driver to be found without the members that this one waits for.
+    // This wait delays nothing, because placement has no quorum without these members anyway.
     let is_other = |known: &GroupMember| known.id != identity.me.0 && known.name != name;
     let others: Vec<GroupMember> = group.into_iter().filter(is_other).collect();
     if !others.is_empty() {
@@ -131,7 +132,7 @@ fn opener(
     starting: &Starting,
     member_slot: Arc<MemberSlot>,
 ) -> impl FnOnce(MemberDirectory, &Members, &MemberIdentity) -> Result<(), Error> + Send + use<> {
-    // A node that has ended meanwhile has no slot for the member.
+    // The reference is weak, because the node may stop before the member opens.
     let (slot, ingress) = (Arc::downgrade(&starting.member), starting.ingress.clone());
     let (health, dialer) = (starting.health.clone(), starting.dialer.clone());
     move |member: MemberDirectory, members: &Members, identity: &MemberIdentity| {
@@ -160,12 +161,12 @@ fn opener(
     }
 }
 
-/// Passes to the start of the node why its member does not come up.
+/// Reports a member's failure to open to the node's start, or fails the node if the start is over.
 fn report(opened: Result<(), Error>, failed: oneshot::Sender<Error>) {
     let Err(error) = opened else { return };
     tracing::error!("the placement member does not start: {error}");
     if let Err(error) = failed.send(error) {
-        // The start has returned, and the node would run without its member.
+        // The start has already returned, and the node must not run without its member.
         critical_task::fail("the placement member", error);
     }
 }

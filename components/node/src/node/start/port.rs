@@ -142,15 +142,14 @@ fn serve_placement(
     let driver = placement.run();
     starting.tasks.push(critical_task::spawn("placement", async move {
         if let Err(error) = driver.await {
-            // What the members agreed on cannot be read. Going on could give out ids and
-            // timestamps twice.
+            // The replicated state cannot be read. Continuing could issue ids and timestamps twice.
             critical_task::fail("placement", Error::new(ErrorKind::Corruption, error.to_string()));
         }
     }));
     (routes, placement)
 }
 
-/// A placement member serves while it leads, or knows the leader.
+/// Keeps the member's health up to date. It is healthy while it leads or knows the leader.
 async fn follow(mut leadership: watch::Receiver<Leadership>, health: Health) {
     loop {
         let known = leadership.borrow_and_update().leader.is_some();

@@ -21,7 +21,7 @@ use crate::store::split_checker::SplitChecker;
 use crate::store::upgrade::VersionFollower;
 use crate::store::{heartbeats, http, rejoin, space};
 
-/// A running store. The code that stops the store takes it out.
+/// The store while it runs. The code that stops the store takes it out.
 pub(in crate::node) type SharedStore = Arc<Mutex<Option<OpenStore>>>;
 
 /// Opens the store in `data`. The node serves its requests when this returns.
@@ -128,8 +128,8 @@ fn stopper(
     }
 }
 
-/// Reports to placement. When the store was emptied and has left the cluster, stops it by calling
-/// `stop`, which blocks. The node's other parts keep running.
+/// Runs the heartbeats. When the store has been drained and has left the cluster, this stops it by
+/// calling `stop`, which blocks. The node's other parts keep running.
 async fn run_until_removed(
     reports: impl Future<Output = heartbeats::Ended>,
     health: Health,
