@@ -184,13 +184,10 @@ async fn round_trip(
     };
     shared.check_header("tso", response.header.as_ref())?;
     let malformed = |problem: String| AttemptError::Final(ClientError::malformed("tso", problem));
-    let last = response.timestamp.ok_or_else(|| ClientError::malformed("no timestamp".into()))?;
-    let last =
-        Timestamp::try_from(last).map_err(|error| ClientError::malformed(error.to_string()))?;
+    let last = response.timestamp.ok_or_else(|| malformed("no timestamp".into()))?;
+    let last = Timestamp::try_from(last).map_err(|error| malformed(error.to_string()))?;
     if response.count != count || last.logical() + 1 < u64::from(count) {
-        return Err(ClientError::malformed(
-            "another number of timestamps than was asked for".into(),
-        ));
+        return Err(malformed("another number of timestamps than was asked for".into()));
     }
     Ok(last)
 }
