@@ -1,4 +1,5 @@
-//! Compiles etcd's schemas in `proto/` to messages and clients. The server reads and writes them itself.
+//! Compiles etcd's schemas in `proto/` to messages and clients. No server is generated, because the
+//! server decodes and encodes the messages itself.
 
 use std::error::Error;
 

@@ -1,8 +1,9 @@
 //! etcd's keys in backups and restores, for the crate `esker-backup`.
 //!
-//! A backup copies rows, as it copies other transactional keys. [`rows_of`] and [`narrow`] choose those that a range
-//! of etcd's keys needs. A restore writes no rows: it reads the backup's as [`Pages`] of pairs and leases, and sends
-//! these to the sequencer with a [`RestoreClient`]. So it can merge them into a keyspace that is in use.
+//! A backup copies etcd's rows like any other transactional keys. [`rows_of`] and [`narrow`] select
+//! the rows that a range of etcd's keys needs. A restore does not write rows. It reads the backup's
+//! rows as [`Pages`] of pairs and leases, and sends them to the sequencer with a [`RestoreClient`].
+//! That lets it merge them into a keyspace that is in use.
 
 mod client;
 mod pages;
@@ -34,8 +35,8 @@ pub fn rows_of(keys: &KeyRange) -> Vec<KeyRange> {
     needed_rows(keys).into_iter().filter_map(key_range).collect()
 }
 
-/// What a backup of a range of etcd's keys stores of a transactional entry: nothing of etcd's other keys, which
-/// the records of the journal also hold.
+/// Narrows a transactional entry for a backup of a range of etcd's keys. A journal record also
+/// holds writes to other etcd keys, and those are removed.
 ///
 /// # Errors
 /// If a record cannot be read.

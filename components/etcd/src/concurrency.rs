@@ -20,11 +20,13 @@
 //! # }
 //! ```
 //!
-//! A process can be paused at any moment, and go on after it has lost its lock. So pass [`Lock::token`] to
-//! whatever the lock guards, and have that refuse a token below the highest that it has seen.
+//! A process can be paused at any moment, and continue after it has lost its lock. So pass
+//! [`Lock::token`] to the resource that the lock guards, and make that resource refuse any token
+//! below the highest that it has seen.
 //!
-//! Calls follow a change of placement's leader by themselves. They fail with [`ErrorKind::Unavailable`] when the
-//! cluster has not responded for 20 seconds, and with [`ErrorKind::NotFound`] when the session has expired.
+//! Calls follow a change of placement's leader automatically. They fail with
+//! [`ErrorKind::Unavailable`] when the cluster has not responded for 20 seconds, and with
+//! [`ErrorKind::NotFound`] when the session has expired.
 
 pub(crate) mod client;
 mod session;
@@ -45,7 +47,8 @@ impl Session {
         self.acquire(recipe::queue(name.as_ref()), Bytes::new()).await
     }
 
-    /// Takes the lock with this name if it is free. Returns `None` if another holds it or waits for it.
+    /// Takes the lock with this name if it is free. Returns `None` if another candidate holds it or
+    /// waits for it.
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>, ClientError> {
         let (lock, joined) = self.join(recipe::queue(name.as_ref()), Bytes::new()).await?;
         if joined.is_first { Ok(Some(lock)) } else { lock.unlock().await.map(|()| None) }
@@ -61,7 +64,8 @@ impl Session {
         Ok(lock)
     }
 
-    /// Joins a queue in a task of its own, so that the release of a dropped call follows its put.
+    /// Joins a queue in a separate task, so that if the call is dropped, its release still follows
+    /// its put.
     async fn join(&self, queue: Span, value: Bytes) -> Result<(Lock, Joined), ClientError> {
         let key = Bytes::from([&queue.start[..], self.unique_name().as_bytes()].concat());
         let mut lock = Lock { session: self.clone(), key, created: 0, is_released: false };
@@ -75,7 +79,8 @@ impl Session {
         joining.await.unwrap_or_else(|_| Err(failure(ErrorKind::Closed, "the runtime has ended")))
     }
 
-    /// Deletes a key of this session. It tries for as long as the session lives, which keeps the key alive.
+    /// Deletes a key of this session. It retries for as long as the session lives, because the
+    /// session keeps the key alive.
     async fn release(&self, key: &Bytes) -> Result<(), ClientError> {
         loop {
             match self.while_alive(self.client().txn(recipe::resign(key, None))).await {
@@ -157,7 +162,7 @@ pub struct Election {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leader {
-    /// What it has campaigned with, or proclaimed since.
+    /// The value with which it campaigned, or which it has proclaimed since.
     pub value: Bytes,
     /// Its fencing token.
     pub token: u64,
@@ -178,12 +183,12 @@ impl Election {
         session.acquire(self.queue.clone(), value.into()).await.map(Leadership)
     }
 
-    /// The present leader.
+    /// The current leader.
     pub async fn leader(&self) -> Result<Option<Leader>, ClientError> {
         Ok(self.read().await?.0)
     }
 
-    /// Waits until the leader or its value is not `known`, and returns the new one.
+    /// Waits until the leader or its value differs from `known`, and returns the new leader.
     pub async fn changed(&self, known: Option<&Leader>) -> Result<Option<Leader>, ClientError> {
         loop {
             let (leader, revision) = self.read().await?;
@@ -202,7 +207,7 @@ impl Election {
     }
 }
 
-/// The lead in an election. Dropping it resigns in the background.
+/// The leadership of an election. Dropping it resigns in the background.
 #[must_use = "a leader resigns when this is dropped"]
 #[derive(Debug)]
 pub struct Leadership(Lock);
@@ -213,7 +218,7 @@ impl Leadership {
         self.0.token()
     }
 
-    /// Completes when the lead may be lost, as [`Lock::lost`].
+    /// Completes when the leadership may be lost, like [`Lock::lost`].
     pub async fn lost(&self) {
         self.0.lost().await;
     }
@@ -226,7 +231,7 @@ impl Leadership {
         if response.succeeded { Ok(()) } else { Err(lost()) }
     }
 
-    /// Gives up the lead, and waits until the next candidate can have it.
+    /// Resigns, and waits until the next candidate can lead.
     pub async fn resign(self) -> Result<(), ClientError> {
         self.0.unlock().await
     }

@@ -1,4 +1,5 @@
-//! The services `Lock` and `Election`: the [`recipe`] on the sequencer, for clients that do not have it.
+//! The services `Lock` and `Election`: they run the [`recipe`] on the sequencer, for clients that
+//! do not implement it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::watch::Watches;
 /// The TTL of the lease that a candidate without one gets, as in etcd.
 const DEFAULT_TTL_SECONDS: i64 = 60;
 
-/// The sequencer, as one caller may use it.
+/// The sequencer, with the rights of one caller.
 #[derive(Clone)]
 pub struct Caller {
     pub sequencer: Arc<Sequencer>,
@@ -57,8 +58,8 @@ impl Keys for Caller {
     }
 }
 
-/// A call that waits for its turn. If its caller goes away, it deletes its key, unless a later call has come
-/// with the same one: that call may be the same caller's, by another connection.
+/// A call that waits for its turn. If it is cancelled, it deletes its key, unless a later call has
+/// the same key. That call may be the same client's retry on another connection.
 struct Candidate<'a> {
     sequencer: &'a Sequencer,
     key: Bytes,
@@ -73,7 +74,7 @@ impl Drop for Candidate<'_> {
         if candidates.get(&self.key).is_some_and(|latest| Arc::ptr_eq(latest, &self.ticket)) {
             candidates.remove(&self.key);
             if self.waiting.is_some() {
-                // A sequencer that has closed refuses this, and the repeated call keeps its place.
+                // A closed sequencer refuses this request, so the retried call keeps its place.
                 let resign = Request::RequestTxn(recipe::resign(&self.key, self.waiting));
                 let _ = self.sequencer.submit_detached(resign);
             }
@@ -82,8 +83,8 @@ impl Drop for Candidate<'_> {
 }
 
 impl Caller {
-    /// Waits until the lease holds the name. Returns its key, and the revision at which it was seen to.
-    /// A lock has no value.
+    /// Waits until the lease holds the name. Returns its key, and the revision at which it was seen
+    /// to hold the name. For a lock, `value` is `None`.
     pub async fn campaign(
         &self,
         name: &Bytes,
@@ -120,7 +121,8 @@ impl Caller {
         if !joined.is_first {
             candidate.waiting = Some(leader.rev);
             let turn = recipe::await_turn(self, &queue, &joined.pair).await;
-            // A call that is repeated keeps its place. After another error the key would hold the name for nobody.
+            // Keep the key if the call will be retried, so that it keeps its place. After any other
+            // error, the key would hold the name for nobody.
             if matches!(turn, Ok(_) | Err(Error::LeaderChanged | Error::LeaderFailed)) {
                 candidate.waiting = None;
             }
@@ -140,11 +142,11 @@ impl Caller {
     }
 }
 
-/// The leaders of an election, and their values.
+/// A stream of an election's leaders and their values.
 pub struct Observer {
     caller: Caller,
     queue: Span,
-    /// Of the present leader's key.
+    /// The watch on the current leader's key.
     watches: Option<Watches>,
     values: VecDeque<KeyValue>,
 }

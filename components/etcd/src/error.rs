@@ -1,4 +1,4 @@
-//! What a call can fail with. etcd's clients recognise errors by their texts, so those are etcd's.
+//! The errors of calls. etcd's clients recognise errors by their messages, so those match etcd's.
 
 use esker_client::ClientError;
 use tonic::{Code, Status};
@@ -47,7 +47,7 @@ pub enum Error {
     /// A write may have happened.
     #[error("etcdserver: request timed out")]
     Timeout,
-    /// Likewise.
+    /// As with `Timeout`, a write may have happened.
     #[error("etcdserver: request timed out, possibly due to previous leader failure")]
     LeaderFailed,
     #[error("mutex: session is expired")]

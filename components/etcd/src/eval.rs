@@ -1,4 +1,4 @@
-//! The meaning of requests, as etcd 3.7 has it. Requests and a [`View`](crate::view::View) flow in.
+//! The semantics of requests, as in etcd 3.7. Requests and a [`View`](crate::view::View) flow in.
 //! Responses, changes and the rows to commit flow out. Rows are read only through the view.
 
 pub mod batch;

@@ -1,7 +1,7 @@
 //! The journal: batches that are committed as one record each, because their rows lie in several regions.
 //!
-//! The keyspace's content is what the stores have, with the journal's rows on top. A checkpoint writes those
-//! rows to their regions and deletes the records. There is no I/O here.
+//! The keyspace's content is the stores' rows, overlaid with the journal's. A checkpoint writes the
+//! journal's rows to their regions and deletes the records. This module does no I/O.
 
 use bytes::Bytes;
 
@@ -12,14 +12,16 @@ use crate::storage::Writes;
 /// A larger batch is not journaled, because the journal would write it twice.
 pub const MAX_RECORD_BYTES: usize = 128 << 10;
 
-/// What a record counts for beside its rows. It bounds the records that one checkpoint deletes.
+/// The size charged for a record apart from its rows. It bounds the number of records that one
+/// checkpoint deletes.
 const RECORD_OVERHEAD: usize = 2 << 10;
 
 #[derive(Clone)]
 pub struct Journal {
-    /// The head that the stores have. The records follow its commit.
+    /// The head that is stored in its own row. The records follow its commit.
     pub base: Head,
-    /// The latest content of each row that a checkpoint has yet to write. The head among them is never read.
+    /// The latest content of each row that a checkpoint has yet to write. The head's row among them
+    /// is never read.
     pub rows: Writes,
     pub bytes: usize,
 }
@@ -38,14 +40,15 @@ impl Journal {
         self.rows.extend(writes);
     }
 
-    /// Takes in the stored record that follows the head `last`, and returns the head after it.
+    /// Adds the stored record that follows the head `last`, and returns the head after it.
     pub fn replay(&mut self, last: Head, record: &Row) -> Result<Head> {
         let (head, writes) = layout::decode_record(record, last.commits + 1)?;
         self.push(writes);
         Ok(head.with_claim_of(last))
     }
 
-    /// What is left after a checkpoint of an earlier state of this journal, which ended with the head `base`.
+    /// The journal that remains after a checkpoint has written `written`, an earlier state of this
+    /// journal that ended with the head `base`.
     pub fn after(&self, written: &Journal, base: Head) -> Journal {
         let left =
             self.rows.iter().filter(|(row, content)| written.rows.get(*row) != Some(content));
@@ -53,7 +56,7 @@ impl Journal {
         Journal { base, rows, bytes: self.bytes - written.bytes }
     }
 
-    /// The deletions of all records up to that of the commit of `head`.
+    /// The deletions of all records up to and including the commit of `head`.
     pub fn deletions(&self, head: Head) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<> {
         (self.base.commits + 1..=head.commits).map(|commit| (layout::record_row(commit), None))
     }

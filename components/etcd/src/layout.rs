@@ -11,8 +11,8 @@
 //! | `m` | | the [`Head`] |
 //! | `n` | a commit's number, inverted | a record of the journal: the rows of one batch |
 //!
-//! The log only names versions, so outside the journal a value is stored once. Contents are protobuf
-//! messages, and the head has the format's version.
+//! The log only refers to versions, so outside the journal each value is stored once. Row contents
+//! are protobuf messages, and the head holds the format version.
 
 use std::ops::Range;
 
@@ -29,10 +29,11 @@ use crate::storage::Writes;
 /// The keyspace that holds etcd's data. Placement neither lists it nor gives out its id.
 pub const KEYSPACE_ID: u32 = 0xff_fffd;
 
-/// The longest key. Its memcomparable form, a revision and the prefix fit into a key of Esker.
+/// The maximum size of a key. Its memcomparable form, a revision and the prefix must fit into an
+/// Esker key.
 pub const MAX_KEY_BYTES: usize = 7 << 10;
 
-/// The format that a claim writes. Format 1 is the same without a journal.
+/// The format that a claim writes. Format 1 differs only in having no journal.
 pub const FORMAT: u32 = 2;
 
 const ATTACHMENTS: u8 = b'a';
@@ -64,7 +65,8 @@ pub struct Head {
     /// The size of the largest row that was ever written. It bounds the size of a read of many rows.
     #[prost(uint64, tag = "4")]
     pub max_row_bytes: u64,
-    /// The cluster whose sequencer wrote it. After a restore by release 0.2.0 it is another one.
+    /// The cluster whose sequencer wrote the head. After a restore by release 0.2.0, it is another
+    /// cluster.
     #[prost(fixed64, tag = "5")]
     pub cluster: u64,
     /// The number of batches that were committed.
@@ -87,7 +89,7 @@ impl Head {
         claims: 0,
     };
 
-    /// This head, with what a claim has set in another.
+    /// This head, with the fields that a claim sets taken from `other`.
     pub fn with_claim_of(self, other: Head) -> Head {
         Head { format: other.format, cluster: other.cluster, claims: other.claims, ..self }
     }
@@ -132,13 +134,14 @@ pub struct LeaseRecord {
     /// In seconds.
     #[prost(int64, tag = "1")]
     pub ttl: i64,
-    /// When it expires, in the time of timestamps. `None` while it is being renewed.
+    /// The expiry time, in the milliseconds of timestamps. It is `None` while the lease is being
+    /// renewed.
     #[prost(uint64, optional, tag = "2")]
     pub deadline_ms: Option<u64>,
-    /// The prefix to which the caller that granted it was confined.
+    /// The key prefix to which the granting caller was confined.
     #[prost(bytes = "bytes", tag = "3")]
     pub owner: Bytes,
-    /// Whether its revocation has begun, and has not deleted all keys yet.
+    /// Whether the lease's revocation has begun, but has not deleted all its keys yet.
     #[prost(bool, tag = "4")]
     pub is_revoked: bool,
 }
@@ -174,7 +177,7 @@ struct JournalRecord {
 
 #[derive(Clone, PartialEq, Message)]
 struct JournalWrite {
-    /// Without the keyspace.
+    /// The row's key, without the keyspace prefix.
     #[prost(bytes = "bytes", tag = "1")]
     row: Bytes,
     /// `None` deletes the row.
@@ -187,7 +190,7 @@ fn keyspace(id: u32) -> [u8; 4] {
     [b'x', high, middle, low]
 }
 
-/// The keyspace's first key and the one behind its last, as regions have their bounds.
+/// The keyspace's start and end, in the form of region boundaries.
 pub fn region_bounds() -> [Bytes; 2] {
     [KEYSPACE_ID, KEYSPACE_ID + 1].map(|id| memcomparable::encode(&keyspace(id)))
 }
@@ -200,7 +203,8 @@ fn table_end(table: u8) -> Bytes {
     row(table + 1, b"", b"")
 }
 
-/// A bound that separates all stored keys as `bound` does, and is not too long for the stores.
+/// Shortens `bound` to a length that the stores accept. The result separates all stored keys as
+/// `bound` does.
 pub fn shortened(bound: &[u8]) -> &[u8] {
     &bound[..bound.len().min(MAX_KEY_BYTES + 1)]
 }
@@ -257,8 +261,8 @@ pub fn encode_version(pair: &KeyValue, superseded: Option<i64>) -> Bytes {
         .into()
 }
 
-/// A version of `key`, and the revision that superseded it. It is a copy, so that a pair which is kept
-/// does not keep a store's whole response alive.
+/// Decodes a version of `key`, and the revision that superseded it. The bytes are copied, so that a
+/// retained pair does not keep a store's whole response in memory.
 pub fn decode_version(key: &[u8], row: &Row) -> Result<(KeyValue, Option<i64>)> {
     let Version { create_revision, mod_revision, version, lease, superseded, value } = decode(row)?;
     let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(&value));
@@ -279,7 +283,8 @@ pub fn log_rows(from: i64) -> Range<Bytes> {
     log_row(from.max(0), 0)..table_end(LOG)
 }
 
-/// The latest record is next to the head, so that a split leaves both in one region.
+/// The row of a commit's journal record. The latest record sorts next to the head, so that a split
+/// leaves both in one region.
 pub fn record_row(commit: u64) -> Bytes {
     row(JOURNAL, &(!commit).to_be_bytes(), b"")
 }
@@ -308,7 +313,7 @@ pub fn encode_record(writes: &Writes) -> Bytes {
     JournalRecord { writes: writes.collect() }.encode_to_vec().into()
 }
 
-/// The head and the rows in what must be the record of this commit.
+/// Decodes the head and the rows of a journal record, and checks that it belongs to `commit`.
 pub fn decode_record(record: &Row, commit: u64) -> Result<(Head, Writes)> {
     let writes = decode::<JournalRecord>(record)?.writes.into_iter().map(|write| {
         let (table, rest) = write.row.split_first()?;

@@ -7,8 +7,8 @@
 //! |---|---|---|
 //! | `layout`, `span`, `log`, `journal`, `restores` | the rows of the keyspace | none |
 //! | `state` | the cache, the latest changes, counts, leases and subscribers | none |
-//! | `view`, `eval` | the meaning of requests | reads, behind a trait |
-//! | `sequencer`, `watch`, `election` | batches and fencing; streams of changes; locks | the same, and commits |
+//! | `view`, `eval` | the semantics of requests | reads, behind a trait |
+//! | `sequencer`, `watch`, `election` | batches and fencing; streams of changes; locks | reads and commits, behind a trait |
 //! | `server`, `rights`, `quotas` | gRPC, forwarding, roles and memory | yes |
 //! | [`backup`] | the rows that a backup needs, and a restore's calls | a client |
 //! | [`concurrency`] | locks and elections for Rust programs | a client |

@@ -1,5 +1,5 @@
-//! The stored log: which keys changed at which revision. Watches read it when they are behind the events
-//! in memory, and compaction learns from it which versions to delete.
+//! The stored log: which keys changed at which revision. Watches read it when they are behind the
+//! events in memory, and compaction uses it to find the versions to delete.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::view::{Rows, View};
 /// A record is closed when its entries have this size.
 const RECORD_BYTES: usize = 32 << 10;
 
-/// What a pair takes in memory beside its key and value.
+/// The memory of a pair, apart from its key and value.
 const PAIR_OVERHEAD_BYTES: usize = 192;
 
 pub fn pair_bytes(pair: &KeyValue) -> usize {
@@ -28,7 +28,7 @@ pub fn pair_bytes(pair: &KeyValue) -> usize {
 /// One change of one key, in memory.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
-    /// Of a deletion, only the key and `mod_revision`.
+    /// The new version. For a deletion, only the key and `mod_revision` are set.
     pub pair: KeyValue,
     pub previous: Option<KeyValue>,
 }
@@ -46,7 +46,7 @@ impl Change {
         self.pair.version == 0
     }
 
-    /// By how many keys the store has grown.
+    /// The change in the number of keys.
     pub fn growth(&self) -> i64 {
         i64::from(!self.is_delete()) - i64::from(self.previous.is_some())
     }
@@ -63,7 +63,7 @@ impl Change {
 }
 
 impl LogEntry {
-    /// As [`Change::growth`].
+    /// The change in the number of keys, like [`Change::growth`].
     pub fn growth(&self) -> i64 {
         i64::from(!self.is_delete) - i64::from(self.previous.is_some())
     }
@@ -115,7 +115,7 @@ impl<'a> Entries<'a> {
     }
 }
 
-/// The changes that entries name. None of them is older than the view's compaction.
+/// Loads the changes that `entries` refer to. None of them may be older than the view's compaction.
 pub async fn load(view: &View, entries: &[LogEntry]) -> Result<Vec<Arc<Change>>> {
     let version_rows = |entry: &LogEntry| {
         let own = (!entry.is_delete).then_some(entry.revision);

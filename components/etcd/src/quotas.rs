@@ -1,4 +1,4 @@
-//! The memory that etcd's API may take on one member.
+//! The memory quotas of etcd's API on one member.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 
 const MIB: usize = 1 << 20;
 
-/// With less, the largest request would not fit into its quota.
+/// The minimum total. With less, the largest request would not fit into its quota.
 const MIN_TOTAL_BYTES: usize = 48 * MIB;
 
 /// A message up to this size is always admitted, so that stalled clients cannot block small calls.
@@ -20,9 +20,10 @@ pub struct Quotas {
     pub requests: AsyncQuota,
     /// Large responses, from their first pair until the socket has their last byte.
     pub responses: Arc<Quota>,
-    /// Notified when a response finds no memory. Calls whose clients do not read then end.
+    /// Notified when the response quota is exhausted. Calls whose clients do not read are then
+    /// ended.
     pub responses_wanted: Arc<Notify>,
-    /// The same for the events of watches.
+    /// The events of watches. `events_wanted` is notified when this quota is exhausted.
     pub events: Arc<Quota>,
     pub events_wanted: Arc<Notify>,
     /// Watches and their streams.
@@ -36,7 +37,7 @@ pub struct Quotas {
 }
 
 impl Quotas {
-    /// Quotas that take so many bytes together.
+    /// Quotas that add up to `bytes`.
     pub fn new(bytes: usize) -> Quotas {
         let shares = |count: usize| bytes.max(MIN_TOTAL_BYTES) / 24 * count;
         Quotas {
@@ -65,7 +66,7 @@ impl<'a> Budget<'a> {
         Budget::with_permit(quotas, Permit::default())
     }
 
-    /// The budget of a response that holds this permit already.
+    /// The budget of a response that already holds `permit`.
     pub fn with_permit(quotas: &'a Quotas, permit: Permit) -> Budget<'a> {
         Budget { quotas, bytes: permit.bytes(), permit }
     }

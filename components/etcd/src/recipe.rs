@@ -1,8 +1,8 @@
 //! etcd's recipe for locks and elections, for the services and for [`crate::concurrency`].
 //!
-//! Each candidate puts a key under the name, attached to its lease. The key that was created first holds
-//! the lock. Every other candidate waits for the deletion of the key before its own. The creation's
-//! revision rises from holder to holder, which makes it a fencing token.
+//! Each candidate puts a key under the name, attached to its lease. The key that was created first
+//! holds the lock. Every other candidate waits for the deletion of the key before its own. The
+//! creation revision rises from holder to holder, which makes it a fencing token.
 
 use bytes::Bytes;
 use tonic::async_trait;
@@ -45,7 +45,8 @@ fn get(key: &Bytes) -> Request {
     Request::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() })
 }
 
-/// The first or last candidate among those that were created up to a revision; zero for all.
+/// A request for the first or last candidate that was created up to a revision. Zero means no
+/// limit.
 fn by_age(queue: &Span, order: SortOrder, max_create_revision: i64) -> Request {
     Request::RequestRange(RangeRequest {
         key: queue.start.clone(),
@@ -77,13 +78,13 @@ fn if_created_at(key: &Bytes, revision: i64, success: Vec<RequestOp>) -> TxnRequ
     TxnRequest { compare: vec![compare], success, failure: Vec::new() }
 }
 
-/// Changes a candidate's value, and fails unless its key is the one of that revision.
+/// Changes a candidate's value. Fails unless its key was created at the revision `created`.
 pub fn proclaim(key: &Bytes, created: i64, value: Bytes, lease: i64) -> TxnRequest {
     let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
     if_created_at(key, created, ops([Request::RequestPut(put)]))
 }
 
-/// Deletes a candidate's key. With a revision, it fails unless the key is the one of that revision.
+/// Deletes a candidate's key. With `created`, it fails unless the key was created at that revision.
 pub fn resign(key: &Bytes, created: Option<i64>) -> TxnRequest {
     let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
     let success = ops([Request::RequestDeleteRange(delete)]);
@@ -118,9 +119,9 @@ pub async fn join<K: Keys>(
     Ok(pair(&response, own).map(|pair| Joined { pair: pair.clone(), is_first, revision }))
 }
 
-/// Waits until no earlier candidate is left, and returns the revision at which that was seen. Returns
-/// `None` if the candidate's own key has gone: both are read at one revision, so a candidate whose lease
-/// has expired never wins.
+/// Waits until no earlier candidate is left, and returns the revision at which that was seen.
+/// Returns `None` if the candidate's own key is gone. Both are read at one revision, so a candidate
+/// whose lease has expired never wins.
 pub async fn await_turn<K: Keys>(
     keys: &K,
     queue: &Span,

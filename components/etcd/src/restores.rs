@@ -1,8 +1,8 @@
 //! The spans of keys that restores have written or are writing. There is no I/O here.
 //!
-//! A span is fenced until its restore finishes. From then on, its earlier revisions count as compacted: a client
-//! may have seen changes that the restored keys do not have, also in a cluster that is lost. Other keys keep
-//! their history and their watches.
+//! A span is fenced until its restore finishes. From then on, its earlier revisions count as
+//! compacted, because a client may have seen changes that the restored keys lack, possibly in a
+//! cluster that is now lost. Other keys keep their history and their watches.
 
 use bytes::Bytes;
 use prost::Message;
@@ -21,8 +21,8 @@ pub struct Restore {
     /// The first revision at which the keys can be read. `None` while they are fenced.
     #[prost(int64, optional, tag = "4")]
     pub finished: Option<i64>,
-    /// Whether pairs keep their `mod_revision`. That number names a version's row in the history, so it can be
-    /// used again only where the history has no rows.
+    /// Whether restored pairs keep their `mod_revision`. That number identifies a version's row in
+    /// the history, so it can be reused only where the history has no rows.
     #[prost(bool, tag = "5")]
     pub keeps_mod_revisions: bool,
     /// Whether the fence was lifted without all keys being restored.
@@ -36,7 +36,7 @@ impl Restore {
     }
 }
 
-/// The content of one row, from the oldest restore.
+/// All restores, oldest first. They are stored in one row.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Restores {
     #[prost(message, repeated, tag = "1")]

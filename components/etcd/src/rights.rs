@@ -10,11 +10,11 @@ use crate::eval::validate::{is_read_only, visit_keys};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::span::Span;
 
-/// The default has all rights.
+/// A caller's rights. The default has all of them.
 #[derive(Clone, Debug, Default)]
 pub struct Rights {
     access: Access,
-    /// Empty for all keys.
+    /// The prefix to which the caller is confined. It is empty if the caller may use all keys.
     pub prefix: Bytes,
 }
 
@@ -41,7 +41,7 @@ impl Rights {
         self.access.forward(headers);
     }
 
-    /// Counts and audits a refusal. The caller gets only etcd's text.
+    /// Counts and audits a refusal. The caller sees only etcd's error message.
     fn deny(&self, why: &str) -> Error {
         self.access.deny(why);
         Error::PermissionDenied
@@ -72,7 +72,7 @@ impl Rights {
         checked
     }
 
-    /// Compaction takes history from all keys.
+    /// Checks that the caller may compact, which removes history from all keys.
     pub fn check_compact(&self) -> Result<()> {
         self.check_write()?;
         if self.prefix.is_empty() { Ok(()) } else { Err(self.deny("may not compact etcd's keys")) }

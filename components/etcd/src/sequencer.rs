@@ -1,14 +1,14 @@
-//! The sequencer: the one writer of etcd's keyspace, on placement's leader.
+//! The sequencer: the only writer of etcd's keyspace, which runs on placement's leader.
 //!
 //! Commands flow in, and leave in batches as transactions of the stores (`run`, `commit`). Reads do not
 //! queue: they are served from the cache or from a view of the last commit.
 //!
-//! It guarantees that
+//! It guarantees that:
 //!
-//! - a response is linearizable. It is made from committed state, and then placement's lease confirms
-//!   that no other sequencer exists;
-//! - a sequencer never outlives a doubt. When a commit fails, or the stored head is not its own, it closes,
-//!   and the next one starts from what the stores have.
+//! - a response is linearizable. It is built from committed state, and placement's lease then
+//!   confirms that no other sequencer exists;
+//! - a sequencer never continues in an uncertain state. When a commit fails, or the stored head is
+//!   not its own, it closes, and the next one starts from the stores' data.
 
 mod checkpoint;
 mod commit;
@@ -51,10 +51,10 @@ use crate::state::leases::Lease;
 use crate::storage::{Scan, Storage};
 use crate::view::View;
 
-/// Commands that wait for a batch. Further ones are refused.
+/// The maximum number of commands that wait for a batch. Further ones are refused.
 const MAX_QUEUED_COMMANDS: usize = 1 << 14;
 
-/// Reads that scan the stores at the same time. Further ones wait.
+/// The maximum number of reads that scan the stores at once. Further ones wait.
 const MAX_CONCURRENT_SCANS: usize = 32;
 
 /// One leader term of placement.
@@ -63,7 +63,7 @@ pub trait Term: Send + Sync {
     /// Whether this member leads under a lease, right now.
     fn is_current(&self) -> bool;
 
-    /// Whether no other member had been elected when this call began, by the word of a quorum.
+    /// Whether a quorum confirms that no other member had been elected when this call began.
     async fn confirm(&self) -> bool;
 
     /// Completes when the term is over.
@@ -77,7 +77,8 @@ pub trait Term: Send + Sync {
     /// The pairs that placement kept for etcd's clients before the keyspace was in use.
     async fn earlier_pairs(&self) -> Vec<KeyValue>;
 
-    /// The revision that placement reports. It also counts the puts of the keys that stay there.
+    /// The revision that placement reports. It also counts the puts of the keys that placement
+    /// keeps.
     async fn earlier_revision(&self) -> i64;
 }
 
@@ -95,11 +96,12 @@ struct Job {
     prefix: Bytes,
     /// `None` if nobody waits for it.
     reply: Option<oneshot::Sender<Result<Reply>>>,
-    /// Not its caller's: that ceases to be polled while its client does not read, and the lease would never expire.
+    /// The job holds the renewal, and not its caller. A caller is not polled while its client does
+    /// not read, so its lease would never expire.
     _renewal: Option<Renewal>,
 }
 
-/// How far a sequencer has come.
+/// The phase of a sequencer's life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// The keyspace is empty and has no head, so nothing fences other writers.
@@ -110,18 +112,19 @@ enum Phase {
 
 pub struct Sequencer {
     storage: Arc<dyn Storage>,
-    /// For the scans of reads and watches, so that no batch waits behind their pages on a slow link.
+    /// Separate storage for the scans of reads and watches, so that no batch waits behind their
+    /// pages on a slow link.
     list_storage: Arc<dyn Storage>,
     term: Arc<dyn Term>,
     pub quotas: Arc<Quotas>,
     pub state: Mutex<State>,
-    /// The latest call that waits with each key of a lock or an election.
+    /// For each key of a lock or an election, the latest call that waits with it.
     pub candidates: Mutex<HashMap<Bytes, Arc<()>>>,
     queue: mpsc::Sender<Job>,
     renewals: Renewals,
     scans: Semaphore,
     phase: watch::Sender<Phase>,
-    /// The compacted revision, and the one up to which rows have been deleted.
+    /// The compacted revision. `reclaimed` is the revision up to which rows have been deleted.
     compacted: watch::Sender<i64>,
     reclaimed: watch::Sender<i64>,
 }
@@ -132,7 +135,7 @@ impl Sequencer {
     }
 
     pub async fn closed(&self) {
-        // The sender is a field of `self`, so the wait ends only with a value.
+        // The sender is a field of `self`, so the wait cannot fail.
         let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Closed).await;
     }
 
@@ -142,13 +145,14 @@ impl Sequencer {
         !self.is_closed()
     }
 
-    /// Confirms what has been read from memory before this call.
+    /// Confirms that what was read from memory before this call is current.
     async fn confirm(&self) -> Result<()> {
         let leads = self.term.confirm().await;
         if leads && !self.is_closed() { Ok(()) } else { Err(Error::LeaderChanged) }
     }
 
-    /// Ensures that the state is as new as the keyspace. Nothing fences other writers from an empty one.
+    /// Ensures that the state is as recent as the keyspace. An empty keyspace must be checked,
+    /// because nothing fences other writers from it.
     pub async fn sync(&self) -> Result<()> {
         let phase = *self.phase.borrow();
         match phase {
@@ -175,7 +179,7 @@ impl Sequencer {
         })
     }
 
-    /// Has a valid command evaluated and committed, for a caller that is confined to `prefix`.
+    /// Evaluates and commits a valid command, for a caller that is confined to `prefix`.
     pub async fn submit(&self, command: Command, prefix: &Bytes) -> Result<Reply> {
         self.submit_with(command, prefix, None).await
     }
@@ -196,7 +200,7 @@ impl Sequencer {
         replied.await.unwrap_or(Err(Error::LeaderFailed))
     }
 
-    /// Queues a request before this returns, and waits for nothing.
+    /// Queues a request without waiting for its result.
     pub fn submit_detached(&self, request: Request) -> Result<()> {
         self.enqueue(Job {
             command: Command::Kv(request),
@@ -214,7 +218,7 @@ impl Sequencer {
         self.sync().await?;
         let mut read = self.read(request, prefix).await;
         if let Err(Error::Storage(_)) = read {
-            // A safe point that was moved explicitly may have passed the view. A batch renews it.
+            // An explicitly moved safe point may have passed the view. A batch renews the view.
             self.submit(Command::Sync, prefix).await?;
             read = self.read(request, prefix).await;
         }
@@ -300,7 +304,7 @@ impl Sequencer {
         if !matches!(reply.outcome, Outcome::Partial) {
             return Ok(reply.revision);
         }
-        // Each batch deletes more of its keys, also if this caller goes away.
+        // Each batch deletes more of the lease's keys, even if this caller goes away.
         while self.state.lock().leases.get(id).is_some_and(|lease| lease.is_revoked) {
             self.submit(Command::Sync, prefix).await.map_err(|_| Error::LeaderFailed)?;
         }
@@ -364,7 +368,7 @@ impl Sequencer {
         Ok((response, budget.into_permit()))
     }
 
-    /// The leases of a caller, from the one that expires first.
+    /// A caller's leases, in order of expiry.
     pub async fn leases(&self, prefix: &[u8]) -> Result<(LeaseLeasesResponse, Permit)> {
         self.sync().await?;
         let (mut leases, revision) = {

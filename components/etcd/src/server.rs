@@ -1,8 +1,8 @@
 //! etcd's services on one placement member.
 //!
-//! Calls flow in, and each is checked and then served in one of three places: by this member's sequencer, by
-//! the member that leads (`forward`), or from placement's own pairs (`placement_pairs`). A call that has had
-//! no effect follows a change of leader by itself, as does one that may be repeated.
+//! Each incoming call is checked, and then served in one of three places: by this member's
+//! sequencer, by the leading member (`forward`), or from placement's own pairs (`placement_pairs`).
+//! After a leader change, a call is retried automatically if it had no effect or is idempotent.
 
 mod batched;
 mod calls;
@@ -62,14 +62,14 @@ const SERVICES: [&str; 10] = [
 ];
 const MEMBER_LIST_PATH: &str = "/etcdserverpb.Cluster/MemberList";
 
-/// The release of etcd that `Status` names. Clients choose features by it: Kubernetes asks for progress only
-/// from 3.5.13 on, and `RangeStream` came with 3.7.
+/// The etcd version that `Status` reports. Clients choose features by it: Kubernetes asks for
+/// progress only from 3.5.13 on, and `RangeStream` arrived in 3.7.
 const ETCD_VERSION: &str = "3.6.0";
 
 /// How long a call waits for a leader, and a write for its commit, as in etcd.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// How long a write may take that deletes many keys.
+/// The timeout of a write, which may delete many keys.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long `Status`, and a call with `hasleader`, wait for a leader.
@@ -81,16 +81,16 @@ const DEPOSED_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause between two attempts to serve a call.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Marks a call that a member has forwarded. Placement's own services do, too.
+/// Marks a call that a member has forwarded. Placement's own services set it too.
 const FORWARDED_HEADER: &str = "esker-passed-on";
-/// The member that a forwarded call of this server came to.
+/// The member that first received a call that this server forwarded.
 const MEMBER_HEADER: &str = "esker-etcd-member";
 /// Marks the refusal of a forwarded call that has had no effect.
 const RETRY_HEADER: &str = "esker-etcd-retry";
 /// Set by a client that prefers an error to waiting for a leader.
 const HAS_LEADER_HEADER: &str = "hasleader";
 
-/// A sequencer, and what the headers of its responses say.
+/// A sequencer, with the values for its response headers.
 #[derive(Clone)]
 struct Leading {
     sequencer: Arc<Sequencer>,
@@ -117,13 +117,14 @@ struct Shared {
     /// The gets and the puts that wait to be forwarded.
     queues: [batched::Queue; 2],
     leading: watch::Sender<Option<Leading>>,
-    /// Whether a call has needed a sequencer here.
+    /// Whether a call on this member has needed a sequencer.
     is_wanted: watch::Sender<bool>,
     /// A term, and when a call first found no leader in it.
     leaderless_since: Mutex<Option<(u64, Instant)>>,
     /// Why the last sequencer did not start.
     failure: Mutex<Option<Error>>,
-    /// Read by calls that placement serves for want of the keyspace. A sequencer waits for them.
+    /// Calls that placement serves because the keyspace is not usable yet hold a read lock. A
+    /// starting sequencer waits for them.
     placement_calls: RwLock<()>,
 }
 
@@ -132,8 +133,8 @@ struct Shared {
 pub struct EtcdServer(Arc<Shared>);
 
 impl EtcdServer {
-    /// The server of the member that `placement` and `member` belong to. Its quotas are shares of
-    /// `memory_bytes`, its part of the node's budget.
+    /// Creates the server of the member that `placement` and `member` belong to. Its quotas are
+    /// shares of `memory_bytes`, which is its part of the node's budget.
     pub fn new(
         placement: PlacementServer,
         member: Arc<dyn ReplicatedState>,
@@ -162,7 +163,8 @@ impl EtcdServer {
         SERVICES.iter().fold(Router::new(), route).with_state(Arc::clone(&self.0))
     }
 
-    /// The methods that are called most. A port serves them faster through this than through the routes.
+    /// A service for the most frequent methods. A port serves them faster through it than through
+    /// the routes.
     pub fn inline_service(&self) -> Arc<dyn InlineService> {
         self.0.clone()
     }
@@ -197,11 +199,11 @@ struct Incoming {
     parts: Parts,
     call: Call,
     rights: Rights,
-    /// The only message, with its head.
+    /// The message of a unary call, with its gRPC frame header.
     message: Bytes,
-    /// The messages of a stream, until they are being served.
+    /// The messages of a streaming call, until serving begins.
     body: Option<Body>,
-    /// The member that has forwarded it.
+    /// The member that forwarded the call.
     forwarder: Option<u64>,
 }
 
@@ -256,7 +258,7 @@ impl Shared {
                 refusal.headers_mut().insert(RETRY_HEADER, HeaderValue::from_static("1"));
                 Ok(refusal)
             }
-            // A member reports its status also when it cannot serve.
+            // A member reports its status even if it cannot serve.
             Err(error) if matches!(incoming.call, Call::Status) => {
                 Ok(single(&self.status(self.stamp(forwarder), 0, Some(error))))
             }
@@ -264,8 +266,8 @@ impl Shared {
         }
     }
 
-    /// The time since a call first found no leader in this term. So only the first calls of an outage
-    /// wait for an election.
+    /// The time since a call first found no leader in this term. Only the first calls of an outage
+    /// therefore wait for an election.
     fn leaderless_for(&self, term: u64) -> Duration {
         let mut since = self.leaderless_since.lock();
         since.take_if(|(earlier, _)| *earlier != term);
@@ -283,7 +285,8 @@ impl Shared {
         response.map(Body::new)
     }
 
-    /// Tries until the call is served, may have had an effect, or has waited too long for a leader.
+    /// Retries until the call is served, may have had an effect, or has waited too long for a
+    /// leader.
     async fn serve_anywhere(self: &Arc<Self>, incoming: &mut Incoming) -> Result<Response> {
         let mut waiting_since = None;
         loop {
@@ -305,7 +308,7 @@ impl Shared {
             if incoming.forwarder.is_some() && !leadership.is_self {
                 return Err(Error::LeaderChanged);
             }
-            // The time that a lock was awaited is no time without a leader.
+            // Time spent waiting for a lock does not count as time without a leader.
             if incoming.call.is_long() && began.elapsed() > DEPOSED_TIMEOUT {
                 waiting_since = None;
             }
@@ -357,7 +360,8 @@ impl Shared {
             allowed.map_err(|refusal| Error::Unsupported(refusal.to_string()))?;
         }
         let served = calls::unary(&caller, call, stamp);
-        // The client's deadline bounds reads, and its going away cancels them.
+        // Reads need no timeout here: the client's deadline bounds them, and a disconnect cancels
+        // them.
         let message = if let Some(request) = call.as_scan() {
             calls::scan(caller.clone(), request.clone(), stamp).await?
         } else if call.is_long() || call.is_repeatable() {
@@ -393,7 +397,8 @@ impl Shared {
         self.forward(incoming).await
     }
 
-    /// A connection to the leader, if that is another member, and what completes when it is deposed.
+    /// A connection to the leader if that is another member, and a future that completes when that
+    /// leader is deposed.
     async fn connect_leader(&self, is_long: bool) -> Option<(Channel, BoxFuture<'static, ()>)> {
         let leadership = *self.member.leadership().borrow();
         let leader = leadership.leader.filter(|_| !leadership.is_self)?;
@@ -436,7 +441,8 @@ impl Shared {
         }
     }
 
-    /// Completes soon after this member has ceased to follow `leader`, which may be cut off and say nothing.
+    /// Completes soon after this member stops following `leader`, which may be partitioned and
+    /// never respond.
     fn deposed(&self, leader: MemberId) -> impl Future<Output = ()> + Send + use<> {
         let mut leadership = self.member.leadership();
         async move {
@@ -446,7 +452,7 @@ impl Shared {
         }
     }
 
-    /// The header of a response that no sequencer has made.
+    /// The header of a response that does not come from a sequencer.
     fn stamp(&self, forwarder: Option<u64>) -> Stamp {
         Stamp(ResponseHeader {
             cluster_id: self.placement.cluster_id().unwrap_or(0),
@@ -456,10 +462,11 @@ impl Shared {
         })
     }
 
-    /// The keyspace has a log in each region, so the revision stands for the index.
+    /// The response to `Status`. The keyspace has one Raft log for each region, so the revision is
+    /// reported as the Raft index.
     fn status(&self, stamp: Stamp, revision: i64, error: Option<Error>) -> StatusResponse {
         let bytes = self.placement.leader_state().map_or(0, |leader| term::keyspace_bytes(&leader));
-        // etcdctl divides by the size.
+        // Never report zero, because etcdctl divides by the size.
         let db_size = i64::try_from(bytes).unwrap_or(i64::MAX).max(1);
         StatusResponse {
             header: stamp.at(revision),

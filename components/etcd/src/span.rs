@@ -10,13 +10,14 @@ pub struct Span {
     pub end: Option<Bytes>,
 }
 
-/// The least key above `key`.
+/// The smallest key above `key`.
 pub fn successor(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
 }
 
 impl Span {
-    /// The span of a request's `key` and `range_end`. It is a copy, which does not keep the request alive.
+    /// The span of a request's `key` and `range_end`. It copies them, so it does not keep the
+    /// request in memory.
     pub fn new(key: &[u8], range_end: &[u8]) -> Span {
         let end = match range_end {
             [] => Some(successor(key)),
@@ -77,7 +78,7 @@ impl Span {
         self.start.slice(..self.start.iter().zip(end).take_while(|(a, b)| a == b).count())
     }
 
-    /// The bytes of its bounds.
+    /// The size of the span's bounds.
     pub fn bytes(&self) -> usize {
         self.start.len() + self.end.as_ref().map_or(0, Bytes::len)
     }

@@ -1,5 +1,5 @@
-//! What the sequencer keeps in memory. All of it describes one committed revision, and a commit changes
-//! all of it under one lock. There is no I/O, and the time is an argument.
+//! The sequencer's in-memory state. All of it describes one committed revision, and a commit
+//! changes all of it under one lock. It does no I/O, and takes the time as an argument.
 
 pub mod cache;
 pub mod counts;
@@ -51,7 +51,7 @@ impl State {
         }
     }
 
-    /// Takes in a batch. `record` is empty unless it was journaled.
+    /// Applies a committed batch. `record` is empty unless the batch was journaled.
     pub fn apply(&mut self, head: Head, at: Timestamp, record: Writes, changes: &[Arc<Change>]) {
         assert!(head.revision >= self.head.revision, "the revision never falls");
         if !record.is_empty() {
@@ -70,10 +70,11 @@ impl State {
         self.subscribers.wake(changes);
     }
 
-    /// Takes in the restores of a batch that has been applied, and has all streams check their watches.
+    /// Installs the restores of an applied batch, and makes all streams check their watches.
     pub fn set_restores(&mut self, restores: Arc<Restores>, quotas: &Quotas) {
         self.restores = restores;
-        // Neither knows of unlogged pairs. Without the latest changes, a count that is in flight leaves no sums.
+        // Reset the counts and the recent changes, because neither knows of unlogged pairs. Without
+        // the recent changes, a count in flight stores no sums.
         self.counts = Counts::default();
         self.recent = Recent::new(self.head.revision + 1, quotas.recent_bytes);
         self.subscribers.wake_all();

@@ -16,7 +16,7 @@ use crate::layout::{self, Row};
 
 const SECOND_PHASE_TIMEOUT: Duration = Duration::from_millis(5);
 
-/// Rows to write, and with `None` rows to delete.
+/// Rows to write. A content of `None` deletes the row.
 pub type Writes = BTreeMap<Bytes, Option<Bytes>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,19 +29,21 @@ pub enum Scan {
 
 #[async_trait]
 pub trait Storage: Send + Sync {
-    /// Those of the rows that exist, in order.
+    /// Reads rows, and returns those that exist, in order.
     async fn get(&self, at: Timestamp, rows: Vec<Bytes>) -> Result<Vec<Row>>;
 
-    /// Up to `limit` rows of a range that is not empty, and about 1 MiB of them at most.
+    /// Up to `limit` rows of a non-empty range, and at most about 1 MiB.
     async fn scan(&self, at: Timestamp, rows: Range<Bytes>, scan: Scan, limit: u32)
     -> Result<Page>;
 
-    /// The same rows, by a way on which large responses do not delay this one's commits.
+    /// A client of the same rows with separate connections, so that its large responses do not
+    /// delay this client's commits.
     fn for_lists(&self) -> Arc<dyn Storage>;
 
     async fn begin(&self) -> Result<Box<dyn Commit>>;
 
-    /// How many of the first rows would commit together in one phase. At least one, if there is one.
+    /// How many of the first rows would commit together in one phase. It is at least one, unless
+    /// `writes` is empty.
     async fn one_phase_rows(&self, writes: &Writes) -> Result<usize>;
 
     /// Gives the keyspace regions of its own.
@@ -92,8 +94,9 @@ impl Storage for TxnClient {
         // The last commit may still have a lock on the head. Waiting for its second phase is cheaper than
         // running into that.
         let _ = tokio::time::timeout(SECOND_PHASE_TIMEOUT, self.flush()).await;
-        // The transaction is not causal, so its commit takes a second timestamp. The start may precede the
-        // batch's requests, and a restore to a timestamp between the two must not have their writes.
+        // The transaction is not causal, so its commit takes a second timestamp. Its start may
+        // precede the batch's requests, and a restore to a timestamp between the two must not
+        // include their writes.
         Ok(Box::new(TxnClient::begin(self, TxnOptions::default()).await?))
     }
 

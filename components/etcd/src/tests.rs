@@ -34,7 +34,8 @@ use crate::rights::Rights;
 use crate::sequencer::{self, Sequencer, Term};
 use crate::watch::Watches;
 
-/// A term whose lease a test can take away. A member that is cut off does not learn that its term has ended.
+/// A term whose lease a test can take away. A partitioned member does not learn that its term has
+/// ended.
 #[derive(Default)]
 struct TestTerm {
     has_lost_lease: watch::Sender<bool>,
@@ -76,7 +77,7 @@ impl Term for TestTerm {
     }
 }
 
-/// A sequencer that runs. Dropping it is a crash.
+/// A running sequencer. Dropping it simulates a crash.
 struct Leader {
     sequencer: Arc<Sequencer>,
     term: Arc<TestTerm>,

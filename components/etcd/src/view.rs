@@ -1,7 +1,9 @@
-//! Views: etcd's keys at one timestamp of the stores, with the journal and the writes of a batch on top.
+//! Views: etcd's keys at one timestamp of the stores, overlaid with the journal and a batch's
+//! writes.
 //!
-//! Rows flow in, and pairs of any revision that is not compacted flow out. A pair at an older revision
-//! is the current version if that is old enough, and otherwise the version of the history that was current then.
+//! Rows flow in, and pairs of any uncompacted revision flow out. At an older revision, a key's pair
+//! is its current version if that is old enough, and otherwise the history's version that was
+//! current then.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -22,19 +24,21 @@ use crate::state::State;
 use crate::state::cache::Cache;
 use crate::storage::{Scan, Storage, Writes};
 
-/// Rows of one read from the stores. A scan's page is also bounded in bytes by the stores.
+/// The maximum number of rows in one read from the stores. The stores also limit the bytes of a
+/// scan's page.
 const MAX_READ_ROWS: u64 = 1024;
 
-/// What the rows of one read by their keys hold at worst.
+/// The worst-case size of the rows in one read by key.
 const MAX_READ_BYTES: u64 = 32 << 20;
 
-/// Rows of a scan's first read, unless fewer are needed.
+/// The number of rows in a scan's first read, unless fewer are needed.
 const FIRST_READ_ROWS: usize = 128;
 
-/// What a row counts for in a limit on reads, beside its bytes.
+/// The cost of a row against the read limit, in addition to its bytes.
 const ROW_COST_BYTES: usize = 128;
 
-/// After so many older versions of one key, a scan of the history seeks the right one.
+/// After stepping over this many older versions of one key, a scan of the history seeks the right
+/// one.
 const MAX_STEPPED_VERSIONS: usize = 64;
 
 pub struct View {
@@ -45,14 +49,14 @@ pub struct View {
     pub restores: Arc<Restores>,
     /// Rows that are not committed yet.
     pub writes: Writes,
-    /// Current versions as they are committed, by key. They save reads.
+    /// The committed current versions that are already known, by key, which saves reads.
     known: HashMap<Bytes, Option<KeyValue>>,
     /// The bytes that scans may still read.
     read_limit: AtomicUsize,
 }
 
 impl View {
-    /// What a scan fails with beyond [`View::limit_reads`].
+    /// The error of a scan that exceeds [`View::limit_reads`].
     pub const READ_LIMIT: Error = Error::Limit(String::new());
 
     fn new(
@@ -85,12 +89,13 @@ impl View {
         fork
     }
 
-    /// The same view, read through another client of the stores.
+    /// This view, read through another client of the stores.
     pub fn through(self, storage: &Arc<dyn Storage>) -> View {
         View { storage: Arc::clone(storage), ..self }
     }
 
-    /// Lets scans begin no further read after so many bytes. Returns what was left of the previous limit.
+    /// Stops scans from starting another read after `bytes`. Returns what was left of the previous
+    /// limit.
     pub fn limit_reads(&mut self, bytes: usize) -> usize {
         std::mem::replace(self.read_limit.get_mut(), bytes)
     }
@@ -100,12 +105,12 @@ impl View {
         View::new(storage, at, Arc::new(Journal::new(head)), head, Arc::default())
     }
 
-    /// How many rows one read by their keys may ask for.
+    /// The maximum number of rows in one read by key.
     pub fn max_rows(&self) -> usize {
         (MAX_READ_BYTES / self.head.max_row_bytes.max(1)).clamp(2, MAX_READ_ROWS) as usize
     }
 
-    /// Those of the rows that are committed.
+    /// Reads committed rows, and returns those that exist.
     pub async fn stored(&self, rows: &[Bytes]) -> Result<HashMap<Bytes, Bytes>> {
         let (mut found, mut missing) = (HashMap::new(), Vec::new());
         for row in rows {
@@ -122,7 +127,8 @@ impl View {
         Ok(found)
     }
 
-    /// Takes what the cache has of the keys, and returns the others. The cache is at the view's timestamp.
+    /// Copies the cached versions of `keys` into the view, and returns the other keys. The cache
+    /// must be at the view's timestamp.
     pub fn take_cached(&mut self, cache: &mut Cache, keys: &[Bytes]) -> Vec<Bytes> {
         let mut missing = Vec::new();
         for key in keys {
@@ -134,7 +140,7 @@ impl View {
         missing
     }
 
-    /// Takes the result of [`View::stored`] for the rows of these keys.
+    /// Adds the result of [`View::stored`] for the rows of these keys to the view.
     pub fn take_stored(&mut self, keys: Vec<Bytes>, found: &HashMap<Bytes, Bytes>) -> Result<()> {
         for key in keys {
             let row = layout::pair_row(&key);
@@ -190,7 +196,7 @@ impl View {
         Pairs { current, history, revision, key: span.key().cloned(), stepped: 0 }
     }
 
-    /// The current pairs of a span, from the last.
+    /// The current pairs of a span, in descending order.
     pub fn pairs_descending(&self, span: &Span, expected: usize) -> Pairs<'_> {
         let current = self.rows(layout::pair_rows(span), Scan::Descending, expected);
         Pairs { current, history: None, revision: self.head.revision, key: None, stepped: 0 }
@@ -200,10 +206,10 @@ impl View {
 /// A cursor over rows.
 pub struct Rows<'a> {
     view: &'a View,
-    /// What has not been read.
+    /// The unread part of the range.
     left: Range<Bytes>,
     scan: Scan,
-    /// Rows of the next read.
+    /// The number of rows in the next read.
     limit: usize,
     /// Rows that the caller still expects to take.
     expected: usize,
@@ -286,7 +292,7 @@ pub struct Pairs<'a> {
     revision: i64,
     /// The span's only key, until it has been read.
     key: Option<Bytes>,
-    /// Versions in a row that were superseded before the revision.
+    /// The number of consecutive versions that were superseded before the revision.
     stepped: usize,
 }
 

@@ -1,10 +1,11 @@
 //! The watches of one stream.
 //!
-//! Requests flow in, and responses flow out as fast as they are taken. Nothing is queued for a stream: it
-//! reads changes when its client has taken the last ones, from memory or else from the stored log.
+//! Requests flow in, and responses flow out as fast as the client takes them. Nothing is queued for
+//! a stream. Once its client has taken the last changes, it reads more, from memory or else from
+//! the stored log.
 //!
-//! *Live* watches share one position, which the sequencer marks when a commit concerns them. A watch that
-//! begins in the past is *behind*, and reads by itself until it reaches that position.
+//! *Live* watches share one position, which the sequencer marks when a commit affects them. A watch
+//! that begins in the past is *behind*, and reads separately until it reaches that position.
 //!
 //! Each watch gets its changes in order, once, and in whole revisions. Progress is reported only when
 //! everything before it has been handed out.
@@ -37,11 +38,11 @@ use crate::span::Span;
 /// How often a watch with `progress_notify` and no events is told the revision.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The memory of a stream, and that of a watch beside its keys.
+/// The memory of a stream, and that of a watch apart from its keys.
 const STREAM_BYTES: usize = 8 << 10;
 const WATCH_BYTES: usize = 768;
 
-/// Requests that are taken in before their responses have been taken.
+/// The maximum number of requests that are handled before their responses have been taken.
 const MAX_REQUESTS_PER_STEP: usize = 256;
 
 /// The id in a response that is for no watch, or for all.
@@ -54,15 +55,15 @@ const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: perm
 
 struct Watch {
     span: Span,
-    /// As it was asked for.
+    /// The start revision, as requested.
     start: i64,
-    /// It gets no change before this revision.
+    /// The watch gets no change before this revision.
     next: i64,
     wants_puts: bool,
     wants_deletes: bool,
     wants_previous: bool,
     wants_fragments: bool,
-    /// Whether it has had events in this interval of progress.
+    /// Whether the watch has had events in the current progress interval.
     had_events: bool,
     _memory: Permit,
 }
@@ -77,15 +78,15 @@ pub struct Watches {
     watches: HashMap<i64, Watch>,
     index: SpanIndex,
     behind: BTreeSet<i64>,
-    /// Those with `progress_notify`.
+    /// The watches with `progress_notify`.
     notified: BTreeSet<i64>,
     /// The restores for which the watches have been checked.
     restores: Arc<Restores>,
     next_id: i64,
-    /// They go out before those of `delivery`.
+    /// Responses that are sent before those of `delivery`.
     responses: VecDeque<WatchResponse>,
     delivery: Option<Delivery>,
-    /// The revision when progress was asked for.
+    /// The revision at which the client requested progress.
     progress_asked: Option<i64>,
     next_progress: Instant,
     /// Live watches and those that are behind take turns.
@@ -94,7 +95,7 @@ pub struct Watches {
 }
 
 impl Watches {
-    /// The end of `requests` does not end the watches.
+    /// Creates a stream. Its watches continue after `requests` ends.
     pub fn new(
         sequencer: Arc<Sequencer>,
         rights: Rights,
@@ -142,7 +143,7 @@ impl Watches {
                 let watch = self.watches.get_mut(&id).expect("requests wait for a delivery");
                 delivery.respond(id, first, watch, &mut self.responses);
             }
-            // Fragments that wait still hold its changes.
+            // Keep the delivery while fragments wait, because they still hold its changes.
             if delivery.watches.is_empty() && self.responses.len() <= 1 {
                 self.delivery = None;
             }
@@ -282,8 +283,8 @@ impl Watches {
         self.responses.push_back(canceled);
     }
 
-    /// Takes in the present restores. That must precede every event or progress notice of a later revision: a
-    /// client that resumed from there would miss the restore.
+    /// Checks the watches against the current restores. This must precede every event or progress
+    /// notice of a later revision, because a client that resumed from there would miss the restore.
     fn check_restores(&mut self, restores: Arc<Restores>) {
         if !Arc::ptr_eq(&self.restores, &restores) {
             self.restores = restores;
@@ -291,7 +292,7 @@ impl Watches {
         }
     }
 
-    /// Cancels those of the watches that began before a restore of one of their keys finished.
+    /// Cancels each of these watches that began before a restore of one of its keys finished.
     fn cancel_restored(&mut self, ids: impl IntoIterator<Item = i64>) {
         for id in ids {
             let watch = &self.watches[&id];
@@ -302,8 +303,8 @@ impl Watches {
         }
     }
 
-    /// A client resumes after the revision of a progress notice. So none is sent for a watch that is behind,
-    /// or that begins later.
+    /// Sends the progress notices that are due. A client resumes after the revision of a notice, so
+    /// none is sent for a watch that is behind, or that begins later.
     fn report_progress(&mut self) {
         let is_time = !self.notified.is_empty() && Instant::now() >= self.next_progress;
         if !is_time && self.progress_asked.is_none() {

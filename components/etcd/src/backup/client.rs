@@ -1,4 +1,5 @@
-//! Sends the steps of a restore to the sequencer. Each may be repeated, so each follows placement's leader.
+//! Sends the steps of a restore to the sequencer. Every step is idempotent, so it is retried at a
+//! new placement leader.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use crate::proto::etcdrestorepb::{Keys, Page, StepRequest, StepResponse, restore
 /// Longer than a server takes to read a step, find a leader and give up on the commit.
 const STEP_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// A restore's client of etcd's API. A restore is named by the timestamp at which it marked the cluster.
+/// A restore's client of etcd's API. A restore is identified by the timestamp at which it marked
+/// the cluster.
 ///
 /// Every call fails with [`ErrorKind::IncompatibleVersion`] if the cluster cannot restore etcd's keys.
 #[derive(Clone, Debug)]
@@ -40,12 +42,13 @@ impl RestoreClient {
         self.send(id, Step::Begin(bounds(keys))).await
     }
 
-    /// Writes what the cluster lacks of a page.
+    /// Writes the pairs and leases of a page that the cluster does not have yet.
     pub async fn load(&self, id: Timestamp, page: Page) -> Result<(), ClientError> {
         self.send(id, Step::Load(page)).await.map(drop)
     }
 
-    /// Deletes some of the restore's keys, and none unless it fences them. Fails after [`finish`](Self::finish).
+    /// Deletes some of the restore's keys, but only while the restore fences them. Fails after
+    /// [`finish`](Self::finish).
     pub async fn clear(&self, id: Timestamp) -> Result<StepResponse, ClientError> {
         self.send(id, Step::Clear(Clear {})).await
     }

@@ -20,9 +20,9 @@ use crate::restores::Restores;
 use crate::span::successor;
 use crate::storage::Writes;
 
-/// Transactional keys at one timestamp.
+/// A source of transactional keys at one timestamp.
 pub trait RowSource: Sync {
-    /// Why they cannot be read.
+    /// The error of a failed read.
     type Error: From<ClientError> + Send + 'static;
 
     /// The entries of a range, in ascending order.
@@ -37,7 +37,8 @@ pub struct Pages<E> {
     /// The pair that did not fit into the last page.
     next: Option<KeyValue>,
     leases: BTreeMap<i64, Lease>,
-    /// Whether the leases without keys follow the pairs. They belong to no part of the keys.
+    /// Whether the range is all of etcd's keys. Only then do leases without keys follow the pairs,
+    /// because they belong to no smaller range.
     is_whole: bool,
 }
 
@@ -53,7 +54,7 @@ fn stored<S: RowSource>(
     source.read(range).map_ok(rows).try_flatten().boxed()
 }
 
-/// The rows of a range with the journal's on top, in no order.
+/// The rows of a range, overlaid with the journal's rows, in no particular order.
 fn current<S: RowSource>(
     source: &S,
     journal: &Writes,
@@ -89,7 +90,7 @@ async fn read_journal<S: RowSource>(source: &S) -> Result<(Option<Head>, Writes)
 /// Whether an unfinished restore has fenced one of these etcd keys.
 ///
 /// # Errors
-/// The source's, or if a row is corrupt or of a later format.
+/// If the source fails, or a row is corrupt or has a newer format.
 pub async fn is_fenced<S: RowSource>(source: &S, keys: &KeyRange) -> Result<bool, S::Error> {
     let ((_, journal), row) = (read_journal(source).await?, layout::restores_row());
     let mut rows = current(source, &journal, row.clone()..successor(&row));
@@ -102,7 +103,7 @@ impl<E: From<ClientError> + Send + 'static> Pages<E> {
     /// Reads the head, the journal and the leases.
     ///
     /// # Errors
-    /// The source's, or if a row is corrupt or of a later format.
+    /// If the source fails, or a row is corrupt or has a newer format.
     pub async fn open(source: &impl RowSource<Error = E>, keys: &KeyRange) -> Result<Self, E> {
         let [lease_rows, pair_rows, _] = needed_rows(keys);
         let (head, journal) = read_journal(source).await?;
@@ -122,7 +123,7 @@ impl<E: From<ClientError> + Send + 'static> Pages<E> {
     /// The next page, or `None` at the end.
     ///
     /// # Errors
-    /// The source's, or if a row is corrupt.
+    /// If the source fails, or a row is corrupt.
     pub async fn next(&mut self) -> Result<Option<Page>, E> {
         let (mut page, mut bytes, mut named) = (Page::default(), 0, HashSet::new());
         while let Some(pair) = self.next_pair().await? {
@@ -154,7 +155,8 @@ impl<E: From<ClientError> + Send + 'static> Pages<E> {
         }
         while let Some(row) = self.rows.try_next().await? {
             let pair = layout::decode_pair(&row).map_err(unreadable)?;
-            // A lease whose revocation had begun has ended, and so have its remaining keys.
+            // Skip the remaining keys of a lease whose revocation had begun, because the lease has
+            // ended.
             if pair.lease == 0 || self.leases.contains_key(&pair.lease) {
                 return Ok(Some(pair));
             }

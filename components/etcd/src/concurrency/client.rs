@@ -1,4 +1,5 @@
-//! The calls of locks and elections. Each may be repeated, so each follows placement's leader by itself.
+//! The calls of locks and elections. Every call is idempotent, so it is retried at a new placement
+//! leader.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub fn failure(kind: ErrorKind, message: impl std::fmt::Display) -> ClientError 
 #[derive(Clone)]
 pub struct Client {
     placement: PlacementClient,
-    /// With the address that it is for.
+    /// The cached channel, with its address.
     channel: Arc<Mutex<Option<(String, Channel)>>>,
 }
 

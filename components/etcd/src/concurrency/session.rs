@@ -16,7 +16,8 @@ use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest};
 use crate::state::leases::{MAX_TTL_SECONDS, MIN_TTL_SECONDS};
 
-/// A lease that is renewed for as long as this value, a clone or one of its locks exists. Then it is revoked.
+/// A lease that is renewed for as long as this value, a clone of it or one of its locks exists. It
+/// is revoked afterwards.
 ///
 /// The session counts as expired when its TTL has passed since it *sent* its last successful renewal. That
 /// is before the cluster gives its locks to others, unless this process's clock runs slow.
@@ -31,7 +32,7 @@ struct Inner {
     deadline: watch::Sender<Option<Instant>>,
     names: AtomicU64,
     runtime: Handle,
-    /// Its drop ends the task.
+    /// Dropping it ends the renewal task.
     _owner: oneshot::Sender<()>,
 }
 
@@ -45,7 +46,8 @@ impl Session {
             return Err(failure(ErrorKind::InvalidInput, why));
         }
         let client = Client::new(placement.clone());
-        // Each attempt makes a lease of its own. One whose response is lost has no keys, and expires.
+        // Each attempt grants its own lease. A lease whose response is lost has no keys, and
+        // expires.
         let grant = |channel| async move {
             let (sent, request) = (Instant::now(), LeaseGrantRequest { id: 0, ttl: seconds });
             let granted = LeaseClient::new(channel).lease_grant(request).await?;
@@ -96,7 +98,7 @@ impl Session {
         &self.0.runtime
     }
 
-    /// The last part of a key that no other candidate has.
+    /// A key suffix that no other candidate has.
     pub(super) fn unique_name(&self) -> String {
         format!("{:x}-{}", self.0.lease, self.0.names.fetch_add(1, Ordering::Relaxed))
     }
@@ -146,11 +148,11 @@ async fn run(
         _ = dropped => {}
     }
     deadline.send_replace(None);
-    // The lease expires anyway. This lets the next candidates in sooner.
+    // The lease would expire anyway. Revoking it lets the next candidates proceed sooner.
     let _ = revoke(&client, lease).await;
 }
 
-/// Returns when the cluster says that the lease is gone.
+/// Renews the lease, and returns when the cluster reports that it is gone.
 async fn renew(client: &Client, id: i64, ttl: Duration, deadline: &watch::Sender<Option<Instant>>) {
     let attempt = |channel| async move {
         let (sent, request) = (Instant::now(), stream::iter([LeaseKeepAliveRequest { id }]));

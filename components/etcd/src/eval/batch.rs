@@ -1,6 +1,6 @@
 //! A batch: commands that are evaluated in order, each on the result of those before, and committed together.
 //!
-//! Each command that changes keys gets the next revision. One that fails leaves nothing behind.
+//! Each command that changes keys gets the next revision. A command that fails has no effect.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::state::leases::Lease;
 use crate::storage::Writes;
 use crate::view::View;
 
-/// The memory of the changes of one revision, which are one transaction of the stores.
+/// The maximum memory of one revision's changes, which must fit into one transaction on the stores.
 pub const MAX_REVISION_BYTES: usize = 128 << 20;
 
 #[derive(Clone, Debug)]
@@ -38,13 +38,13 @@ pub enum Command {
     Revoke(i64),
     Renew(i64),
     Restore(StepRequest),
-    /// Changes nothing. Its batch compares the stored head with the sequencer's, as every batch does.
+    /// Changes nothing. Like every batch, its batch checks the stored head against the sequencer's.
     Sync,
 }
 
 #[derive(Debug)]
 pub enum Outcome {
-    /// With the ranges that the response still lacks.
+    /// A response, with the deferred ranges that it still lacks.
     Kv(Response, Vec<DeferredRange>),
     Restore(StepResponse),
     Lease {
@@ -52,11 +52,11 @@ pub enum Outcome {
         ttl: i64,
     },
     Done,
-    /// A lease has more keys than one revision takes. The command is to be repeated.
+    /// The lease has more keys than one revision can delete, so the command must be repeated.
     Partial,
 }
 
-/// What a batch leaves to be committed, and to be applied in memory afterwards.
+/// The result of a batch: the rows to commit, and the changes to apply in memory afterwards.
 pub struct Effects {
     pub head: Head,
     /// Empty if the batch has changed nothing.
@@ -64,7 +64,7 @@ pub struct Effects {
     pub changes: Vec<Arc<Change>>,
     /// `None` for a lease that has ended.
     pub leases: HashMap<i64, Option<Lease>>,
-    /// Restored pairs that are no changes, because they keep their revisions.
+    /// Restored pairs. They are not changes, because they keep their revisions.
     pub unlogged: Vec<KeyValue>,
     pub restores: Arc<Restores>,
 }
@@ -73,21 +73,22 @@ pub struct Batch<'a> {
     pub(super) view: View,
     pub(super) state: &'a Mutex<State>,
     pub(super) leases: HashMap<i64, Option<Lease>>,
-    /// The time of the batch, also as timestamps have it.
+    /// The time of the batch: as an instant, and in the milliseconds of timestamps.
     pub(super) now: (Instant, u64),
     /// Whether it runs in the sequencer's task. Otherwise it evaluates one read.
     pub(super) is_writing: bool,
-    /// What the ranges of the present command may still read, and those that are left to its caller.
+    /// How many bytes the current command's ranges may still read. `deferred` has the ranges that
+    /// are left to its caller.
     pub(super) inline_read_bytes: usize,
     pub(super) deferred: Vec<DeferredRange>,
     changes: Vec<Arc<Change>>,
     unlogged: Vec<KeyValue>,
-    /// The head before the batch, and before the present command.
+    /// The head before the batch. `before` is the head before the current command.
     committed: Head,
     before: Head,
-    /// What the present command has replaced in the view's writes.
+    /// The entries of the view's writes that the current command has replaced.
     undo: Vec<(Bytes, Option<Option<Bytes>>)>,
-    /// The memory of the changes of the batch, and of those of the present command.
+    /// The memory of the batch's changes. `command_bytes` is that of the current command's.
     bytes: usize,
     command_bytes: usize,
 }
@@ -170,7 +171,7 @@ impl<'a> Batch<'a> {
         Ok(Outcome::Done)
     }
 
-    /// The state, while the view has no writes of its own.
+    /// The shared state, as long as the view has no uncommitted writes.
     pub(super) fn committed_state(&self) -> Option<&'a Mutex<State>> {
         (self.view.head.revision == self.committed.revision && self.unlogged.is_empty())
             .then_some(self.state)
@@ -193,7 +194,7 @@ impl<'a> Batch<'a> {
     ) -> Result<()> {
         let revision = self.before.revision + 1;
         let pair = KeyValue {
-            // The pair outlives the request.
+            // Copy the bytes, because the pair outlives the request.
             key: Bytes::copy_from_slice(key),
             value: Bytes::copy_from_slice(value),
             create_revision: previous
@@ -221,7 +222,7 @@ impl<'a> Batch<'a> {
         self.change(Change::deletion(pair.key.clone(), self.before.revision + 1, Some(pair)))
     }
 
-    /// Fails if the present command cannot take changes of so many more bytes.
+    /// Fails if the current command's changes cannot grow by `bytes`.
     pub(super) fn check_capacity(&self, bytes: usize) -> Result<()> {
         if self.command_bytes + bytes <= MAX_REVISION_BYTES {
             return Ok(());
@@ -255,8 +256,8 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Fills an empty store with pairs that keep their revisions, and goes on from `revision`, which
-    /// clients may have seen. Earlier revisions count as compacted.
+    /// Fills an empty store with pairs that keep their revisions, and continues from `revision`,
+    /// which clients may have seen. Earlier revisions count as compacted.
     pub fn import(&mut self, pairs: Vec<KeyValue>, revision: i64) {
         assert_eq!(self.committed, Head::EMPTY, "only an empty store imports");
         for pair in &pairs {
@@ -272,14 +273,15 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Makes it a claim of the keyspace, which changes the head and does not count as a commit.
+    /// Makes the batch a claim of the keyspace, which changes the head but does not count as a
+    /// commit.
     pub fn claim(&mut self, cluster: u64) {
         let head = &mut self.view.head;
         (head.format, head.cluster) = (layout::FORMAT, cluster);
         head.claims = head.claims.wrapping_add(1);
     }
 
-    /// Adds the log and the head.
+    /// Finishes the batch, adding the log records and the head to its writes.
     pub fn finish(mut self) -> Effects {
         for (row, content) in log::records(&self.changes) {
             self.write(row, Some(content));

@@ -1,4 +1,5 @@
-//! The number of keys in a span at a revision: those that it has now, less what has been added since.
+//! The number of keys in a span at a revision: its current keys, minus the net growth since that
+//! revision.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -12,13 +13,14 @@ use crate::state::counts::{Counted, SPAN_KEYS};
 use crate::storage::Scan;
 use crate::view::View;
 
-/// A scan hands over so many counted spans at a time.
+/// A scan stores this many counted spans in each hold of the state's lock.
 const SPANS_PER_LOCK: usize = 64;
 
-/// So many revisions of the log cost about as much to read as one pair.
+/// Reading this many revisions of the log costs about as much as reading one pair.
 const REVISIONS_PER_PAIR: i64 = 4;
 
-/// `state` is for a view without writes of its own.
+/// Counts the keys of `span` at `revision`. Pass `state` only if the view has no uncommitted
+/// writes.
 pub async fn count(
     view: &View,
     state: Option<&Mutex<State>>,
@@ -72,8 +74,8 @@ fn added_recently(state: &State, span: &Span, after: i64, last: i64) -> Option<i
     )
 }
 
-/// Counts the current keys of a gap, and leaves the partial sums in `state`. A gap between two counted
-/// spans is closed, however few keys it has.
+/// Counts the current keys of a gap, and stores the partial sums in `state`. A gap between two
+/// counted spans is recorded completely, however few keys it has.
 async fn scan(
     view: &View,
     state: Option<&Mutex<State>>,

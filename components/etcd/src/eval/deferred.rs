@@ -1,5 +1,5 @@
-//! Large ranges in a transaction that writes. The sequencer evaluates one command at a time, so it would hold up
-//! all other writes while it read them.
+//! Deferred reads of large ranges in a transaction that writes. The sequencer evaluates one command
+//! at a time, so reading such a range there would hold up all other writes.
 //!
 //! No write depends on the result of a range. So the batch keeps the view that the range would have read, and the
 //! caller's task reads it after the commit.
@@ -21,16 +21,17 @@ use crate::state::State;
 use crate::storage::Storage;
 use crate::view::View;
 
-/// The ranges of one command begin no further read within the batch when they have read so much.
+/// Once a command's ranges have read this many bytes, they start no further read inside the batch.
 pub const MAX_INLINE_READ_BYTES: usize = 256 << 10;
 
-/// What an uncommitted row takes in a deferred range's view. Its bytes are shared.
+/// The memory of one uncommitted row in a deferred range's view. The row's bytes are shared.
 const ROW_COPY_BYTES: usize = 96;
 
 pub struct DeferredRange {
     request: RangeRequest,
     view: View,
-    /// Whether the view has the span as it is at the end of a revision, for which counted spans hold.
+    /// Whether the view shows the span as it is at the end of a revision. Counted spans are valid
+    /// only then.
     is_countable: bool,
 }
 
@@ -41,7 +42,7 @@ impl fmt::Debug for DeferredRange {
 }
 
 impl DeferredRange {
-    /// Takes note of a change that follows the range in its transaction.
+    /// Records a change that follows the range in its transaction.
     pub(super) fn precede(&mut self, change: &Change) {
         let RangeRequest { key, range_end, .. } = &self.request;
         self.is_countable = self.is_countable
@@ -51,7 +52,8 @@ impl DeferredRange {
 }
 
 impl Batch<'_> {
-    /// Evaluates a range of a command. One that is deferred gets a response without a header, for [`complete`].
+    /// Evaluates a command's range. A deferred range gets a response without a header, which
+    /// [`complete`] fills in.
     pub(super) async fn range_or_defer(
         &mut self,
         request: &RangeRequest,

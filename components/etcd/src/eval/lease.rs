@@ -1,4 +1,4 @@
-//! The commands of leases. [`crate::state::leases`] says what their rows promise.
+//! The lease commands. [`crate::state::leases`] describes what their rows guarantee.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -12,7 +12,7 @@ use crate::state::leases::{Lease, MAX_LEASES, MAX_TTL_SECONDS, MIN_TTL_SECONDS};
 use crate::storage::Scan;
 
 impl Batch<'_> {
-    /// A lease as the batch has left it, for a caller that is confined to `prefix`.
+    /// A lease with the batch's changes so far, for a caller that is confined to `prefix`.
     pub(super) fn lease(&self, id: i64, prefix: &[u8]) -> Result<Lease> {
         let changed = self.leases.get(&id).cloned();
         let lease = changed.unwrap_or_else(|| self.state.lock().leases.get(id).cloned());
@@ -20,7 +20,7 @@ impl Batch<'_> {
         if lease.is_open_to(prefix) { Ok(lease) } else { Err(Error::PermissionDenied) }
     }
 
-    /// The same, unless its revocation has begun.
+    /// Like `lease`, but fails if the lease's revocation has begun.
     pub(super) fn live_lease(&self, id: i64, prefix: &[u8]) -> Result<Lease> {
         Some(self.lease(id, prefix)?).filter(|lease| !lease.is_revoked).ok_or(Error::LeaseNotFound)
     }
@@ -82,7 +82,7 @@ impl Batch<'_> {
             self.prefetch(&keys).await?;
             for key in &keys {
                 match self.view.pair(key).await?.filter(|pair| pair.lease == id) {
-                    // The deletion's event has the key a second time.
+                    // Count the pair twice, because the deletion's event repeats the key.
                     Some(pair) if self.check_capacity(2 * pair_bytes(&pair)).is_err() => {
                         self.set_lease(id, Some(lease.revoked(self.now.0)));
                         return Ok(Outcome::Partial);

@@ -1,7 +1,7 @@
 //! `Range`: the pairs of a span at a revision, filtered, sorted and limited.
 //!
-//! A range in key order reads only the pairs that it returns. One that is sorted in another way or
-//! filtered reads its whole span, and keeps no more than about twice its limit.
+//! A range in key order reads only the pairs that it returns. A range that is filtered or sorted
+//! differently reads its whole span, and keeps at most about twice its limit in memory.
 
 use std::cmp::Ordering;
 
@@ -35,7 +35,7 @@ pub fn check_revision(view: &View, request: &RangeRequest, revision: i64) -> Res
     }
 }
 
-/// The response to a request for one key, of which `pair` is the version.
+/// The response to a request for one key, whose version is `pair`.
 pub fn single(request: &RangeRequest, revision: i64, pair: Option<KeyValue>) -> RangeResponse {
     let count = i64::from(pair.is_some());
     let pair = pair.filter(|pair| !request.count_only && passes(request, pair));
@@ -43,7 +43,8 @@ pub fn single(request: &RangeRequest, revision: i64, pair: Option<KeyValue>) -> 
     RangeResponse { header: header(revision), kvs, more: false, count }
 }
 
-/// `state` is for a view without writes of its own, whose counts can then use the counted spans.
+/// Evaluates a range. Pass `state` only if the view has no uncommitted writes. Counts can then use
+/// the counted spans.
 pub async fn range(
     view: &View,
     state: Option<&Mutex<State>>,

@@ -1,7 +1,7 @@
 //! The steps of a restore, as commands of a batch. [`crate::restores`] says what they guarantee to clients.
 //!
-//! Every step may be repeated. It makes all its checks before its first change, because a failed command gets
-//! back only its rows.
+//! Every step is idempotent. It makes all its checks before its first change, because a failed
+//! command undoes only its rows.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,17 +23,20 @@ use crate::state::leases::{MAX_TTL_SECONDS, MIN_TTL_SECONDS};
 use crate::storage::Scan;
 use crate::view::View;
 
-/// A restore raises the revision to so many for each millisecond since 1970. No sequencer issues them that fast,
-/// so the result exceeds every revision of every cluster, also of one that was restored itself.
+/// A restore raises the revision to this number times the milliseconds since 1970. No sequencer
+/// issues revisions that fast, so the result exceeds every revision of every cluster, even one that
+/// was itself restored.
 const REVISIONS_PER_MS: u64 = 1_000;
 
-/// Restores whose spans are kept. The oldest is replaced by a compaction of all keys.
+/// The maximum number of restores whose spans are kept. Beyond it, a compaction of all keys
+/// replaces the oldest.
 pub const MAX_RESTORES: usize = 64;
 
-/// The pairs and leases of one page, and the keys that one step deletes.
+/// The maximum number of pairs or leases in one page, and of keys that one step deletes.
 pub const MAX_PAGE_ITEMS: usize = 2_048;
 
-/// A page takes no further pair at this size. It is one commit, which other clients' writes wait for.
+/// A page accepts no further pair at this size. It is one commit, which other clients' writes wait
+/// for.
 pub const PAGE_BYTES: usize = 256 << 10;
 
 /// The first current key of a restore's keys.
@@ -52,7 +55,8 @@ impl Batch<'_> {
         let known = self.view.restores.get(request.restore).cloned();
         match (&request.step, known) {
             (Some(Step::Begin(keys)), None) => return self.begin(request.restore, keys).await,
-            // The command that gave it up was interrupted before it removed the cluster's mark.
+            // The command that aborted this restore was interrupted before it removed the cluster's
+            // mark.
             (Some(Step::Begin(keys)), Some(restore)) if restore.is_given_up => {
                 return self.begin(request.restore, keys).await;
             }
@@ -79,7 +83,8 @@ impl Batch<'_> {
                 )));
             }
             (Some(Step::Finish(finish)), Some(restore)) if restore.finished.is_none() => {
-                // A watch that has seen the present revision goes on from the next, which must be compacted too.
+                // A watch that has seen the current revision resumes from the next one, which must
+                // be compacted too.
                 self.view.head.revision += 2;
                 let (finished, is_given_up) = (Some(self.revision()), finish.is_given_up);
                 self.replace_restore(Restore { finished, is_given_up, ..restore });
@@ -133,11 +138,11 @@ impl Batch<'_> {
         }
         let revision = self.revision() + 1;
         for pair in &page.pairs {
-            // The fence leaves only one writer: an earlier attempt of this step.
+            // Under the fence, only an earlier attempt of this step can have written the key.
             if self.view.pair(&pair.key).await?.is_some() {
                 continue;
             }
-            // The pair outlives the request.
+            // Copy the bytes, because the pair outlives the request.
             let (key, value) =
                 (Bytes::copy_from_slice(&pair.key), Bytes::copy_from_slice(&pair.value));
             let pair = KeyValue { key, value, ..*pair };
@@ -160,7 +165,8 @@ impl Batch<'_> {
                 return Err(Error::Malformed(format!("the lease {id:x} cannot be granted")));
             }
             match self.lease(*id, b"") {
-                // Its remaining keys are deleted within moments.
+                // The lease's remaining keys will be deleted within moments, so the client should
+                // retry.
                 Ok(live) if live.is_revoked => return Err(Error::Timeout),
                 Ok(live) if (live.ttl, &live.owner) != (*ttl, owner) => {
                     return Err(Error::Precondition(format!(
@@ -209,7 +215,8 @@ impl Batch<'_> {
             ..StepResponse::default()
         };
         found.into_iter().try_for_each(|pair| self.delete(pair))?;
-        // The keys have a history now. An abort that is interrupted leaves them fenced, for a resumed restore.
+        // The keys now have a history. If the abort is interrupted, they stay fenced for a resumed
+        // restore.
         let cleared = Restore { keeps_mod_revisions: false, ..restore.clone() };
         if cleared != restore {
             self.replace_restore(cleared);

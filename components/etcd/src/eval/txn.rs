@@ -1,8 +1,8 @@
 //! `Put`, `DeleteRange` and `Txn`.
 //!
-//! A transaction is evaluated in three passes, as in etcd. All comparisons, also nested ones, see the
-//! keys as they were before it. Then the chosen operations are checked. Then they run, and each sees
-//! the writes of those before it.
+//! A transaction is evaluated in three passes, as in etcd. First, all comparisons, including nested
+//! ones, see the keys as they were before the transaction. Then the chosen operations are checked.
+//! Then they run, and each sees the writes of those before it.
 
 use std::cmp::Ordering;
 
@@ -24,7 +24,7 @@ use crate::proto::mvccpb::KeyValue;
 use crate::quotas::Budget;
 use crate::span::Span;
 
-/// What a transaction's comparisons have chosen.
+/// The branch that a transaction's comparisons have chosen.
 struct Branch<'r> {
     succeeded: bool,
     steps: Vec<Step<'r>>,
@@ -60,7 +60,7 @@ impl Batch<'_> {
         Ok(Response::ResponseTxn(TxnResponse { header: header(self.revision()), ..response }))
     }
 
-    /// The first two passes. Neither writes, so they are one walk.
+    /// Runs the first two passes. Neither writes, so they share one traversal.
     fn choose<'s, 'r: 's>(
         &'s self,
         txn: &'r TxnRequest,
@@ -187,7 +187,8 @@ impl Batch<'_> {
     }
 }
 
-/// An operand of another kind than the target counts as zero, and an unknown target as equal.
+/// Whether a comparison holds for one pair. An operand of a different kind than the target counts
+/// as zero, and an unknown target compares as equal.
 fn holds_for(compare: &Compare, pair: &KeyValue) -> bool {
     use CompareTarget as Target;
     let ordering = match (Target::try_from(compare.target).ok(), &compare.target_union) {

@@ -12,24 +12,26 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::span::Span;
 
-/// Comparisons of a transaction, and operations of each branch. Nested transactions share them.
+/// The maximum number of comparisons in a transaction, and of operations in each branch. Nested
+/// transactions share the limit.
 const MAX_TXN_OPS: usize = 128;
 
-/// The same in all nested transactions together. An element takes two bytes on the wire, and a hundred times
-/// as many in memory.
+/// The maximum number of comparisons and operations in all nested transactions together. An element
+/// takes two bytes on the wire, and a hundred times as many in memory.
 const MAX_TXN_ELEMENTS: usize = 1 << 14;
 
-/// Transactions within one another, below the outermost. Each takes two of the decoder's 100 levels, as
-/// does the innermost operation.
+/// The maximum nesting depth below the outermost transaction. Each level uses two of the decoder's
+/// 100 levels, and so does the innermost operation.
 const MAX_TXN_DEPTH: usize = 49;
 
-/// The largest request that writes.
+/// The maximum size of a request that writes.
 const MAX_WRITE_BYTES: usize = 3 << 19;
 
-/// What etcd counts beside the request itself, when it compares a write with that limit.
+/// The overhead that etcd adds to a request's size before comparing it with that limit.
 const WRITE_ENVELOPE_BYTES: usize = 16;
 
-/// Refuses an encoded transaction with too many elements or levels to decode. Decoding finds what is malformed.
+/// Refuses an encoded transaction that has too many elements or levels to decode. Malformed input
+/// is left to the decoder.
 pub fn check_txn_elements(txn: &[u8]) -> Result<()> {
     let (mut txns, mut elements) = (vec![(txn, 0)], 0);
     while let Some((txn, depth)) = txns.pop() {
@@ -124,8 +126,8 @@ impl<'a> Written<'a> {
     }
 }
 
-/// Refuses a branch that puts a key twice, or puts and deletes it. Like etcd, this overlooks a deletion
-/// without an end, and one in a nested transaction that follows the put's.
+/// Refuses a branch that puts a key twice, or both puts and deletes it. Like etcd, it overlooks an
+/// unbounded deletion, and a deletion in a nested transaction that follows the put's.
 fn overlaps(branch: &[RequestOp]) -> Result<Written<'_>> {
     let mut written = Written::default();
     for request in requests(branch) {

@@ -1,9 +1,10 @@
-//! Checkpoints: the journal's rows are written to their regions beside the batches. Then, between two batches,
-//! the head is written and the records are deleted.
+//! Checkpoints: the journal's rows are written to their regions while batches continue. Then,
+//! between two batches, the head is written and the records are deleted.
 //!
-//! Until then reads take those rows from the journal, so each region's **part** commits on its own, in one phase.
-//! A late part, of a failed checkpoint or a deposed sequencer, is harmless: the journal hides its rows until a
-//! later checkpoint has written them, and then it conflicts.
+//! Until then, reads take those rows from the journal, so each region's **part** can commit on its
+//! own, in one phase. A late part from a failed checkpoint or a deposed sequencer is harmless. The
+//! journal hides its rows until a later checkpoint has written them, and after that the part
+//! conflicts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,15 +19,16 @@ use crate::error::{Error, Result};
 use crate::journal::Journal;
 use crate::layout::{self, Head};
 
-/// Parts that are in flight at the same time.
+/// The maximum number of parts in flight.
 const MAX_CONCURRENT_PARTS: usize = 64;
 
-/// How long the queue waits for a checkpoint after one has failed. The checkpoint goes on beyond that.
+/// How long the queue waits for a checkpoint after an earlier one has failed. The checkpoint itself
+/// continues after that.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A checkpoint that has begun. Dropping it lets its parts end, so that they leave no locks.
+/// A running checkpoint. Dropping it lets its parts finish, so that they leave no locks.
 struct Checkpoint {
-    /// The journal that it writes, and the head after that.
+    /// The journal that it writes. `head` is the head at the end of that journal.
     journal: Arc<Journal>,
     head: Head,
     parts: JoinHandle<Result<()>>,
@@ -53,7 +55,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Waits until the journal has at most `max_bytes`. `false` if a region does not take its rows.
+    /// Waits until the journal has at most `max_bytes`. Returns `false` if a region does not accept
+    /// its rows.
     pub async fn shrink(&mut self, sequencer: &Arc<Sequencer>, max_bytes: usize) -> Result<bool> {
         while sequencer.journal_bytes() > max_bytes {
             let mut checkpoint =
@@ -80,7 +83,8 @@ impl Checkpoint {
         Checkpoint { journal, head: state.head, parts }
     }
 
-    /// Takes the outcome of the parts. `false` if one has failed, which leaves the journal as it is.
+    /// Completes the checkpoint with the outcome of its parts. Returns `false` if a part has
+    /// failed, which leaves the journal unchanged.
     async fn finish(
         self,
         sequencer: &Sequencer,
@@ -114,13 +118,13 @@ async fn write_parts(sequencer: Arc<Sequencer>, journal: Arc<Journal>) -> Result
         parts.push(std::mem::replace(&mut rows, rest));
     }
     let commits = try_join_all(parts.iter().map(|_| storage.begin())).await?;
-    // Whatever a successor writes then follows the start of every part.
+    // After this check, every write of a successor follows the start of every part.
     if let Some(latest) = commits.iter().map(|commit| commit.start()).max() {
         sequencer.check_head(latest).await?;
     }
     let commits: Vec<_> =
         commits.into_iter().zip(parts).map(|(commit, part)| commit.commit(part)).collect();
-    // One failure does not drop the others, which could leave their locks behind.
+    // Run all parts even if one fails, because a dropped part could leave its locks behind.
     let results: Vec<_> =
         stream::iter(commits).buffer_unordered(MAX_CONCURRENT_PARTS).collect().await;
     results.into_iter().try_for_each(|result| result.map(drop))

@@ -31,13 +31,15 @@ pub async fn read_journal(
 }
 
 impl Sequencer {
-    /// Commits a claim. The journal stays, so that a region which it names is not needed to serve reads.
+    /// Commits a claim. The journal is not checkpointed, so that reads can be served even if one of
+    /// its regions is unavailable.
     pub(super) async fn commit_claim(
         &self,
         commit: Box<dyn Commit>,
         effects: &mut Effects,
     ) -> Result<Timestamp> {
-        // A record that has come since the journal was read leaves the stored head as it was.
+        // Check for a new record: one written since the journal was read would not have changed the
+        // stored head.
         let next = layout::record_row(effects.head.commits + 1);
         if !self.storage.get(commit.start(), vec![next.clone()]).await?.is_empty() {
             return Err(Error::LeaderChanged);
@@ -57,14 +59,15 @@ impl Sequencer {
         self.state.lock().journal.bytes
     }
 
-    /// Whether a batch cannot be a record. After a compaction, `reclaim` must find its rows in the stores.
+    /// Whether a batch must be written directly, and not as a record. After a compaction, `reclaim`
+    /// must find its rows in the stores.
     pub(super) fn must_be_direct(&self, effects: &Effects) -> bool {
         journal::size(&effects.writes) > MAX_RECORD_BYTES
             || self.state.lock().head.compacted != effects.head.compacted
     }
 
-    /// Commits a batch, directly only if the journal is empty. Its writes stay in `effects` if they have become
-    /// a record.
+    /// Commits a batch. It is written directly only if the journal is empty. If it becomes a
+    /// record, its writes stay in `effects`.
     pub(super) async fn commit(
         &self,
         commit: Box<dyn Commit>,

@@ -8,19 +8,20 @@ use super::{Job, MAX_QUEUED_COMMANDS, Reply};
 use crate::error::{Error, Result};
 use crate::eval::batch::Command;
 
-/// A batch takes no further command when it has so many.
+/// The maximum number of commands in a batch.
 const MAX_BATCH_COMMANDS: usize = 1024;
 
-/// Dropping it closes the queue, and tells the callers.
+/// The jobs of a sequencer. Dropping this closes the queue, and sends each caller an error.
 pub struct Jobs {
     pub queue: mpsc::Receiver<Job>,
-    /// Taken from the queue, and not evaluated.
+    /// Jobs that were taken from the queue, but not evaluated.
     pub waiting: VecDeque<Job>,
-    /// Evaluated, with what their callers are told when the batch has committed.
+    /// Evaluated jobs, with the replies to send when the batch has committed.
     pub pending: Vec<(Job, Result<Reply>)>,
     /// Whether the pending jobs may have been committed.
     pub is_in_doubt: bool,
-    /// Writes that have no caller to refuse. Each is that of a candidate from before the refusals began.
+    /// Writes that are postponed because they have no caller to refuse. Each belongs to a candidate
+    /// from before the refusals began.
     deferred: Vec<Job>,
 }
 
@@ -54,11 +55,12 @@ impl Jobs {
         {
             self.waiting.push_back(job);
         }
-        // A caller that has gone has been told that the outcome is unknown, if anything.
+        // Drop the jobs whose callers have gone. At most, those callers were told that the outcome
+        // is unknown.
         self.waiting.retain(|job| !job.reply.as_ref().is_some_and(oneshot::Sender::is_closed));
     }
 
-    /// Lets the jobs of a batch that was not committed wait again, in their order.
+    /// Requeues the jobs of a batch that was not committed, in their original order.
     pub fn requeue(&mut self) {
         self.pending.drain(..).rev().for_each(|(job, _)| self.waiting.push_front(job));
     }

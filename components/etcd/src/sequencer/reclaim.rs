@@ -1,8 +1,9 @@
 //! The deletion of what compaction has made obsolete: the log below the compacted revision, and the
 //! versions that its entries superseded.
 //!
-//! No view of a later commit reads those rows and neither a batch nor the journal has them. So their
-//! deletion needs no fence, and runs beside the batches. The stores' garbage collection then frees the space.
+//! No view of a later commit reads those rows, and neither a batch nor the journal contains them.
+//! So their deletion needs no fence, and runs concurrently with the batches. The stores' garbage
+//! collection then frees the space.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::layout::{self, LogRecord};
 use crate::storage::{Scan, Writes};
 use crate::view::View;
 
-/// A step takes no further record of the log when it deletes so many rows.
+/// A step reads no further log record once it deletes this many rows.
 const STEP_ROWS: usize = 2048;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -32,13 +33,14 @@ pub async fn run(sequencer: &Sequencer) -> Infallible {
             }
         }
         sequencer.reclaimed.send_replace(compacted);
-        // The sender is a field of the sequencer, so the wait ends only with a value.
+        // The sender is a field of the sequencer, so the wait cannot fail.
         let _ = compactions.changed().await;
     }
 }
 
-/// Deletes records that end from `from` on and before `compacted`. Returns where the next step begins. The
-/// changes of the compacted revision itself stay, because a watch may begin there.
+/// Deletes the log records whose last revision is at least `from` and below `compacted`. Returns
+/// the start of the next step. The changes of the compacted revision itself stay, because a watch
+/// may begin there.
 async fn step(sequencer: &Sequencer, from: i64, compacted: i64) -> Result<i64> {
     let commit = sequencer.storage.begin().await?;
     let head = sequencer.state.lock().head;

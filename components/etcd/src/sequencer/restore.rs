@@ -10,7 +10,8 @@ use crate::proto::etcdrestorepb::step_request::Step;
 use crate::proto::etcdrestorepb::{StepRequest, StepResponse};
 
 impl Sequencer {
-    /// A check, and the end of a restore that never began, leave an unused keyspace unclaimed.
+    /// Serves one step. A check, or the end of a restore that never began, leaves an unused
+    /// keyspace unclaimed.
     pub async fn restore(&self, request: &StepRequest) -> Result<StepResponse> {
         let mut response = StepResponse::default();
         if !matches!(request.step, Some(Step::Load(_))) {

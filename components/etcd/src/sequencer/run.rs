@@ -1,9 +1,9 @@
 //! The sequencer's task: the takeover, and the loop of batches.
 //!
-//! **Fencing.** A batch takes its start timestamp, then confirms placement's lease, then commits. A later
-//! sequencer commits its claim before it serves, so after that timestamp. The batch therefore either commits
-//! first, and the later sequencer reads it, or conflicts with the claim (`commit`). That holds however early
-//! the timestamp was taken.
+//! **Fencing.** A batch takes its start timestamp, then confirms placement's lease, and then
+//! commits. A later sequencer commits its claim after that timestamp, and before it serves. So
+//! either the batch commits first and the later sequencer reads it, or the batch conflicts with the
+//! claim (see `commit`). That holds however early the timestamp was taken.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,38 +34,41 @@ use crate::state::recent::Recent;
 use crate::storage::{Commit, Scan, Storage};
 use crate::view::View;
 
-/// A batch takes no further command when it has changes of this size.
+/// A batch accepts no further command once its changes have this size.
 const MAX_BATCH_BYTES: usize = 2 << 20;
 
-/// Leases that one batch records or revokes by itself. Each revocation reads from the stores.
+/// The maximum number of due leases that one batch records or revokes. Each revocation reads from
+/// the stores.
 const MAX_DUE_LEASES: usize = 128;
 
-/// A batch reads ahead no further keys when it has this many bytes.
+/// A batch stops prefetching keys once it has read this many bytes.
 const MAX_PREFETCH_BYTES: usize = 8 << 20;
 
-/// An idle sequencer compares the stored head with its own so often. That also keeps its views above the
-/// safe point.
+/// How often an idle sequencer checks the stored head against its own. The check also keeps its
+/// views above the safe point.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a prepared transaction's timestamp counts as the present.
+/// How long a prepared transaction's timestamp counts as the current time.
 const FRESH_TIME: Duration = Duration::from_millis(1);
 
-/// How long the last batch may take after its term, so that its callers learn the outcome.
+/// How long the last batch may continue after its term has ended, so that its callers learn the
+/// outcome.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The least time that a batch takes while writes are refused.
+/// The minimum duration of a batch while writes are refused.
 const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A transaction that has begun, and has found the sequencer's head.
+/// A transaction that has begun, and has verified that the stored head is the sequencer's.
 struct Prepared {
     commit: Box<dyn Commit>,
-    /// Before its timestamp was drawn.
+    /// The time just before its timestamp was requested.
     asked_at: Instant,
     ready_at: Instant,
 }
 
 impl Prepared {
-    /// The time of timestamps at `now`. It errs late, so that a recorded deadline is never early.
+    /// The time at `now`, in the milliseconds of timestamps. It errs on the late side, so that a
+    /// recorded deadline is never early.
     fn time_ms(&self, now: Instant) -> u64 {
         self.commit.start().physical() + (now - self.asked_at).as_millis() as u64
     }
@@ -77,17 +80,18 @@ pub struct Task {
     jobs: Jobs,
     checkpointer: Checkpointer,
     obstacle: Option<Obstacle>,
-    /// The due leases of the present batch, as they were before it.
+    /// The due leases of the current batch, as they were before it.
     due: Vec<(i64, Lease)>,
-    /// No lease is due before this time, so that a holder whose renewal was refused can repeat it.
+    /// No lease is due before this time, so that a holder whose renewal was refused can retry.
     grace_end: Instant,
 }
 
-/// Why a batch was abandoned before its commit. Nothing is in doubt then, so reads and watches go on.
+/// Why a batch was abandoned before its commit. Its outcome is then certain, so reads and watches
+/// continue.
 enum Obstacle {
-    /// The writes that wait get this error.
+    /// A read failed. The waiting writes get this error.
     FailedRead(Error),
-    /// The batch needed an empty journal. Writes are refused until there is one.
+    /// The batch needed an empty journal. Writes are refused until the journal is empty.
     Journal,
 }
 
@@ -137,8 +141,8 @@ pub async fn start(
     Ok((sequencer, task))
 }
 
-/// A restore by release 0.2.0 writes rows in any order, so a keyspace that this cluster has not used may be
-/// incomplete.
+/// Fails during a restore by release 0.2.0. Such a restore writes rows in any order, so a keyspace
+/// that this cluster has not used may be incomplete.
 async fn check_restore(term: &dyn Term, head: &Head) -> Result<()> {
     if head.cluster != term.cluster() && term.is_restoring().await {
         return Err(Error::Storage("a restore has not finished".to_owned()));
@@ -147,7 +151,7 @@ async fn check_restore(term: &dyn Term, head: &Head) -> Result<()> {
 }
 
 impl Task {
-    /// Runs until the term ends, or with an error until another sequencer has to start.
+    /// Runs until the term ends. Returns an error if a new sequencer has to start.
     pub async fn run(mut self) -> Result<()> {
         let sequencer = Arc::clone(&self.sequencer);
         let ended = async {
@@ -212,14 +216,16 @@ impl Task {
         Ok(())
     }
 
-    /// After a commit it prepares the next transaction, while the responses are on their way.
+    /// Runs one batch. After a commit, it prepares the next transaction while the responses are
+    /// being sent.
     async fn run_batch(&mut self, mut prepared: Option<Prepared>) -> Result<Option<Prepared>> {
         let sequencer = Arc::clone(&self.sequencer);
         if self.obstacle.is_some() || sequencer.journal_bytes() > sequencer.quotas.journal_bytes {
             prepared = None;
         }
         let refusal = self.await_writable().await?;
-        // Leases expire by this time: a renewal that arrives while the stores stall is not in the batch.
+        // Leases expire as of this time, because a renewal that arrives while the stores stall is
+        // not in the batch.
         let gathered = Instant::now();
         match &refusal {
             Some(error) => {
@@ -233,7 +239,8 @@ impl Task {
             self.claim(Vec::new()).await?;
         }
 
-        // Other commands renew the view, or record a time, and need a timestamp of the present.
+        // Only KV commands can use an older timestamp. Other commands renew the view or record a
+        // time.
         let is_plain = |job: &Job| matches!(job.command, Command::Kv(_));
         let has_due = sequencer.state.lock().leases.next_due().is_some_and(|due| due <= gathered);
         let is_idle = self.jobs.waiting.is_empty();
@@ -247,7 +254,8 @@ impl Task {
         let due_by = Some(gathered).filter(|time| *time >= self.grace_end);
         let (mut effects, evaluated_at) = match self.evaluate(&mut prepared, due_by).await {
             Err(error @ Error::Storage(_)) => {
-                // A safe point that was moved explicitly may have passed an old timestamp.
+                // Retry a reused timestamp at once, because an explicitly moved safe point may have
+                // passed it.
                 self.abandon_batch((!is_reused).then_some(Obstacle::FailedRead(error)));
                 return Ok(None);
             }
@@ -282,7 +290,8 @@ impl Task {
             }
             return Ok(None);
         }
-        // The responses and events wait for this thread, and no command waits for the next transaction.
+        // Yield, because responses and events are waiting for this thread, and no command is
+        // waiting for the next transaction.
         if self.jobs.queue.is_empty() && self.jobs.waiting.is_empty() {
             tokio::task::yield_now().await;
         }
@@ -297,7 +306,8 @@ impl Task {
         self.due.drain(..).for_each(|(id, lease)| leases.set(id, Some(lease)));
     }
 
-    /// Waits until the journal has room. Returns the error for writes, after a pause, if this batch can have none.
+    /// Waits until the journal has space. If this batch can take no writes, it pauses and returns
+    /// the error for them.
     async fn await_writable(&mut self) -> Result<Option<Error>> {
         let retry_at = Instant::now() + REFUSAL_INTERVAL;
         let error = match self.obstacle.take() {
@@ -316,7 +326,8 @@ impl Task {
         Ok(Some(error))
     }
 
-    /// Evaluates waiting jobs, and then the leases that are due by a time. Returns also the time of the batch.
+    /// Evaluates the waiting jobs, and then the leases that are due by `due_by`. Also returns the
+    /// time of the batch.
     async fn evaluate(
         &mut self,
         prepared: &mut Prepared,
@@ -334,7 +345,8 @@ impl Task {
         }
         let view = sequencer.view_with(prepared.commit.start(), &keys).await?;
         let now = Instant::now();
-        // Taken before the commands, so that a renewal among them is not overwritten.
+        // Take the due leases before the commands run, so that a renewal among the commands is not
+        // overwritten.
         if let Some(time) = due_by {
             self.due = sequencer.state.lock().leases.take_due(time, MAX_DUE_LEASES);
         }
@@ -397,7 +409,7 @@ impl Sequencer {
         Ok(Prepared { commit, asked_at, ready_at: Instant::now() })
     }
 
-    /// The view of a batch, which knows the current versions of `keys`.
+    /// The view of a batch, with the current versions of `keys` prefetched.
     async fn view_with(&self, at: Timestamp, keys: &[Bytes]) -> Result<View> {
         let (mut view, missing) = {
             let mut state = self.state.lock();
@@ -441,14 +453,14 @@ impl Sequencer {
         Ok(())
     }
 
-    /// Shows a batch that is committed, `delay` after it was evaluated.
+    /// Makes a committed batch visible. `delay` is the time since it was evaluated.
     fn publish(&self, effects: Effects, at: Timestamp, delay: Duration) {
         let Effects { head, writes, changes, leases, unlogged, restores } = effects;
         let mut state = self.state.lock();
         if self.is_closed() {
             return;
         }
-        // Before the changes, among which the deletion of such a pair can only follow it.
+        // Cache the restored pairs first, because a change to one of them can only come after it.
         unlogged.into_iter().for_each(|pair| state.cache.write(pair.key.clone(), Some(pair)));
         state.apply(head, at, writes, &changes);
         if !Arc::ptr_eq(&state.restores, &restores) {
@@ -463,7 +475,8 @@ impl Sequencer {
             .send_if_modified(|known| std::mem::replace(known, head.compacted) != head.compacted);
     }
 
-    /// Ends every stream, and frees the memory that a stalled one would keep.
+    /// Closes the sequencer: ends every stream, and frees the memory that a stalled stream would
+    /// keep.
     fn close(&self) {
         if self.phase.send_replace(Phase::Closed) == Phase::Closed {
             return;

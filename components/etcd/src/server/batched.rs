@@ -1,8 +1,8 @@
-//! Batched forwarding: gets of one key and plain puts go to the leader together.
+//! Batched forwarding: single-key gets and plain puts are sent to the leader together.
 //!
-//! A call of its own costs both members more than serving a cached key does. Calls that are ready at the same
-//! moment share one, and none waits for others to come. Gets also gather while the batch before them is in
-//! flight, for a millisecond at most.
+//! Forwarding a call on its own costs both members more than serving a cached key does. So calls
+//! that are ready at the same moment share one request, and none waits for others to arrive. Gets
+//! also gather while the previous batch is in flight, for at most a millisecond.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,11 +31,11 @@ pub const BATCH_PATH: &str = "/etcdforwardpb.Forward/Batch";
 
 const MAX_BATCH_CALLS: usize = 64;
 
-/// How long gets wait for the response to the batch before them.
+/// How long gets wait for the response to the previous batch.
 const GATHER_TIME: Duration = Duration::from_millis(1);
 
-/// Whether a call is a put; `None` if it is not batched. A put's response must be small, because it cannot be
-/// fetched again.
+/// Whether a call is a put, or `None` if it cannot be batched. A put's response must be small,
+/// because it cannot be fetched again.
 fn is_put(call: &Call, message: &Bytes) -> Option<bool> {
     match call {
         _ if message.len() > SMALL_MESSAGE_BYTES => None,
@@ -49,11 +49,11 @@ fn is_put(call: &Call, message: &Bytes) -> Option<bool> {
 
 struct Waiting {
     call: batch_request::Call,
-    /// Dropped if the call may have reached the leader and has no response.
+    /// Dropped without a reply if the call may have reached the leader but got no response.
     reply: oneshot::Sender<Result<Reply>>,
 }
 
-/// The calls of one kind that wait for a batch. `None` while no task sends them.
+/// The calls of one kind that wait for a batch. It is `None` while no task is sending them.
 #[derive(Default)]
 pub struct Queue(Mutex<Option<Vec<Waiting>>>);
 
@@ -73,7 +73,8 @@ impl Queue {
     }
 }
 
-/// Forwards a client's call in a batch. `None` if it has had no effect, and is to be served otherwise.
+/// Forwards a client's call in a batch. Returns `None` if the call had no effect, and must be
+/// served another way.
 pub async fn forward(shared: &Arc<Shared>, incoming: &mut Incoming) -> Option<Result<Response>> {
     let is_put =
         is_put(&incoming.call, &incoming.message).filter(|_| incoming.forwarder.is_none())?;
@@ -90,7 +91,8 @@ pub async fn forward(shared: &Arc<Shared>, incoming: &mut Incoming) -> Option<Re
         Err(error) => return Some(Err(error)),
     };
     Some(Ok(match reply.result? {
-        // A slice would keep the whole batch alive for a client that does not read.
+        // Copy the message: a slice would keep the whole batch in memory for a client that does not
+        // read.
         reply::Result::Message(message) => {
             grpc::respond(stream::iter([Ok(Bytes::copy_from_slice(&message))]))
         }
@@ -110,7 +112,8 @@ async fn send_all(shared: Arc<Shared>, are_puts: bool) {
     }
 }
 
-/// Ends when all callers have gone. A batch must not outlive them while the leader does not respond.
+/// Completes when all callers have gone, so that a batch does not outlive them while the leader is
+/// unresponsive.
 async fn abandoned(callers: Vec<&mut oneshot::Sender<Result<Reply>>>) {
     for caller in callers {
         caller.closed().await;

@@ -27,7 +27,8 @@ use crate::recipe;
 use crate::rights::Rights;
 use crate::watch::Watches;
 
-/// Renewals of one stream that are served at the same time, so that they can share a commit.
+/// The maximum number of renewals of one stream that are served at once, so that they can share a
+/// commit.
 const MAX_CONCURRENT_RENEWALS: usize = 256;
 
 pub const RANGE_PATH: &str = "/etcdserverpb.KV/Range";
@@ -60,7 +61,7 @@ pub enum Call {
 
 type Decoder = fn(&Bytes) -> Result<Call>;
 
-/// How the only message of a method is decoded. Other methods are refused by name.
+/// The decoder of a method's only message. Unsupported methods are refused by name.
 pub fn decoder(path: &str) -> Result<Decoder> {
     let decoder: Decoder = match path {
         RANGE_PATH => |it| decode(it).map(Kv::RequestRange).map(Call::Kv),
@@ -104,7 +105,7 @@ fn unserved(path: &str) -> Error {
 }
 
 impl Call {
-    /// Whether it may be repeated when its outcome is unknown.
+    /// Whether the call may be repeated when its outcome is unknown.
     pub fn is_repeatable(&self) -> bool {
         match self {
             Call::Kv(request) => is_read_only(request),
@@ -119,7 +120,7 @@ impl Call {
         }
     }
 
-    /// The request of a read of more than one key.
+    /// The call's request, if it reads more than one key.
     pub fn as_scan(&self) -> Option<&Kv> {
         match self {
             Call::Kv(Kv::RequestRange(get)) if get.range_end.is_empty() => None,
@@ -128,7 +129,7 @@ impl Call {
         }
     }
 
-    /// Whether it may take any time.
+    /// Whether the call may run without a time limit.
     pub fn is_long(&self) -> bool {
         match self {
             Call::Compact(request) => request.physical,
@@ -141,8 +142,8 @@ impl Call {
         matches!(self, Call::Watch | Call::KeepAlive | Call::Observe(_))
     }
 
-    /// The checks that need no data. The member that a client calls makes them, so that its audit log names
-    /// the client.
+    /// The checks that need no data. They run on the member that the client called, so that its
+    /// audit log names the client.
     pub fn check(&self, rights: &Rights) -> Result<()> {
         let check_name = |name: &[u8]| {
             let queue = recipe::queue(name);
@@ -172,7 +173,7 @@ impl Call {
             Call::Alarm(request) if request.action() == AlarmAction::Activate => {
                 Err(Error::Unsupported("Esker does not raise etcd's alarms".to_owned()))
             }
-            // The table of methods admits only admins to it.
+            // The table of methods already restricts this call to admins.
             Call::Restore(_) => Ok(()),
             Call::TimeToLive(_) | Call::Leases | Call::Status | Call::Alarm(_) | Call::Watch => {
                 Ok(())
@@ -181,7 +182,7 @@ impl Call {
     }
 }
 
-/// What a member writes into the outermost header of each response.
+/// The values that a member writes into the outermost header of each response.
 #[derive(Clone, Copy)]
 pub struct Stamp(pub ResponseHeader);
 
@@ -216,7 +217,8 @@ pub async fn unary(caller: &Caller, call: &Call, stamp: Stamp) -> Result<Bytes> 
     })
 }
 
-/// Serves a scan in a task of its own, so that it does not delay its connection. Dropping this cancels it.
+/// Serves a scan in a separate task, so that it does not delay its connection. Dropping the future
+/// cancels the scan.
 pub async fn scan(caller: Caller, request: Kv, stamp: Stamp) -> Result<Bytes> {
     let mut task = JoinSet::new();
     task.spawn(metrics::scoped(async move { unary(&caller, &Call::Kv(request), stamp).await }));

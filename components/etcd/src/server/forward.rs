@@ -1,4 +1,4 @@
-//! Forwarding: a member that does not lead passes calls on to the one that does, streams included.
+//! Forwarding: a member that does not lead passes calls, including streams, to the leader.
 //!
 //! Nothing is buffered. A client that does not read holds up only its own stream, because a connection's
 //! window is as large as those of all its streams together.
@@ -26,23 +26,24 @@ use tonic::transport::{Channel, Endpoint};
 use super::grpc;
 use crate::error::Error;
 
-/// Connections for calls that may take any time. The others have one of their own.
+/// The number of connections for calls without a time limit. All other calls share one more
+/// connection.
 const LONG_CONNECTIONS: usize = 4;
 
-/// What a member holds for a stream whose client does not read.
+/// The data that a member holds for a stream whose client does not read.
 const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 
 /// Why a call was not forwarded.
 #[derive(Debug)]
 pub enum Failure {
     Unsent,
-    /// The leader may have got it.
+    /// The leader may have received the call.
     Lost,
 }
 
 pub struct Forwarder {
     dialer: Dialer,
-    /// Each with the address that it is for.
+    /// The cached connections, each with its address.
     connections: [Mutex<Option<(String, Channel)>>; 1 + LONG_CONNECTIONS],
     turn: AtomicUsize,
 }
@@ -90,11 +91,11 @@ pub fn is_unsent(error: &(dyn StdError + 'static)) -> bool {
     causes.any(|cause| cause.is::<tonic::ConnectError>())
 }
 
-/// The leader's response for the client. It ends with a status after which clients try again, if the
-/// connection fails or `deposed` completes.
+/// Relays the leader's response to the client. If the connection fails or `deposed` completes, the
+/// response ends with a status that clients retry.
 pub fn relay(response: Response<tonic::body::Body>, deposed: BoxFuture<'static, ()>) -> Response {
     let (head, body) = response.into_parts();
-    // A status among the headers is the whole response.
+    // If the headers have a status, they are the whole response.
     let is_whole = head.headers.contains_key("grpc-status");
     let body =
         if is_whole { Body::empty() } else { Body::new(Relayed { body: Some(body), deposed }) };

@@ -1,8 +1,8 @@
 //! gRPC's framing of messages.
 //!
-//! The generated servers cannot do two things that these services need: pass a call on without encoding it
-//! again, and keep a permit of a memory quota for exactly as long as a message is in memory. Here the permit
-//! belongs to the message's bytes.
+//! These services need two things that generated servers cannot do: forward a call without encoding
+//! it again, and hold a memory permit for exactly as long as a message is in memory. Here the
+//! message's bytes own the permit.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -24,10 +24,10 @@ use super::REQUEST_TIMEOUT;
 use crate::error::{Error, Result};
 use crate::quotas::SMALL_MESSAGE_BYTES;
 
-/// The largest request, as in etcd.
+/// The maximum size of a request, as in etcd.
 const MAX_REQUEST_BYTES: usize = 2 << 20;
 
-/// What comes before a message: whether it is compressed, and its length.
+/// The size of a message's frame header, which holds a compression flag and the length.
 const HEAD_BYTES: usize = 5;
 
 pub const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -48,10 +48,10 @@ pub fn held<P: Send + 'static>(bytes: Vec<u8>, permit: P) -> Bytes {
     Bytes::from_owner(Held { bytes, _permit: permit })
 }
 
-/// The messages of a call's client.
+/// The request messages of one call.
 pub struct Requests {
     body: BodyDataStream,
-    /// Received and not yet taken.
+    /// Bytes that were received, but not consumed yet.
     unread: Bytes,
     quota: AsyncQuota,
 }
@@ -61,7 +61,7 @@ impl Requests {
         Requests { body: body.into_data_stream(), unread: Bytes::new(), quota }
     }
 
-    /// Returns whether there are unread bytes. There are none at the end of the call.
+    /// Receives more bytes if none are unread. Returns false at the end of the call.
     async fn fill(&mut self) -> Result<bool> {
         while self.unread.is_empty() {
             let Some(data) = self.body.next().await else { return Ok(false) };
@@ -84,7 +84,7 @@ impl Requests {
         Ok(())
     }
 
-    /// The next message with its head.
+    /// The next message, with its frame header.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         if !self.fill().await? {
             return Ok(None);
@@ -113,12 +113,13 @@ impl Requests {
         Ok(Some(held(message, permit)))
     }
 
-    /// The only message of a call, with its head.
+    /// The only message of a call, with its frame header.
     pub async fn single(mut self) -> Result<Bytes> {
         let message = self.next().await?;
         let message =
             message.ok_or_else(|| Error::Malformed("the call has no message".to_owned()))?;
-        // A stream that is dropped before its end would be reset after the response.
+        // Read to the end, because a stream that is dropped earlier would be reset after the
+        // response.
         if self.fill().await? {
             return Err(Error::Malformed("the call has more than one message".to_owned()));
         }
@@ -135,18 +136,18 @@ impl Requests {
     }
 }
 
-/// A message without its head.
+/// A message without its frame header.
 pub fn content(message: &Bytes) -> &[u8] {
     &message[HEAD_BYTES..]
 }
 
-/// Decodes a message with its head.
+/// Decodes a message that has its frame header.
 pub fn decode<M: Message + Default>(message: &Bytes) -> Result<M> {
     let content = message.slice(HEAD_BYTES.min(message.len())..);
     M::decode(content).map_err(|error| Error::Malformed(error.to_string()))
 }
 
-/// Appends a message with its head.
+/// Appends a message with its frame header.
 pub fn encode(message: &impl Message, buffer: &mut Vec<u8>) {
     let size = message.encoded_len();
     buffer.reserve(HEAD_BYTES + size);
@@ -167,7 +168,7 @@ pub fn encoded(message: &impl Message, mut permit: Permit) -> Bytes {
 
 pub fn trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::new();
-    // Only metadata can be refused, and there is none.
+    // This can fail only for metadata, and there is none.
     let _ = status.add_header(&mut trailers);
     trailers
 }
@@ -176,7 +177,7 @@ pub fn failure(error: Error) -> Response {
     Status::from(error).into_http()
 }
 
-/// The response with these messages. An error among them is its status.
+/// A response that streams these messages. An error among them becomes its status.
 pub fn respond(messages: impl Stream<Item = Result<Bytes>> + Send + Unpin + 'static) -> Response {
     let mut response = Response::new(Body::new(Messages(Some(messages))));
     response.headers_mut().insert(CONTENT_TYPE, GRPC);

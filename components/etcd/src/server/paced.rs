@@ -1,8 +1,8 @@
-//! Responses whose memory can be taken back from a client that does not read.
+//! Paced responses, whose memory can be reclaimed from a client that does not read.
 //!
-//! What HTTP/2 has been given stays in memory for as long as the connection lives. So a task holds each
-//! message, and hands over copies of small pieces. If the client takes none while other calls want memory,
-//! the task ends the call.
+//! Bytes that were passed to HTTP/2 stay in memory for as long as the connection lives. So a task
+//! holds each message, and passes on copies of small pieces. If the client takes none while other
+//! calls need memory, the task ends the call.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 
 const PIECE_BYTES: usize = 32 << 10;
 
-/// A client that has taken no piece for so long counts as stalled.
+/// A client that has taken no piece for this long counts as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The bytes of `messages`, in pieces. `wanted` is notified when another call finds no memory.

@@ -1,8 +1,9 @@
 //! Which calls placement serves from its own pairs.
 //!
-//! TiKV's Go clients keep their safe point there by etcd's protocol. That must work without a store, and
-//! must not make a cluster use the keyspace, so those keys stay in placement. Before the keyspace can be
-//! used, placement also serves plain reads and puts of other keys. The first sequencer imports them.
+//! TiKV's Go clients keep their safe point in placement, through etcd's protocol. That must work
+//! without a store, and must not make a cluster use the keyspace, so those keys stay in placement.
+//! Until the keyspace can be used, placement also serves plain reads and puts of other keys. The
+//! first sequencer imports them.
 
 use esker_placement::etcd::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
@@ -14,7 +15,7 @@ use crate::proto::etcdserverpb::{PutRequest, RangeRequest};
 
 const RESERVED: &str = "/tidb/store/gcworker/";
 
-/// Clients in a keyspace put this and its id before their keys.
+/// Clients in a keyspace prefix their keys with this and the keyspace's id.
 const KEYSPACES: &[u8] = b"/keyspaces/tidb/";
 
 pub fn is_reserved(key: &[u8]) -> bool {
@@ -37,7 +38,7 @@ pub fn is_for_reserved_keys(call: &Call) -> bool {
     range.range_end[..] != [0] && range.range_end[..] <= prefix_end[..]
 }
 
-/// The key of a call that asks for nothing beyond what placement's pairs can do.
+/// The key of a call that needs only features that placement's pairs support.
 pub fn plain_key(call: &Call) -> Option<&[u8]> {
     match call {
         Call::Kv(Request::RequestRange(range)) => {

@@ -1,4 +1,5 @@
-//! The sequencers of a member: one at a time, while it leads placement and the keyspace is wanted.
+//! A member's sequencers. One runs at a time, while the member leads placement and the keyspace is
+//! needed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::layout;
 use crate::proto::mvccpb::KeyValue;
 use crate::sequencer::{self, Sequencer, Term};
 
-/// How soon a leader checks again for something that is not announced.
+/// How often a leader polls for a condition that has no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The pause between two sequencers of one term.
@@ -83,8 +84,8 @@ pub fn keyspace_bytes(leader: &LeaderState) -> u64 {
     own.map(|report| report.approximate_size).sum()
 }
 
-/// Completes if a region begins with the keyspace, which shows without a request that it has been used. Its
-/// leases must then expire, also while no client calls.
+/// Completes if a region begins at the keyspace's start, which shows without any request that the
+/// keyspace has been used. Its leases must then expire, even if no client calls.
 async fn was_used(leader: &LeaderState) {
     let ([start, _], mut changes) = (layout::region_bounds(), leader.map_changes());
     loop {
@@ -113,7 +114,7 @@ pub async fn run(shared: Arc<Shared>, client: TxnClient, store: Option<StoreId>)
     }
 }
 
-/// Returns when the term has ended.
+/// Runs sequencers until the term ends.
 async fn lead(
     shared: &Shared,
     leader: &Arc<LeaderState>,
@@ -154,7 +155,7 @@ async fn lead(
             Err(Error::LeaderChanged) => {}
             Err(error) => {
                 if let Some(times) = failures.failed(std::time::Instant::now()) {
-                    tracing::warn!(times, "the etcd sequencer starts again: {error}");
+                    tracing::warn!(times, "restarting the etcd sequencer: {error}");
                 }
             }
         }
@@ -162,8 +163,8 @@ async fn lead(
     }
 }
 
-/// Has the head's region led on this node, once the keyspace is in use. A commit then needs no call to another node
-/// besides replication.
+/// Makes this node lead the head's region, once the keyspace is in use. A commit then needs no call
+/// to another node except for replication.
 async fn set_affinity(sequencer: Arc<Sequencer>, leader: &LeaderState, store: Option<StoreId>) {
     if sequencer.claimed().await {
         let affinity =
@@ -172,7 +173,7 @@ async fn set_affinity(sequencer: Arc<Sequencer>, leader: &LeaderState, store: Op
     }
 }
 
-/// Shows a sequencer to calls until it is dropped.
+/// Makes a sequencer available to calls until this is dropped.
 struct Published<'a>(&'a Shared);
 
 impl<'a> Published<'a> {

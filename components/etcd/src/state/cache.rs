@@ -1,7 +1,8 @@
 //! The cache of current versions, and of the absence of keys.
 //!
-//! Commits write through it, so an entry is never stale. It has two generations: when the young one is
-//! full, the old one is evicted as a whole, and what was used since has moved out of it.
+//! Commits write through the cache, so an entry is never stale. It has two generations. When the
+//! young one is full, the whole old one is evicted. Entries that were used in the meantime have
+//! moved to the young one.
 
 use std::collections::HashMap;
 
@@ -10,12 +11,12 @@ use bytes::Bytes;
 use crate::log::pair_bytes;
 use crate::proto::mvccpb::KeyValue;
 
-/// What an entry takes in the table.
+/// The memory of an entry in the hash table.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 pub type Generation = HashMap<Bytes, Option<KeyValue>>;
 
-/// The moment of a miss, with which its key can be filled in later.
+/// The time of a cache miss, which is needed to fill in its key later.
 #[derive(Clone, Copy, Debug)]
 pub struct Miss(u64);
 
@@ -25,7 +26,8 @@ pub struct Cache {
     young_bytes: usize,
     max_bytes: usize,
     evictions: u64,
-    /// Freeing a generation takes too long for the lock, so the sequencer takes it out.
+    /// The evicted generation. Freeing it takes too long to do under the lock, so the sequencer
+    /// takes it out and frees it.
     pub evicted: Option<Generation>,
 }
 
@@ -58,8 +60,8 @@ impl Cache {
         }
     }
 
-    /// Takes in what the stores had for a key at the moment of a miss, unless it may have changed. A later
-    /// commit has left an entry, which survives one eviction.
+    /// Caches what the stores had for a key at the time of a miss, unless it may have changed
+    /// since. A later commit would have left an entry, which survives one eviction.
     pub fn fill(&mut self, miss: Miss, key: &[u8], pair: Option<KeyValue>) {
         let is_known = self.young.contains_key(key) || self.old.contains_key(key);
         if !is_known && self.evictions <= miss.0 + 1 {

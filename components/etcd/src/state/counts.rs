@@ -1,8 +1,8 @@
 //! Counted spans: how many keys lie between sparse bounds.
 //!
-//! Every `Range` reports the number of keys in its whole range, also when it returns a few. A scan that
-//! counts leaves its partial sums here, and commits keep them exact. The next count adds them up, and
-//! scans only what is left at the edges.
+//! Every `Range` reports the number of keys in its whole range, even if it returns only a few. A
+//! counting scan stores its partial sums here, and commits keep them exact. The next count adds
+//! them up, and scans only the remainder at the edges.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -13,17 +13,19 @@ use super::recent::Recent;
 use crate::log::Change;
 use crate::span::Span;
 
-/// Keys of a span when it is counted.
+/// The number of keys in a span when it is first counted.
 pub const SPAN_KEYS: i64 = 512;
 
-/// A span that has grown to so many keys is forgotten, because a count that ends in it scans it.
+/// A span that grows beyond this many keys is forgotten, because a count that ends inside it must
+/// scan it.
 const MAX_SPAN_KEYS: i64 = 8 * SPAN_KEYS;
 
-/// All spans are forgotten when they take more memory. That is after about 50 million keys.
+/// All spans are forgotten when they use more memory than this, which happens at about 50 million
+/// keys.
 const MAX_BYTES: usize = 24 << 20;
 const SPAN_OVERHEAD_BYTES: usize = 160;
 
-/// The keys from `start` up to `end`.
+/// The number of keys from `start` up to `end`.
 #[derive(Clone, Debug)]
 pub struct Counted {
     pub start: Bytes,
@@ -61,7 +63,8 @@ impl Counts {
         }
     }
 
-    /// The keys that the counted parts of a span had at a revision, and the other parts in key order.
+    /// The number of keys that the counted parts of a span had at a revision, and the uncounted
+    /// parts in key order.
     pub fn sum(&self, span: &Span, revision: i64, recent: &Recent) -> (i64, Vec<Span>) {
         let Some(later) = recent.since(revision + 1) else { return (0, vec![span.clone()]) };
         let (mut keys, mut gaps, mut next) = (0, Vec::new(), &span.start);
@@ -88,7 +91,7 @@ impl Counts {
         (keys, gaps)
     }
 
-    /// Takes in disjoint spans in key order, which were counted at a revision.
+    /// Adds spans that were counted at `revision`. They must be disjoint and in key order.
     pub fn learn(&mut self, mut spans: Vec<Counted>, revision: i64, recent: &Recent) {
         let Some(later) = recent.since(revision + 1) else { return };
         for change in later {

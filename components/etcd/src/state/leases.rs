@@ -1,8 +1,8 @@
 //! Leases and their deadlines.
 //!
-//! A lease never expires sooner than its TTL after its last acknowledged renewal, whoever leads. Its row
-//! has either a deadline, which the next sequencer keeps, or none, and then the next sequencer grants the
-//! whole TTL again. So:
+//! A lease never expires sooner than its TTL after its last acknowledged renewal, whichever member
+//! leads. If its row has a deadline, the next sequencer keeps it. If not, the next sequencer grants
+//! the whole TTL again. So:
 //!
 //! - a grant records the deadline;
 //! - the first renewal after that removes it from the row, and further ones change only memory;
@@ -20,13 +20,13 @@ use crate::layout::LeaseRecord;
 
 pub const MAX_LEASES: usize = 1 << 20;
 
-/// A shorter TTL would not outlast an election. As in etcd, it is raised to this.
+/// A shorter TTL would not outlast an election. As in etcd, it is raised to this minimum.
 pub const MIN_TTL_SECONDS: i64 = 2;
 pub const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 
-/// How far the time of timestamps may jump ahead when placement's leader changes. A new sequencer adds it
-/// to every recorded deadline. It is also the time that holders have to find that sequencer, or to repeat
-/// a renewal that was refused.
+/// How far the timestamps' clock may jump ahead when placement's leader changes. A new sequencer
+/// adds it to every recorded deadline. It is also the time that holders have to find that
+/// sequencer, or to retry a refused renewal.
 pub const TAKEOVER_GRACE: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Debug)]
@@ -35,16 +35,18 @@ pub struct Lease {
     pub ttl: i64,
     pub owner: Bytes,
     pub deadline: Instant,
-    /// Whether some of its keys are deleted already. Then it has expired, and cannot be renewed.
+    /// Whether some of the lease's keys are already deleted. If so, it has expired and cannot be
+    /// renewed.
     pub is_revoked: bool,
-    /// Whether its row may have a deadline, or is about to be deleted. Then a renewal needs a commit.
+    /// Whether the lease's row may have a deadline, or is about to be deleted. If so, a renewal
+    /// needs a commit.
     is_recorded: bool,
-    /// When it is to be recorded or revoked.
+    /// When the lease must be recorded or revoked.
     due: Instant,
 }
 
 impl Lease {
-    /// A lease that begins now, and whose row says so.
+    /// A lease that begins now, with its deadline recorded in its row.
     pub fn granted(ttl: i64, owner: Bytes, now: Instant) -> Lease {
         let deadline = now + seconds(ttl);
         Lease { ttl, owner, deadline, is_revoked: false, is_recorded: true, due: deadline }
@@ -63,12 +65,13 @@ impl Lease {
         }
     }
 
-    /// The lease after a revocation that has left some of its keys. Its expiry deletes those.
+    /// The lease after a partial revocation. It expires at once, which deletes its remaining keys.
     pub fn revoked(self, now: Instant) -> Lease {
         Lease { deadline: now, is_revoked: true, is_recorded: true, due: now, ..self }
     }
 
-    /// The lease of a row, for a sequencer that takes over. `now_ms` is the time of timestamps.
+    /// The lease of a row, for a sequencer that takes over. `now_ms` is the current time in the
+    /// milliseconds of timestamps.
     pub fn resumed(record: LeaseRecord, now: Instant, now_ms: u64) -> Lease {
         let (ttl, owner) =
             (record.ttl.clamp(0, MAX_TTL_SECONDS), Bytes::copy_from_slice(&record.owner));
@@ -88,7 +91,8 @@ impl Lease {
         Lease { is_recorded: true, due: self.deadline, ..self.clone() }
     }
 
-    /// The same lease, later by the time that its commit took. Clients count from the response.
+    /// The lease extended by the time that its commit took, because clients count from the
+    /// response.
     pub fn delayed(self, by: Duration) -> Lease {
         if self.is_revoked {
             return self;
@@ -96,7 +100,7 @@ impl Lease {
         Lease { deadline: self.deadline + by, due: self.due + by, ..self }
     }
 
-    /// Its row at this moment.
+    /// The lease's row at this moment.
     pub fn record(&self, now: Instant, now_ms: u64) -> LeaseRecord {
         let left = self.deadline.saturating_duration_since(now).as_millis() as u64;
         let deadline_ms = self.is_recorded.then_some(now_ms + left + 1);
@@ -156,8 +160,9 @@ impl Leases {
         self.by_due.first().map(|(due, _)| *due)
     }
 
-    /// Up to `limit` leases whose deadlines have passed or are to be recorded, as they were. From now on, their
-    /// renewals wait for the sequencer. Those that have expired stay due until they are removed.
+    /// Takes up to `limit` leases that have expired or must be recorded, and returns their previous
+    /// state. From now on, their renewals wait for the sequencer. Expired leases stay due until
+    /// they are removed.
     pub fn take_due(&mut self, now: Instant, limit: usize) -> Vec<(i64, Lease)> {
         let due = self.by_due.iter().take_while(|(due, _)| *due <= now).take(limit);
         let taken: Vec<(i64, Lease)> = due.map(|(_, id)| (*id, self.by_id[id].clone())).collect();

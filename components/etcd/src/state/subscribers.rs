@@ -1,4 +1,5 @@
-//! The watch streams, as the sequencer knows them: their spans, and where each has to read on.
+//! The sequencer's view of the watch streams: their spans, and the revision from which each must
+//! read next.
 //!
 //! A commit only marks and wakes the streams that it concerns. It queues nothing for them, so a stream
 //! that never reads costs the sequencer neither memory nor time.
@@ -23,7 +24,7 @@ pub struct Subscribers {
     last_id: i64,
     /// The streams by their spans.
     pub index: SpanIndex,
-    /// The watches of all streams.
+    /// The number of watches on all streams.
     pub watches: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Large ranges hold up no write, also when they are in a transaction that writes.
+//! Large ranges hold up no write, even inside a transaction that writes.
 
 use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep};

@@ -134,7 +134,7 @@ async fn the_revision_does_not_fall_at_an_import_although_the_last_put_stays_in_
     assert_eq!(revisions(&stream.drain().await), [21]);
 }
 
-/// Every row, cut short and with each byte changed.
+/// Tries every row, truncated and with each byte changed.
 #[tokio::test(start_paused = true)]
 async fn corrupt_rows_cause_errors_and_no_panic() {
     let source = Memory::new();

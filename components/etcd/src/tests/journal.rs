@@ -144,7 +144,8 @@ async fn a_record_that_arrives_between_a_successors_read_and_its_claim_is_kept()
     let old = Leader::start(&memory).await;
     old.write(put("a", "1", 0)).await;
     sleep(MOMENT).await;
-    // The successor's read of the head takes long, and its read of the journal has the same timestamp.
+    // The successor's read of the head is slow, and its read of the journal uses the same
+    // timestamp.
     memory.lock().stall = Some(2 * MOMENT);
     let (term, quotas) = (Arc::new(TestTerm::default()), Arc::new(Quotas::new(0)));
     let writing = async {

@@ -100,7 +100,7 @@ async fn a_renewal_behind_a_long_queue_saves_its_lease_unless_it_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn a_revocation_reads_each_of_many_keys_once() {
     let memory = Memory::new();
-    // No journal, whose rows would not be counted.
+    // Avoid the journal, whose rows would not be counted.
     memory.lock().is_one_region = true;
     let leader = Leader::start(&memory).await;
     leader.grant(1, 60).await;
@@ -133,7 +133,7 @@ async fn a_lease_that_is_revoked_in_parts_is_not_renewed_between_them() {
 #[tokio::test(start_paused = true)]
 async fn steady_renewals_commit_nothing() {
     let memory = Memory::new();
-    // No checkpoint, whose commits would be counted.
+    // Avoid checkpoints, whose commits would be counted.
     memory.lock().is_one_region = true;
     let leader = Leader::start(&memory).await;
     leader.grant(1, 9).await;
@@ -154,7 +154,7 @@ async fn a_lease_expires_although_the_response_to_its_renewal_is_never_read() {
     let mut unread = renew(&leader, 1).boxed();
     assert!((&mut unread).now_or_never().is_none(), "a first renewal waits for a batch");
     pass(1).await;
-    // A sequencer that spins would keep a sleep from ending.
+    // Advance the clock directly, because a spinning sequencer would keep a sleep from ending.
     tokio::time::advance(Duration::from_secs(60)).await;
     leader.write(put("b", "", 0)).await;
     leader.write(put("b", "", 0)).await;

@@ -1,4 +1,4 @@
-//! Rows in memory, with snapshots and write conflicts as the stores have them, and with faults.
+//! In-memory rows, with the stores' snapshots and write conflicts, and with injected faults.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -46,7 +46,7 @@ pub struct Inner {
     pub refusal_time: Duration,
     /// A scan's page ends at this size.
     pub page_bytes: usize,
-    /// How long each page takes up its connection.
+    /// How long each page occupies its connection.
     pub page_time: Option<Duration>,
     pub rows_scanned: usize,
     pub begins: usize,
@@ -116,7 +116,7 @@ impl Memory {
         self.0.lock()
     }
 
-    /// Fails if one of the rows is of this table.
+    /// Fails if one of the rows is in this table.
     async fn refuse(&self, table: Option<u8>, rows: &[Bytes]) -> Result<()> {
         if rows.iter().all(|row| Some(row[4]) != table) {
             return Ok(());

@@ -1,4 +1,5 @@
-//! The meaning of requests: against a model that keeps a copy of all keys for each revision, and case by case.
+//! The semantics of requests, tested case by case and against a model that copies all keys for each
+//! revision.
 
 use std::collections::BTreeMap;
 

@@ -6,10 +6,11 @@ use tokio::time::{Instant, sleep};
 use super::*;
 use crate::error::Error;
 
-/// The deadline of the client of the stores.
+/// The deadline of the stores' client.
 const REFUSAL_TIME: Duration = Duration::from_secs(20);
 
-/// Its journal has a record of history, whose region then takes no writes. The key `a` is `2`.
+/// A sequencer whose journal has a history record, after which the history's region refuses writes.
+/// The key `a` has the value `2`.
 async fn start_without_history() -> (Memory, Leader) {
     let memory = Memory::new();
     memory.lock().full_table = Some(b'h');

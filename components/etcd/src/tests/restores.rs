@@ -63,7 +63,7 @@ impl Leader {
         }
     }
 
-    /// Returns the revision after it.
+    /// Finishes a restore, and returns the revision after it.
     async fn finish(&self, id: u64) -> i64 {
         self.step(id, Step::Finish(Finish::default())).await.unwrap();
         self.sequencer.revision().await.unwrap()

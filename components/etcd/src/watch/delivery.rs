@@ -17,21 +17,21 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::quotas::SMALL_MESSAGE_BYTES;
 use crate::restores::Restores;
 
-/// A delivery takes no further revision when it has this size, or has passed so many changes.
+/// A delivery accepts no further revision once it has this size, or has examined this many changes.
 const DELIVERY_BYTES: usize = 1 << 20;
 const MAX_PASSED_CHANGES: usize = 8192;
 
-/// The size up to which a watch with `fragment` gets a response whole.
+/// A watch with `fragment` gets responses up to this size in one piece.
 const FRAGMENT_BYTES: usize = 2 << 20;
 
-/// How soon a stream asks again for the memory of a large revision.
+/// How soon a stream retries reserving the memory of a large revision.
 const QUOTA_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Delivery {
     changes: Vec<Arc<Change>>,
     /// The indexes of the changes, in the order of their keys.
     by_key: Vec<usize>,
-    /// The watches that have not had their turn, from the last, each with its first revision.
+    /// The watches that have not been served yet, in reverse order, each with its first revision.
     pub watches: Vec<(i64, i64)>,
     /// The last revision that was read.
     last: i64,
@@ -87,7 +87,7 @@ struct Selection {
     max_bytes: usize,
     bytes: usize,
     passed: usize,
-    /// The revision of the change before.
+    /// The revision of the previous change.
     revision: i64,
     /// The last revision that is selected.
     last: i64,
@@ -111,7 +111,7 @@ struct Read {
     changes: Vec<Arc<Change>>,
     last: i64,
     compacted: i64,
-    /// As they were at the last revision, or later.
+    /// The restores as of the last revision, or later.
     restores: Arc<Restores>,
     memory: Permit,
 }
@@ -122,8 +122,8 @@ enum Attempt {
     NoMemory,
 }
 
-/// The memory of a delivery. A revision may exceed the quota, and other streams may never leave that unused. So
-/// any size is admitted while they hold less than half.
+/// Reserves the memory of a delivery. A revision may exceed the whole quota, and other streams may
+/// never leave the quota empty. So any size is admitted while they hold less than half.
 fn acquire(quota: &Arc<Quota>, bytes: usize) -> Option<Permit> {
     let permit = quota.force_acquire(bytes);
     let (used, limit) = (quota.used(), quota.limit());
@@ -131,7 +131,8 @@ fn acquire(quota: &Arc<Quota>, bytes: usize) -> Option<Permit> {
 }
 
 impl Watches {
-    /// Reads on for the live watches or for those that are behind. Returns whether there was anything to do.
+    /// Reads further changes for the live watches, or for those that are behind. Returns whether
+    /// there was anything to do.
     pub(super) async fn advance(&mut self) -> Result<bool> {
         let (unread, revision, restores) = {
             let state = self.sequencer.state.lock();
@@ -152,14 +153,14 @@ impl Watches {
         };
         let mut attempt = self.read(from, is_behind).await;
         if let Err(Error::Storage(_)) = attempt {
-            // A safe point that was moved explicitly may have passed the view. A batch renews it.
+            // An explicitly moved safe point may have passed the view. A batch renews the view.
             self.sequencer.submit(Command::Sync, &Bytes::new()).await?;
             attempt = self.read(from, is_behind).await;
         }
         match attempt? {
             Attempt::Read(read) => self.deliver(read, is_behind, position),
             Attempt::Compacted(compacted) => self.cancel_compacted(compacted, is_behind),
-            // Responses that are waiting do not wait for this.
+            // Send the waiting responses first, without waiting for memory.
             Attempt::NoMemory if !self.responses.is_empty() => {}
             Attempt::NoMemory => {
                 self.sequencer.quotas.events_wanted.notify_waiters();
@@ -177,7 +178,7 @@ impl Watches {
     async fn read(&mut self, from: i64, is_behind: bool) -> Result<Attempt> {
         let (sequencer, index) = (&self.sequencer, &self.index);
         let quota = &sequencer.quotas.events;
-        // Most of the quota is for single revisions, without which a stream cannot go on.
+        // Keep most of the quota for single revisions, without which a stream cannot make progress.
         let max_bytes = if quota.used() < quota.limit() / 4 { DELIVERY_BYTES } else { 0 };
         let select = |last: i64| Selection { max_bytes, bytes: 0, passed: 0, revision: 0, last };
         let is_wanted = |key: &Bytes| index.containing(key).next().is_some();
@@ -228,11 +229,12 @@ impl Watches {
         Ok(Attempt::Read(Read { changes, last, compacted, restores, memory }))
     }
 
-    /// `position` is where the live watches were before the read.
+    /// Starts a delivery of `read`. `position` is where the live watches were before the read.
     fn deliver(&mut self, read: Read, is_behind: bool, position: i64) {
         let Read { mut changes, last, compacted, restores, memory } = read;
         self.check_restores(restores);
-        // A part of a restore is shown to nobody. The watches of its keys are cancelled when it finishes.
+        // Hide the changes of an unfinished restore. The watches of its keys are cancelled when it
+        // finishes.
         for span in self.restores.fenced() {
             changes.retain(|change| !span.contains(&change.pair.key));
         }
