@@ -334,7 +334,9 @@ impl Obstacle {
             Obstacle::Refused(why) => return Err(Status::permission_denied(why)),
             Obstacle::Region(error) => return Ok(*error),
             Obstacle::NoTable => "placement has not told the store who owns which keys",
-            Obstacle::Claiming | Obstacle::UnusedDefault => "a keyspace is taking its range",
+            Obstacle::Claiming | Obstacle::UnusedDefault => {
+                "placement is assigning these keys to a keyspace"
+            }
         };
         Ok(RequestError::ServerIsBusy { reason: reason.to_owned() })
     }

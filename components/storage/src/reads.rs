@@ -131,7 +131,7 @@ impl Reads {
         };
         permit.await.ok_or_else(|| {
             metrics::counter!("esker_reads_refused_total", "reason" => "threads").increment(1);
-            let reason = "too many reads of this store take long".to_owned();
+            let reason = "this store has too many long reads in flight".to_owned();
             RequestError::ServerIsBusy { reason }.into()
         })
     }

@@ -118,7 +118,7 @@ pub(crate) async fn raw_pin(
     storage.check_cluster(request.context.as_ref())?;
     let (bulk, id) = (&storage.shared.bulk, request.pin);
     let step = Step::try_from(request.step)
-        .map_err(|_| StorageError::Refused(format!("{} is no step of a pin", request.step)))?;
+        .map_err(|_| StorageError::Refused(format!("unknown pin step {}", request.step)))?;
     let bounds = request.range.unwrap_or_default();
     let range = key_range(bounds.start_key, bounds.end_key)?;
     let mut response = RawPinResponse::default();

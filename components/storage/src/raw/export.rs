@@ -24,7 +24,7 @@ const FAMILIES: [(Family, Cf); 3] =
 
 pub(super) fn family_of(number: i32) -> Result<Family, StorageError> {
     Family::try_from(number)
-        .map_err(|_| StorageError::Refused(format!("{number} is no column family of raw keys")))
+        .map_err(|_| StorageError::Refused(format!("unknown raw column family {number}")))
 }
 
 pub(crate) async fn export(

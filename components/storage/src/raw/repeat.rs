@@ -35,7 +35,7 @@ pub(super) fn is_repeat(context: Option<&Context>) -> bool {
 fn outcome_unknown(key: &[u8]) -> StorageError {
     StorageError::Refused(format!(
         "outcome unknown: an earlier attempt of this write of {} may have taken effect, so it is \
-         not applied again; read the key before you write it anew",
+         not applied again; read the key before you write it again",
         display_key(key)
     ))
 }

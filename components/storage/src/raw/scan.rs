@@ -225,7 +225,7 @@ fn check_scan_quirk(
     }
     if has_upper_bound && region.range.end().is_none() {
         return Err(StorageError::Refused(format!(
-            "this client goes on at the first key where region {id} has no end: give the scan an \
+            "this client restarts at the first key, because region {id} has no end: give the scan an \
              upper bound of at most {} bytes (docs/clients.md)",
             MAX_KEY_BYTES
         )));

@@ -112,7 +112,7 @@ pub(super) fn range(lower: &Bytes, upper: &Bytes) -> Option<KeyRange> {
 }
 
 pub(super) fn no_key(stored: &[u8]) -> StorageError {
-    StorageError::Corrupt(format!("{} is no key of a transaction", display_key(stored)))
+    StorageError::Corrupt(format!("{} is not a transactional key", display_key(stored)))
 }
 
 pub(super) fn raw_key_error(key: &[u8]) -> StorageError {
