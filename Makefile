@@ -27,7 +27,7 @@ LINT = RUSTC_WORKSPACE_WRAPPER=clippy-driver CARGO_BUILD_WARNINGS=deny $(CARGO)
 MUTANTS = esker-simulator/mutants,esker-raft-simulator/mutants
 
 .DEFAULT_GOAL := help
-.PHONY: help prerequisites build build-release playground install package package-pgo check fmt \
+.PHONY: help prerequisites build build-measure build-release playground install package package-pgo check fmt \
     test test-long test-clients test-etcd test-apps test-backup test-monitoring test-console \
     test-connections test-mutants sim-raft sim-cluster sim-placement bench bench-micro
 
@@ -45,7 +45,10 @@ playground: prerequisites ## builds the dev binary and starts a cluster on this 
 build: prerequisites ## builds the dev binary and the simulators
 	$(CARGO) build $(LIBRARIES) --bins
 
-build-release: prerequisites ## builds the binary that is installed and measured
+build-measure: prerequisites ## builds an optimised binary that is quick to rebuild, in target/measure
+	$(CARGO) build --profile measure --workspace --bins
+
+build-release: prerequisites ## builds the binary that is installed
 	$(CARGO) build --release
 
 install: ## builds the release binary and installs it; PREFIX=/usr/local
@@ -111,8 +114,8 @@ test-mutants: prerequisites ## plants each deliberate bug in turn, and demands t
 sim-raft: ## simulates Raft groups under faults; ARGS='--seeds 50000'
 	$(CARGO) run --release -p esker-raft-simulator -- $(if $(ARGS),$(ARGS),--seeds 10000)
 
-sim-cluster: build ## simulates whole clusters under faults; ARGS='--seeds 2000'
-	"$(TARGET_DIR)/debug/esker-simulator" $(if $(ARGS),$(ARGS),--seeds 500)
+sim-cluster: build-measure ## simulates whole clusters under faults; ARGS='--seeds 2000'
+	"$(TARGET_DIR)/measure/esker-simulator" $(if $(ARGS),$(ARGS),--seeds 500)
 
 sim-placement: ## simulates placement of large clusters; ARGS='loss --stores 1000 --regions 1000000'
 	$(CARGO) run --release -p esker-placement-simulator -- $(ARGS)
